@@ -1,4 +1,4 @@
-//! The configuration ([`holdfast_config`]), read with the list of commands at hand.
+//! Re-exports [`holdfast_config`] and adds the configuration checks that need the command table.
 
 pub use holdfast_config::*;
 
@@ -18,18 +18,19 @@ impl Commands for ListOfCommands {
     }
 }
 
-/// Reads the arguments of the command line, and the files that they name: see [`Config::read`].
+/// Parses the command-line arguments and the config files that they name. See [`Config::read`].
 ///
 /// # Errors
-/// The first line or argument that is refused.
+/// Returns an error for the first invalid line or argument.
 pub fn from_args<S: AsRef<str>>(args: &[S]) -> Result<Config, ConfigError> {
     Config::read(args, &ListOfCommands)
 }
 
-/// Judges a `user` line of a configuration, given those before it. `words`: without that word.
+/// Validates a `user` line of the configuration against the `user` lines `before` it. `words`
+/// excludes the leading `user`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns a message if the user is a duplicate or a rule is invalid.
 pub(crate) fn check_user_line(before: &[Vec<Vec<u8>>], words: &[Vec<u8>]) -> Result<(), String> {
     if before.iter().any(|other| other.first() == words.first()) {
         let name = words.first().map(Vec::as_slice).unwrap_or_default();

@@ -1,14 +1,16 @@
-//! The executor: the one owner of the engine and of the clients' state.
+//! The executor, which is the sole owner of the engine and of all client state.
 //!
-//! It does no I/O and reads no clock. A driver tells it what arrived and what time it is, and after each turn
-//! ([`Executor::end_turn`]) writes what it finds in the outputs of the connections that it is told to look at:
+//! It does no I/O and reads no clock. A driver supplies the input and the time, and writes the
+//! output after each turn (one iteration of the event loop). A turn consists of:
 //!
-//! 1. [`Executor::begin_turn`] with the time;
-//! 2. any of [`Executor::on_accept`], [`Executor::on_bytes`], [`Executor::on_closed`], [`Executor::on_message`], in any number;
-//! 3. [`Executor::end_turn`]: the turn's effects become one journal entry, replies are released;
-//! 4. [`Executor::take_dirty`]: connections with something to write, or to be closed.
+//! 1. [`Executor::begin_turn`], with the current time.
+//! 2. Any number of calls to [`Executor::on_accept`], [`Executor::on_bytes`],
+//!    [`Executor::on_closed`] and [`Executor::on_message`].
+//! 3. [`Executor::end_turn`], which makes the turn's effects one journal entry and releases
+//!    replies.
+//! 4. [`Executor::take_dirty`], which returns the connections that have output or must be closed.
 //!
-//! The driver may sleep until [`Executor::next_deadline_ms`].
+//! The driver may then sleep until [`Executor::next_deadline_ms`].
 
 pub use crate::connection::batch::{Batch, Framed};
 pub use crate::connection::flow::{Flow, Trim};
@@ -63,53 +65,53 @@ use crate::upkeep::huge_values::HugeValues;
 use crate::upkeep::shutdown::Pending;
 use std::collections::VecDeque;
 
-/// A server command: it writes its reply into the connection's output.
+/// The handler of a server command. It writes its reply to the connection's output.
 pub type ServerFn = fn(&mut Executor, ConnId, &[&[u8]]);
 
-/// See the module's description.
+/// Executes all commands. See the module documentation for how to drive it.
 pub struct Executor {
-    /// What all parts share.
+    /// State shared by all parts.
     pub core: Core,
-    /// The server's commands, by their numbers in the table.
+    /// Server command handlers, indexed by their numbers in the command table.
     pub(crate) functions: &'static [ServerFn],
-    /// Who may do what.
+    /// ACL users and the ACL log.
     pub access: Access,
-    /// The snapshot of the shard that is being taken.
+    /// The shard snapshot in progress, if any.
     pub(crate) snapshot: Snapshots,
-    /// Clients' commands on their way between the nodes of a durable server.
+    /// Command forwarding between the nodes of a durable server.
     pub(crate) passing: Passing,
-    /// The RDB file: what is being saved or loaded.
+    /// RDB saving and loading.
     pub persist: Persistence,
     /// The append-only file.
     pub(crate) aof: AppendOnly,
-    /// Who is sent the effects.
+    /// The replicas that receive this node's effects.
     pub followers: Followers,
-    /// Whose data these are, and who is about to take this node's place.
+    /// Replication from this node's primary, and the state of a failover in progress.
     pub following: Following,
-    /// The I/O threads, as far as there are any.
+    /// Returns the statistics of the I/O threads, if there are any.
     pub io_threads: Option<Box<dyn Fn() -> Vec<IoThreadStats> + Send>>,
     pub memory: MemoryUse,
-    /// Scripts, functions, and the one that runs.
+    /// Cached scripts, function libraries and the running script.
     pub(crate) scripts: Scripts,
     pub(crate) upkeep: Upkeep,
     pub(crate) defrag: Defrag,
-    /// Writes whose words are logged before they are executed.
+    /// Large writes whose arguments are logged before execution.
     pub(crate) large_writes: LargeWrites,
     /// Streams, links and pauses of slot migrations.
     pub migrate: crate::migrate::exec::ExecMigrations,
     pub(crate) shutdown: Option<Pending>,
-    /// For how long effects gather before they are logged.
+    /// Controls how long effects are batched before they are logged.
     pub(crate) gathering: Gathering,
-    /// What clients take of memory.
+    /// Accounting of client memory usage.
     pub(crate) client_memory: ClientMemory,
-    /// Messages that wait until the script under way has ended.
+    /// Messages deferred until the running script ends.
     pub(crate) kept_messages: VecDeque<ToExecutor>,
-    /// Commands that wait until snapshots have huge values.
+    /// Commands that wait for snapshots to copy huge values.
     pub(crate) huge_values: HugeValues,
     pub(crate) deriving: Deriving,
-    /// Commands that wait for the shards of a cluster.
+    /// Commands that wait for replies from the shards of a cluster.
     pub(crate) fan_outs: FanOuts,
-    /// Subscribers, watched keys, clients' caches, and clients that wait.
+    /// Pub/sub subscribers, watched keys, client-side caching and blocked clients.
     pub(crate) listeners: Listeners,
 }
 

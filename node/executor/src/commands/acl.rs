@@ -1,4 +1,4 @@
-//! `ACL`.
+//! The `ACL` command and its subcommands.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -7,10 +7,10 @@ use crate::sessions::access::would_forbid;
 use holdfast_acl::{Commands as _, Context, LogEntry, Selector, Why};
 use holdfast_resp::{Proto, parse_i64, write};
 
-/// `ACL GENPASS`: so many bits at most, and so many unless told otherwise.
+/// Maximum and default password size of `ACL GENPASS`, in bits.
 const PASSWORD_BITS_MAX: i64 = 4096;
 const PASSWORD_BITS: i64 = 256;
-/// `ACL LOG`: so many entries unless told otherwise.
+/// Default number of entries that `ACL LOG` returns.
 const LOG_ENTRIES: i64 = 10;
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
@@ -55,7 +55,7 @@ fn deluser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         .after_users_change(&mut ex.core, Some(id), &consequences);
 }
 
-/// A selector's four fields, without the map that they are in.
+/// Writes the four fields of a selector, without the header of the enclosing map.
 fn write_selector(out: &mut Vec<u8>, selector: &Selector) {
     write::bulk(out, b"commands");
     write::bulk(out, selector.describe_commands().as_bytes());
@@ -187,7 +187,7 @@ fn genpass(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let digits = (bits as usize).div_ceil(4);
     let mut password = String::with_capacity(digits + 16);
     while password.len() < digits {
-        // Not from the executor's own numbers, which can be told from others.
+        // Use the host's entropy. The executor's own RNG is predictable from its other outputs.
         password.push_str(&format!("{:016x}", ex.core.host.seed()));
     }
     password.truncate(digits);
@@ -269,7 +269,7 @@ fn dryrun(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Notes a refused password in the log.
+/// Records a failed authentication in the ACL log.
 pub(super) fn log_password(ex: &mut Executor, id: ConnId, user: &[u8], command: &[u8]) {
     let context = match ex.core.conns[id].transaction.multi() {
         Some(_) => Context::Multi,
@@ -303,7 +303,7 @@ const fn sub(name: &'static str, arity: i16, flags: Flags, summary: &'static str
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         ..sub("acl", -2, Flags::NONE, "Manages users and their rules.")

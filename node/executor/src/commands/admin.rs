@@ -1,4 +1,4 @@
-//! `SHUTDOWN`, `ROLE`, `WAIT`, `TIME`, `LASTSAVE`, `LOLWUT`.
+//! Administrative commands: `SHUTDOWN`, `ROLE`, `WAIT`, `WAITAOF`, `TIME`, `LASTSAVE` and `LOLWUT`.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -51,7 +51,8 @@ fn shutdown(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let client = client_for_log(&ex.core, &ex.access.users, id);
     tracing::warn!("User requested shutdown... (user request from '{client}')");
     if ex.scripts.is_paused() {
-        // What a script has done so far is to be nowhere, and nobody can be waited for.
+        // Exit immediately: the partial writes of the running script must not be persisted or
+        // replicated, and waiting for replicas is not possible.
         return ex.core.set_ending(Ending::Done);
     }
     ex.begin_shutdown(options, Some(id));
@@ -105,9 +106,11 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     }
 }
 
-/// Under `durability quorum`: on the disks of how many other voters the client's last write surely is, by what each has
-/// acknowledged itself. A witness counts, since it keeps the log on its disk as well. Zero while the write is not committed,
-/// and without a quorum, where there are no copies.
+/// Implements `WAIT`.
+///
+/// Under `durability quorum`, the reply is the number of other voters that have acknowledged the
+/// client's last write as being on disk. A witness counts, because it also stores the log. No
+/// voters are counted while the write is uncommitted.
 fn wait(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.following.is_copy(&ex.core) {
         return ex.core.reply_error(id, "ERR WAIT cannot be used with replica instances. Please also note that if a replica is configured to be writable (which is not the default) writes to replicas are just local and are not propagated.");
@@ -130,7 +133,8 @@ fn wait(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     wait_or_answer(ex, id, argv, wanted, timeout);
 }
 
-/// In a durable shard, the logs of this node and of the other voters are what is on disks. Otherwise the append-only files are.
+/// Implements `WAITAOF`. In a durable shard, "on disk" refers to the Raft logs of this node and the
+/// other voters. Otherwise it refers to the append-only files.
 fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let local = match parse_i64(argv[1]) {
         Some(n @ 0..=1) => n,
@@ -180,7 +184,7 @@ fn wait_or_answer(
     timeout: u64,
 ) {
     let (is_there, answer) = ex.copies_there(wanted);
-    // What was lost will never have copies.
+    // A lost write will never be replicated, so do not wait for it.
     let is_lost = wanted.upto.0 == u64::MAX;
     if is_there
         || is_lost
@@ -189,12 +193,13 @@ fn wait_or_answer(
     {
         return ex.core.out(id).extend_from_slice(&answer);
     }
-    // As in Valkey nobody is asked while writes wait. Each question moves the end of the stream,
-    // and a handover waits until a replica has that. Replicas say each second how far they are.
+    // As in Valkey, do not request acks while writes are paused. Each request advances the
+    // replication offset, and a failover waits for a replica to reach that offset. Replicas report
+    // their offset every second anyway.
     if ex.core.pause().is_none() {
         ex.followers.ask_for_acks();
     }
-    // Rounded up: never early by what a millisecond hides.
+    // Round up so that the timeout never fires early.
     let now_ms = ex.core.now.mono_us.div_ceil(1000);
     let left_ms = timeout.saturating_sub(ex.core.conns[id].waited_ms());
     let deadline_ms = (timeout > 0).then(|| now_ms.saturating_add(left_ms));
@@ -205,7 +210,7 @@ fn wait_or_answer(
 }
 
 fn time(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    // A script may wait for time to pass.
+    // A script may poll `TIME` in a loop, so its clock has to advance.
     let late = ex.scripts.late_now.filter(|_| id == ConnId::SCRIPT);
     let us = late.unwrap_or(ex.core.now).unix_us;
     let out = ex.core.out(id);
@@ -219,8 +224,10 @@ fn lastsave(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::int(ex.core.out(id), at);
 }
 
-/// What `LOLWUT` is to show, by its arguments behind the version: columns and rows of a picture, if there is one of that version.
-/// Which arguments there are is Valkey's; what they mean to a picture beside its size is not ours.
+/// Parses the arguments of `LOLWUT` into the picture size as `[columns, rows]`, or `None` if the
+/// requested version has no picture.
+///
+/// Accepts the same arguments as Valkey, but ignores all except the size.
 fn lolwut_size(argv: &[&[u8]]) -> Result<Option<[i64; 2]>, &'static str> {
     const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
     let parse = |n: &&[u8]| parse_i64(n).ok_or(NOT_AN_INTEGER);
@@ -255,8 +262,8 @@ fn lolwut_size(argv: &[&[u8]]) -> Result<Option<[i64; 2]>, &'static str> {
     Ok(Some([size[0].clamp(1, 160), size[1].clamp(1, 80)]))
 }
 
-/// Computer art: a row of cells, and below it the rows that come of it when each cell is to differ from its left neighbour if it or
-/// the right one is set.
+/// Draws a cellular automaton (rule 30) from a random first row. Each cell of the next row is
+/// `left ^ (center | right)`.
 fn lolwut(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let size = match lolwut_size(argv) {
         Ok(size) => size,
@@ -288,7 +295,7 @@ fn lolwut(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

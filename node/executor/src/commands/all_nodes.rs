@@ -1,4 +1,5 @@
-//! What a node of a durable server computes for its peers. See [`crate::passing::peers`].
+//! Requests that a node of a durable server executes on behalf of its peers. See
+//! [`crate::passing::peers`].
 
 use super::client::{kill_clients, list_clients, unblock_client};
 use crate::connection::ConnId;
@@ -8,8 +9,8 @@ use crate::passing::gather::Response;
 use holdfast_resp::{Limits, Parse, RequestParser};
 
 impl Executor {
-    /// Applies a subcommand of `CLIENT` to this node's clients, for a client of another node. That
-    /// node has checked the permissions, and reports invalid arguments itself.
+    /// Applies a `CLIENT` subcommand to this node's clients on behalf of a client of another node.
+    /// The originating node has already checked permissions and reports invalid arguments itself.
     pub(crate) fn execute_for_peer(&mut self, request: &[u8]) -> Result<Response, Invalid> {
         let limits = Limits {
             bulk_bytes_max: usize::MAX,
@@ -22,7 +23,7 @@ impl Executor {
         let argv: Vec<&[u8]> = std::iter::once(&b"client"[..])
             .chain(parser.args(request))
             .collect();
-        // No connection of this node is the caller.
+        // The caller is not a local connection, so use a placeholder ID.
         let caller = ConnId::SCRIPT;
         let mut response = Response::default();
         match argv[..] {
@@ -41,7 +42,7 @@ impl Executor {
         Ok(response)
     }
 
-    /// The lines of `INFO keyspace`, without the heading.
+    /// Returns the lines of `INFO keyspace`, without the heading.
     pub(crate) fn keyspace_lines(&self) -> String {
         let section = super::info_text(self, &["keyspace".into()]);
         let lines = section.split_once("\r\n").map(|(_, lines)| lines);

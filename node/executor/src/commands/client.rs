@@ -1,7 +1,8 @@
-//! `CLIENT`.
+//! The `CLIENT` command and its subcommands.
 //!
-//! On a durable server `LIST`, `KILL` and `UNBLOCK` add what was [gathered](crate::passing::gather)
-//! from the other nodes. Those report their own clients, so forwarded clients are left out here.
+//! On a durable server, `LIST`, `KILL` and `UNBLOCK` include the results
+//! [gathered](crate::passing::gather) from the other nodes. Each node reports its own clients, so
+//! forwarded clients are excluded here.
 
 use super::client_filter::Filter;
 use super::client_tracking;
@@ -87,7 +88,7 @@ fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::verbatim(&mut c.out.buf, c.proto, b"txt", &text);
 }
 
-/// The lines of `CLIENT LIST` for this node.
+/// Returns the `CLIENT LIST` lines for this node.
 pub(super) fn list_clients(
     ex: &Executor,
     id: ConnId,
@@ -105,7 +106,7 @@ pub(super) fn list_clients(
         .iter()
         .chain(ex.migrate.links())
         .chain(&primary)
-        // Who has been killed is gone, though his socket may still be open.
+        // Hide killed clients, even if their sockets are still open.
         .filter(|c| filter.selects(ex, c) && c.close != Close::Now)
         .filter(|c| !(filter.skip_me == Some(true) && c.conn == id))
         .filter(|c| with_guests || !c.is_guest())
@@ -136,7 +137,7 @@ fn kill_all(
         .map(|c| c.conn)
         .collect();
     for other in &doomed {
-        // The client that kills itself still gets its answer.
+        // A client that kills itself still receives the reply.
         ex.core.close_client(
             *other,
             if *other == id {
@@ -153,8 +154,8 @@ fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let gathered = ex.passing.take_gathered(id);
     let killed = kill_clients(ex, id, argv, gathered.is_none());
     if gathered.is_some() {
-        // Closes the forwarded clients of nodes that did not answer. Those of the other nodes are
-        // counted already, and `killed` has any error.
+        // Close the forwarded clients of nodes that did not respond. The results can be ignored:
+        // the responding nodes have counted their clients, and `killed` already holds any error.
         let _ = kill_clients(ex, id, argv, true);
     }
     match (killed.map(|n| n + gathered.unwrap_or_default().count), argv) {
@@ -189,7 +190,7 @@ pub(super) fn kill_clients(
     Ok(n + u64::from(is_meant && ex.renew_link()))
 }
 
-/// `on` or `off`.
+/// Parses `on` or `off`. Replies with a syntax error and returns `None` for anything else.
 fn switch(ex: &mut Executor, id: ConnId, word: &[u8]) -> Option<bool> {
     match word.to_ascii_lowercase().as_slice() {
         b"on" => Some(true),
@@ -322,7 +323,7 @@ fn client_unpause(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn client_capa(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    // Capabilities that we do not know are to be ignored.
+    // Unknown capabilities must be ignored.
     let redirects = argv[2..]
         .iter()
         .any(|w| w.eq_ignore_ascii_case(b"redirect"));
@@ -332,7 +333,7 @@ fn client_capa(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -18,18 +18,19 @@ enum Condition {
     LibName(Vec<u8>),
     LibVer(Vec<u8>),
     Flags(String),
-    /// Letters of capabilities; there is one, `r`.
+    /// Capability letters. The only one defined is `r` (redirect).
     Capa(Vec<u8>),
     MaxAge(u64),
     Idle(u64),
     Db(u16),
 }
 
-/// Which clients are meant: those for which all conditions hold, or, for the second half of the pair, do not.
+/// A client filter. A client matches if every condition evaluates to the boolean paired with it,
+/// which is `false` for the `NOT-` options.
 #[derive(Default)]
 pub(super) struct Filter {
     conditions: Vec<(Condition, bool)>,
-    /// Whether the client that asks is left out.
+    /// Whether to exclude the calling client.
     pub skip_me: Option<bool>,
 }
 
@@ -49,7 +50,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A whole number above zero, for the option `what`.
+/// Parses a positive integer. `what` names the option in error messages.
 fn positive(word: &[u8], what: &str) -> Result<u64, String> {
     let n =
         parse_i64(word).ok_or_else(|| format!("ERR {what} is not an integer or out of range"))?;
@@ -64,7 +65,7 @@ fn above_zero(n: i64, what: &str) -> Result<u64, String> {
 }
 
 impl Filter {
-    /// The clients from this address.
+    /// Returns a filter that matches clients by peer address.
     pub fn of_address(address: &[u8]) -> Filter {
         Filter {
             conditions: vec![(Condition::Addr(address.to_vec()), true)],
@@ -72,7 +73,7 @@ impl Filter {
         }
     }
 
-    /// Reads `ID n… TYPE t …`, each possibly with `NOT-` in front.
+    /// Parses options such as `ID n… TYPE t …`, optionally prefixed with `NOT-`.
     pub fn parse(ex: &Executor, args: &[&[u8]]) -> Result<Filter, String> {
         let mut f = Filter::default();
         let mut args = args.iter().peekable();
@@ -132,7 +133,8 @@ impl Filter {
         Ok(f)
     }
 
-    /// Ids add up; of every other kind the last counts.
+    /// Adds a condition. Repeated ID conditions are merged. For every other kind, the last one
+    /// wins.
     fn add(&mut self, condition: Condition, holds: bool) {
         let kind = std::mem::discriminant(&condition);
         let mut same = self.conditions.iter_mut();
@@ -182,7 +184,7 @@ impl Condition {
         match self {
             Condition::Ids(ids) => ids.contains(&c.id),
             Condition::Kind(kind) => *kind == kind_of(c),
-            // The primary is no user: it may do everything.
+            // The connection from the primary has full permissions and belongs to no user.
             Condition::User(user) => *user == c.auth.user() && !c.role.is_primary(),
             Condition::Addr(a) => address_of(c, c.info.peer).as_bytes() == &a[..],
             Condition::Laddr(a) => address_of(c, c.info.local).as_bytes() == &a[..],

@@ -1,4 +1,4 @@
-//! `CLIENT TRACKING` and what belongs to it.
+//! Client-side caching commands: `CLIENT TRACKING`, `CACHING`, `TRACKINGINFO` and `GETREDIR`.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -12,13 +12,13 @@ use std::ops::Bound;
 
 const NOT_INTEGER: &str = "ERR value is not an integer or out of range";
 
-/// The connection with this `CLIENT ID`.
+/// Looks up a connection by its `CLIENT ID`.
 fn connection_of(ex: &Executor, client: i64) -> Option<ConnId> {
     let mut all = ex.core.conns.iter();
     all.find(|c| c.id as i64 == client).map(|c| c.conn)
 }
 
-/// What the options after `ON` and `OFF` say, and the prefixes in their order.
+/// Parses the options after `ON` or `OFF`. Also returns the prefixes, in argument order.
 fn parse<'a>(
     ex: &Executor,
     options: &[&'a [u8]],
@@ -53,7 +53,8 @@ fn parse<'a>(
     Ok((wanted, prefixes))
 }
 
-/// Whether this node passes reads on, and hears of no changes.
+/// Returns whether this node is a witness of a durable server. A witness forwards reads and never
+/// sees key changes, so it cannot send invalidations.
 fn is_deaf(ex: &Executor) -> bool {
     let routing = ex
         .core
@@ -64,8 +65,11 @@ fn is_deaf(ex: &Executor) -> bool {
     routing.is_some_and(|routing| routing.role == ShardRole::Witness)
 }
 
-/// The one of these prefixes that begins with this one, or that this one begins with: a key could be
-/// told twice. Of the others no two do so. Then it can only stand next to this one.
+/// Returns a member of `among` that is a prefix of `prefix` or vice versa. Such an overlap could
+/// invalidate a key twice.
+///
+/// The members of `among` do not overlap each other, so only the two sorted neighbors of `prefix`
+/// need to be checked.
 fn overlapping<'a, P: Ord + Borrow<[u8]>>(among: &'a BTreeSet<P>, prefix: &[u8]) -> Option<&'a P> {
     let upto = (Bound::Unbounded, Bound::Included(prefix));
     let behind = (Bound::Excluded(prefix), Bound::Unbounded);
@@ -76,7 +80,8 @@ fn overlapping<'a, P: Ord + Borrow<[u8]>>(among: &'a BTreeSet<P>, prefix: &[u8])
         .or_else(|| next.filter(|other| (*other).borrow().starts_with(prefix)))
 }
 
-/// Fits the wishes to each other and to what the client tracks already.
+/// Checks that the requested options are consistent with each other and with the client's current
+/// tracking state.
 fn check(
     before: Option<&ClientTracking>,
     wanted: &ClientTracking,
@@ -135,7 +140,7 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         if let Some(set) = &mut wanted.prefixes {
             match prefixes.as_slice() {
-                // All keys.
+                // The empty prefix matches all keys.
                 [] => drop(set.insert(Box::default())),
                 some => set.extend(some.iter().map(|p| Box::from(*p))),
             }
@@ -221,7 +226,7 @@ const ANYTIME: Flags = flags([
     Flags::STALE,
 ]);
 
-/// A subcommand of `CLIENT` in this file.
+/// Builds the common part of the spec of a tracking subcommand.
 const fn row(name: &'static str, arity: i16, flags: Flags, since: &'static str) -> CommandSpec {
     CommandSpec {
         name,

@@ -1,4 +1,5 @@
-//! `CLUSTER`: what the keyspace can tell is answered here; the rest by the control thread, which knows the bus and the shard.
+//! The `CLUSTER` command. Subcommands that only need the keyspace are executed here. The rest are
+//! deferred to the control thread, which owns the cluster bus and shard state.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -19,7 +20,8 @@ fn enabled(ex: &mut Executor, id: ConnId) -> bool {
     ex.core.settings.mode.is_cluster()
 }
 
-/// A subcommand of nodes among themselves, or of our own, whose arguments the control thread reads: for who may administer.
+/// Builds the entry for an admin-only subcommand that is internal or specific to Holdfast. The
+/// control thread parses its arguments.
 const fn for_control(
     name: &'static str,
     more: Flags,
@@ -40,17 +42,18 @@ const fn for_control(
     Command::new(spec, cluster as ServerFn)
 }
 
-/// What the control thread answers.
+/// Defers a subcommand to the control thread.
 fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    // The nodes of a durable server are a cluster that clients do not see. One that is lost for good
-    // is forgotten by hand.
+    // The nodes of a durable server form a cluster that is hidden from clients. `CLUSTER FORGET` is
+    // still allowed, so that an operator can remove a permanently lost node.
     let forgets = argv
         .get(1)
         .is_some_and(|it| it.eq_ignore_ascii_case(b"forget"));
     if !(forgets && ex.core.settings.mode.has_bus() || enabled(ex, id)) {
         return;
     }
-    // A script waits for what tells of the cluster. Changes may need the executor, which waits for the script.
+    // A script may wait for read-only subcommands. Admin subcommands could deadlock: they may need
+    // the executor, which is waiting for the script.
     let tells = |entry: &crate::table::Entry| !entry.spec.flags.has(Flags::ADMIN);
     let may_wait = ex.scripts.may_wait(id) && ex.core.table.find(argv).is_some_and(tells);
     if ex.core.is_executing_transaction() && !may_wait {
@@ -65,12 +68,12 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
 fn cluster_keyslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    // Also without a cluster, as in Valkey: only the key matters.
+    // As in Valkey, this also works with cluster mode disabled, since it depends only on the key.
     write::int(ex.core.out(id), i64::from(key_slot(argv[2])));
 }
 
-/// Whether the keys of a slot come here by hand, while another shard has it. Once the node that
-/// sends them is forgotten, only the log says so.
+/// Returns whether `slot` is being imported manually (`SETSLOT IMPORTING`) while another shard owns
+/// it. Once the source node has been forgotten, only the log records the import.
 fn comes_by_hand(ex: &Executor, slot: u16) -> bool {
     let routing = ex.core.shard.routing.as_deref();
     let by_log = ex.core.shard.served.open(slot) == Some(Open::In);
@@ -92,11 +95,11 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let db = ex.core.conns[id].db;
-    // Without a log, slots that come in are counted, as in Valkey.
+    // As in Valkey, a plain shard also counts the keys of slots that are being imported.
     let count = match ex.core.settings.mode.is_durable() {
-        // `valkey-cli --cluster fix` has a half-moved slot end where most of its keys are counted.
-        // If that is here, it adds the slot, without regard to the keys that have yet to come. If
-        // none are, it goes on with the move.
+        // `valkey-cli --cluster fix` assigns a half-migrated slot to the node that reports the most
+        // keys. If that is this node, it adds the slot here and ignores the keys that have not
+        // moved yet. Reporting zero makes it continue the migration instead.
         true if comes_by_hand(ex, slot) && !planted("coming_keys_counted") => 0,
         true => ex.core.engine.slot_count_in(db, slot),
         false => ex.core.engine.slot_len_in(db, slot),
@@ -145,7 +148,7 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     let encodes = ex.core.fx.enabled();
     let in_one_word = encodes && ex.copies_know_flushslot();
-    // Otherwise copies are told of each key.
+    // If the replicas understand `FLUSHSLOT`, propagate it instead of the individual deletions.
     ex.core.fx.set_enabled(encodes && !in_one_word);
     let gone = ex.delete_slot(slot);
     ex.core.fx.set_enabled(encodes);
@@ -156,13 +159,14 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if gone > 0 {
         ex.core.note_written();
     } else if !ex.core.may_show_keys(id) {
-        // That there was none is what a read says: another node may lead by now, and have some.
+        // Finding the slot empty is a read, so it needs the read checks: another node may have
+        // become the leader and have keys in the slot.
         return;
     }
     write::ok(ex.core.out(id));
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -1,4 +1,4 @@
-//! `COMMAND`: what this server can do, derived from the rows.
+//! The `COMMAND` command: introspection derived from the command table.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -102,7 +102,7 @@ fn command_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     names.iter().for_each(|n| write::bulk(out, n.as_bytes()));
 }
 
-/// The command that `COMMAND GETKEYS` is asked about, or the error.
+/// Looks up and validates the command passed to `COMMAND GETKEYS`.
 fn asked<'t>(ex: &Executor, argv: &[&[u8]]) -> Result<&'t Entry, &'static str> {
     let Some(e) = ex.core.table.find(argv) else {
         return Err("ERR Invalid command specified");
@@ -119,7 +119,8 @@ fn asked<'t>(ex: &Executor, argv: &[&[u8]]) -> Result<&'t Entry, &'static str> {
     Ok(e)
 }
 
-/// Whether a rule finds keys, if it is one that counts them.
+/// Returns whether `rule` applies to `argv`. A rule with a `numkeys` argument must also find at
+/// least one key.
 fn counts_some(rule: &KeySpec, argv: &[&[u8]]) -> bool {
     let mut some = !matches!(rule.find, Find::KeyNum { .. });
     let found = rule.each_key(argv, &mut |_| some = true);
@@ -130,7 +131,7 @@ fn keys_of(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Option<Vec<(usize, 
     let found = asked(ex, argv).and_then(|e| {
         let mut keys = Vec::new();
         match e.spec.each_key(argv, &mut |i, flags| keys.push((i, flags))) {
-            // Whoever has sources must name one.
+            // A command with a `numkeys` argument must name at least one key there.
             Ok(()) if !keys.is_empty() && e.spec.keys.iter().all(|k| counts_some(k, argv)) => {
                 Ok(keys)
             }
@@ -176,7 +177,7 @@ fn command_getkeysandflags(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "command",

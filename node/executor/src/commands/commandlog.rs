@@ -1,4 +1,4 @@
-//! `COMMANDLOG` and `SLOWLOG`.
+//! The `COMMANDLOG` and `SLOWLOG` commands.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -7,7 +7,7 @@ use crate::executor::Executor;
 use holdfast_resp::{parse_i64, write};
 
 const BAD_COUNT: &str = "ERR count should be greater than or equal to -1";
-/// Entries that `SLOWLOG GET` shows when it is not said how many.
+/// Default number of entries that `SLOWLOG GET` returns.
 const SHOWN: i64 = 10;
 
 fn kind_of(ex: &mut Executor, id: ConnId, name: &[u8]) -> Option<LogKind> {
@@ -92,7 +92,7 @@ fn commandlog_reset(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -1,4 +1,4 @@
-//! `CONFIG`.
+//! The `CONFIG` command and its subcommands.
 
 use super::info::primary_endpoint;
 use super::rows::*;
@@ -14,7 +14,7 @@ use std::io;
 
 const LOCALE: &str = "locale-collate";
 
-/// Whom this node of a cluster follows: host and port, or nothing.
+/// Returns the primary of this cluster node as `"host port"`, or an empty string if there is none.
 fn primary_place(ex: &Executor) -> String {
     let place = match ex.following.primary() {
         Some(up) => Some((up.host.clone(), up.port)),
@@ -29,7 +29,8 @@ fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     for (name, value) in &mut found {
         match name.as_str() {
             "dir" => *value = ex.core.config.dir().to_string_lossy().into_owned(),
-            // The cluster says that, and no file may.
+            // In a cluster, the primary comes from the cluster state and cannot be set in the
+            // config file.
             "replicaof" | "slaveof" if ex.core.settings.mode.has_bus() => {
                 *value = primary_place(ex)
             }
@@ -91,14 +92,16 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             write::ok(ex.core.out(id));
         }
         Err(e) => {
-            // Another directive may have been refused behind `oom-score-adj`.
+            // Restore the OOM score: `oom-score-adj` may have been applied before another directive
+            // was rejected.
             ex.show_role();
             ex.core.reply_error(id, &e.to_string());
         }
     }
 }
 
-/// Changes `new`, and asks the host whether it can work with that. Returns the directives' names.
+/// Applies `pairs` to `new` and checks that the host can run with the result. Returns the names of
+/// the directives that were set.
 fn set_checked(
     ex: &Executor,
     new: &mut Config,
@@ -125,7 +128,7 @@ fn set_checked(
         None => Ok(names),
     });
     let set = set.and_then(|names| {
-        // As at the start.
+        // Apply the same check as at startup.
         let before = ex.core.config.idle_guards();
         let mut idle = new.idle_guards().into_iter();
         match idle.find(|guard| !before.contains(guard)) {
@@ -161,7 +164,7 @@ fn set_checked(
         }
         Ok(names)
     });
-    // Last, since these take effect at once.
+    // The remaining steps come last because they take effect immediately.
     let set = set.and_then(|names| {
         if let Some(name) = names.iter().find(|name| name.starts_with("oom-score-adj")) {
             let set = ex.core.host.set_oom_score(new, role_name(ex) == "slave");
@@ -173,7 +176,8 @@ fn set_checked(
         Ok(names)
     });
     set.and_then(|names| {
-        // Also when nothing is changed: that is how new certificates in the same files are taken.
+        // Reload even if no value changed. This is how operators load new certificates from the
+        // same paths.
         if let Some(name) = names.iter().find(|name| name.starts_with("tls-")) {
             ex.core.host.use_tls(new).map_err(|reason| {
                 tracing::warn!("{reason}");
@@ -199,10 +203,11 @@ fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// Rewrites the file that the configuration came from. With `all`, what has its default is written as well.
+/// Rewrites the config file that the server was started with. If `all` is set, directives at their
+/// default value are written too.
 ///
 /// # Errors
-/// There is no file, or it cannot be read or written.
+/// Fails if there is no config file, or if it cannot be read or written.
 pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
     let Some(path) = ex.core.config.file() else {
         let text = "The server is running without a config file";
@@ -241,7 +246,7 @@ fn config_rewrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "config",

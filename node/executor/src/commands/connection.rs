@@ -1,4 +1,5 @@
-//! `PING`, `ECHO`, `AUTH`, `HELLO`, `SELECT`, `QUIT`, `RESET`, and the flags that cluster clients set.
+//! Connection commands: `PING`, `ECHO`, `AUTH`, `HELLO`, `SELECT`, `QUIT`, `RESET`, `ASKING`,
+//! `READONLY` and `READWRITE`.
 
 use super::rows::*;
 use crate::connection::{Close, ConnId, ReplyMode};
@@ -46,7 +47,8 @@ fn select(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 const WRONG_PASS: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
-/// Lets the client in, or refuses. `command`: as the client wrote it.
+/// Authenticates the client. On failure, logs the attempt, replies with an error and returns
+/// `false`. `command` is the command name as the client sent it.
 fn authenticate(
     ex: &mut Executor,
     id: ConnId,
@@ -182,7 +184,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 pub(super) const NAME_ERROR: &str =
     "ERR Client names cannot contain spaces, newlines or special characters.";
 
-/// Names are shown in lines of `CLIENT LIST`: printable and without spaces.
+/// Returns whether `name` is printable ASCII without spaces, as the `CLIENT LIST` format requires.
 pub(super) fn valid_name(name: &[u8]) -> bool {
     name.iter().all(|c| (b'!'..=b'~').contains(c))
 }
@@ -198,7 +200,7 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .core
             .reply_error(id, "ERR can only reset normal client connections");
     }
-    // As behind `CLIENT REPLY ON`.
+    // Leaving `CLIENT REPLY OFF` follows the same rule as in `CLIENT REPLY ON`.
     let may_answer =
         ex.core.conns[id].reply != ReplyMode::Off || ex.core.may_speak_of_silent_writes(id);
     ex.discard(id);
@@ -242,7 +244,7 @@ fn readwrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -1,4 +1,5 @@
-//! `DEBUG`: what tests need. Refused unless `enable-debug-command` allows it.
+//! The `DEBUG` command, which provides hooks for tests. It is rejected unless
+//! `enable-debug-command` allows it.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -105,7 +106,8 @@ const HELP: &[&str] = &[
     "    Do nothing for so many seconds.",
 ];
 
-/// Each group of subcommands hands those that it does not know to the next.
+/// Implements `DEBUG`. The subcommands are split over a chain of functions, each of which passes
+/// unknown subcommands to the next.
 fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let words: Vec<Vec<u8>> = argv[1..].iter().map(|a| a.to_ascii_lowercase()).collect();
     let words: Vec<&[u8]> = words.iter().map(|w| &w[..]).collect();
@@ -119,7 +121,7 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 ex.core.sleep(Duration::from_secs_f64(s));
                 write::ok(ex.core.out(id));
             }
-            // As Valkey reads what is no number.
+            // Valkey treats a non-numeric argument as zero.
             _ => write::ok(ex.core.out(id)),
         },
         [b"config-rewrite-force-all"] => match super::config::rewrite_file(ex, true) {
@@ -148,7 +150,8 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             }
         },
         [b"replicate", _, ..] => {
-            // A shard's log takes only what its members can execute.
+            // Skip this in a durable shard, whose log may only contain commands that all members
+            // can execute.
             if !ex.core.shard.journal.gates_replies() {
                 ex.append_to_stream(&argv[2..]);
             }
@@ -190,10 +193,10 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// What is about the cluster. `words`: the arguments in lower case.
+/// Handles the cluster subcommands. `words` holds the arguments in lowercase.
 fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
-        // The bus is the control thread's.
+        // The control thread owns the cluster bus, so these are deferred to it.
         [
             b"drop-cluster-packet-filter"
             | b"close-cluster-link-on-packet-drop"
@@ -230,14 +233,16 @@ fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     }
 }
 
-/// What saves, loads or fills the keyspace.
+/// Handles the subcommands that save, load or populate the keyspace.
 fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
-        // Half of the keys would be saved as if they were all, or what is being loaded be lost.
+        // During a load, these would save a partial dataset as if it were complete, or discard the
+        // data being loaded.
         [b"reload" | b"loadaof" | b"populate", ..] if ex.is_loading() => {
             ex.core.reply_error(id, LOADING);
         }
-        // It is no write by its flags. Slots are about to leave, or another node is to lead.
+        // `DEBUG` is not flagged as a write, so check here whether writes are paused for a slot
+        // migration or leadership transfer.
         [b"populate", ..] if ex.core.shard.served.is_paused() => {
             ex.core
                 .reply_error(id, "TRYAGAIN Writes are waiting on this node");
@@ -269,7 +274,8 @@ fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
             };
             let bytes = (count as usize).saturating_mul(size as usize + 64);
             if ex.core.shard.journal.gates_replies() {
-                // A shard that follows a primary has the primary's keys and no others.
+                // A shard that replicates an external primary must contain only that primary's
+                // keys.
                 if ex.core.shard.journal.serving().is_none() || ex.following.has_primary() {
                     return ex.core.reply_error(id, NOT_A_PRIMARY);
                 }
@@ -285,7 +291,7 @@ fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     }
 }
 
-/// What describes keys and values.
+/// Handles the subcommands that inspect keys and values.
 fn of_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
         [b"digest"] => {
@@ -316,7 +322,7 @@ fn of_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
                 .zip(ex.core.engine.value_info(db, argv[2]));
             match known {
                 Some((key, value)) => {
-                    // The time of the last access, as many bits of it as Valkey keeps.
+                    // The last access time, truncated below to the 24 bits of Valkey's LRU clock.
                     let accessed_s =
                         (ex.core.now.unix_ms() / 1000).saturating_sub(u64::from(key.idle_s));
                     let serialized = match fast {
@@ -381,7 +387,7 @@ fn of_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     }
 }
 
-/// What switches something on or off.
+/// Handles the subcommands that set test switches.
 fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
         [b"set-active-expire", n] => {
@@ -429,7 +435,7 @@ fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
             Some(_) => ex.core.reply_error(id, "ERR Value must be 0 or 1"),
             None => ex.core.reply_error(id, NOT_AN_INTEGER),
         },
-        // There is one way of packing elements here, whatever their size.
+        // Validated but ignored: list elements are packed the same way regardless of size.
         [b"quicklist-packed-threshold", size] => {
             const BYTES_MAX: u64 = (4 << 30) - (1 << 20);
             let size = std::str::from_utf8(size).ok().and_then(parse_memory);
@@ -441,8 +447,8 @@ fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
                 ),
             }
         }
-        // What these are about is not here: tables that are resized as a whole, clients that
-        // others hold on to, children of the process.
+        // Accepted and ignored. These control Valkey mechanisms that Holdfast does not have:
+        // whole-table resizing, protected clients and child processes.
         [
             b"dict-resizing"
             | b"hashtable-can-abort-shrink"
@@ -478,7 +484,7 @@ const TOO_MUCH: &str = "ERR These keys are more than 'durability-max-write-size'
 const NOT_RESTARTED: &str = "ERR failed to restart the server. Check server logs.";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
-/// Ends the process in order. The program then begins anew in its place, with the same command line.
+/// Shuts down gracefully, then re-executes the program with the same command line.
 fn restart(ex: &mut Executor, id: ConnId, delay: Duration) {
     if ex.core.config.file().is_some()
         && let Err(error) = super::config::rewrite_file(ex, false)
@@ -493,12 +499,13 @@ fn restart(ex: &mut Executor, id: ConnId, delay: Duration) {
     };
     ex.begin_shutdown(options, Some(id));
     if ex.core.ending() == Ending::Running {
-        // The client has been told.
+        // The shutdown failed, and the client has already received the error.
         ex.core.switches.restart_after = None;
     }
 }
 
-/// Prints what is known of a value that is encoded in this way.
+/// Prints the size of the value at `key` to stdout. Replies with an error unless the value has the
+/// given encoding.
 fn encoded(ex: &mut Executor, id: ConnId, encoding: &[u8], key: &[u8]) {
     let db = ex.core.conns[id].db;
     let Some(info) = ex.core.key_info(db, key, Mode::Apply) else {
@@ -515,7 +522,7 @@ fn encoded(ex: &mut Executor, id: ConnId, encoding: &[u8], key: &[u8]) {
         info.value_bytes,
         key = String::from_utf8_lossy(key)
     );
-    // Where nothing can be printed, nobody looks.
+    // This is only debug output, so ignore write errors.
     let _ = std::io::stdout().lock().write_all(text.as_bytes());
     let mut name = encoding;
     name[..1].make_ascii_uppercase();
@@ -525,8 +532,8 @@ fn encoded(ex: &mut Executor, id: ConnId, encoding: &[u8], key: &[u8]) {
     );
 }
 
-/// `count` keys named `prefix:n`; those that are there stay. Values are filled up with zero bytes to `size`, if that is
-/// given.
+/// Creates `count` keys named `prefix:n`, skipping existing ones. If `size` is nonzero, values are
+/// truncated or zero-padded to that length.
 fn populate(ex: &mut Executor, id: ConnId, prefix: &[u8], count: u64, size: usize) {
     let db = ex.core.conns[id].db;
     let logs = ex.core.shard.journal.gates_replies();
@@ -541,7 +548,8 @@ fn populate(ex: &mut Executor, id: ConnId, prefix: &[u8], count: u64, size: usiz
             value.resize(size, 0);
         }
         if logs {
-            // The other members get the keys, too: later commands are about them.
+            // Replicate the keys to the other members, since later logged commands may refer to
+            // them.
             ex.core.execute_quietly(db, &[b"SET", &key, &value]);
             continue;
         }
@@ -599,7 +607,7 @@ fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
         b"string" => write::bulk(out, b"Hello World"),
         b"integer" => write::int(out, 12345),
         b"double" => {
-            // What Valkey's clients test with.
+            // Valkey's client tests expect this value.
             #[expect(clippy::approx_constant)]
             write::double(out, proto, 3.141)
         },
@@ -620,7 +628,7 @@ fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
             }
         }
         b"push" if proto == holdfast_resp::Proto::Resp3 => {
-            // Messages come behind the reply of the command.
+            // Push messages follow the reply to the command.
             write::bulk(out, b"Some real reply following the push reply");
             write::push(out, proto, 2);
             write::bulk(out, b"server-cpu-usage");
@@ -648,7 +656,7 @@ fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "debug",

@@ -1,4 +1,4 @@
-//! `INFO`.
+//! The `INFO` command.
 
 use super::info_stats;
 use super::memory::Overview;
@@ -17,31 +17,32 @@ use std::fmt::Write;
 use std::io;
 use std::path::PathBuf;
 
-/// Where the primary of this replica is.
+/// Returns the host and port of this replica's primary.
 pub(super) fn primary_endpoint(ex: &Executor) -> Option<(String, u16)> {
     let routing = ex.core.shard.routing.as_ref()?;
     let primary = match routing.primary? {
-        // A witness follows nobody. In a cluster it names itself, so that clients leave it alone.
+        // A witness has no primary of its own. In cluster mode it reports itself, so that clients
+        // do not use it. Otherwise, report the owner of the slots.
         me if me == routing.me && !ex.core.settings.mode.is_cluster() => routing.owner(0)?,
         primary => routing.endpoint(&primary)?,
     };
     Some(primary.place())
 }
 
-/// A part of the text.
+/// A section of the `INFO` output.
 struct Section {
     name: &'static str,
     title: &'static str,
-    /// Which requests have it beside those that name it.
+    /// When the section is included without being requested by name.
     shown: Shown,
     write: fn(&Executor, &mut String),
 }
 
 #[derive(PartialEq)]
 enum Shown {
-    /// Plain `INFO`, and `INFO all`.
+    /// Included in plain `INFO` and in `INFO all`.
     Always,
-    /// `INFO all`
+    /// Included in `INFO all`.
     WithAll,
     WhenNamed,
 }
@@ -60,10 +61,10 @@ const fn section(
     }
 }
 
-/// The section whose lines only the control thread knows.
+/// Title of the section that the control thread fills in.
 const CLUSTER_INFO: &str = "Cluster Info";
 
-/// The sections, in order.
+/// All sections, in output order.
 const SECTIONS: &[Section] = &[
     section("server", "Server", Shown::Always, server),
     section("tls", "TLS", Shown::WithAll, tls),
@@ -112,12 +113,13 @@ const SECTIONS: &[Section] = &[
     section("debug", "Debug", Shown::WhenNamed, info_stats::debug),
 ];
 
-/// The text of some sections, without the lines of `# Cluster Info`.
+/// Renders the `wanted` sections, leaving the body of `# Cluster Info` empty.
 pub fn text(ex: &Executor, wanted: &[String]) -> String {
     parts(ex, wanted).0
 }
 
-/// The text of some sections, and where in it the lines of `# Cluster Info` belong, if that is one of them.
+/// Renders the `wanted` sections. If they include `# Cluster Info`, also returns the offset at
+/// which to insert its body.
 fn parts(ex: &Executor, wanted: &[String]) -> (String, Option<usize>) {
     let mut gap = None;
     let all = wanted
@@ -143,7 +145,7 @@ fn parts(ex: &Executor, wanted: &[String]) -> (String, Option<usize>) {
         }
     }
     for (title, lines) in boxed::modules().iter().filter_map(|module| module.info) {
-        // As in Valkey, plain `INFO` only names the modules.
+        // As in Valkey, plain `INFO` lists the modules but omits their sections.
         if all || wanted.iter().any(|w| w == "modules" || w == title) {
             let gap = if out.is_empty() { "" } else { "\r\n" };
             let _ = write!(out, "{gap}# {title}\r\n{}", lines());
@@ -176,13 +178,13 @@ fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let wanted: Vec<String> = argv[1..]
         .iter()
         .map(|w| match String::from_utf8_lossy(w).to_ascii_lowercase() {
-            // As Valkey calls it among the sections of plain `INFO`.
+            // Valkey's name for this section among the default sections.
             w if w == "module_list" => "modules".to_owned(),
             w => w,
         })
         .collect();
     let (text, gap) = parts(ex, &wanted);
-    // A transaction cannot wait for another thread.
+    // A transaction cannot wait for the control thread, so it gets an empty cluster section.
     if let Some(at) = gap
         && ex.core.settings.mode.is_cluster()
         && !ex.core.is_executing_transaction()
@@ -199,16 +201,17 @@ fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 /// Writes `name:value` lines.
 macro_rules! lines {
     ($out:expr, $($name:literal = $value:expr,)*) => {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         $(let _ = write!($out, concat!($name, ":{}\r\n"), $value);)*
     };
 }
 pub(super) use lines;
 
-/// Where the program is, also when a new build has taken its place: the system marks the path then.
+/// Returns the path of the executable. Strips the ` (deleted)` suffix that Linux appends after the
+/// binary has been replaced.
 ///
 /// # Errors
-/// The system does not say it.
+/// Fails if the operating system cannot provide the path.
 pub fn executable() -> io::Result<PathBuf> {
     let path = std::env::current_exe()?;
     let unmarked = path
@@ -247,7 +250,7 @@ fn server(ex: &Executor, out: &mut String) {
         "arch_bits" = usize::BITS,
         "monotonic_clock" = ex.core.observer.clock(),
         "multiplexing_api" = "epoll",
-        // As Valkey says it when another compiler has made it.
+        // The value that Valkey reports when it is not built with GCC.
         "gcc_version" = "0.0.0",
         "process_id" = std::process::id(),
         "process_supervised" = ex.core.host.supervised_by(&ex.core.config),
@@ -282,14 +285,14 @@ fn server(ex: &Executor, out: &mut String) {
     listeners(ex, out);
 }
 
-/// The I/O threads, if there are any.
+/// Returns the statistics of each I/O thread.
 pub(super) fn io_threads(ex: &Executor) -> Vec<crate::core::host::IoThreadStats> {
     ex.io_threads
         .as_ref()
         .map_or_else(Vec::new, |stats| stats())
 }
 
-/// What clients can connect to.
+/// Writes one line for each listening socket type.
 fn listeners(ex: &Executor, out: &mut String) {
     let mut n = 0;
     let mut listener = |name: &str, binds: &str, port: i64| {
@@ -343,7 +346,7 @@ fn tls(ex: &Executor, out: &mut String) {
             Some(c) => (c.serial, (c.expires_s - now_s).max(0)),
             None => ("none".into(), 0),
         };
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             out,
             "tls_{name}_cert_serial:{serial}\r\ntls_{name}_cert_expires_in_seconds:{expires}\r\n"
@@ -371,7 +374,7 @@ fn clients(ex: &Executor, out: &mut String) {
     };
     let blocked = waiting + ex.core.conns.iter().filter(parked).count();
     let pause = ex.core.pause();
-    // Each node has a connection to every other one.
+    // The bus has one inbound and one outbound connection per other node.
     let nodes = ex.core.shard.routing.as_ref().map_or(0, |r| r.nodes);
     lines!(
         out,
@@ -519,7 +522,8 @@ fn persistence(ex: &Executor, out: &mut String) {
     let seconds = |s: Option<u64>| s.map_or(-1, |s| s as i64);
     let word = |ok: bool| if ok { "ok" } else { "err" };
     let log = &ex.aof;
-    // A durable node reads its shard's log. Clients look here before they send anything.
+    // Report log replay on a durable node as loading too. Clients check this field before they send
+    // commands.
     let refusal = ex.core.shard.journal.refusal(false);
     let reads_log = refusal.is_some_and(|text| text.starts_with("LOADING "));
     let reads_file = loading.is_some_and(|l| !l.is_beside());
@@ -609,7 +613,7 @@ fn durability(ex: &Executor, out: &mut String) {
             "async"
         },
         "durability_role" = role,
-        // An older name for it.
+        // Legacy alias of `durability_role`.
         "durability_office" = role,
         "durability_term" = ex.core.shard.leadership.term().unwrap_or(0),
         "durability_position" = ex.core.shard.journal.position(),
@@ -652,11 +656,11 @@ fn durability(ex: &Executor, out: &mut String) {
     ex.core.shard.journal.info(out);
 }
 
-/// The scrub and the repair of this node's logs.
+/// Writes the scrub and repair status of this node's logs.
 fn damage(ex: &Executor, out: &mut String) {
     let mut logs = ex.witness_logs();
     logs.extend(ex.shard_status());
-    // The counters are those of the process, whichever log reports them.
+    // The scrub counters are process-wide, so any log reports the same values.
     let Some(scrub) = logs.first().map(|log| log.scrub) else {
         return;
     };
@@ -670,7 +674,7 @@ fn damage(ex: &Executor, out: &mut String) {
     );
 }
 
-/// The logs that this node keeps as a witness. A data node has none.
+/// Writes the status of the logs that this node stores as a witness. A data node has none.
 fn witness_logs(ex: &Executor, out: &mut String) {
     let (logs, failed) = (ex.witness_logs(), &ex.core.shard.health.failed_logs);
     let reopened = failed
@@ -692,8 +696,9 @@ fn witness_logs(ex: &Executor, out: &mut String) {
     }
 }
 
-/// Whom a Sentinel prefers when a primary is lost. It never chooses a 0: a durable shard would
-/// refuse to take over, and the Sentinel would wait for it in vain.
+/// Returns the replica priority that Sentinel uses to choose a new primary. A durable node reports
+/// 0, which Sentinel never promotes: the node would refuse the promotion and leave Sentinel
+/// waiting.
 fn priority(ex: &Executor) -> &str {
     match ex.core.settings.mode.is_durable() {
         true => "0",
@@ -701,7 +706,8 @@ fn priority(ex: &Executor) -> &str {
     }
 }
 
-/// What a replica says of its primary. The leader of a durable shard can be one, too.
+/// Writes a replica's fields about its primary. The leader of a durable shard can also be the
+/// replica of an external primary.
 fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
     let is_up = up.stage == Stage::Connected;
     lines!(
@@ -773,9 +779,9 @@ fn replication(ex: &Executor, out: &mut String) {
             "replica_announced" = 1,
         );
     }
-    // A Sentinel commands whoever is listed as `slave`. It would have a server outside of a durable
-    // shard take writes when the shard has another leader, and copy the shard again when clients
-    // have gone back to that server.
+    // List servers outside a durable shard as `follower`, because Sentinel reconfigures anything
+    // listed as `slave`. It would promote such a server when the shard changes leader, and make it
+    // replicate the shard again after clients have moved back to it.
     let replicas = crate::followers::shown::replicas(&ex.core, &ex.followers);
     let (outside, members): (Vec<&Listed>, Vec<&Listed>) =
         replicas.iter().partition(|replica| replica.is_outside);
@@ -845,7 +851,7 @@ fn keyspace(ex: &Executor, out: &mut String) {
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "info",

@@ -1,4 +1,4 @@
-//! The sections of `INFO` about what the server has done, and how long it took.
+//! The statistics sections of `INFO`: counters, CPU time, and per-command and per-error statistics.
 
 use super::info::lines;
 use crate::core::observer::histogram::Histogram;
@@ -116,7 +116,7 @@ pub(super) fn cpu(ex: &Executor, out: &mut String) {
     }
 }
 
-/// A name without what has a meaning in these lines.
+/// Replaces the characters that are delimiters in the `INFO` format.
 fn safe(name: &str) -> String {
     name.replace(['#', ':', '\n', '\r'], "_")
 }
@@ -147,7 +147,7 @@ pub(super) fn errorstats(ex: &Executor, out: &mut String) {
     }
 }
 
-/// The percentiles that `latency-tracking-info-percentiles` names, in microseconds.
+/// Formats the percentiles listed in `latency-tracking-info-percentiles`, in microseconds.
 pub(super) fn percentiles(ex: &Executor, latency: &Histogram) -> String {
     let names = ex.core.config.get("latency-tracking-info-percentiles");
     let shown = names.split(' ').filter_map(|name| {

@@ -1,4 +1,4 @@
-//! `LATENCY`, and `MONITOR`.
+//! The `LATENCY` and `MONITOR` commands.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -9,12 +9,12 @@ use crate::executor::Executor;
 use holdfast_resp::{Proto, write};
 use std::fmt::Write;
 
-/// Columns of a graph.
+/// Width of a latency graph, in columns.
 const COLUMNS: usize = 80;
-/// Rows of a graph, each of as many steps as there are characters.
+/// Height of a latency graph, in rows. Each row has one level per character in `STEPS`.
 const ROWS: usize = 4;
 const STEPS: [char; 3] = ['_', 'o', '#'];
-/// Buckets of a histogram begin at this power of two of nanoseconds: a microsecond.
+/// The first histogram bucket ends at 2^10 ns, about one microsecond.
 const FIRST_POWER: u32 = 10;
 
 fn monitor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -69,7 +69,7 @@ fn latency_graph(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
-/// The samples of an event as columns of characters, with how long ago each was below it.
+/// Draws the samples of an event as an ASCII bar chart, with the age of each sample below its bar.
 fn graph(name: &str, series: &Series, now_s: u64) -> String {
     let values = || series.samples.iter().map(|s| s.ms);
     let (low, high) = (values().min().unwrap_or(0), values().max().unwrap_or(0));
@@ -155,7 +155,8 @@ fn latency_histogram(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// How many calls took at most so many microseconds, where that is more than took at most half as long.
+/// Writes a cumulative histogram with power-of-two bounds in microseconds. Buckets that add no
+/// calls are omitted.
 fn write_histogram(out: &mut Vec<u8>, proto: Proto, latency: &Histogram) {
     let mut before = 0;
     let rows: Vec<(u64, u64)> = latency
@@ -179,7 +180,7 @@ fn latency_doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
-/// What the samples say, and what could be done.
+/// Builds the `LATENCY DOCTOR` report: an analysis of the samples, followed by advice.
 fn report(ex: &Executor) -> String {
     let threshold_ms = ex.core.settings.observed.latency_ms;
     let events = ex.core.observer.latency.events();
@@ -195,7 +196,7 @@ fn report(ex: &Executor) -> String {
     let mut advice: Vec<String> = Vec::new();
     for (n, (name, series)) in events.enumerate() {
         let a = series.analysis(now_s);
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(
             out,
             "{}. {name}: {} latency spikes (average {}ms, mean deviation {}ms, period {:.2} sec). Worst all time event {}ms.",
@@ -236,7 +237,7 @@ fn advise(ex: &Executor, event: &str, threshold_ms: u64, advice: &mut Vec<String
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -1,4 +1,4 @@
-//! `MEMORY`.
+//! The `MEMORY` command and its subcommands.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -38,31 +38,32 @@ fn usage(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// What is known of the process's memory, in bytes.
+/// A breakdown of the process's memory usage, in bytes.
 pub(super) struct Overview {
     pub used: u64,
     pub peak: u64,
-    /// In use when the server had started.
+    /// Memory in use after startup.
     pub startup: u64,
     pub resident: u64,
-    /// Given out by the allocator, entries that are not in use now included.
+    /// Memory obtained from the allocator, including entries that are currently unused.
     pub allocated: u64,
-    /// Of clients that are no replicas.
+    /// Buffers of clients other than replicas.
     pub clients: u64,
-    /// Of replicas: what is on its way to them.
+    /// Buffers of replica connections.
     pub replicas: u64,
     pub backlog: u64,
-    /// What waits to be written to replicas.
+    /// Output not yet written to replicas.
     pub pending: u64,
-    /// Of the primary's stream: what has come before the file is loaded that it goes on behind.
+    /// Replication stream buffered from the primary until the preceding RDB file is loaded.
     pub ahead: u64,
-    /// What waits to be sent to other nodes of the cluster.
+    /// Messages queued for other cluster nodes.
     pub links: u64,
-    /// What the shard's log has in memory.
+    /// The in-memory part of the shard's log.
     pub log: u64,
-    /// What the keyspace's tables take beside their entries.
+    /// Overhead of the keyspace hash tables, excluding the entries.
     pub tables: u64,
-    /// Tables, clients, the buffers of replication and of logs, and what the empty server took.
+    /// Total non-dataset memory: hash tables, client, replication and log buffers, and startup
+    /// memory.
     pub overhead: u64,
     pub keys: u64,
 }
@@ -124,11 +125,11 @@ impl Overview {
     }
 }
 
-/// A pair of the reply of `MEMORY STATS`.
+/// A value in the `MEMORY STATS` reply.
 enum Figure {
     Int(u64),
     Ratio(f64),
-    /// A database's tables: of keys, of expiries.
+    /// Sizes of a database's key table and expiry table.
     Database(usize, usize),
 }
 
@@ -156,7 +157,7 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         ("functions.caches".into(), Int(functions as u64)),
     ];
     for db in 0..ex.core.engine.config().databases {
-        // A database that has had keys has a table.
+        // Only a database that has held keys has allocated a table.
         let bytes = ex.core.engine.table_bytes(db);
         if bytes > 0 {
             figures.push((format!("db.{db}"), Figure::Database(bytes, 0)));
@@ -216,9 +217,9 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     }
 }
 
-/// With less in use than this there is nothing to diagnose.
+/// Minimum memory usage for `MEMORY DOCTOR` to give a diagnosis.
 const DOCTOR_BYTES_MIN: u64 = 5 * 1024 * 1024;
-/// Output and query buffers of a client above this, on average, are worth a word.
+/// Average size of a client's output and query buffers above which `MEMORY DOCTOR` warns.
 const CLIENT_BYTES_MANY: u64 = 200 * 1024;
 
 fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -305,7 +306,7 @@ const EACH_SHARD: &[&str] = &[
     "response_policy:special",
 ];
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "memory",

@@ -1,4 +1,4 @@
-//! `MIGRATE`: checked here, carried out by the control thread.
+//! The `MIGRATE` command. It is validated here and executed by the control thread.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -33,14 +33,15 @@ fn migrate(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 const MOVED: Key = Key::RW.and(Key::ACCESS).and(Key::DELETE);
 
-/// The key, or those behind `KEYS`.
+/// Reports the key positions of `MIGRATE`: the single key argument, or the arguments after `KEYS`.
 fn migrate_keys(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     let mut i = 6;
     while let Some(word) = argv.get(i) {
         let is = |text: &str| word.eq_ignore_ascii_case(text.as_bytes());
         i += match () {
             () if is("KEYS") => {
-                // Both together are an error of syntax, and none is a key.
+                // Giving both a key and `KEYS` is a syntax error, so no keys are reported in that
+                // case.
                 if argv[3].is_empty() {
                     (i + 1..argv.len()).for_each(|key| found(key, MOVED));
                 }
@@ -54,7 +55,7 @@ fn migrate_keys(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     found(3, MOVED);
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "migrate",

@@ -1,6 +1,7 @@
-//! The server's own commands.
+//! Server commands, as opposed to the data commands that the engine implements.
 //!
-//! A row stands beside its function. Adding a command touches one place.
+//! Each command's table entry is in the same file as its handler, so adding a command changes only
+//! one place.
 
 mod acl;
 mod admin;
@@ -36,27 +37,29 @@ pub use info::{executable, text as info_text};
 use rows::ServerCommand;
 use std::sync::OnceLock;
 
-/// The table without renamed commands, and the server's functions. Made once a process.
+/// Returns the default command table, without renames, and the server command handlers. Built once
+/// per process.
 fn shared() -> &'static (Table, Vec<ServerFn>) {
     static SHARED: OnceLock<(Table, Vec<ServerFn>)> = OnceLock::new();
     SHARED.get_or_init(|| Table::of(server_tables(), &[]).unwrap_or_else(|e| panic!("{e}")))
 }
 
-/// The server's functions, by the numbers that [`Run::Server`] has.
+/// Returns the server command handlers, indexed by the number in [`Run::Server`].
 pub(crate) fn functions() -> &'static [ServerFn] {
     &shared().1
 }
 
 impl Table {
-    /// The table without renamed commands.
+    /// Returns the default table, without renamed commands.
     pub fn shared() -> &'static Table {
         &shared().0
     }
 
-    /// A table with `rename-command` pairs applied, in order; an empty new name removes the command.
+    /// Builds a table with the `rename-command` pairs applied in order. An empty new name removes
+    /// the command.
     ///
     /// # Errors
-    /// What is wrong with a pair, as Valkey says it.
+    /// Returns Valkey's error message for an invalid pair.
     pub fn build(renames: &[(String, String)]) -> Result<Table, &'static str> {
         Table::of(server_tables(), renames).map(|(table, _)| table)
     }
@@ -104,7 +107,7 @@ mod tests {
         assert_eq!(table.callable().len(), all);
     }
 
-    /// `COMMAND DOCS` leaves out what it cannot read.
+    /// `COMMAND DOCS` silently omits argument specs that it cannot parse.
     #[test]
     fn the_arguments_of_all_commands_can_be_read() {
         for entry in Table::shared().entries() {

@@ -1,4 +1,5 @@
-//! `MODULE`: there are the one for scripts, and those of value types. All belong to the server.
+//! The `MODULE` command. All modules are built in: the Lua scripting module and those that provide
+//! value types.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -7,7 +8,7 @@ use holdfast_config::NO_MODULES;
 use holdfast_engine::boxed;
 use holdfast_resp::{Proto, write};
 
-/// The list of modules, for `MODULE LIST` and `HELLO`.
+/// Writes the module list for `MODULE LIST` and `HELLO`.
 pub(super) fn write_list(out: &mut Vec<u8>, proto: Proto) {
     let modules = modules();
     write::array(out, modules.len());
@@ -24,7 +25,7 @@ pub(super) fn write_list(out: &mut Vec<u8>, proto: Proto) {
     }
 }
 
-/// Names and versions.
+/// Returns the name and version of each module.
 pub(super) fn modules() -> Vec<(&'static str, u32)> {
     let of_types = boxed::modules().iter().flat_map(|module| module.names);
     std::iter::once(&("lua", 1))
@@ -43,7 +44,7 @@ fn module_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return write::ok(ex.core.out(id));
     }
     tracing::warn!("{NO_MODULES}");
-    // Clients know this text.
+    // Clients match on this message.
     ex.core.reply_error(
         id,
         "ERR Error loading the extension. Please check the server logs.",
@@ -67,7 +68,7 @@ const CHANGES: Flags = flags([
     Flags::PROTECTED,
 ]);
 
-/// The row of a subcommand.
+/// Builds the table entry of a subcommand.
 const fn sub(
     name: &'static str,
     arity: i16,
@@ -91,7 +92,7 @@ const fn sub(
     Command::new(spec, run)
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
     CommandSpec {
         name: "module",

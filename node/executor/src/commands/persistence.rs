@@ -1,4 +1,4 @@
-//! `SAVE`, `BGSAVE`.
+//! The `SAVE`, `BGSAVE` and `BGREWRITEAOF` commands.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -6,10 +6,10 @@ use crate::executor::Executor;
 use crate::texts::LOADING;
 use holdfast_resp::write;
 
-/// Why the RDB file is not read or written at the end under `durability quorum`.
+/// Error for operations on RDB or append-only files that do not apply under `durability quorum`.
 pub(super) const KEPT_BY_LOG: &str =
     "ERR The log of the shard keeps the data of a node under durability quorum";
-/// Why `SAVE` is not executed there.
+/// Error for `SAVE` under `durability quorum`.
 const HOLDS_UP: &str =
     "ERR SAVE would hold up the shard of a node under durability quorum. Use BGSAVE";
 const NO_DATA: &str = "ERR A witness keeps no data";
@@ -18,7 +18,7 @@ fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.persist.is_enabled() {
         return ex.core.reply_error(id, HOLDS_UP);
     }
-    // As in Valkey, a file for replicas counts.
+    // As in Valkey, an RDB transfer to replicas counts as a background save.
     if ex.persist.is_saving() || ex.followers.transfer().is_some() {
         return ex
             .core
@@ -97,7 +97,7 @@ fn bgrewriteaof(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     } else if ex.persist.is_saving() || ex.core.is_executing_transaction() || !ex.aof.settles_soon()
     {
         ex.aof.schedule();
-        // It is asked for, and does not wait for what has failed before.
+        // An explicit request bypasses the backoff from earlier failures.
         ex.aof.forget_failures();
         tracing::info!("Background append only file rewriting scheduled.");
         write::simple(
@@ -117,7 +117,7 @@ fn bgrewriteaof(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     }
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

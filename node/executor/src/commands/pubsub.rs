@@ -1,6 +1,6 @@
-//! `SUBSCRIBE` and `PUBLISH` in all their kinds, and `PUBSUB`.
+//! Pub/sub commands: all variants of `SUBSCRIBE`, `UNSUBSCRIBE` and `PUBLISH`, and `PUBSUB`.
 //!
-//! On a durable server the counts and lists include the subscribers at the other nodes.
+//! On a durable server, counts and lists include the subscribers on other nodes.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -10,7 +10,8 @@ use holdfast_engine::glob;
 use holdfast_resp::write;
 use std::collections::BTreeSet;
 
-/// The confirmation of one change: the word, the name, and how many subscriptions are left.
+/// Writes the confirmation of a subscribe or unsubscribe: the message type `word`, the channel or
+/// pattern name, and the client's current number of subscriptions.
 fn confirm(ex: &mut Executor, id: ConnId, word: &[u8], name: Option<&[u8]>, kind: Kind) {
     ex.core.current.note_push();
     let c = &mut ex.core.conns[id];
@@ -118,7 +119,7 @@ fn spublish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     publish_any(ex, id, argv, true);
 }
 
-/// The channels or patterns that have subscribers and for which `is_wanted` holds.
+/// Returns the channels or patterns that have subscribers on any node and satisfy `is_wanted`.
 fn subscribed(ex: &Executor, kind: Kind, is_wanted: impl Fn(&[u8]) -> bool) -> BTreeSet<&[u8]> {
     let elsewhere = ex.passing.peers.counts().flat_map(|it| it.of(kind).keys());
     let all = ex.listeners.channels.of(kind).keys().chain(elsewhere);
@@ -149,7 +150,7 @@ fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind)
         })
         .collect();
     let out = ex.core.out(id);
-    // Not a map, in RESP3 either.
+    // The reply is a flat array, even in RESP3.
     write::array(out, names.len() * 2);
     for (name, count) in names.iter().zip(counts) {
         write::bulk(out, name);
@@ -187,7 +188,7 @@ fn pubsub_numpat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::int(ex.core.out(id), n as i64);
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -1,4 +1,5 @@
-//! `SYNC`, `PSYNC`, `REPLCONF`: what followers say to a node under `durability async`. `REPLICAOF`, `FAILOVER`.
+//! Replication commands: `SYNC`, `PSYNC` and `REPLCONF`, which replicas send to their primary, and
+//! the administrative `REPLICAOF` and `FAILOVER`.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -9,7 +10,7 @@ use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
 use holdfast_resp::{parse_i64, write};
 
-/// Longest `REPLCONF ip-address`.
+/// Length limit for `REPLCONF ip-address`.
 const ADDRESS_BYTES_MAX: usize = 255;
 
 fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -30,8 +31,9 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(text) = ex.core.shard.journal.refusal(false) {
         return ex.core.reply_error(id, text);
     }
-    // A file can be had of any node with data; the stream behind it only of the one that leads.
-    // `valkey-cli --cluster backup` says `SYNC`, and no more. So does `valkey-cli --replica`.
+    // Any node with data can serve an RDB file, but only the leader can serve the replication
+    // stream after it. `valkey-cli --cluster backup` sends a bare `SYNC` and needs only the file,
+    // but `valkey-cli --replica` sends the same, so stream whenever possible.
     let has_file = ex.core.shard.journal.slots().is_some();
     let streams = ex.core.leads() && !ex.following.has_primary();
     let f = ex.followers.handshake(id);
@@ -44,8 +46,8 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         );
     }
     if ex.core.settings.mode.is_durable() && ex.following.has_primary() && !has_file {
-        // It may be the one that is followed. What that sends would come back to it, be sent again,
-        // and be logged here each time.
+        // The requester may be this shard's own primary. Its writes would then loop back to it and
+        // be logged here again on every round.
         return ex
             .core
             .reply_error(id, "NOMASTERLINK This shard follows a primary itself");
@@ -92,20 +94,22 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     ex.follow(id, asked);
 }
 
-/// The primary of this replica, which asks by this connection, makes way for it. Its stream goes
-/// on at `next`. `false`: refused.
+/// Handles `PSYNC FAILOVER`, with which this replica's primary asks it to take over. `next` is the
+/// next offset in the primary's stream. Replies with an error and returns `false` if the request is
+/// rejected.
 fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
     let name = String::from_utf8_lossy(stream);
     tracing::info!("Failover request received for replid {name}.");
     let refusal = if !ex.core.follows() {
         "ERR PSYNC FAILOVER can't be sent to a master."
     } else if ex.core.settings.mode.is_cluster() {
-        // The cluster says whom this node follows. It would go on calling it a replica.
+        // The cluster state determines this node's primary, and would still list the node as a
+        // replica.
         "ERR PSYNC FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead."
     } else if !name.eq_ignore_ascii_case(ex.followers.id()) {
         "ERR PSYNC FAILOVER replid must match my replid."
     } else if ex.following.has_old_file_only(&ex.core, next) {
-        // The primary would give up its data for those.
+        // The primary would replace its data with this replica's stale data.
         "ERR PSYNC FAILOVER can't be sent to a replica that has started anew and lacks writes."
     } else {
         ex.replica_of_nobody();
@@ -117,7 +121,8 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
     false
 }
 
-/// `FAILOVER` for the primary of a durable server: another member takes its place. It is answered when that leads.
+/// Implements `FAILOVER` on the primary of a durable server by transferring leadership to another
+/// member. The reply is sent once that member leads.
 fn hand_server_over(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let text = match argv {
         _ if !ex.core.leads() => "ERR FAILOVER is not valid when server is a replica.",
@@ -141,7 +146,7 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return hand_server_over(ex, id, argv);
     }
     if ex.core.settings.mode.is_durable() {
-        // The shard would give its data up, and follow its own follower.
+        // The shard would discard its data and replicate from its own replica.
         return ex.core.reply_error(
             id,
             "ERR FAILOVER is not possible under durability quorum: replicas do not vote there",
@@ -215,7 +220,7 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// `9.1.2` as one number that can be compared.
+/// Packs a version such as `9.1.2` into one comparable number.
 fn version(text: &[u8]) -> Option<u32> {
     let text = std::str::from_utf8(text).ok()?;
     let mut parts = text.split('.').map(|p| p.parse::<u8>().ok());
@@ -251,7 +256,8 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             b"capa" => match value.to_ascii_lowercase().as_slice() {
                 b"eof" => f.takes_eof_mark = true,
                 b"psync2" => f.takes_new_id = true,
-                // What is behind the file may not be committed when the replica asks for it.
+                // Dual-channel sync is disabled under `durability quorum`: the stream after the RDB
+                // file may still be uncommitted when the replica requests it.
                 b"dual-channel" if ex.core.settings.mode.is_durable() => {}
                 b"dual-channel" if !ex.core.config.yes("dual-channel-replication-enabled") => {}
                 b"dual-channel" if !ex.core.config.yes("repl-diskless-sync") => {
@@ -261,7 +267,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 _ => {}
             },
             b"ack" => {
-                // Never answered.
+                // `REPLCONF ACK` gets no reply.
                 let synced = match argv {
                     [_, _, _, word, synced, ..] if word.eq_ignore_ascii_case(b"fack") => {
                         parse_i64(synced).and_then(|n| u64::try_from(n).ok())
@@ -376,7 +382,8 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         if ex.replica_of_nobody() {
             tracing::info!("PRIMARY MODE enabled (user request from '{client}')");
         }
-        // Where a log says so, the reply waits for that, also if somebody has asked for it before.
+        // In a durable shard, hold the reply until the change is committed, even if an earlier
+        // command made it.
         ex.core.note_written();
         return write::ok(ex.core.out(id));
     }
@@ -403,7 +410,7 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -1,4 +1,4 @@
-//! What the rows of the server's commands are written with, and what their functions share.
+//! Helpers for defining server command table entries, and utilities shared by their handlers.
 
 pub(super) use crate::executor::ServerFn;
 pub(super) use holdfast_engine::spec::{Channels, databases_at};
@@ -8,7 +8,7 @@ use crate::connection::ConnId;
 use crate::executor::Executor;
 use holdfast_resp::parse_i64;
 
-/// A union of flags.
+/// Returns the union of the given flags.
 pub(super) const fn flags<const N: usize>(of: [Flags; N]) -> Flags {
     let mut all = Flags::NONE;
     let mut i = 0;
@@ -19,7 +19,7 @@ pub(super) const fn flags<const N: usize>(of: [Flags; N]) -> Flags {
     all
 }
 
-/// A union of categories.
+/// Returns the union of the given ACL categories.
 pub(super) const fn acl<const N: usize>(of: [Acl; N]) -> Acl {
     let mut all = Acl::NONE;
     let mut i = 0;
@@ -30,13 +30,14 @@ pub(super) const fn acl<const N: usize>(of: [Acl; N]) -> Acl {
     all
 }
 
-/// The function of a container: its subcommands are found before it is called.
+/// The handler of a container command. Subcommands are resolved before dispatch, so it only runs
+/// for an unknown subcommand.
 pub(super) const CONTAINER: ServerFn = crate::path::dispatch::unknown_subcommand;
 
-/// A row of a server command.
+/// The command table entry of a server command.
 pub type ServerCommand = Command<ServerFn>;
 
-/// `<CONTAINER> HELP`.
+/// Implements `<CONTAINER> HELP` from the container's subcommand entries.
 pub(super) fn help(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let table = ex.core.table;
     let entry = table.find(argv).and_then(|entry| entry.parent);
@@ -45,7 +46,7 @@ pub(super) fn help(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     holdfast_engine::docs::write_help(ex.core.out(id), container.spec, subcommands);
 }
 
-/// The reply of `<CONTAINER> HELP` for words that are no subcommands.
+/// Writes a `HELP` reply from `lines`, for commands whose subcommands are not in the table.
 pub(super) fn reply_help(out: &mut Vec<u8>, container: &str, lines: &[&str]) {
     use holdfast_resp::write;
     write::array(out, lines.len() + 1);
@@ -56,10 +57,10 @@ pub(super) fn reply_help(out: &mut Vec<u8>, container: &str, lines: &[&str]) {
     lines.iter().for_each(|line| write::simple(out, line));
 }
 
-/// How long to wait, in milliseconds; 0 is without limit.
+/// Parses a timeout in milliseconds. 0 means no timeout.
 ///
 /// # Errors
-/// What is wrong with the argument.
+/// Returns the error reply if the argument is invalid.
 pub(super) fn timeout_ms(ex: &Executor, arg: &[u8]) -> Result<u64, &'static str> {
     let ms = parse_i64(arg).ok_or("ERR timeout is not an integer or out of range")?;
     let ms = u64::try_from(ms).map_err(|_| "ERR timeout is negative")?;
@@ -69,7 +70,8 @@ pub(super) fn timeout_ms(ex: &Executor, arg: &[u8]) -> Result<u64, &'static str>
     }
 }
 
-/// The error for a subcommand with a number of arguments that its arity allows and it does not.
+/// Replies with the error for a subcommand whose argument count passes the arity check but is still
+/// invalid.
 pub(super) fn wrong_arguments(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
     let name = String::from_utf8_lossy(argv[0]).to_ascii_uppercase();

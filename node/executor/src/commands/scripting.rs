@@ -1,4 +1,4 @@
-//! `EVAL`, `SCRIPT`, `FCALL`, `FUNCTION` and their kind.
+//! Scripting commands: `EVAL`, `FCALL` and their variants, `SCRIPT` and `FUNCTION`.
 
 use super::rows::*;
 use crate::connection::{Close, ConnId};
@@ -13,7 +13,8 @@ use holdfast_resp::write;
 use holdfast_script::{FLAGS, sha1};
 use holdfast_shard::entry::Level;
 
-/// As Redis has it. Valkey leaves the second sentence out, and some libraries for locks compare all of it.
+/// Uses Redis's wording. Valkey omits the second sentence, but some lock libraries compare the
+/// whole message.
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 const NOTHING_FORKED: &str = "ERR Nothing is forked here: use SCRIPT DEBUG SYNC (valkey-cli --ldb-sync-mode), which stops all clients";
@@ -28,7 +29,8 @@ fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     let scripting = ex.core.is_scripting(id);
     let c = &mut ex.core.conns[id];
     if c.script_debug.is_refused() || c.script_debug.is_on() && !scripting {
-        // No session has begun, and the client must not take the error for its first words.
+        // No debug session was started. Send `<endsession>` first, so that the client does not
+        // mistake the error for debugger output.
         c.script_debug.set(false);
         let end = b"*1\r\n+<endsession>\r\n";
         c.out.buf.splice(start..start, end.iter().copied());
@@ -130,7 +132,7 @@ fn script_show(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Whether the word behind `FLUSH` is one.
+/// Returns whether the optional argument after `FLUSH` is a valid mode.
 fn is_flush_mode(argv: &[&[u8]]) -> bool {
     match argv {
         [_, _] => true,
@@ -184,7 +186,7 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// A change of the functions is an effect.
+/// Emits a change to the function libraries as an effect.
 fn propagate(ex: &mut Executor, argv: &[&[u8]]) {
     ex.core.fx.begin_unit();
     ex.core.fx.propagate(0, argv);
@@ -192,7 +194,7 @@ fn propagate(ex: &mut Executor, argv: &[&[u8]]) {
     ex.core.fx.add_dirty(1);
 }
 
-/// Refuses a change of functions that an older member of the shard does not know.
+/// Returns whether all shard members support function changes. If not, replies with an error.
 fn may_change(ex: &mut Executor, id: ConnId) -> bool {
     let level = ex.core.shard.journal.level();
     let may = level.is_none_or(|level| level >= Level::FUNCTIONS);
@@ -203,7 +205,8 @@ fn may_change(ex: &mut Executor, id: ConnId) -> bool {
     may
 }
 
-/// Whether loading takes longer than Valkey lets it: nothing else is done meanwhile.
+/// Returns a check for whether loading a library has exceeded Valkey's time limit. The limit is
+/// needed because loading blocks the executor.
 fn is_late(observer: &Observer) -> impl FnMut() -> bool {
     const LOADING_NS_MAX: u64 = 500_000_000;
     let begun_ns = observer.now_ns();
@@ -237,12 +240,12 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Err(text) => return ex.core.reply_error(id, &format!("ERR {text}")),
     };
     if ex.core.engine.catalog.put(Library, code).is_err() {
-        // Its name was read above.
+        // Should not happen: the library name was already parsed above.
         return ex.core.reply_error(id, "ERR Invalid library metadata");
     }
     ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
-    // A replica that takes writes may have a library of this name, and keeps it then, as in
-    // Valkey. The members of a durable shard are all alike.
+    // A writable replica may have its own library with this name, and keeps it as in Valkey. The
+    // members of a durable shard never diverge, so `REPLACE` is always safe there.
     match replaces || ex.core.shard.journal.gates_replies() {
         true => propagate(ex, &Library.load(code)),
         false => propagate(ex, &[b"FUNCTION", b"LOAD", code]),
@@ -347,7 +350,7 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         propagate(ex, &Library.flush());
     }
     for code in &all {
-        // Its name was read when it was loaded.
+        // Cannot fail: the name was parsed when the library was loaded.
         let named = ex.core.engine.catalog.put(Library, code);
         debug_assert!(named.is_ok());
         propagate(ex, &Library.load(code));
@@ -436,7 +439,7 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         return ex.core.reply_error(id, text);
     }
     let counts = match paused {
-        // Its interpreter is in use.
+        // The running function holds the interpreter, so the libraries cannot be refreshed.
         Some(_) => ex.scripts.loaded.counts(),
         None => {
             ex.scripts.follow_functions(&mut ex.core);
@@ -508,7 +511,7 @@ const fn keys(flags: Key) -> KeySpec {
 const WRITTEN: KeySpec = keys(Key::RW.and(Key::ACCESS).and(Key::UPDATE));
 const READ: KeySpec = keys(Key::RO.and(Key::ACCESS));
 
-/// The row of a command that runs something.
+/// Builds the table entry of a command that runs a script or function.
 const fn runs(
     name: &'static str,
     flags: Flags,
@@ -537,7 +540,7 @@ const BY_TEXT: &str = "script numkeys:int [key:key...] [arg...]";
 const BY_SHA: &str = "sha1 numkeys:int [key:key...] [arg...]";
 const BY_NAME: &str = "function numkeys:int [key:key...] [arg...]";
 
-/// The row of a subcommand.
+/// Builds the table entry of a subcommand.
 const fn sub(
     name: &'static str,
     arity: i16,
@@ -572,7 +575,7 @@ const ON_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_s
 const ON_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 const ON_ONE: &[&str] = &["request_policy:all_shards", "response_policy:one_succeeded"];
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     runs(
         "eval",

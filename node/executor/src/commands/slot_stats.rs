@@ -1,4 +1,4 @@
-//! `CLUSTER SLOT-STATS`.
+//! The `CLUSTER SLOT-STATS` command.
 
 use crate::connection::ConnId;
 use crate::core::observer::SlotTraffic;
@@ -9,11 +9,11 @@ use holdfast_resp::{Proto, parse_i64, write};
 const BAD_SLOT: &str = "ERR Invalid or out of range slot";
 const BAD_LIMIT: &str = "ERR Limit has to lie in between 1 and 16384 (maximum number of slots).";
 
-/// One slot of this node's shard.
+/// Statistics for one slot of this node's shard.
 struct SlotStats {
     slot: u16,
     keys: u64,
-    /// What is counted only when asked for.
+    /// CPU and network counters, present only if slot statistics are enabled.
     traffic: Option<SlotTraffic>,
 }
 
@@ -66,7 +66,7 @@ pub(super) fn slot_stats(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Those of the slots that this node's shard has.
+/// Returns statistics for the given slots, skipping those that this node's shard does not own.
 fn stats_of(ex: &Executor, slots: impl Iterator<Item = u16>) -> Vec<SlotStats> {
     let Some(routing) = &ex.core.shard.routing else {
         return Vec::new();
@@ -136,7 +136,7 @@ fn ordered(ex: &Executor, metric: &[u8], options: &[&[u8]]) -> Result<Vec<SlotSt
             return Err("ERR Multiple filters of the same type are disallowed.".into());
         }
     }
-    // Equal ones stay in order of their slots.
+    // The sort is stable, so ties stay in slot order.
     all.sort_by_key(|s| {
         let n = s.figures()[metric].1;
         if descending.unwrap_or(true) {

@@ -1,4 +1,4 @@
-//! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
+//! Transaction commands: `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 
 use super::rows::*;
 use crate::connection::{ConnId, Multi};
@@ -37,7 +37,7 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .reply_error(id, "ERR WATCH inside MULTI is not allowed");
     }
     ex.core.conns[id].transaction.on_watch_command();
-    // What is broken already cannot become whole.
+    // If a watched key has already changed, `EXEC` will fail anyway, so skip the new keys.
     if !ex.core.conns[id].transaction.is_watch_broken() {
         for key in &argv[1..] {
             ex.listeners.watchers.watch(&mut ex.core, id, key);
@@ -52,7 +52,7 @@ fn unwatch(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     write::ok(ex.core.out(id));
 }
 
-/// The rows of this file.
+/// The command table entries for this module.
 pub(super) const COMMANDS: &[ServerCommand] = &[
     Command::new(
         CommandSpec {

@@ -6,19 +6,19 @@ use holdfast_config::OutputLimit;
 /// times are milliseconds of the monotonic clock.
 #[derive(Debug)]
 pub struct Activity {
-    /// When it last sent something, or took a part of a reply, by the monotonic clock in
-    /// milliseconds.
+    /// When the client last sent input or consumed output, in monotonic milliseconds.
     last_seen_ms: u64,
-    /// Bytes of a command and of replies that were on their way at the last look.
+    /// Buffered input plus unsent output at the last periodic check, in bytes. A change counts as
+    /// activity.
     in_transit: usize,
     /// The value of `bytes_out` at the last [`Activity::sample`].
     bytes_out_seen: u64,
-    /// When it was found to have got something since the look before, by the monotonic clock in
+    /// Time of the last periodic check that saw new output to the client, in monotonic
     /// milliseconds.
     answered_ms: u64,
-    /// Since when its output has been above the soft limit.
+    /// When the output buffer first exceeded the soft limit, if it is still above it.
     soft_limit_since_ms: Option<u64>,
-    /// The last command, as an id of the command table.
+    /// Command table ID of the last command.
     last_command: u16,
     commands: u64,
     bytes_in: u64,

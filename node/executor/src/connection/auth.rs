@@ -6,9 +6,9 @@ use holdfast_acl::UserId;
 #[derive(Debug)]
 pub struct Auth {
     user: UserId,
-    /// Whether it may do more than authenticate.
+    /// Whether the client is authenticated.
     authenticated: bool,
-    /// Whether it ever was.
+    /// Whether the client has ever been authenticated.
     was_authenticated: bool,
 }
 

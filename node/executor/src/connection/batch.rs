@@ -1,21 +1,21 @@
-//! Commands that another thread has read and found the ends of.
+//! Batches of commands that an I/O thread has read and parsed for the executor.
 
 use super::large_argument::{LargeArgument, put_together};
 use super::replies::Replies;
 use crate::table::Entry;
 use std::borrow::Cow;
 
-/// A buffer that has grown beyond this is not kept for the next time.
+/// Maximum capacity of a buffer that is kept for reuse.
 const KEEP_BYTES: usize = 64 * 1024;
 
-/// A command found in the bytes of a batch.
+/// A parsed command within a batch.
 #[derive(Clone, Copy)]
 pub struct Framed {
-    /// Its row, if there is such a command.
+    /// The command table entry, or `None` for an unknown command.
     pub entry: Option<&'static Entry>,
-    /// Where its arguments end among all.
+    /// End index of this command's arguments in the batch's `spans`.
     args_end: u32,
-    /// Where it ends in the bytes.
+    /// End offset of this command in the batch's `bytes`.
     pub end: u32,
 }
 
@@ -26,22 +26,23 @@ impl std::fmt::Debug for Framed {
     }
 }
 
-/// What has been read of one connection, and, on the way back, the replies.
+/// Input read from one connection. The same batch carries the replies back to the I/O thread.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// What has been read: first whole commands, then what was not looked at.
+    /// The input: complete commands, followed by any unparsed bytes.
     pub bytes: Vec<u8>,
-    /// Arguments of the first command that are not among the bytes.
+    /// Large arguments of the first command, which are stored outside `bytes`.
     pub large: Vec<LargeArgument>,
     pub commands: Vec<Framed>,
-    /// Their arguments, from where to where.
+    /// Start and end offsets in `bytes` of the arguments of all commands.
     spans: Vec<(u32, u32)>,
-    /// What is to be written.
+    /// The replies to write to the socket.
     pub replies: Replies,
 }
 
 impl Batch {
-    /// Adds a command whose arguments are parts of `data`, and which ends at `end` there.
+    /// Adds a command that ends at offset `end` in `data`. The arguments must be subslices of
+    /// `data`.
     pub fn push(&mut self, data: &[u8], argv: &[&[u8]], entry: Option<&'static Entry>, end: usize) {
         for arg in argv {
             let from = (arg.as_ptr() as usize - data.as_ptr() as usize) as u32;
@@ -54,7 +55,7 @@ impl Batch {
         });
     }
 
-    /// The arguments of a command.
+    /// Returns the arguments of command `i`.
     pub fn argv(&self, i: usize) -> impl Iterator<Item = &[u8]> {
         let begin = match i.checked_sub(1).and_then(|i| self.commands.get(i)) {
             Some(before) => before.args_end as usize,
@@ -71,7 +72,7 @@ impl Batch {
         })
     }
 
-    /// All that has been read.
+    /// Returns the complete input, with the large arguments reinserted.
     pub fn all_bytes(&self) -> Cow<'_, [u8]> {
         match self.large.is_empty() {
             true => Cow::Borrowed(&self.bytes),
@@ -79,7 +80,7 @@ impl Batch {
         }
     }
 
-    /// Empties it, to be used again.
+    /// Clears the batch for reuse.
     pub fn clear(&mut self) {
         match self.bytes.capacity() > KEEP_BYTES {
             true => self.bytes = Vec::new(),

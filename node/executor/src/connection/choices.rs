@@ -1,23 +1,23 @@
-//! What a client can choose about its replies, and the form in which its commands are kept.
+//! Per-client reply options, and the owned representation of a command.
 
-/// `CLIENT REPLY`
+/// The mode set by `CLIENT REPLY`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// Every command is answered.
+    /// Every command gets a reply.
     On,
     Off,
-    /// The next one is not.
+    /// Suppress the reply to the next command.
     SkipNext,
-    /// This one is not.
+    /// Suppress the reply to the current command.
     Skip,
 }
 
-/// `CLIENT DURABILITY`
+/// The mode set by `CLIENT DURABILITY`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DurabilityChoice {
     #[default]
     Server,
-    /// Replies wait for nothing.
+    /// Replies are sent without waiting for a commit.
     Async,
     /// Replies wait for the quorum.
     Quorum,

@@ -1,9 +1,10 @@
-//! Connections with something to be written, or to be closed: the driver looks at them when the turn is over.
+//! Tracks connections that have output to write or must be closed. The driver services them at the
+//! end of each turn (one iteration of the executor's event loop).
 
 use super::id::ConnId;
 use super::{Connection, Connections};
 
-/// Each is here once. Some may be gone.
+/// The list of dirty connections. It has no duplicates, but may contain IDs of closed connections.
 #[derive(Debug, Default)]
 pub(crate) struct Dirty(Vec<ConnId>);
 
@@ -32,7 +33,7 @@ impl Dirty {
         self.0.iter()
     }
 
-    /// Moves all of them to `into`, which is empty.
+    /// Moves all IDs to `into`, which must be empty, and clears their dirty flags.
     pub fn take(&mut self, conns: &mut Connections, into: &mut Vec<ConnId>) {
         std::mem::swap(&mut self.0, into);
         for id in into.iter() {
@@ -42,7 +43,7 @@ impl Dirty {
         }
     }
 
-    /// Takes those out that `is_wanted`.
+    /// Removes and returns the connections that satisfy `is_wanted`.
     pub fn take_some(
         &mut self,
         conns: &mut Connections,

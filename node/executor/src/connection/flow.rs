@@ -1,16 +1,16 @@
-//! What the executor and an I/O thread both know of one connection.
+//! Per-connection flow-control state shared between the executor and an I/O thread.
 
 use super::query::wants_less;
 use holdfast_queue::Bell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-/// What an I/O thread and the executor both look at, of one connection.
+/// Counters that an I/O thread publishes to the executor for one connection.
 #[derive(Debug, Default)]
 pub struct Flow {
-    /// Bytes written to the socket so far, of those that were handed over.
+    /// Total bytes that the I/O thread has written to the socket.
     written: AtomicU64,
-    /// The executor waits for there to be room.
+    /// Armed while the executor waits for the output to drain.
     full: Bell,
     query_len: AtomicUsize,
     query_capacity: AtomicUsize,
@@ -19,72 +19,75 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// For the I/O thread: so many more bytes were written. Returns whether the executor waits for that.
+    /// Records that the I/O thread wrote `n` more bytes. Returns whether the executor must be
+    /// woken.
     pub fn on_written(&self, n: usize) -> bool {
         let before = self.written.load(Ordering::Relaxed);
         self.written.store(before + n as u64, Ordering::Release);
         self.full.must_wake()
     }
 
-    /// For the I/O thread: what it has of a command.
+    /// Publishes the length and capacity of the I/O thread's query buffer.
     pub fn note_query(&self, len: usize, capacity: usize) {
         self.query_len.store(len, Ordering::Relaxed);
         self.query_capacity.store(capacity, Ordering::Relaxed);
     }
 
-    /// For the I/O thread: room in the buffer that it will send back for the next replies.
+    /// Publishes the capacity of the reply buffer that the I/O thread will return for reuse.
     pub fn note_reply_room(&self, capacity: usize) {
         self.reply_room.store(capacity, Ordering::Relaxed);
     }
 
-    /// Whether a TLS handshake is under way.
+    /// Returns whether a TLS handshake is in progress.
     pub fn is_handshaking(&self) -> bool {
         self.handshaking.load(Ordering::Relaxed)
     }
 
-    /// Says whether a TLS handshake is under way.
+    /// Sets whether a TLS handshake is in progress.
     pub fn set_handshaking(&self, on: bool) {
         self.handshaking.store(on, Ordering::Relaxed);
     }
 
-    /// Bytes written so far.
+    /// Returns the total number of bytes written.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
 
-    /// For the executor, before it looks at [`Flow::written`] and then waits.
+    /// Requests a wakeup on the next write. The executor must call this before it checks
+    /// [`Flow::written`] and waits.
     pub fn wait_for_room(&self) {
         self.full.lie_down();
     }
 
-    /// Length and capacity of the query buffer.
+    /// Returns the length and capacity of the I/O thread's query buffer.
     pub fn query(&self) -> (usize, usize) {
         let len = self.query_len.load(Ordering::Relaxed);
         (len, self.query_capacity.load(Ordering::Relaxed))
     }
 
-    /// Room in the buffer for replies that the I/O thread has.
+    /// Returns the capacity of the I/O thread's reply buffer.
     pub fn reply_room(&self) -> usize {
         self.reply_room.load(Ordering::Relaxed)
     }
 }
 
-/// What an I/O thread is to give back of a connection's buffers.
+/// A request for an I/O thread to shrink a connection's buffers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trim {
-    /// How long the client has been silent.
+    /// How long the client has been idle.
     pub idle_ms: u32,
-    /// The room that the buffer of replies is to have, if it is to be another one. 0: the client is silent, and nothing is to be kept for the next time.
+    /// New capacity of the reply buffer, or `None` to leave it unchanged. 0 frees the buffer of an
+    /// idle client.
     pub reply_room: Option<u32>,
 }
 
-/// The executor's side of it: whoever writes elsewhere.
+/// The executor's view of the I/O thread that writes a connection's output.
 #[derive(Debug)]
 pub(crate) struct Elsewhere {
     pub flow: Arc<Flow>,
-    /// Bytes that it has been given.
+    /// Total bytes handed to the I/O thread.
     pub given: u64,
-    /// What it is to be told.
+    /// A shrink request that has yet to be sent to the I/O thread.
     pub trim: Option<Trim>,
 }
 
@@ -97,13 +100,14 @@ impl Elsewhere {
         }
     }
 
-    /// Bytes that it has been given and has not written.
+    /// Returns the number of bytes handed to the I/O thread but not yet written.
     pub fn in_flight(&self) -> usize {
         self.given.saturating_sub(self.flow.written()) as usize
     }
 
-    /// Looks whether it has more than it needs. `smaller` says which room a buffer of replies should have instead of this one.
-    /// Returns whether it is to be told something.
+    /// Checks whether the I/O thread's buffers are oversized and, if so, queues a shrink request
+    /// and returns `true`. `smaller` maps the reply buffer's capacity to its new capacity, or to
+    /// `None` to keep it.
     pub fn look(&mut self, idle_ms: u64, smaller: impl Fn(usize) -> Option<usize>) -> bool {
         let (len, capacity) = self.flow.query();
         let reply_room = smaller(self.flow.reply_room());

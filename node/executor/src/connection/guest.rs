@@ -1,72 +1,78 @@
-//! A connection that stands for a client of another node.
+//! State of a forwarded client (`Guest`): a local connection that represents a client of another
+//! node, which forwards its commands here.
 
 use holdfast_ids::NodeId;
 
-/// Names a link of this node. The numbers of a kind are never used again.
+/// Identifies an inter-node link on this node. Numbers are never reused within a variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LinkId {
-    /// The executor has asked for it, and chosen the number.
+    /// An outbound link, requested and numbered by the executor.
     Dialled(u64),
-    /// Another node has connected. Whoever accepts connections chooses the number, from 1 on.
+    /// An inbound link. The acceptor assigns the numbers, starting at 1.
     Accepted(u64),
 }
 
-/// Names what a primary has to do with one client of the other node. The next time it has another number: nobody takes what was said
-/// in the one for what belongs to the other.
+/// Identifies one forwarding session between a client of another node and a primary. Each new
+/// session gets a new number, so that messages from an old session are not attributed to a later
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Session(pub u64);
 
-/// How far a node has come with a client for which it does nothing more.
+/// A forwarded client's progress at the point where the executing node ended its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct End {
-    /// So many of its commands were begun.
+    /// Number of commands that started executing.
     pub begun: u64,
-    /// The next one was refused.
+    /// The next command was rejected.
     pub is_refused: bool,
-    /// All that the client has written is committed. Only said if no command was refused: earlier versions read one number of both.
+    /// All of the client's writes are committed. Only transmitted if no command was rejected,
+    /// because older versions decode both flags from a single number.
     pub is_committed: bool,
-    /// The node that has the keys of that one. Their slot is moving there.
+    /// The node that holds the rejected command's keys while their slot migrates there.
     pub asked: Option<NodeId>,
 }
 
-/// Bytes of replies that one client is sent before it has taken any. No other client waits behind more of them. Nor does the primary
-/// execute more for a client that has so many still to be sent.
+/// Flow-control window: the maximum unacknowledged reply bytes per forwarded client. This bounds
+/// how long other clients on the link are delayed. The primary also stops executing a client's
+/// commands while this much output is pending.
 pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Guest {
     pub(crate) link: LinkId,
     pub(crate) session: Session,
-    /// Commands that were begun, the one under way included.
+    /// Number of commands started, including the current one.
     pub(crate) begun: u64,
-    /// This node does nothing more for it.
+    /// Set once this node has ended the session.
     pub(crate) end: Option<End>,
-    /// Bytes of replies on their way to the client.
+    /// Reply bytes in flight to the client.
     pub(crate) unread: usize,
-    /// For how long its first command has waited at another primary.
+    /// How long the first command already waited on another primary.
     pub(crate) waited_ms: u64,
-    /// This node does not know its user.
+    /// The client's ACL user does not exist on this node.
     pub(crate) has_unknown_user: bool,
-    /// That user's name, and whether it needs no password at its own node.
+    /// The name of the client's user, and whether it needs no password on the originating node.
     pub(crate) user: (Box<[u8]>, bool),
-    /// Its command is a part of one that concerns all shards.
+    /// Set if the command is this shard's part of a fan-out to all shards.
     pub(crate) part: Option<Asked>,
 }
 
-/// What comes with the command of a [`Question`](holdfast_engine::fanout::Question).
+/// Metadata that accompanies the command of a fan-out
+/// [`Question`](holdfast_engine::fanout::Question).
 #[derive(Debug)]
 pub(crate) struct Asked {
     pub(crate) note: Vec<u8>,
     pub(crate) is_internal: bool,
 }
 
-/// Why a node does nothing more for a guest.
+/// The reason why a node ends a forwarded client's session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Parting {
-    /// It is the primary no longer.
+    /// This node is no longer the primary.
     Deposed,
-    /// It is not, or not for sure, and does not execute the command under way.
+    /// This node is not the primary, or cannot be sure that it is, and rejects the current command.
     Refused,
-    /// The keys of the command under way belong elsewhere. This node has them no more, and their slot is about to follow.
+    /// The current command's keys belong on another node, or have already been migrated there ahead
+    /// of their slot.
     Elsewhere(Option<NodeId>),
 }

@@ -1,13 +1,13 @@
-//! A large write that waits until its arguments are logged.
+//! State of a large write that is delayed until its arguments are in the shard's log.
 
 use super::choices::OwnedArgv;
 use std::sync::Arc;
 
-/// An argument of a command that waits.
+/// An argument of a delayed command.
 #[derive(Debug)]
 pub enum Argument {
     Own(Box<[u8]>),
-    /// The memory in which it came.
+    /// Shares the buffer that the argument was read into.
     Shared(Arc<Vec<u8>>),
 }
 
@@ -20,20 +20,20 @@ impl AsRef<[u8]> for Argument {
     }
 }
 
-/// A command that waits until its words are logged.
+/// A command that is delayed until its arguments are logged.
 #[derive(Debug)]
 pub struct Held {
     pub(crate) commands: [Vec<Argument>; 1],
-    /// It is `EXEC`: the words are those of the transaction.
+    /// The command is `EXEC`, so the arguments being logged are those of the queued transaction.
     pub(crate) is_exec: bool,
-    /// `ASKING` was said for it.
+    /// The command was preceded by `ASKING`.
     pub(crate) asking: bool,
-    /// Its reply is not sent (`CLIENT REPLY SKIP`).
+    /// The reply is suppressed (`CLIENT REPLY SKIP`).
     pub(crate) is_silent: bool,
 }
 
 impl Held {
-    /// Bytes of its arguments.
+    /// Returns the total size of the arguments in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let args = self.commands.iter().flatten();
         args.map(|arg| arg.as_ref().len()).sum()

@@ -1,21 +1,23 @@
-//! The name of a connection.
+//! Connection identifiers.
 
-/// Names a connection of this process; the serial tells later users of an index apart.
+/// Identifies a connection within this process. The serial distinguishes connections that reuse an
+/// index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     /// Index, reused after close.
     pub index: u32,
-    /// How often the index had been used before.
+    /// Number of earlier connections that used this index.
     pub serial: u32,
 }
 
 impl ConnId {
-    /// No client's: what scripts execute commands with.
+    /// The pseudo-connection on which scripts execute commands.
     pub(crate) const SCRIPT: ConnId = ConnId {
         index: u32::MAX,
         serial: 0,
     };
-    /// No client's either: a link of this server's own to another one, which is merely shown.
+    /// The pseudo-connection for this server's own links to other servers, used only to list them
+    /// as clients.
     pub(crate) const LINK: ConnId = ConnId {
         index: u32::MAX,
         serial: 1,

@@ -9,7 +9,7 @@ pub(crate) struct Identity {
     name: Box<[u8]>,
     /// `CLIENT SETINFO`
     lib: BTreeMap<&'static str, Box<[u8]>>,
-    /// When it connected, by the wall clock, in milliseconds.
+    /// Connection time, in Unix milliseconds.
     created_ms: u64,
 }
 

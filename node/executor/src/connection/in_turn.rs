@@ -1,4 +1,4 @@
-//! The reply of a transaction whose commands the control thread answers.
+//! Reply assembly for a transaction whose commands are executed by the control thread.
 
 use super::choices::OwnedArgv;
 use super::replies::Replies;
@@ -7,7 +7,7 @@ use crate::texts::{Unserved, WRITE_LOST};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// What a reply depends on.
+/// The journal position that a reply depends on, and whether its command wrote or read data.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Depends {
     pub(crate) needs: JournalPos,
@@ -16,7 +16,7 @@ pub(crate) struct Depends {
 }
 
 impl Depends {
-    /// What depends on both.
+    /// Merges the dependencies of `other` into `self`.
     pub(crate) fn join(&mut self, other: Depends) {
         *self = Depends {
             needs: self.needs.max(other.needs),
@@ -26,36 +26,39 @@ impl Depends {
     }
 }
 
-/// A transaction whose commands the control thread answers, one after the other. Its reply is put
-/// together here: what others tell the client meanwhile would come in the midst of it.
+/// A transaction whose commands the control thread executes one at a time.
+///
+/// The reply is assembled here rather than in the output buffer, where pushed messages could be
+/// interleaved with it.
 #[derive(Debug)]
 pub(crate) struct InTurn {
-    /// What is left of it.
+    /// The remaining commands.
     pub(crate) queue: VecDeque<OwnedArgv>,
-    /// What the control thread was sent together with the command that the client waits for. The
-    /// answers to these come first.
+    /// Sequence numbers of the commands sent to the control thread in the same batch as the one
+    /// that the client is waiting for. Their replies arrive first.
     pub(crate) earlier: Range<u64>,
-    /// What there is of the reply, and what that depends on.
+    /// The reply so far. `depends` holds its dependencies.
     pub(crate) begun: Replies,
     pub(crate) depends: Depends,
-    /// What takes the place of the reply, if this node has ceased to lead its shard meanwhile.
+    /// The error that replaces the reply if this node lost leadership during the transaction.
     pub(crate) lost: Option<&'static [u8]>,
 }
 
 impl InTurn {
-    /// What a command has to say.
+    /// Appends the reply of one command and merges its dependencies.
     pub fn add(&mut self, reply: Replies, depends: Depends) {
         self.begun.append(reply);
         self.depends.join(depends);
     }
 
-    /// Whether the answer to this command comes before the one that the client waits for.
+    /// Returns whether the reply to command `seq` precedes the one that the client is waiting for.
     pub fn has_sent(&self, seq: u64) -> bool {
         self.earlier.contains(&seq)
     }
 
-    /// This node leads its shard no longer. Nobody can confirm any more what the reply says of the
-    /// data. What was written may be lost, though others write as far as that in the log.
+    /// Handles the loss of leadership by failing the reply if it read or wrote data. Reads can no
+    /// longer be confirmed, and writes may be lost even if a new leader's log reaches the same
+    /// position.
     pub fn lose_leadership(&mut self) {
         self.lost = match self.depends {
             Depends { wrote: true, .. } => Some(WRITE_LOST),
@@ -64,12 +67,12 @@ impl InTurn {
         };
     }
 
-    /// What the control thread has to say.
+    /// Appends a reply from the control thread.
     pub fn add_answer(&mut self, bytes: &[u8]) {
         self.begun.buf.extend_from_slice(bytes);
     }
 
-    /// Bytes of the reply so far.
+    /// Returns the size of the reply so far.
     pub fn bytes(&self) -> usize {
         self.begun.len()
     }

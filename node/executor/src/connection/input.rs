@@ -13,15 +13,15 @@ use std::sync::Arc;
 pub struct Input {
     /// Bytes received and not yet consumed.
     query: Vec<u8>,
-    /// Large arguments of the command that begins there, which lie elsewhere.
+    /// Large arguments of the first command in `query`, which are stored separately.
     large: Option<Box<LargeArguments>>,
-    /// The most bytes that were in there, or passed by it, since the last look at its size.
+    /// Peak input size since the last shrink check, including input that bypassed `query`.
     query_peak: usize,
-    /// What its commands take while they are executed, which are not in `query` then.
+    /// Size of the batch being executed, whose bytes are not in `query`.
     batch_bytes: usize,
-    /// Finds the next command in them.
+    /// The request parser for `query`.
     parser: RequestParser,
-    /// The client has closed its sending side. It is closed once it has its replies.
+    /// The client has shut down its write half. The connection is closed once all replies are sent.
     is_over: bool,
 }
 
@@ -59,7 +59,7 @@ impl Input {
         &mut self.parser
     }
 
-    /// What has come of it.
+    /// Returns a view of the connection's unexecuted input.
     pub(crate) fn intake(&mut self) -> Intake<'_> {
         Intake {
             parser: &mut self.parser,
@@ -68,7 +68,7 @@ impl Input {
         }
     }
 
-    /// Keeps bytes that cannot be executed yet.
+    /// Buffers input that cannot be executed yet.
     pub(crate) fn keep(&mut self, data: &[u8]) {
         self.intake().keep(data);
         self.query_peak = self.query_peak.max(self.query.len());
@@ -141,7 +141,7 @@ impl Input {
         (self.query, self.large) = (Vec::new(), None);
     }
 
-    /// Gives back what the query buffer has not needed lately.
+    /// Releases query buffer capacity that has not been used recently.
     pub(crate) fn shrink(&mut self, idle_ms: u64) {
         let awaited = self.parser.awaited_bulk();
         shrink_query(&mut self.query, &mut self.query_peak, awaited, idle_ms);
@@ -179,7 +179,7 @@ impl Input {
     }
 }
 
-/// Gives back what is kept for large arguments and was not needed lately.
+/// Frees large-argument buffers that have not been used recently.
 pub fn shrink_large(large: &mut Option<Box<LargeArguments>>, idle_ms: u64) {
     if let Some(some) = large {
         some.shrink(idle_ms >= QUERY_IDLE_MS);

@@ -1,45 +1,50 @@
-//! Large arguments on their way are gathered in memory of their own, of just their length, and not among the other bytes of their command. So what is
-//! read goes where it stays: the memory of an argument that becomes a string's value is offered to the engine ([`Engine::offer`](holdfast_engine::Engine::offer)), which then keeps it.
+//! Zero-copy reception of large arguments.
+//!
+//! A large argument is read into its own exactly sized buffer instead of the query buffer. If it
+//! becomes a string value, the buffer is offered to the engine
+//! ([`Engine::offer`](holdfast_engine::Engine::offer)), which keeps it without copying.
 //!
 //! ```text
-//!  query buffer   *3 SET k $1048576 │ what comes behind …          the parser is told to skip what is not there
-//!  apart                            └ the argument, CR LF          CR LF goes when it is whole
+//!  query buffer     *3 SET k $1048576 │ following input …    the parser skips the missing bytes
+//!  separate buffer                    └ argument, CR LF      CR LF is dropped once complete
 //! ```
 
 use super::query::{LARGE_ARGUMENT, QUERY_BYTES_MIN};
 use holdfast_resp::RequestParser;
 use std::sync::Arc;
 
-/// and read to there without detours while so much is to come. Room is made for more than what has come of it, but no more than this; and then as
-/// much again as has come.
+/// Maximum capacity reserved ahead of the received part of a large argument. Once more than this
+/// has arrived, the buffer grows by doubling.
 const AHEAD_BYTES_MAX: usize = 1024 * 1024;
-/// Room as large as the last argument's is made at once for the next one, but not more.
+/// Maximum size of the spare buffer that is preallocated for the next large argument, based on the
+/// size of the previous one.
 const SPARE_BYTES_MAX: usize = 1024 * 1024;
 const LINE_END: &[u8] = b"\r\n";
 
-/// Whether so much room is enough for so many bytes, and not much more than that.
+/// Returns whether a capacity of `room` holds `bytes` with at most 1/16 excess.
 fn fits(room: usize, bytes: usize) -> bool {
     (bytes..=bytes + bytes / 16).contains(&room)
 }
 
-/// A large argument that has come.
+/// A fully received large argument.
 #[derive(Debug)]
 pub struct LargeArgument {
-    /// Which argument of its command it is.
+    /// Index of the argument within its command.
     pub place: usize,
-    /// Where in the bytes of its command it would begin if those before it were not apart, either.
+    /// Offset in the command's remaining bytes, which exclude all large arguments, where this
+    /// argument belongs.
     at: usize,
     pub bytes: Arc<Vec<u8>>,
 }
 
 impl LargeArgument {
-    /// Bytes in which it came.
+    /// Returns the argument's size on the wire, including the trailing CRLF.
     pub fn wire_bytes(&self) -> usize {
         self.bytes.len() + LINE_END.len()
     }
 }
 
-/// The bytes of a command with its large arguments where they belong.
+/// Reassembles a command by inserting its large arguments into `rest`.
 pub fn put_together(rest: &[u8], large: &[LargeArgument]) -> Vec<u8> {
     let bytes: usize = large.iter().map(LargeArgument::wire_bytes).sum();
     let mut whole = Vec::with_capacity(rest.len() + bytes);
@@ -54,10 +59,10 @@ pub fn put_together(rest: &[u8], large: &[LargeArgument]) -> Vec<u8> {
     whole
 }
 
-/// One that is on its way.
+/// A partially received large argument.
 #[derive(Debug)]
 struct Coming {
-    /// What has come, of it and of the end of line.
+    /// The bytes received so far, possibly including part of the trailing CRLF.
     bytes: Vec<u8>,
     len: usize,
 }
@@ -67,11 +72,11 @@ impl Coming {
         (self.len + LINE_END.len()).saturating_sub(self.bytes.len())
     }
 
-    /// Makes room for what comes next, at least for `least` bytes.
+    /// Reserves capacity for further input, at least `least` bytes.
     fn make_room(&mut self, least: usize) {
         let (have, room) = (self.bytes.len(), self.bytes.capacity());
         let rest = self.missing();
-        // Not again for each piece.
+        // Avoid reallocating for every chunk.
         if room - have < rest.min(LARGE_ARGUMENT).max(least) {
             let wanted = rest.min(have.max(AHEAD_BYTES_MAX)).max(least);
             self.bytes.reserve_exact(wanted);
@@ -79,48 +84,49 @@ impl Coming {
     }
 }
 
-/// The large arguments of a command that has not come whole.
+/// The large arguments of a partially received command.
 #[derive(Debug, Default)]
 pub struct LargeArguments {
     whole: Vec<LargeArgument>,
     coming: Option<Coming>,
-    /// For the next one. Empty.
+    /// An empty buffer preallocated for the next large argument.
     spare: Vec<u8>,
-    /// One has come since the last look at this.
+    /// Whether a large argument has arrived since the last call to `shrink`.
     used: bool,
 }
 
 impl LargeArguments {
-    /// Bytes in which they have come so far.
+    /// Returns the total wire bytes received for these arguments.
     pub fn wire_bytes(&self) -> usize {
         let whole: usize = self.whole.iter().map(LargeArgument::wire_bytes).sum();
         whole + self.coming_len().unwrap_or(0)
     }
 
-    /// The same of the one that is on its way.
+    /// Returns the bytes received for the incomplete argument, if there is one.
     pub(crate) fn coming_len(&self) -> Option<usize> {
         self.coming.as_ref().map(|c| c.bytes.len())
     }
 
-    /// Memory that they take.
+    /// Returns the total capacity of all buffers.
     pub fn capacity(&self) -> usize {
         let whole: usize = self.whole.iter().map(|a| a.bytes.capacity()).sum();
         let coming = self.coming.as_ref().map_or(0, |c| c.bytes.capacity());
         whole + coming + self.spare.capacity()
     }
 
-    /// Those that have come.
+    /// Takes the complete arguments.
     pub fn take_whole(&mut self) -> Vec<LargeArgument> {
         std::mem::take(&mut self.whole)
     }
 
-    /// Takes back what [`LargeArguments::take_whole`] has given.
+    /// Restores arguments taken with [`LargeArguments::take_whole`].
     pub(crate) fn put_back(&mut self, whole: Vec<LargeArgument>) {
         self.whole = whole;
     }
 
-    /// Makes room for another one that comes in so many bytes, as the last one did: who has sent one is likely to send more. `old` is the memory of
-    /// that one if it is free.
+    /// Preallocates a spare buffer of `wanted` bytes, since a client that sent one large argument
+    /// is likely to send another of the same size. `old` is the previous argument's buffer, if it
+    /// can be reused.
     pub fn make_spare(&mut self, wanted: usize, old: Option<Vec<u8>>) {
         self.used = true;
         if wanted > SPARE_BYTES_MAX || fits(self.spare.capacity(), wanted) {
@@ -135,7 +141,8 @@ impl LargeArguments {
         };
     }
 
-    /// Gives back what has not been needed lately: a client has been silent for long or not.
+    /// Frees the spare buffer if it was not used since the last call. If the client is idle
+    /// (`is_silent`), also shrinks the incomplete argument's buffer.
     pub(crate) fn shrink(&mut self, is_silent: bool) {
         if let Some(coming) = self.coming.as_mut().filter(|_| is_silent) {
             coming.bytes.shrink_to_fit();
@@ -146,7 +153,8 @@ impl LargeArguments {
     }
 }
 
-/// Length of a query buffer as Valkey would tell it, which keeps nothing in front of a large argument that is on its way.
+/// Returns the query buffer length as Valkey would report it. While receiving a large argument,
+/// Valkey discards the bytes that precede it.
 pub fn told_query_len(
     query: &[u8],
     large: Option<&LargeArguments>,
@@ -159,19 +167,21 @@ pub fn told_query_len(
     })
 }
 
-/// What has come of a connection and is not executed: the parser, what it has seen, and what lies apart.
+/// A view of a connection's unexecuted input: the parser, the query buffer and the separately
+/// stored large arguments.
 #[derive(Debug)]
 pub struct Intake<'a> {
-    /// It has looked at all of `query` unless that is empty.
+    /// The parser, which has already scanned all of `query` unless `query` is empty.
     pub parser: &'a mut RequestParser,
-    /// The beginning of a command, and what came behind.
+    /// The start of a command and any input after it.
     pub query: &'a mut Vec<u8>,
-    /// Those of that command.
+    /// The large arguments of the first command in `query`.
     pub large: &'a mut Option<Box<LargeArguments>>,
 }
 
 impl<'a> Intake<'a> {
-    /// Where to read what comes next to, behind what is there, if it is much of a large argument. To be followed by [`Intake::end_if_whole`].
+    /// Returns the buffer to append the next read to directly, if enough of a large argument is
+    /// still missing. Call [`Intake::end_if_whole`] after the read.
     pub fn room(mut self) -> Option<&'a mut Vec<u8>> {
         if self.query.is_empty() {
             return None;
@@ -185,13 +195,15 @@ impl<'a> Intake<'a> {
         Some(&mut coming.bytes)
     }
 
-    /// A large argument that the parser awaits: where it begins, and its length.
+    /// Returns the offset and length of the argument that the parser is waiting for, if it is
+    /// large.
     fn awaits_large(&self) -> Option<(usize, usize)> {
         let awaited = self.parser.awaited_bulk();
         awaited.filter(|(_, len)| *len >= LARGE_ARGUMENT)
     }
 
-    /// Keeps bytes that have come behind the others, if there are any; else they are what the parser has seen last.
+    /// Appends `data` to the buffered input. If nothing is buffered, `data` must be the bytes that
+    /// the parser scanned last.
     pub fn keep(&mut self, mut data: &[u8]) {
         if self.query.is_empty()
             && let Some((at, _)) = self.awaits_large()
@@ -220,7 +232,8 @@ impl<'a> Intake<'a> {
         self.query.extend_from_slice(data);
     }
 
-    /// Begins to gather the argument that the parser awaits, if it is a large one, with what there is of it in the query buffer.
+    /// If the parser is waiting for a large argument, starts a separate buffer for it and moves the
+    /// part already received out of the query buffer.
     fn begin(&mut self) {
         let Some((at, len)) = self.awaits_large() else {
             return;
@@ -243,7 +256,8 @@ impl<'a> Intake<'a> {
         self.query.truncate(at);
     }
 
-    /// Puts the argument that is on its way to the others if it has come. Whether it has.
+    /// Finishes the incomplete argument if all of its bytes have arrived. Returns whether they
+    /// have.
     pub fn end_if_whole(&mut self) -> bool {
         let Some(large) = self.large.as_mut() else {
             return false;
@@ -264,13 +278,13 @@ impl<'a> Intake<'a> {
             let bytes = Arc::new(bytes);
             large.whole.push(LargeArgument { place, at, bytes });
         } else {
-            // The parser will say what is wrong.
+            // Hand the bytes to the parser, which will report the protocol error.
             self.query.append(&mut bytes);
         }
         true
     }
 
-    /// Puts all bytes that have come into the query buffer, for a parser that begins afresh.
+    /// Moves all received bytes back into the query buffer and restarts the parser.
     pub fn put_together(&mut self) {
         self.parser.restart();
         let Some(large) = self.large.take() else {
@@ -295,7 +309,8 @@ mod tests {
     use crate::tests::Test;
     use proptest::prelude::*;
 
-    /// Sends bytes in pieces, as a driver does. Returns the replies, and how many pieces went to where an argument is gathered.
+    /// Sends `bytes` in chunks, as a driver does. Returns the replies and the number of chunks read
+    /// directly into a large argument's buffer.
     fn send(t: &mut Test, id: ConnId, mut bytes: &[u8], cuts: &[usize]) -> (String, usize) {
         let (mut replies, mut direct) = (String::new(), 0);
         for cut in cuts.iter().cycle() {
@@ -334,7 +349,7 @@ mod tests {
         prop_oneof![0..100usize, 30_000..40_000usize, Just(2_500_000)]
     }
 
-    /// Where the string is that a reply shares.
+    /// Returns the address of the shared string of length `len` in the client's output.
     fn shared_at(t: &Test, id: ConnId, len: usize) -> Option<*const u8> {
         let mut parts = t.ex.core.conns[id].out.ready();
         parts.find(|p| p.len() == len).map(<[u8]>::as_ptr)
@@ -357,7 +372,7 @@ mod tests {
                     0 => bytes += &command(&["MSET", "k", &a, "l", &b]),
                     1 => bytes += &(command(&["SET", "k", &a]) + &command(&["SET", "l", &b])),
                     2 => bytes += &(command(&["MULTI"]) + &command(&["SET", "k", &a]) + &command(&["SETEX", "l", "9", &b]) + "EXEC\r\n"),
-                    // A key of this length, too.
+                    // Also use a large argument as a key.
                     _ => bytes += &command(&["MSETEX", "3", "k", &a, &b, &a, "l", &b]),
                 }
                 expected += ["+OK\n", "+OK\n+OK\n", "+OK\n+QUEUED\n+QUEUED\n*2\n+OK\n+OK\n", ":1\n"][i % 4];
@@ -384,7 +399,7 @@ mod tests {
         let id = t.connect();
         let (replies, direct) = send(&mut t, id, set(1 << 20).as_bytes(), &[65_536]);
         assert_eq!((replies.as_str(), direct), ("+OK\n", 15));
-        // No room is kept for another one of this size.
+        // No spare buffer is kept for arguments this large.
         assert_eq!(
             t.ex.core.conns[id]
                 .input
@@ -394,7 +409,7 @@ mod tests {
         );
     }
 
-    /// The memory to which an argument was read is the value, and has no room that it does not need.
+    /// The buffer that an argument was read into becomes the value, without excess capacity.
     #[test]
     fn the_value_is_what_was_gathered() {
         for len in [40_000, 400_000, 1 << 20, 5_000_000] {
@@ -413,7 +428,7 @@ mod tests {
                 t.ex.on_argument(id, n);
                 rest = &rest[n..];
             }
-            // What is nearly all there is not read to there directly.
+            // An argument that has almost fully arrived does not use direct reads.
             assert_eq!(at.is_none(), len == 40_000);
             t.ex.on_bytes(id, rest);
             t.ex.end_turn();
@@ -423,13 +438,14 @@ mod tests {
             t.send(id, "MEMORY USAGE k\n");
             let usage: usize = t.read(id).trim_matches([':', '\n']).parse().unwrap();
             assert!(usage > len && usage < len + 200, "{usage}");
-            // It is the key's alone: in place it is changed without a copy.
+            // The key owns the buffer exclusively, so it is modified in place without a copy.
             t.send(id, "SETRANGE k 0 x\nGET k\n");
             assert_eq!(shared_at(&t, id, len), value);
         }
     }
 
-    /// Room for the next argument is made at once, and given back when none has come for a while.
+    /// A spare buffer for the next argument is allocated immediately and freed after a period
+    /// without large arguments.
     #[test]
     fn room_is_kept_for_a_while() {
         let mut t = Test::new(false);
@@ -444,10 +460,10 @@ mod tests {
             send(&mut t, id, set(400_000).as_bytes(), &[65_536]);
             assert_eq!(room(&t), 400_002);
         }
-        // An argument of another length has its own.
+        // An argument of a different length gets a matching spare buffer.
         send(&mut t, id, set(300_000).as_bytes(), &[65_536]);
         assert_eq!(room(&t), 300_002);
-        // So has one that nobody keeps.
+        // The same holds for an argument that the engine does not keep.
         let other = command(&["ECHO", &"v".repeat(100_000)]);
         send(&mut t, id, other.as_bytes(), &[65_536]);
         assert_eq!(room(&t), 100_002);
@@ -466,7 +482,7 @@ mod tests {
         assert!(t.ex.core.conns[id].query_capacity() <= 16 * 1024);
         t.send(id, "v");
         assert!(t.ex.core.conns[id].query_capacity() <= 17 * 1024 + AHEAD_BYTES_MAX);
-        // A silent one keeps only what has come.
+        // An idle client's buffer shrinks to the bytes actually received.
         for _ in 0..60 {
             t.pass(100);
         }
@@ -511,7 +527,7 @@ mod tests {
         }
     }
 
-    /// A client that waits sends on: its next command is gathered, and executed in its turn.
+    /// Input from a blocked client is buffered and executed in order once the client unblocks.
     #[test]
     fn a_command_is_gathered_while_another_waits() {
         let mut t = Test::new(false);
@@ -525,7 +541,7 @@ mod tests {
         assert_eq!(t.read(id), "*2\n$4\nlist\n$1\nx\n+OK\n+OK\n:200000\n");
     }
 
-    /// The engine is not offered what belongs to an earlier command.
+    /// The engine is not offered buffers that belong to an earlier command.
     #[test]
     fn what_is_queued_is_copied() {
         let mut t = Test::new(false);
@@ -535,7 +551,8 @@ mod tests {
         assert!(replies.starts_with("+OK\n+QUEUED\n*1\n+OK\n$100000\nv"));
     }
 
-    /// Bytes that are read beyond an argument are the next command's, and their room is not the value's.
+    /// Bytes read past the end of an argument belong to the next command, and the stored value does
+    /// not keep their capacity.
     #[test]
     fn nothing_beyond_an_argument_is_kept_with_it() {
         let mut t = Test::new(false);
@@ -555,7 +572,7 @@ mod tests {
         assert!(usage < 100_200, "{usage}");
     }
 
-    /// A batch whose first command has a large argument.
+    /// Builds a batch whose first command has a large argument.
     fn batch(value: &Arc<Vec<u8>>) -> Batch {
         let head = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n", value.len());
         let mut batch = Batch::default();
@@ -589,7 +606,7 @@ mod tests {
         t.send(id, "GET k\n");
         assert_eq!(shared_at(&t, id, 50_000), Some(value.as_ptr()));
         t.read(id);
-        // The client waits.
+        // A batch that arrives while the client is blocked.
         t.send(other, "DEL k\nBLPOP list 0\n");
         t.read(other);
         t.ex.on_requests(other, &mut batch(&value));
@@ -597,7 +614,7 @@ mod tests {
         t.send(id, "LPUSH list x\n");
         t.pass(1);
         assert!(t.read(other).ends_with("x\n+OK\n:50000\n"));
-        // Nothing is executed now.
+        // A batch that arrives while execution is stopped.
         t.read(id);
         t.ex.core.ending = Ending::Stopping;
         t.ex.on_requests(id, &mut batch(&value));

@@ -1,15 +1,16 @@
-//! What a connection takes of memory, and how it gives some back.
+//! Memory accounting for connections, and shrinking of their input buffers.
 
 use super::{Close, Connection};
 
-/// About what a watched key or a subscription takes beside the key or channel itself.
+/// Approximate overhead of a watched key or subscription, excluding the key or channel name.
 const NODE_BYTES: usize = 64;
 
-/// About what a prefix of `CLIENT TRACKING` takes beside itself.
+/// Approximate overhead of a `CLIENT TRACKING` prefix, excluding its bytes.
 const PREFIX_BYTES: usize = 24;
 
 impl Connection {
-    /// Bytes that this client takes: its buffers, what it has queued, watches and listens to.
+    /// Returns this client's memory usage in bytes: buffers, queued commands, watched keys and
+    /// subscriptions.
     pub(crate) fn memory(&self) -> usize {
         let subscriptions = self.subs.as_ref().map_or(0, |s| {
             s.channels.len() + s.patterns.len() + s.shard_channels.len()
@@ -34,7 +35,7 @@ impl Connection {
             + (self.watched_keys() + subscriptions) * NODE_BYTES
     }
 
-    /// Whether it is closed when clients take too much.
+    /// Returns whether the client may be evicted to enforce `maxmemory-clients`.
     pub(crate) fn is_evictable(&self) -> bool {
         !self.options.no_evict()
             && !self.role.is_replica()
@@ -42,12 +43,13 @@ impl Connection {
             && self.close != Close::Now
     }
 
-    /// Bytes that have come and wait to be executed.
+    /// Returns the number of bytes received but not yet executed.
     pub fn unexecuted_bytes(&self) -> usize {
         self.input.unexecuted_bytes()
     }
 
-    /// Length of the query buffer, or of an I/O thread's.
+    /// Returns the length of the query buffer, or of the I/O thread's query buffer if that is not
+    /// empty.
     pub(crate) fn query_len(&self) -> usize {
         match self.out.elsewhere_query() {
             Some((len, _)) if len > 0 => len,
@@ -55,14 +57,15 @@ impl Connection {
         }
     }
 
-    /// Room in the query buffer, for large arguments, and in the buffer of an I/O thread.
+    /// Returns the unused capacity of the query buffer, the large-argument buffers and the I/O
+    /// thread's query buffer.
     pub(crate) fn query_free(&self) -> usize {
         let elsewhere = self.out.elsewhere_query();
         self.input.spare_capacity()
             + elsewhere.map_or(0, |(len, capacity)| capacity.saturating_sub(len))
     }
 
-    /// What the query buffer takes.
+    /// Returns the total memory used for buffered input.
     pub(crate) fn query_capacity(&self) -> usize {
         let elsewhere = self.out.elsewhere_query().map_or(0, |(_, n)| n);
         self.input.capacity() + elsewhere

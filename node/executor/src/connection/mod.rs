@@ -1,4 +1,4 @@
-//! One client's state: what it has sent, what it is to be sent, and what it has chosen.
+//! Per-client state: buffered input, pending output and session options.
 
 pub(crate) mod activity;
 pub(crate) mod auth;
@@ -47,39 +47,40 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use transaction::Transaction;
 
-/// Held replies of one connection beyond which its commands wait.
+/// Maximum number of held replies (replies waiting for a commit) per connection. At the limit, the
+/// connection's commands are not executed.
 pub const HELD_PER_CONNECTION_MAX: usize = 16 * 1024;
 
-/// While a connection waits, so many bytes of its further commands are read ahead at most.
+/// Maximum input read ahead while a connection is waiting.
 pub const WAITING_QUERY_BYTES_MAX: usize = 1024 * 1024;
 
-/// Whom a client's certificate names.
+/// The names in a client's TLS certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CertificateNames {
     /// The subject's common name.
     pub common: Option<Vec<u8>>,
-    /// The addresses (URI) among its other names.
+    /// The URI entries among the subject alternative names.
     pub uris: Vec<Vec<u8>>,
 }
 
-/// What a driver knows of a new connection.
+/// Information about a new connection, provided by the driver.
 #[derive(Debug, Clone, Default)]
 pub struct AcceptInfo {
-    /// Where it comes from; `None` for a Unix socket.
+    /// The peer address, or `None` for a Unix socket.
     pub peer: Option<SocketAddr>,
-    /// The address that it connected to.
+    /// The local address that the client connected to.
     pub local: Option<SocketAddr>,
     /// The file descriptor, for `CLIENT LIST`; -1 where there is none.
     pub fd: i32,
-    /// The Unix socket's path, if it is one.
+    /// The socket path, for a Unix socket connection.
     pub unix_path: Option<String>,
     pub tls: bool,
-    /// Filled in when the handshake of TLS has ended with a certificate of the client.
+    /// Set when the TLS handshake completes with a client certificate.
     pub names: Option<Arc<OnceLock<CertificateNames>>>,
 }
 
 impl AcceptInfo {
-    /// The client's address as it is shown.
+    /// Formats the client's address for display.
     pub fn peer_name(&self) -> String {
         match (self.peer, &self.unix_path) {
             (Some(peer), _) => peer.to_string(),
@@ -88,7 +89,8 @@ impl AcceptInfo {
         }
     }
 
-    /// Which addresses and ports of nodes the client is told.
+    /// Returns the properties that select which node addresses and ports are announced to this
+    /// client.
     pub fn reach(&self) -> Reach {
         Reach {
             tls: self.tls,
@@ -106,73 +108,73 @@ impl AcceptInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Close {
     Open,
-    /// When all its replies are written.
+    /// Close after all replies have been written.
     AfterReplies,
     Now,
 }
 
-/// What the next command of the connection waits for.
+/// What a connection is waiting for before its next command can run.
 #[derive(Debug)]
 pub enum State {
     Ready,
-    /// One of the keys to get something, or the deadline.
+    /// In a blocking command, waiting for a key to become ready or for the timeout.
     Blocked(Box<Blocked>),
-    /// The control thread's answer with this number.
+    /// Waiting for the control thread's reply with this sequence number.
     Deferred(u64),
-    /// The slot of this command to be served again, here or elsewhere.
+    /// Waiting for this command's slot to be served again, by this node or another.
     Parked(OwnedArgv),
-    /// The words of this command to be in the shard's log: it is a large write.
+    /// Waiting for the arguments of this large write to reach the shard's log.
     Logging(Box<crate::connection::held::Held>),
-    /// The end of the script that it has sent.
+    /// Waiting for the client's script to finish.
     Scripting,
-    /// The end of the process, which waits for replicas.
+    /// Waiting for shutdown, which in turn waits for replicas.
     Ending,
 }
 
-/// A client in a blocking command.
+/// State of a client in a blocking command.
 #[derive(Debug)]
 pub struct Blocked {
-    /// The command, executed anew when a key becomes ready.
+    /// The command, which is re-executed when a key becomes ready.
     pub argv: OwnedArgv,
-    /// Its keys, in its order.
+    /// The command's keys, in argument order.
     pub keys: Vec<Box<[u8]>>,
-    /// Its place among those that wait: they are served in this order.
+    /// Position in the wait queue. Blocked clients are served in this order.
     pub place: u64,
-    /// When it came, by the monotonic clock.
+    /// When the command arrived, on the monotonic clock.
     pub since_ms: u64,
-    /// When it is answered with nothing, by the same clock.
+    /// When the command times out, on the monotonic clock.
     pub deadline_ms: Option<u64>,
-    /// The answer at the deadline, encoded. For `WAIT` copies are counted then.
+    /// The encoded reply to send on timeout. `WAIT` instead counts the replicas at that time.
     pub on_timeout: Vec<u8>,
-    /// The type that its keys are to have; `None` for a command that waits for no key.
+    /// The required type of the keys, or `None` if the command does not wait for a key.
     pub wanted: Option<Type>,
-    /// What of its keys it is executed anew for.
+    /// The key events that cause the command to be re-executed.
     pub wakes: Wakes,
-    /// How long it has been executed so far, in nanoseconds.
+    /// Execution time so far, in nanoseconds.
     pub took_ns: u64,
-    /// Bytes in which it came.
+    /// Size of the request on the wire.
     pub request_bytes: usize,
-    /// Its reply is not wanted (`CLIENT REPLY`).
+    /// The reply is suppressed (`CLIENT REPLY`).
     pub is_silent: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Subscriptions {
-    /// `SUBSCRIBE`
+    /// Channels from `SUBSCRIBE`.
     pub channels: BTreeSet<Box<[u8]>>,
-    /// `PSUBSCRIBE`
+    /// Patterns from `PSUBSCRIBE`.
     pub patterns: BTreeSet<Box<[u8]>>,
-    /// `SSUBSCRIBE`
+    /// Shard channels from `SSUBSCRIBE`.
     pub shard_channels: BTreeSet<Box<[u8]>>,
 }
 
 impl Subscriptions {
-    /// What `SUBSCRIBE` and its kind count.
+    /// Returns the count that `SUBSCRIBE` and `PSUBSCRIBE` report, which excludes shard channels.
     pub fn count(&self) -> usize {
         self.channels.len() + self.patterns.len()
     }
 
-    /// Whether there are none at all.
+    /// Returns whether there are no subscriptions of any kind.
     pub fn is_empty(&self) -> bool {
         self.count() == 0 && self.shard_channels.is_empty()
     }
@@ -182,55 +184,56 @@ impl Subscriptions {
 /// separate fields so that a command can borrow several of them at once.
 #[derive(Debug)]
 pub struct Connection {
-    /// Which connection of the process.
+    /// This connection's handle within the process.
     pub conn: ConnId,
-    /// `CLIENT ID`: never reused.
+    /// The `CLIENT ID`, which is never reused.
     pub id: u64,
-    /// Where it comes from.
+    /// Addresses and transport details.
     pub info: AcceptInfo,
     /// Received bytes that have not been executed.
     pub input: Input,
-    /// Bytes to be sent.
+    /// Pending output.
     pub out: Output,
-    /// What it waits for.
+    /// What the connection is waiting for, if anything.
     pub state: State,
-    /// When the command came that is executed anew, if it had to wait, by the monotonic clock.
+    /// Original arrival time of a command that is being re-executed after a wait, on the monotonic
+    /// clock.
     pub(crate) waits_since_ms: Option<u64>,
-    /// It waits since it writes and the quorum is behind.
+    /// The client's write is throttled because the quorum is lagging.
     pub(crate) held_back: bool,
-    /// A transaction whose commands the control thread answers.
+    /// The current transaction, if the control thread executes its commands.
     pub(crate) in_turn: Option<Box<InTurn>>,
-    /// Whether it is to be closed.
+    /// Whether and when to close the connection.
     pub close: Close,
     pub proto: Proto,
     pub db: u16,
     pub auth: Auth,
-    /// `CLIENT REPLY`
+    /// Set by `CLIENT REPLY`.
     pub reply: ReplyMode,
     pub options: Options,
     pub(crate) role: Role,
-    /// What it has to do with other nodes, which execute commands for it or send them.
+    /// Forwarding state, if this client's commands are forwarded to or from another node.
     pub(crate) passing: Option<Box<Side>>,
     pub(crate) script_debug: ScriptDebug,
     pub transaction: Transaction,
-    /// `CLIENT TRACKING`, if it is on.
+    /// The `CLIENT TRACKING` options, if tracking is on.
     pub tracking: Option<Box<crate::connection::tracking::ClientTracking>>,
-    /// Subscriptions, if it has any.
+    /// Pub/sub subscriptions, if any.
     pub subs: Option<Box<Subscriptions>>,
     pub(crate) identity: Identity,
     pub activity: Activity,
-    /// Position behind its last write, for `WAIT`.
+    /// Journal position after the client's last write, for `WAIT`.
     pub last_write: crate::journal::JournalPos,
-    /// What it took of memory when it was last looked at, as far as it counts for `maxmemory-clients`.
+    /// Memory usage last recorded for `maxmemory-clients`.
     pub(crate) noted_bytes: usize,
-    /// The driver has been told to look at it this turn.
+    /// The connection is in this turn's dirty list for the driver.
     pub(crate) dirty: bool,
-    /// It is in the executor's list of those with held replies.
+    /// The connection is in the executor's list of connections with held replies.
     pub(crate) holding: bool,
 }
 
 impl Connection {
-    /// The protocol of its reply to a data command.
+    /// Returns the protocol to use for the reply to a data command.
     #[inline]
     pub(crate) fn proto_for(&self, spec: &holdfast_engine::CommandSpec) -> Proto {
         match self.options.wants_flat_search() && spec.module_category == Some("search") {
@@ -271,7 +274,7 @@ impl Connection {
         }
     }
 
-    /// A link of this node to another server, as it is shown among the clients.
+    /// Creates the entry that represents a link to another server in client listings.
     pub(crate) fn link(id: u64, peer: Option<SocketAddr>, unix_ms: u64, mono_ms: u64) -> Self {
         let info = AcceptInfo {
             peer,
@@ -281,18 +284,19 @@ impl Connection {
         Connection::new(ConnId::LINK, id, info, unix_ms, mono_ms)
     }
 
-    /// The database that its next command will find selected when it is executed.
+    /// Returns the database in which the next command will execute, taking a queued `SELECT` into
+    /// account.
     pub fn next_db(&self) -> u16 {
         self.transaction.multi().map_or(self.db, |multi| multi.db)
     }
 
-    /// Whether its next command may be executed.
+    /// Returns whether the next command may be executed.
     #[inline]
     pub fn is_ready(&self) -> bool {
         matches!(self.state, State::Ready) && self.close == Close::Open && !self.is_full()
     }
 
-    /// Bytes of the arguments of a command that waits.
+    /// Returns the total argument size of the waiting command, if any.
     pub(crate) fn argv_bytes(&self) -> usize {
         let argv = match &self.state {
             State::Blocked(blocked) => &blocked.argv,
@@ -303,23 +307,24 @@ impl Connection {
         argv.iter().map(|arg| arg.len()).sum()
     }
 
-    /// Asks for the connection to be closed, no later than `when` says.
+    /// Schedules the connection to be closed no later than `when`.
     pub fn close_when(&mut self, when: Close) {
         self.close = self.close.max(when);
     }
 
-    /// Whether it has subscriptions that count for its buffer limits.
+    /// Returns whether the client has subscriptions, which selects its output buffer limits.
     pub fn is_subscriber(&self) -> bool {
         self.subs.as_ref().is_some_and(|s| !s.is_empty())
     }
 }
 
-/// The connections of the process. Indices are small and reused; a [`ConnId`] of a closed one finds nothing.
+/// All connections of the process, in a slab with reused indices. Looking up the [`ConnId`] of a
+/// closed connection returns `None`.
 #[derive(Debug, Default)]
 pub struct Connections {
-    /// That of [`ConnId::SCRIPT`], which is none of them.
+    /// The pseudo-connection for [`ConnId::SCRIPT`], which is excluded from counts and iteration.
     script: Option<Box<Connection>>,
-    /// Who has asked for the script that executes commands.
+    /// The client that called the running script.
     pub(crate) script_caller: Option<ConnId>,
     slots: Vec<Slot>,
     free: Vec<u32>,
@@ -333,7 +338,7 @@ struct Slot {
 }
 
 impl Connections {
-    /// Adds what `make` makes of the id.
+    /// Allocates an ID and inserts the connection that `make` builds for it.
     pub fn insert(&mut self, make: impl FnOnce(ConnId) -> Connection) -> ConnId {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot {
@@ -364,18 +369,18 @@ impl Connections {
         Some(conn)
     }
 
-    /// What scripts execute commands with.
+    /// Returns the pseudo-connection on which scripts execute commands, creating it on first use.
     pub(crate) fn script(&mut self) -> &mut Connection {
         self.script.get_or_insert_with(|| {
             let mut c = Connection::new(ConnId::SCRIPT, 0, AcceptInfo::default(), 0, 0);
             c.auth.reset(true);
-            // No driver is to look at it.
+            // Mark it as already dirty, so that it is never queued for the driver.
             c.dirty = true;
             Box::new(c)
         })
     }
 
-    /// A connection, if it is still there.
+    /// Returns the connection, or `None` if it has been removed.
     #[inline]
     pub fn get(&self, id: ConnId) -> Option<&Connection> {
         if id == ConnId::SCRIPT {
@@ -388,7 +393,7 @@ impl Connections {
             .as_deref()
     }
 
-    /// A connection, if it is still there.
+    /// Returns the connection mutably, or `None` if it has been removed.
     #[inline]
     pub fn get_mut(&mut self, id: ConnId) -> Option<&mut Connection> {
         if id == ConnId::SCRIPT {
@@ -401,7 +406,8 @@ impl Connections {
             .as_deref_mut()
     }
 
-    /// Those with some indices from this one on, and the index at which to go on: 0 behind the last.
+    /// Returns the connections in the `count` slots starting at `from`, and the index to resume at,
+    /// which wraps to 0 at the end.
     pub(crate) fn some_mut(
         &mut self,
         from: usize,
@@ -414,28 +420,29 @@ impl Connections {
         (some.filter_map(|s| s.conn.as_deref_mut()), next)
     }
 
-    /// How many there are.
+    /// Returns the number of connections.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no connections.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// All of them, in order of index.
+    /// Iterates over all connections in index order.
     pub fn iter(&self) -> impl Iterator<Item = &Connection> {
         self.slots.iter().filter_map(|s| s.conn.as_deref())
     }
 
-    /// All of them, in order of index.
+    /// Iterates mutably over all connections in index order.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Connection> {
         self.slots.iter_mut().filter_map(|s| s.conn.as_deref_mut())
     }
 }
 
-/// A connection that is known to be there: it is removed only between commands.
+/// Panics if the connection does not exist. Connections are only removed between commands, so a
+/// command can always index its own.
 impl std::ops::Index<ConnId> for Connections {
     type Output = Connection;
 
@@ -459,7 +466,8 @@ impl std::ops::IndexMut<ConnId> for Connections {
 }
 
 impl Connection {
-    /// Whether so many replies are held, or awaited, that no more commands are executed for it until some have left.
+    /// Returns whether the connection has too many held or outstanding replies. No further commands
+    /// are executed for it until some are sent.
     pub fn is_full(&self) -> bool {
         let passing = self.passing.as_deref();
         self.out.held_len() >= HELD_PER_CONNECTION_MAX

@@ -8,21 +8,22 @@ use super::choices::DurabilityChoice;
 pub struct Options {
     /// Set by `ASKING` for the next command.
     asking: bool,
-    /// `READONLY`
+    /// Set by `READONLY`.
     readonly: bool,
-    /// It has asked which node has which slots: it can be sent to them.
+    /// The client has requested the slot map, so it can be redirected instead of having its
+    /// commands forwarded.
     knows_slots: bool,
-    /// `CLIENT DURABILITY`
+    /// Set by `CLIENT DURABILITY`.
     durability: DurabilityChoice,
-    /// `CLIENT NO-EVICT`
+    /// Set by `CLIENT NO-EVICT`.
     no_evict: bool,
-    /// `CLIENT NO-TOUCH`
+    /// Set by `CLIENT NO-TOUCH`.
     no_touch: bool,
-    /// Its library reads replies of searches only as valkey-search sends them: without the maps of RESP3.
+    /// The client library only parses search replies in valkey-search's format, without RESP3 maps.
     wants_flat_search: bool,
-    /// `CLIENT IMPORT-SOURCE`
+    /// Set by `CLIENT IMPORT-SOURCE`.
     import_source: bool,
-    /// `CLIENT CAPA redirect`
+    /// Set by `CLIENT CAPA redirect`.
     capa_redirect: bool,
 }
 
@@ -133,9 +134,10 @@ impl Options {
 /// The state of `SCRIPT DEBUG`.
 #[derive(Debug, Default)]
 pub(crate) struct ScriptDebug {
-    /// `SCRIPT DEBUG SYNC`: its next script stops at each line.
+    /// Set by `SCRIPT DEBUG SYNC`: the next script runs in the debugger.
     is_on: bool,
-    /// It has asked to debug in a way that there is not: its next script must not run as if it had not asked.
+    /// The client requested an unsupported debug mode, so its next script must be rejected rather
+    /// than run normally.
     is_refused: bool,
 }
 

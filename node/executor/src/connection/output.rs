@@ -1,17 +1,20 @@
-//! A connection's replies: what may be written, what has been, and what waits for the journal.
+//! A connection's output buffer, including held replies: replies that cannot be sent until the
+//! journal has committed the writes that they depend on.
 //!
 //! ```text
-//! buf:  [ written | may be written | held reply | held reply | … ]
-//!         ..sent     ..free           held[0]      held[1]
+//! buf:  [ written | writable | held reply | held reply | … ]
+//!         ..sent    ..free     held[0]      held[1]
 //! ```
-//! A connection's replies leave in the order of its commands, so that whatever follows a held reply
-//! is held with it. Without held replies all of `buf` may be written.
 //!
-//! Between two commands there are only whole replies and messages in here. What a command has said
-//! before it has to wait is kept elsewhere until it goes on.
+//! Replies are sent in command order, so everything after a held reply is held too. If nothing is
+//! held, all of `buf` is writable.
 //!
-//! Long strings are not copied into `buf`: `blobs` has them and says where they belong, which is always within a reply. Places and lengths in here
-//! are those of `buf` alone; what others are told counts the strings, too.
+//! Between commands, the buffer contains only complete replies and messages. A command that has to
+//! wait stores its partial output elsewhere until it resumes.
+//!
+//! Long strings are not copied into `buf`. `blobs` stores them with their insertion offsets, which
+//! are always inside a reply. Internal offsets and lengths refer to `buf` alone, while the sizes
+//! reported to callers include the strings.
 
 use super::flow::{Elsewhere, Flow, Trim};
 use super::replies::Replies;
@@ -20,21 +23,22 @@ use holdfast_engine::Blobs;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Above this many written bytes at its front, a buffer that is not yet empty is moved together, once they are half of it: what is moved
-/// is no more than what was written.
+/// A non-empty buffer is compacted once its written prefix reaches this size and is at least half
+/// of the buffer. Compaction therefore never moves more bytes than were written.
 const COMPACT_BYTES: usize = 64 * 1024;
-/// A buffer that has grown beyond this is given back when it becomes empty.
+/// A buffer with a larger capacity is freed when it becomes empty.
 const KEEP_BYTES: usize = 256 * 1024;
 
-/// A buffer has room for so much at least, as Valkey's have: a reply as most are.
+/// Minimum buffer capacity, as in Valkey. Enough for a typical reply.
 const ROOM_BYTES_MIN: usize = 1024;
-/// What Valkey keeps in a buffer of its own for each client; what is beyond it lies in a list there.
+/// Size of Valkey's fixed per-client reply buffer. Valkey stores further output in a list.
 pub const FIRST_CHUNK_BYTES: usize = 16 * 1024;
 
 pub(crate) const FREE: (JournalPos, HeldKind) = (JournalPos(0), HeldKind::Free);
 
-/// How much room a buffer of replies with so much should have instead: all is given back if the client is silent, and otherwise what has
-/// not been needed lately, if that is half of it. `None`: it stays as it is.
+/// Returns the capacity that a reply buffer should shrink to, or `None` to keep it. An idle
+/// client's buffer is freed. Other buffers shrink to their recent `peak` if that is below half of
+/// the capacity.
 fn smaller_room(room: usize, peak: usize, is_silent: bool) -> Option<usize> {
     match is_silent {
         true => (room > 0).then_some(0),
@@ -45,22 +49,26 @@ fn smaller_room(room: usize, peak: usize, is_silent: bool) -> Option<usize> {
     }
 }
 
-/// Stands for the end of the client's transaction or script that is under way. What tells of that
-/// waits for it, and nobody knows yet where in the journal it will be. See [`Output::settle`].
+/// Placeholder for the journal position at which the client's running transaction or script will
+/// end. Output about its writes waits on this until the real position is known. See
+/// [`Output::settle`].
 pub(crate) const UNIT_END: JournalPos = JournalPos(u64::MAX);
 
-/// What a held reply reports.
+/// The kind of a held reply, which determines when it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldKind {
-    /// A write: released once it is committed, by whomever.
+    /// The reply to a write. Released once the write is committed, under any leader.
     Write,
-    /// State: released while the lease holds, or once a quorum has confirmed this node since.
+    /// The reply to a read. Released while the lease is valid, or once a quorum has confirmed this
+    /// node's leadership after the read.
     Read,
-    /// A message about a write: released once that is committed, and dropped if nobody can say whether it was.
+    /// A notification about a write. Released once the write is committed, and dropped if the
+    /// outcome is unknown.
     Message,
-    /// A message that a key may have changed: released once the write is committed, or when nobody can say whether it was.
+    /// A key invalidation. Released once the write is committed, and also if the outcome is
+    /// unknown.
     Invalidation,
-    /// Neither: waits only for its turn.
+    /// Has no dependency and only waits for earlier replies.
     Free,
 }
 
@@ -70,7 +78,7 @@ struct Held {
     needs: JournalPos,
     kind: HeldKind,
     since_ms: u64,
-    /// Of a read: the first round of confirmations that would do.
+    /// For a read, the earliest leadership confirmation round that can release it.
     round: u64,
 }
 
@@ -79,29 +87,31 @@ struct Held {
 pub struct Output {
     /// Replies are appended here.
     pub buf: Vec<u8>,
-    /// Strings that belong between bytes of `buf`.
+    /// Long shared strings to be inserted at offsets in `buf`.
     pub blobs: Blobs,
     sent: usize,
-    /// End of what may be written; meaningful while `held` is not empty.
+    /// End of the writable part of `buf`. Only meaningful while `held` is not empty.
     free: usize,
     held: VecDeque<Held>,
-    /// Bytes of `buf` in all of them.
+    /// Total length in `buf` of the held replies.
     held_bytes: usize,
-    /// So many of the last of them have come since the first one that waits for [`UNIT_END`].
+    /// Number of trailing entries in `held`, counted from the first one that waits for
+    /// [`UNIT_END`].
     open: usize,
-    /// The most bytes that were there since the peak was reset.
+    /// Peak length of `buf` since the last reset.
     peak: usize,
     peak_reset_ms: u64,
     elsewhere: Option<Elsewhere>,
 }
 
 impl Output {
-    /// From now on the bytes are written by another thread.
+    /// Switches to having an I/O thread write the output.
     pub fn write_elsewhere(&mut self, flow: Arc<Flow>) {
         self.elsewhere = Some(Elsewhere::new(flow));
     }
 
-    /// The bytes are written here again. `unwritten` are those that the other thread has given back.
+    /// Switches back to writing the output on this thread. `unwritten` is the output that the I/O
+    /// thread returned, and is sent first.
     pub fn write_here(&mut self, mut unwritten: Replies) {
         self.elsewhere = None;
         if unwritten.is_empty() {
@@ -116,7 +126,7 @@ impl Output {
         (self.buf, self.blobs, self.sent) = (unwritten.buf, unwritten.blobs, 0);
     }
 
-    /// Gives up everything that is still to be written.
+    /// Discards all pending output.
     pub fn abandon(&mut self) {
         self.buf = Vec::new();
         self.blobs = Blobs::default();
@@ -124,22 +134,23 @@ impl Output {
         (self.sent, self.free, self.held_bytes, self.open) = (0, 0, 0, 0);
     }
 
-    /// Bytes that another thread has been given and has not written.
+    /// Returns the number of bytes handed to the I/O thread but not yet written.
     pub fn in_flight(&self) -> usize {
         self.elsewhere.as_ref().map_or(0, Elsewhere::in_flight)
     }
 
-    /// Length and capacity of the query buffer of the thread that writes.
+    /// Returns the length and capacity of the I/O thread's query buffer.
     pub(crate) fn elsewhere_query(&self) -> Option<(usize, usize)> {
         self.elsewhere.as_ref().map(|e| e.flow.query())
     }
 
-    /// Room for replies, here and with the thread that writes.
+    /// Returns the combined capacity of this buffer and the I/O thread's reply buffer.
     pub(crate) fn room(&self) -> usize {
         self.buf.capacity() + self.elsewhere_room()
     }
 
-    /// Room for replies in the larger of the buffers that are used in turn, if another thread writes: the one that is written and the one that is filled.
+    /// Returns the capacity of the larger reply buffer. With an I/O thread, two buffers alternate:
+    /// one is written to the socket while the other is filled.
     pub(crate) fn largest_room(&self) -> usize {
         self.buf.capacity().max(self.elsewhere_room())
     }
@@ -148,12 +159,13 @@ impl Output {
         self.elsewhere.as_ref().map_or(0, |e| e.flow.reply_room())
     }
 
-    /// What the thread that writes is to give back, if it is to be told so.
+    /// Takes the pending shrink request for the I/O thread, if any.
     pub fn take_trim(&mut self) -> Option<Trim> {
         self.elsewhere.as_mut().and_then(|e| e.trim.take())
     }
 
-    /// Gives the bytes that may be written to another thread: `into`, which is empty. Returns how many.
+    /// Moves the writable output to `into`, which must be empty, for an I/O thread to write.
+    /// Returns the number of bytes moved.
     pub fn hand_over(&mut self, into: &mut Replies) -> usize {
         let end = self.ready_end();
         if end == self.sent {
@@ -182,7 +194,7 @@ impl Output {
         n
     }
 
-    /// Makes room for a short reply, where there is none.
+    /// Allocates the minimum capacity if the buffer is unallocated.
     #[inline]
     pub fn make_room(&mut self) {
         if self.buf.capacity() == 0 {
@@ -190,7 +202,7 @@ impl Output {
         }
     }
 
-    /// Uses the buffer of replies that were written for those that follow, if there is none.
+    /// Reuses the drained buffer of `from` if this output has no allocation of its own.
     pub fn use_room(&mut self, from: &mut Replies) {
         if self.buf.capacity() == 0 && from.is_empty() {
             std::mem::swap(&mut self.buf, &mut from.buf);
@@ -198,8 +210,8 @@ impl Output {
         self.make_room();
     }
 
-    /// Gives room back that has not been needed lately: all of it if the client is silent. `reset_after_ms`: how long a peak
-    /// counts.
+    /// Releases capacity that has not been used recently, or all of it if the client is idle
+    /// (`is_silent`). The recorded peak is reset every `reset_after_ms`.
     pub fn shrink(&mut self, now_ms: u64, reset_after_ms: u64, is_silent: bool) {
         if self.buf.is_empty() {
             if is_silent {
@@ -216,16 +228,20 @@ impl Output {
         }
     }
 
-    /// Gives the room of replies back that are written, where memory is short. It counts as used,
-    /// and keys would be evicted for it. As much as Valkey keeps stays.
+    /// Frees a drained buffer under memory pressure, since it counts as used memory and would cause
+    /// key evictions. A buffer no larger than Valkey's fixed one is kept.
     pub fn give_room_back(&mut self) {
         if self.is_empty() && self.buf.capacity() > FIRST_CHUNK_BYTES {
             self.buf = Vec::new();
         }
     }
 
-    /// Has the thread that writes, if it is another one, told to give back what it has not needed lately. `idle_ms`: how long the client has been silent;
-    /// `is_silent`: so long that nothing is kept; without `replies` it is about the query buffer alone. Returns whether there is something to be told.
+    /// Queues a shrink request if the I/O thread's buffers are oversized, and returns whether it
+    /// did.
+    ///
+    /// `idle_ms` is the client's idle time, and `is_silent` means that it has been idle long enough
+    /// to free the reply buffer entirely. If `replies` is false, only the query buffer is
+    /// considered.
     pub(crate) fn shrink_elsewhere(
         &mut self,
         idle_ms: u64,
@@ -241,12 +257,12 @@ impl Output {
         })
     }
 
-    /// The most bytes that were there lately.
+    /// Returns the recent peak length of the buffer.
     pub fn peak(&self) -> usize {
         self.peak
     }
 
-    /// Where in `buf` that ends what may be written now.
+    /// Returns the end offset of the writable part of `buf`.
     #[inline]
     fn ready_end(&self) -> usize {
         if self.held.is_empty() {
@@ -256,18 +272,18 @@ impl Output {
         }
     }
 
-    /// Whether anything may be written now.
+    /// Returns whether any output is writable.
     #[inline]
     pub fn is_ready(&self) -> bool {
         self.sent < self.ready_end()
     }
 
-    /// What may be written now, in parts.
+    /// Returns the writable output as a sequence of slices.
     pub fn ready(&self) -> impl Iterator<Item = &[u8]> {
         self.blobs.parts(&self.buf, self.sent, self.ready_end())
     }
 
-    /// Takes the news that the first `n` bytes of [`Output::ready`] are written.
+    /// Records that the first `n` bytes of [`Output::ready`] have been written.
     pub fn on_written(&mut self, n: usize) {
         let sent = self.blobs.on_written(self.sent, n);
         self.sent_up_to(sent);
@@ -292,56 +308,56 @@ impl Output {
         }
     }
 
-    /// Bytes that are still to be written, held or not.
+    /// Returns the number of unwritten bytes, including held replies.
     pub fn pending_bytes(&self) -> usize {
         self.buf.len() - self.sent + self.blobs.bytes() + self.in_flight()
     }
 
-    /// How many bytes were appended since `buf` was so long.
+    /// Returns the number of bytes appended after offset `start` of `buf`.
     #[inline]
     pub fn bytes_since(&self, start: usize) -> usize {
         self.buf.len().saturating_sub(start) + self.blobs.bytes_since(start)
     }
 
-    /// Takes out what was appended since `buf` was so long.
+    /// Removes and returns the output appended after offset `start` of `buf`.
     pub(crate) fn take_since(&mut self, start: usize) -> Replies {
         let start = start.min(self.buf.len());
         let blobs = self.blobs.split_off(start);
         Replies::new(self.buf.split_off(start), blobs)
     }
 
-    /// Appends what was taken out.
+    /// Appends output that was removed earlier.
     pub(crate) fn put_back(&mut self, replies: Replies) {
         self.blobs.append(self.buf.len(), replies.blobs);
         self.buf.extend_from_slice(&replies.buf);
     }
 
-    /// Takes back what was appended since `buf` was so long.
+    /// Discards the output appended after offset `start` of `buf`.
     pub fn truncate(&mut self, start: usize) {
         self.buf.truncate(start);
         self.blobs.truncate(start);
     }
 
-    /// Of these, what counts for limits: without what Valkey keeps in a client's own buffer.
-    /// Valkey counts the rest in whole blocks as its allocator makes them.
+    /// Returns the pending bytes that count against output buffer limits. Like Valkey, this
+    /// excludes the fixed per-client buffer and rounds the rest up to whole allocator blocks.
     pub fn listed_bytes(&self) -> usize {
         const BLOCK_BYTES: usize = 20 * 1024;
         let rest = self.pending_bytes().saturating_sub(FIRST_CHUNK_BYTES);
         rest.div_ceil(BLOCK_BYTES) * BLOCK_BYTES
     }
 
-    /// How many replies are held.
+    /// Returns the number of held replies.
     pub fn held_len(&self) -> usize {
         self.held.len()
     }
 
-    /// Whether nothing is left to be written.
+    /// Returns whether all output has been written or handed over.
     pub fn is_empty(&self) -> bool {
         self.sent == self.buf.len()
     }
 
-    /// Marks what was appended since `start` as one reply that depends on `needs`.
-    /// `round` is what [`Output::release`] will ask about if it is a read.
+    /// Holds the output appended since `start` as one reply that depends on journal position
+    /// `needs`. For a read, [`Output::release`] later passes `round` to its callback.
     pub fn hold(
         &mut self,
         start: usize,
@@ -351,8 +367,8 @@ impl Output {
         round: u64,
     ) {
         debug_assert!(self.held.is_empty() || self.held_end() == start);
-        // Behind another one it begins where that ends. Otherwise a part of it would leave with
-        // something else.
+        // Held replies must be contiguous. Otherwise part of this reply would be released with
+        // another one.
         let start = match self.held.is_empty() {
             true => start,
             false => self.held_end(),
@@ -364,7 +380,7 @@ impl Output {
         self.held_bytes += len;
         match self.held.back_mut() {
             None => self.free = start,
-            // Nobody counts these one by one.
+            // These kinds are not counted individually, so merge adjacent entries.
             Some(last)
                 if matches!(
                     kind,
@@ -389,8 +405,8 @@ impl Output {
         });
     }
 
-    /// Marks all that is still to be written, and is not held yet, as one reply that depends on `needs`. Returns whether anything
-    /// is held.
+    /// Holds all unwritten output that is not yet held as one reply that depends on `needs`.
+    /// Returns whether any output is held.
     pub fn hold_rest(&mut self, needs: JournalPos, now_ms: u64) -> bool {
         let start = match self.held.is_empty() {
             true => self.sent,
@@ -413,14 +429,16 @@ impl Output {
         !self.held.is_empty()
     }
 
-    /// Where what is held ends, if anything is.
+    /// Returns the end offset of the held output. Only meaningful if something is held.
     fn held_end(&self) -> usize {
         self.free + self.held_bytes
     }
 
-    /// Releases, in order, what depends on nothing beyond `durable`. `may_read` is asked when a read is next, with the
-    /// round that it was given, and not again after it has refused. Returns whether anything may be written that could
-    /// not be before.
+    /// Releases, in order, the replies that depend on no position beyond `durable`. Returns whether
+    /// any were released.
+    ///
+    /// `may_read` is called with the confirmation round of each read. Releasing stops at the first
+    /// read that it rejects.
     pub fn release(&mut self, durable: JournalPos, mut may_read: impl FnMut(u64) -> bool) -> bool {
         let mut any = false;
         while let Some(first) = self.held.front() {
@@ -435,7 +453,7 @@ impl Output {
         any
     }
 
-    /// Takes back all that is held.
+    /// Discards all held replies.
     pub fn drop_held(&mut self) {
         if !self.held.is_empty() {
             self.truncate(self.free);
@@ -444,19 +462,21 @@ impl Output {
         }
     }
 
-    /// When the oldest held reply was given, in milliseconds. `None` also if that waits for the end
-    /// of a transaction or script: the quorum has yet to be asked.
+    /// Returns when the oldest held reply was produced, in milliseconds. Returns `None` if nothing
+    /// is held, or if that reply waits for a running transaction or script, whose writes have not
+    /// been proposed to the quorum yet.
     pub fn held_since_ms(&self) -> Option<u64> {
         let first = self.held.front().filter(|h| h.needs != UNIT_END);
         first.map(|h| h.since_ms)
     }
 
-    /// Whether anything waits for [`UNIT_END`].
+    /// Returns whether any output is waiting for [`UNIT_END`].
     pub(crate) fn is_open(&self) -> bool {
         self.open > 0
     }
 
-    /// The transaction or script has ended: what has waited for that depends on this from now on.
+    /// Assigns the real position and kind to the output that was waiting for [`UNIT_END`]. Called
+    /// when the transaction or script ends.
     pub(crate) fn settle(&mut self, (needs, kind): (JournalPos, HeldKind), now_ms: u64) {
         let open = std::mem::take(&mut self.open);
         for held in self.held.iter_mut().rev().take(open) {
@@ -466,8 +486,8 @@ impl Output {
         }
     }
 
-    /// Lets invalidations depend on nothing any more: those for which `which` holds, given the position and since when they
-    /// have been held.
+    /// Clears the dependency of each held invalidation for which `which(position, held_since_ms)`
+    /// is true.
     pub fn free_invalidations(&mut self, mut which: impl FnMut(JournalPos, u64) -> bool) {
         for held in &mut self.held {
             if held.kind == HeldKind::Invalidation && which(held.needs, held.since_ms) {
@@ -477,8 +497,8 @@ impl Output {
         }
     }
 
-    /// Replaces held replies by errors: those for which `replace` returns one, given the kind, the
-    /// position and since when they have been held. They depend on nothing then. Returns how many.
+    /// Replaces each held reply for which `replace(kind, position, held_since_ms)` returns an
+    /// error, and clears its dependency. Returns the number of replaced replies.
     pub fn replace(
         &mut self,
         mut replace: impl FnMut(HeldKind, JournalPos, u64) -> Option<&'static [u8]>,
@@ -560,7 +580,7 @@ mod tests {
         o.shrink(7000, 5000, false);
         o.shrink(7100, 5000, false);
         assert_eq!(o.buf.capacity(), ROOM_BYTES_MIN);
-        // Not what is still to be written.
+        // Unwritten output is never discarded.
         o.buf.resize(40_000, 0);
         o.shrink(20_000, 5000, false);
         o.shrink(20_100, 5000, true);
@@ -592,7 +612,7 @@ mod tests {
         assert!(!o.shrink_elsewhere(9000, true, true));
         flow.note_reply_room(40_000);
         assert_eq!((o.largest_room(), o.room()), (40_000, 40_000));
-        // It has been needed.
+        // A recently used buffer is not shrunk.
         put(&mut o, &[b'x'; 30_000], 0, HeldKind::Free);
         o.hand_over(&mut Replies::default());
         assert!(!o.shrink_elsewhere(10, false, true));
@@ -601,7 +621,7 @@ mod tests {
         assert!(o.shrink_elsewhere(10, false, true));
         let trim = o.take_trim().expect("it is to be told");
         assert_eq!(trim.reply_room, Some(ROOM_BYTES_MIN as u32));
-        // A query buffer alone.
+        // Only the query buffer needs shrinking.
         flow.note_reply_room(0);
         flow.note_query(10, 16_384);
         assert!(!o.shrink_elsewhere(2000, false, true));
@@ -679,7 +699,8 @@ mod tests {
         flow.wait_for_room();
         assert!(flow.on_written(1) && !flow.on_written(1));
         assert_eq!((o.in_flight(), o.pending_bytes()), (0, 0));
-        // All of a buffer goes without a copy, and what comes back goes in front of what is there.
+        // A whole buffer is handed over without copying, and returned bytes are placed before newer
+        // output.
         put(&mut o, b"whole", 0, HeldKind::Free);
         let address = o.buf.as_ptr();
         given.clear(0);

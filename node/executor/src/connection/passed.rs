@@ -1,4 +1,5 @@
-//! A client whose commands another node executes: what it has sent, until that is answered.
+//! State of a client whose commands this node forwards to another node. Commands are kept until
+//! their replies arrive.
 
 use super::OwnedArgv;
 use super::choices::DurabilityChoice;
@@ -11,63 +12,68 @@ use holdfast_resp::Proto;
 use holdfast_resp::skip::Skip;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Commands of one client that wait for their answers, beyond which no more of it is read.
+/// Maximum number of unanswered commands per client. At the limit, the client's input is not read.
 pub(crate) const COMMANDS_MAX: usize = 1000;
 
-/// The same in bytes. A longer command alone may pass.
+/// Maximum total size of a client's unanswered commands. A single larger command is still
+/// forwarded.
 pub(crate) const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
-/// A larger buffer is not kept for the next commands.
+/// Maximum capacity of a command buffer that is kept for reuse.
 pub(crate) const KEEP_BYTES: usize = 16 * 1024;
 
-/// With more changed keys a client is told to forget everything.
+/// Maximum number of stale keys tracked per client. Beyond this, the client's whole cache is
+/// invalidated.
 pub(crate) const STALE_KEYS_MAX: usize = 100;
 
-/// The position of a write that was lost, or may have been: see `Executor::fail_held_writes`.
+/// Sentinel position for a write that was, or may have been, lost. See
+/// `Executor::fail_held_writes`.
 pub(crate) const LOST: JournalPos = JournalPos(u64::MAX);
 
-/// A command that has no answer yet.
+/// A forwarded command that is awaiting its reply.
 #[derive(Debug)]
 pub(crate) struct Command {
-    /// Its bytes.
+    /// Encoded length in bytes.
     pub(crate) len: usize,
     pub(crate) since_ms: u64,
     pub(crate) writes: bool,
-    /// It may write, or publishes something: it is not sent again once it may have begun.
+    /// The command may write or publish, so it must not be retried once it may have started.
     pub(crate) is_once: bool,
-    /// It may wait for a key.
+    /// The command may block on a key.
     pub(crate) blocks: bool,
     pub(crate) is_exec: bool,
     pub(crate) is_watch: bool,
-    /// It is `EXEC`, and keys were watched for it.
+    /// The command is an `EXEC` with watched keys.
     pub(crate) has_watches: bool,
-    /// So many links were lost while it was on its way.
+    /// Number of link failures while the command was in flight.
     pub(crate) losses: u8,
-    /// Its reply is not wanted (`CLIENT REPLY`).
+    /// The reply is suppressed (`CLIENT REPLY`).
     pub(crate) is_silent: bool,
-    /// Its client keeps what it reads, and is told of changes (`CLIENT TRACKING`).
+    /// The client caches the result and expects invalidations (`CLIENT TRACKING`).
     pub(crate) is_cached: bool,
-    /// The database that is selected once it has succeeded.
+    /// The database that becomes selected if the command succeeds.
     pub(crate) selects: Option<u16>,
-    /// The slot of its keys. Without one it is for the primary of this node's shard.
+    /// The slot of the command's keys. `None` sends the command to the primary of this node's
+    /// shard.
     pub(crate) slot: Option<u16>,
-    /// What this node has to tell the client behind its reply.
+    /// Local output to send to the client after this command's reply.
     pub(crate) behind: Option<Box<Replies>>,
 }
 
-/// A transaction of which the primary executes only a part.
+/// A transaction that is split between this node and the primary.
 #[derive(Debug, Default)]
 pub(crate) struct Split {
-    /// The commands for this node. `None` marks the place of one for the primary.
+    /// The commands to execute locally. `None` is a placeholder for a command that the primary
+    /// executes.
     pub(crate) queue: Vec<Option<OwnedArgv>>,
-    /// The primary's reply, as far as it has arrived.
+    /// The part of the primary's reply received so far.
     pub(crate) reply: Vec<u8>,
 }
 
-/// What a node does for a client, and what it was told of that one's choices.
+/// A client's open session on the executing node, with the client options last sent there.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Opened {
-    /// `None`: this node itself.
+    /// The executing node, or `None` for this node.
     pub(crate) to: Option<NodeId>,
     pub(crate) session: Session,
     pub(crate) chosen: Chosen,
@@ -81,81 +87,88 @@ pub(crate) struct Chosen {
     pub(crate) no_touch: bool,
     pub(crate) wants_flat_search: bool,
     pub(crate) import_source: bool,
-    /// The next command is one for which a client says `ASKING`.
+    /// The next command needs `ASKING`.
     pub(crate) asks: bool,
     pub(crate) user: UserId,
 }
 
-/// What a client has to do with other nodes. Only one of them at a time executes its commands: those for another one wait until all
-/// are answered.
+/// Forwarding state of a client.
+///
+/// Only one node at a time executes the client's commands. A command for a different node waits
+/// until all earlier ones are answered.
 #[derive(Debug, Default)]
 pub(crate) struct Passed {
     pub(crate) queue: VecDeque<Command>,
-    /// Their bytes, as they are sent, from `start` on.
+    /// The encoded commands of `queue`, beginning at offset `start`.
     pub(crate) bytes: Vec<u8>,
     pub(crate) start: usize,
-    /// So many of them are sent.
+    /// Number of commands in `queue` that have been sent.
     pub(crate) sent: usize,
     pub(crate) sent_bytes: usize,
-    /// Commands that were answered in this session.
+    /// Number of commands answered in this session.
     pub(crate) answered: u64,
-    /// The reply that is on its way.
+    /// Parser state of the reply being received.
     pub(crate) reply: Skip,
-    /// `None`: no node knows of this client.
+    /// The open session, or `None` if no node has one for this client.
     pub(crate) session: Option<Opened>,
-    /// The first command goes to this node, and no other one with it: the keys are there, and their slot is about to follow.
+    /// `ASK` redirection target for the first queued command, which is sent there alone. Its keys
+    /// have migrated to that node ahead of their slot.
     pub(crate) asked: Option<Option<NodeId>>,
-    /// A node that has sent commands back gets nothing before this time.
+    /// A node that has rejected commands, and the earliest time at which to retry it.
     pub(crate) again: Option<(Option<NodeId>, u64)>,
-    /// So many `WATCH` were passed on since the last `EXEC`, without those that have failed. Their keys are in this slot, if slots matter.
+    /// Number of `WATCH` commands forwarded since the last `EXEC`, excluding failed ones.
     pub(crate) watches: usize,
-    /// These keys, with their databases.
+    /// The watched keys and their databases. If slots matter, all are in `watched_slot`.
     pub(crate) watched: BTreeSet<(u16, Box<[u8]>)>,
     pub(crate) watched_slot: Option<u16>,
     /// The slot of the last write, if there was one.
     pub(crate) wrote: Option<Option<u16>>,
-    /// The node that has executed the last write, if the reply has not waited for the quorum (`CLIENT DURABILITY async`).
+    /// The node that executed the last write, if its reply did not wait for the quorum
+    /// (`CLIENT DURABILITY async`).
     pub(crate) async_write_at: Option<Option<NodeId>>,
-    /// The next command is executed here, and waits for all answers.
+    /// The next command executes locally and is waiting for all outstanding replies.
     pub(crate) is_waiting: bool,
-    /// It is in the list of those with something to be sent.
+    /// The client is in the list of clients with commands to send.
     pub(crate) is_listed: bool,
-    /// The primary knows that it sends nothing more.
+    /// The primary has been notified that the client will send no more input.
     pub(crate) is_over_told: bool,
-    /// Since when there is something that could not be sent.
+    /// When the unsent commands started waiting.
     pub(crate) unsent_since_ms: u64,
-    /// When something was sent last after nothing was.
+    /// When the number of in-flight commands last became nonzero.
     pub(crate) sent_since_ms: u64,
-    /// Bytes of replies that the primary does not know to have arrived.
+    /// Reply bytes received but not yet acknowledged to the primary.
     pub(crate) unconfirmed: u64,
     pub(crate) is_owing: bool,
-    /// Keys that have changed while a read was on its way whose client keeps what it reads. Empty: any.
+    /// Keys that changed while a read that the client will cache was in flight. An empty set means
+    /// all keys.
     pub(crate) stale: Option<BTreeSet<Box<[u8]>>>,
     /// The client has forwarded a script, or a transaction that publishes. Its `PUBLISH` commands
     /// are forwarded too, since messages that leave from two nodes can overtake each other.
     pub(crate) publishes_at_primary: bool,
-    /// The last command of the queue is a part of this transaction.
+    /// The split transaction that the last queued command belongs to, if any.
     pub(crate) split: Option<Box<Split>>,
 }
 
 impl Passed {
-    /// Whether there are commands without an answer.
+    /// Returns whether any command is awaiting its reply.
     pub fn awaits_answers(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Whether keys are watched at the primary.
+    /// Returns whether keys are watched on the primary.
     pub fn watches(&self) -> bool {
         self.watches > 0
     }
 
-    /// Whether the client was told that keys are watched at the primary. A `WATCH` without an answer is sent again if need be.
+    /// Returns whether the client has received a successful reply to a forwarded `WATCH`. An
+    /// unanswered `WATCH` does not count, since it can be resent.
     pub(crate) fn has_watched(&self) -> bool {
         let unanswered = self.queue.iter().filter(|command| command.is_watch);
         self.watches > unanswered.count()
     }
 
-    /// If a command that has failed is `WATCH`, later ones need not be about its keys.
+    /// Undoes a failed command if it was a `WATCH`, so that it no longer constrains the routing of
+    /// later commands.
     pub(crate) fn forget_watch(&mut self, failed: &Command) {
         self.watches = self.watches.saturating_sub(usize::from(failed.is_watch));
         if !self.watches() {
@@ -163,13 +176,13 @@ impl Passed {
         }
     }
 
-    /// Forgets all that is watched. Returns whether anything was.
+    /// Clears all watches. Returns whether there were any.
     pub(crate) fn unwatch(&mut self) -> bool {
         self.watched.clear();
         std::mem::take(&mut self.watches) > 0
     }
 
-    /// Notes a `WATCH` that is passed on.
+    /// Records a forwarded `WATCH`.
     pub(crate) fn watch(&mut self, db: u16, keys: &[&[u8]], slot: Option<u16>) {
         self.watched
             .extend(keys.iter().map(|key| (db, Box::from(*key))));
@@ -177,52 +190,55 @@ impl Passed {
         self.watches += 1;
     }
 
-    /// The slot of the keys that are watched elsewhere.
+    /// Returns the slot of the remotely watched keys.
     pub fn watched_slot(&self) -> Option<u16> {
         self.watched_slot.filter(|_| self.watches())
     }
 
-    /// Commands that were answered in this session.
+    /// Returns the number of commands answered in this session.
     pub fn answered(&self) -> u64 {
         self.answered
     }
 
-    /// The slot of the last write that another node was to execute, unless this one has written since.
+    /// Returns the slot of the last forwarded write, or `None` if there is none or the client has
+    /// written locally since.
     pub fn wrote(&self) -> Option<Option<u16>> {
         self.wrote
     }
 
-    /// This node writes for the client.
+    /// Clears the record of the last forwarded write. Called when this node executes the client's
+    /// writes itself.
     pub fn forget_write(&mut self) {
         (self.wrote, self.async_write_at) = (None, None);
     }
 
-    /// Whether the next command has to go where the last ones went.
+    /// Returns whether the next command must go to the same node as the previous ones.
     pub fn is_bound(&self) -> bool {
         self.awaits_answers() || self.watches()
     }
 
-    /// Whether no more commands are taken. Nor are they as long as one was refused here whose error has to wait for its turn.
+    /// Returns whether the queue accepts no more commands. This is also the case while the error
+    /// for a locally rejected command is waiting for earlier replies.
     pub fn is_full(&self) -> bool {
         self.queue.len() >= COMMANDS_MAX
             || self.bytes.len() - self.start >= COMMAND_BYTES_MAX
             || self.queue.back().is_some_and(|last| last.behind.is_some())
     }
 
-    /// Whether the client has a part of a reply.
+    /// Returns whether the client has received only part of a reply.
     pub(crate) fn is_within_reply(&self) -> bool {
         self.reply.is_within()
     }
 
-    /// What is to be told behind all answers that are on their way.
+    /// Queues local output to follow all outstanding replies.
     pub(crate) fn tell_behind(&mut self, said: Replies) {
         if let Some(last) = self.queue.back_mut() {
             last.behind.get_or_insert_default().append(said);
         }
     }
 
-    /// The same behind the answer that the client has a part of.
-    /// Returns how many bytes wait there.
+    /// Queues local output to follow the reply that is currently being relayed. Returns the total
+    /// bytes queued there.
     pub(crate) fn tell_next(&mut self, said: Replies) -> usize {
         self.queue.front_mut().map_or(0, |first| {
             let behind = first.behind.get_or_insert_default();
@@ -235,7 +251,7 @@ impl Passed {
         self.queue.iter().any(|command| command.is_cached)
     }
 
-    /// Notes that a key has changed, or any key.
+    /// Records that `key` has changed, or all keys if `None`.
     pub(crate) fn note_stale(&mut self, key: Option<&[u8]>) {
         if !self.awaits_cached() {
             return;
@@ -271,7 +287,7 @@ impl Passed {
         Some(command)
     }
 
-    /// Forgets the session, and returns which it was. Nothing of the queue counts as sent.
+    /// Ends the session and returns its node and ID. All queued commands are marked as unsent.
     pub(crate) fn leave(&mut self) -> Option<(Option<NodeId>, Session)> {
         let session = self.session.take().map(|it| (it.to, it.session));
         (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);

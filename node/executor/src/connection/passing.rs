@@ -1,4 +1,4 @@
-//! What the command path asks about a connection that has to do with other nodes.
+//! `Connection` accessors for forwarding state, used by the command path.
 
 use super::Connection;
 use super::guest::{Asked, Guest};
@@ -22,29 +22,30 @@ impl Connection {
         }
     }
 
-    /// The keys that it watches at another node.
+    /// Returns the keys that the client watches on another node.
     pub(crate) fn watched_elsewhere(&self) -> impl Iterator<Item = &(u16, Box<[u8]>)> {
         self.passed().into_iter().flat_map(|it| &it.watched)
     }
 
-    /// How many keys it watches, wherever they are.
+    /// Returns the number of watched keys, local and remote.
     pub(crate) fn watched_keys(&self) -> usize {
         self.transaction.watched().len() + self.passed().map_or(0, |it| it.watched.len())
     }
 
-    /// Whether another node has a command of it that may wait for a key.
+    /// Returns whether another node is executing a blocking command for this client.
     pub(crate) fn waits_elsewhere(&self) -> bool {
         let passed = self.passed().filter(|it| it.sent > 0);
         passed.is_some_and(|it| it.queue.front().is_some_and(|it| it.blocks))
     }
 
-    /// Whether the primary has yet to answer commands of this client.
+    /// Returns whether any forwarded command is awaiting the primary's reply.
     #[inline]
     pub fn awaits_primary(&self) -> bool {
         self.passing.is_some() && self.passed().is_some_and(Passed::awaits_answers)
     }
 
-    /// Takes what a command has said here since `buf` was so long, if it has to wait for answers of the primary.
+    /// If forwarded commands are outstanding, moves the local output written after offset `start`
+    /// so that it follows their replies.
     pub(crate) fn hold_behind_answers(&mut self, start: usize) {
         if self.awaits_primary() && self.out.bytes_since(start) > 0 {
             let said = self.out.take_since(start);
@@ -52,7 +53,7 @@ impl Connection {
         }
     }
 
-    /// Tells the client something behind all answers that are on their way.
+    /// Queues local output to follow all outstanding replies.
     pub(crate) fn tell_behind_answers(&mut self, said: Replies) {
         if let Some(passed) = self.passed_mut() {
             passed.tell_behind(said);
@@ -65,8 +66,8 @@ impl Connection {
         }
     }
 
-    /// This node has become the primary, and has written up to `position`. It may lack a write that
-    /// the last one has not replicated.
+    /// Updates `last_write` after this node has become the primary, with its journal at `position`.
+    /// An asynchronous write that the previous primary had not replicated may be missing.
     pub(crate) fn take_over_writes(&mut self, position: JournalPos) {
         let Some(passed) = self.passed_mut() else {
             return;
@@ -77,12 +78,13 @@ impl Connection {
         if is_in_doubt {
             self.last_write = LOST;
         } else if has_written {
-            // `WAIT` asks who has that write.
+            // `WAIT` must cover the forwarded write.
             self.last_write = self.last_write.max(position);
         }
     }
 
-    /// Whether the client has a part of an answer, in which no message may stand.
+    /// Returns whether a reply has been partially relayed. No pushed message may be inserted until
+    /// it is complete.
     pub(crate) fn is_within_answer(&self) -> bool {
         self.passing.is_some() && self.passed().is_some_and(Passed::is_within_reply)
     }
@@ -96,7 +98,8 @@ impl Connection {
         }
     }
 
-    /// What is asked, if it stands for a part of a command that concerns all shards.
+    /// Returns the fan-out metadata, if this connection executes one shard's part of a command for
+    /// all shards.
     pub(crate) fn part(&self) -> Option<&Asked> {
         match self.passing.as_deref() {
             Some(Side::Guest(guest)) => guest.part.as_ref(),
@@ -104,13 +107,13 @@ impl Connection {
         }
     }
 
-    /// Whether it stands for a client of another node.
+    /// Returns whether this is a forwarded client, that is, a client of another node.
     #[inline]
     pub fn is_guest(&self) -> bool {
         matches!(self.passing.as_deref(), Some(Side::Guest(_)))
     }
 
-    /// For how long the command under way has waited at another primary, in milliseconds.
+    /// Returns how long the current command already waited on another primary, in milliseconds.
     pub(crate) fn waited_ms(&self) -> u64 {
         match self.passing.as_deref() {
             Some(Side::Guest(guest)) => guest.waited_ms,

@@ -1,40 +1,40 @@
-//! When a query buffer gives memory back.
+//! Size limits and the shrinking policy for query buffers.
 
 use holdfast_engine::Engine;
 
-/// A larger query buffer is not kept for the next command.
+/// Maximum capacity of a query buffer that is kept for the next command.
 pub const QUERY_KEEP_BYTES: usize = 512 * 1024;
 
-/// An argument from this length on is gathered apart,
+/// Minimum length of an argument that is read into its own buffer.
 pub(crate) const LARGE_ARGUMENT: usize = Engine::OFFER_BYTES_MIN;
 
-/// The least that a query buffer has room for.
+/// Initial capacity of a query buffer.
 pub const QUERY_BYTES_MIN: usize = 16 * 1024;
 
-/// A query buffer that wastes less than this is left alone.
+/// A query buffer is only shrunk if its unused capacity exceeds this.
 const QUERY_WASTE_BYTES: usize = 4 * 1024;
 
-/// A larger one is made smaller even while it is in use.
+/// Capacity above which a query buffer may be shrunk even while the client is active.
 const QUERY_LARGE_BYTES: usize = 32 * 1024;
 
-/// How long a client has been silent when its query buffer is given back.
+/// Idle time after which a client's query buffer is shrunk to fit.
 pub(crate) const QUERY_IDLE_MS: u64 = 3000;
 
-/// Whether a query buffer with so many bytes has so much room that some of it may have to be given back.
+/// Returns whether a query buffer has enough unused capacity to be considered for shrinking.
 pub(crate) fn wants_less(len: usize, capacity: usize, idle_ms: u64) -> bool {
     capacity - len.min(capacity) > QUERY_WASTE_BYTES
         && (idle_ms >= QUERY_IDLE_MS || capacity > QUERY_LARGE_BYTES)
 }
 
-/// Gives back what a query buffer has not needed lately: since the last look there were `peak` bytes at most. `awaited`: where an argument
-/// begins that is on its way, and its length.
+/// Releases query buffer capacity that has not been used recently. `peak` is the maximum length
+/// since the last call. `awaited` is the offset and length of a partially received argument.
 pub fn shrink_query(
     query: &mut Vec<u8>,
     peak: &mut usize,
     awaited: Option<(usize, usize)>,
     idle_ms: u64,
 ) {
-    // Large ones lie elsewhere.
+    // Large arguments have their own buffers.
     let awaited = awaited.filter(|(_, len)| *len < LARGE_ARGUMENT);
     let awaited = awaited.map_or(0, |(_, len)| len + 2);
     let capacity = query.capacity();

@@ -1,18 +1,18 @@
-//! Replies on their way to the thread that writes them.
+//! Encoded replies in transit to the thread that writes them to the socket.
 
 use holdfast_engine::Blobs;
 
-/// Bytes, and the long strings that belong between them.
+/// Encoded replies: a byte buffer, and long shared strings to be inserted at offsets in it.
 #[derive(Debug, Default)]
 pub struct Replies {
     pub buf: Vec<u8>,
     pub blobs: Blobs,
-    /// Of `buf`, what is written.
+    /// Number of bytes of `buf` already written.
     sent: usize,
 }
 
 impl Replies {
-    /// Bytes, and strings between them.
+    /// Creates unwritten replies from a buffer and its shared strings.
     pub fn new(buf: Vec<u8>, blobs: Blobs) -> Replies {
         Replies {
             buf,
@@ -21,35 +21,36 @@ impl Replies {
         }
     }
 
-    /// Whether nothing is left to be written.
+    /// Returns whether everything has been written.
     pub fn is_empty(&self) -> bool {
-        // Behind the last string there are bytes.
+        // A shared string is always followed by bytes in `buf`, so `blobs` needs no check.
         self.sent == self.buf.len()
     }
 
-    /// How many bytes are to be written.
+    /// Returns the number of unwritten bytes.
     pub fn len(&self) -> usize {
         self.buf.len() - self.sent + self.blobs.bytes()
     }
 
-    /// What is to be written.
+    /// Returns the unwritten output as a sequence of slices.
     pub fn parts(&self) -> impl Iterator<Item = &[u8]> {
         self.blobs.parts(&self.buf, self.sent, self.buf.len())
     }
 
-    /// Takes the news that the first `n` bytes of the parts are written.
+    /// Records that the first `n` bytes of `parts` have been written.
     pub fn on_written(&mut self, n: usize) {
         self.sent = self.blobs.on_written(self.sent, n);
     }
 
-    /// Forgets what is written.
+    /// Discards the written prefix.
     pub fn trim(&mut self) {
         self.buf.drain(..self.sent);
         self.blobs.shift(self.sent);
         self.sent = 0;
     }
 
-    /// Adds what is left of others. If some of their first string is written, nothing may be left here.
+    /// Appends the unwritten part of `other`. If the first shared string of `other` is partially
+    /// written, `self` must be empty.
     pub fn append(&mut self, other: Replies) {
         let mut blobs = other.blobs;
         blobs.shift(other.sent);
@@ -57,7 +58,7 @@ impl Replies {
         self.buf.extend_from_slice(&other.buf[other.sent..]);
     }
 
-    /// Empties it, to be used again; a buffer above `keep_bytes` is given back.
+    /// Clears the replies for reuse. Frees the buffer if its capacity exceeds `keep_bytes`.
     pub fn clear(&mut self, keep_bytes: usize) {
         match self.buf.capacity() > keep_bytes {
             true => self.buf = Vec::new(),

@@ -4,15 +4,16 @@
 /// it is closed.
 #[derive(Debug, Default)]
 pub(crate) struct Role {
-    /// A slot migration's link to a source: its commands are effects, not requests.
+    /// This is a slot migration's link to the source. Its commands are applied as effects, not as
+    /// client requests.
     is_import_link: bool,
-    /// A slot migration's link to a target, as it is shown.
+    /// This entry represents a slot migration's link to the target in client listings.
     is_export_link: bool,
-    /// The link to this replica's primary, as it is shown.
+    /// This entry represents the link to this replica's primary in client listings.
     is_primary: bool,
-    /// It is sent the effects, or is about to be.
+    /// The client is a replica that receives, or is about to receive, the replication stream.
     is_replica: bool,
-    /// `MONITOR`
+    /// Set by `MONITOR`.
     is_monitor: bool,
 }
 

@@ -1,21 +1,21 @@
-//! What a connection has to do with other nodes.
+//! The two sides of command forwarding between nodes.
 
 use super::guest::{Guest, WINDOW_BYTES};
 use super::output::Output;
 use super::passed::Passed;
 
-/// What a connection has to do with other nodes.
+/// A connection's role in command forwarding.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 pub(crate) enum Side {
-    /// Its commands go to the primary.
+    /// A local client whose commands are forwarded to the primary.
     Client(Passed),
-    /// It stands for a client of another node.
+    /// A client of another node whose commands are forwarded here.
     Guest(Guest),
 }
 
 impl Side {
-    /// Whether no more of its commands are taken for now.
+    /// Returns whether backpressure currently stops this client's commands.
     pub fn is_full(&self, out: &Output) -> bool {
         match self {
             Side::Client(passed) => passed.is_full(),
@@ -25,7 +25,7 @@ impl Side {
 }
 
 impl Side {
-    /// A command is looked at.
+    /// Counts the start of a command.
     pub fn begin_command(&mut self) {
         if let Side::Guest(guest) = self {
             if guest.begun > 0 {
@@ -35,7 +35,7 @@ impl Side {
         }
     }
 
-    /// A command that had to wait is about to be looked at once more.
+    /// Undoes the count for a command that had to wait and is about to be retried.
     pub fn repeat_command(&mut self) {
         if let Side::Guest(guest) = self {
             guest.begun -= 1;

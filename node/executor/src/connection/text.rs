@@ -1,13 +1,14 @@
-//! Text that many clients are sent. If it is long, their outputs share it.
+//! Payloads that are sent to many clients. Long payloads are shared between output buffers instead
+//! of copied.
 
 use holdfast_engine::{Blobs, Engine};
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// Shorter text is copied: that takes no longer than sharing it.
+/// Minimum length of a shared payload. For shorter ones, copying is at least as fast.
 const SHARED_BYTES_MIN: usize = 16 * 1024;
 
-/// See the module's documentation.
+/// A payload that is copied if short and reference-counted if long.
 #[derive(Debug)]
 pub(crate) enum Text<'a> {
     Short(Cow<'a, [u8]>),
@@ -15,7 +16,8 @@ pub(crate) enum Text<'a> {
 }
 
 impl<'a> Text<'a> {
-    /// Text of a command's argument. A large one has memory of its own already, which the engine knows.
+    /// Creates a payload from a command argument. A large argument already has its own buffer,
+    /// which is reused through the engine.
     pub fn of_argument(bytes: &'a [u8], engine: &Engine) -> Text<'a> {
         if bytes.len() < SHARED_BYTES_MIN {
             return Text::Short(bytes.into());
@@ -24,7 +26,7 @@ impl<'a> Text<'a> {
         Text::Long(offered.unwrap_or_else(|| Arc::new(bytes.to_vec())))
     }
 
-    /// Text that was made for this.
+    /// Creates a payload from an owned buffer.
     pub fn new(bytes: Vec<u8>) -> Text<'static> {
         match bytes.len() < SHARED_BYTES_MIN {
             true => Text::Short(bytes.into()),
@@ -39,7 +41,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Appends it, and the end of the line that it is the last of.
+    /// Appends the payload, followed by CRLF.
     pub fn write_line(&self, out: &mut Vec<u8>, blobs: &mut Blobs) {
         match self {
             Text::Short(bytes) => out.extend_from_slice(bytes),
@@ -59,7 +61,7 @@ mod tests {
         format!("*{}\n{}", argv.len(), words.collect::<String>())
     }
 
-    /// Where a long part of a client's output lies.
+    /// Returns the address and length of the first long slice in a client's output.
     fn long_part(t: &Test, id: ConnId) -> (*const u8, usize) {
         let mut parts = t.ex.core.conns[id].out.ready();
         let part = parts.find(|part| part.len() >= 20_000);

@@ -1,34 +1,35 @@
-//! What `CLIENT TRACKING` has set for a connection.
+//! Per-connection state for client-side caching.
 
 use super::id::ConnId;
 use std::collections::BTreeSet;
 
-/// What `CLIENT TRACKING` has set for a connection.
+/// The `CLIENT TRACKING` options of a connection.
 #[derive(Debug, Default)]
 pub struct ClientTracking {
-    /// The client that gets the messages in its place: its `CLIENT ID`, and its connection.
+    /// The `CLIENT ID` and connection of the client that receives the invalidations instead.
     pub redirect: Option<(u64, ConnId)>,
-    /// That client was gone when a message was to be sent.
+    /// The redirect target had disconnected when an invalidation was due.
     pub broken: bool,
-    /// It hears of all keys with these prefixes, whoever has read them.
+    /// In broadcast mode, the key prefixes to send invalidations for, whether or not the client has
+    /// read the keys.
     pub prefixes: Option<BTreeSet<Box<[u8]>>>,
-    /// Only what it reads right after `CLIENT CACHING yes` counts.
+    /// Only track reads that directly follow `CLIENT CACHING yes`.
     pub optin: bool,
-    /// What it reads right after `CLIENT CACHING no` does not count.
+    /// Do not track reads that directly follow `CLIENT CACHING no`.
     pub optout: bool,
     /// `CLIENT CACHING` was given for the next command.
     pub caching: bool,
-    /// It does not hear of its own changes.
+    /// Do not send invalidations for the client's own writes.
     pub noloop: bool,
 }
 
 impl ClientTracking {
-    /// Whether it is in broadcasting mode.
+    /// Returns whether broadcast mode is on.
     pub fn is_bcast(&self) -> bool {
         self.prefixes.is_some()
     }
 
-    /// Whether what it reads now is to be remembered.
+    /// Returns whether the keys that the current command reads should be tracked.
     pub(crate) fn remembers(&self) -> bool {
         let leaves_out = match self.caching {
             true => self.optout,
@@ -38,7 +39,7 @@ impl ClientTracking {
     }
 }
 
-/// The client that gets the messages, 0 for this one itself, -1 where it does not track.
+/// Returns the redirect target's client ID, 0 if there is no redirect, or -1 if tracking is off.
 pub(crate) fn redirection(tracking: Option<&ClientTracking>) -> i64 {
     tracking.map_or(-1, |t| t.redirect.map_or(0, |(client, _)| client as i64))
 }

@@ -6,24 +6,25 @@ use std::collections::BTreeMap;
 /// A database and a key in it.
 type Key = (u16, Box<[u8]>);
 
-/// Commands between `MULTI` and `EXEC`.
+/// The commands queued between `MULTI` and `EXEC`.
 #[derive(Debug, Default)]
 pub struct Multi {
     pub queue: Vec<OwnedArgv>,
-    /// One of them was refused: `EXEC` answers `EXECABORT`.
+    /// A command was rejected while queueing, so `EXEC` fails with `EXECABORT`.
     pub aborted: bool,
-    /// Bytes of the queue, for the client's limits.
+    /// Size of the queued commands, counted against the client's limits.
     pub bytes: usize,
-    /// The database that the next command of the queue will find selected.
+    /// The database that will be selected when the next queued command runs.
     pub db: u16,
 }
 
-/// What a key was when it was watched.
+/// The state of a key at the time of `WATCH`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watched {
     Present,
     Absent,
-    /// Perhaps in memory still, though its time had passed. Its deletion is no change.
+    /// Already expired, though possibly still in memory. Deleting the key does not count as a
+    /// change.
     Expired,
 }
 
@@ -33,11 +34,12 @@ pub enum Watched {
 /// connections is in `listeners/watchers.rs`, the only module that adds and removes watched keys.
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// A transaction under way.
+    /// The open transaction, if any.
     multi: Option<Box<Multi>>,
-    /// It has begun a transaction or watched a key at some time: Valkey tells of it from then on.
+    /// The client has used `MULTI` or `WATCH`. As in Valkey, `CLIENT LIST` then shows `multi=0`
+    /// instead of `multi=-1`.
     had_multi: bool,
-    /// Watched keys, with what each was when it was watched.
+    /// Watched keys and their state at the time of `WATCH`.
     watched: BTreeMap<Key, Watched>,
     /// A watched key has changed.
     watch_broken: bool,

@@ -1,4 +1,4 @@
-//! The stream of effects on its way to all sinks.
+//! Distributes the stream of effects (the replicable commands that writes produce) to all sinks.
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
@@ -15,8 +15,11 @@ impl Executor {
         self.encode_effects();
     }
 
-    /// Has effects encoded while anybody wants them: also slots that are on their way. A replica's followers are
-    /// sent what it was sent itself. Only its append-only file gets what clients write there.
+    /// Enables effect encoding only while there is a consumer: the append-only file, replicas or a
+    /// slot migration.
+    ///
+    /// A replica relays its primary's stream to its own replicas unchanged. Client writes on a
+    /// replica go only to its append-only file.
     pub(crate) fn encode_effects(&mut self) {
         let is_logged = self.aof.wants_effects();
         let wanted = match self.core.follows() {
@@ -29,12 +32,13 @@ impl Executor {
         }
     }
 
-    /// What the primary has sent, and was executed, goes on to this node's followers. Those of a durable shard read its log.
+    /// Relays executed bytes from the primary's stream to this node's sinks. Does nothing in a
+    /// durable shard, whose followers read its log.
     pub(crate) fn feed_on(&mut self, bytes: &[u8]) {
         self.feed_on_as(bytes, bytes);
     }
 
-    /// [`Executor::feed_on`] where the append-only file is to have something else in its place.
+    /// Like [`Executor::feed_on`], but writes `logged` to the append-only file instead of `bytes`.
     pub(crate) fn feed_on_as(&mut self, bytes: &[u8], logged: &[u8]) {
         if !bytes.is_empty() && !self.core.settings.mode.is_durable() {
             self.pour(Piece {
@@ -44,7 +48,8 @@ impl Executor {
         }
     }
 
-    /// Puts something of ours into the stream, unless that is a primary's.
+    /// Appends a command to the replication stream, unless this node only relays a primary's
+    /// stream.
     pub(crate) fn append_to_stream(&mut self, argv: &[&[u8]]) {
         if !self.core.follows() {
             self.core.fx.propagate_bare(argv);
@@ -52,8 +57,8 @@ impl Executor {
         self.flush_effects();
     }
 
-    /// Logs the effects so far, if they are of clients' writes on this replica. `false`: they are
-    /// not, or a unit is open.
+    /// Writes the pending effects of client writes on this replica to the append-only file. Returns
+    /// `false` if the effects are of another kind, or if a transaction or script is still open.
     pub(crate) fn log_own_effects(&mut self) -> bool {
         let Some(effects) = self.following.take_own_effects(&mut self.core) else {
             return false;
@@ -64,12 +69,12 @@ impl Executor {
         true
     }
 
-    /// Gives a piece of the stream to all sinks.
+    /// Delivers a chunk of the stream to all sinks.
     pub(crate) fn pour(&mut self, mut piece: Piece<'_>) {
         self.each_sink(|sink, around| sink.take(&mut piece, around));
     }
 
-    /// [`Sink::on_break`]
+    /// Calls [`Sink::on_break`] on all sinks. Only applies under `durability quorum`.
     pub(crate) fn break_stream(&mut self) {
         if self.core.settings.mode.is_durable() {
             self.each_sink(|sink, around| sink.on_break(around));
@@ -80,7 +85,8 @@ impl Executor {
         let mut around = Around {
             now: self.core.now,
             settings: &self.core.settings,
-            // The log of a durable shard has the commands' own names, and no others.
+            // A durable shard's log always uses the original command names, ignoring
+            // `rename-command`.
             table: match self.core.shard.gated {
                 true => self.core.own_table,
                 false => self.core.table,

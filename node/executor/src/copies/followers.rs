@@ -1,11 +1,13 @@
-//! What followers need of other parts: the end of the turn's effects, and a snapshot.
+//! Replica feeding that involves other parts of the executor: flushing the turn's effects and
+//! taking snapshots.
 
 use crate::connection::{Close, ConnId};
 use crate::executor::Executor;
 use crate::sessions::describe::client_for_log;
 
 impl Executor {
-    /// `SYNC` and `PSYNC`: `asked` is the stream's name and the offset of the next byte, counted from 1.
+    /// Starts replication for `SYNC` or `PSYNC`. `asked` is the requested replication ID and the
+    /// 1-based offset of the next byte.
     pub(crate) fn follow(&mut self, id: ConnId, asked: Option<(&[u8], i64)>) {
         self.flush_effects();
         if self.followers.follow(&mut self.core, id, asked) {
@@ -13,7 +15,7 @@ impl Executor {
         }
     }
 
-    /// Goes on with the stream that the file names from which this node has started.
+    /// Resumes the replication history recorded in the file that this node loaded at startup.
     pub(crate) fn go_on_with_history(&mut self) {
         let Some((start, db)) = self.persist.take_history() else {
             return;
@@ -23,7 +25,7 @@ impl Executor {
         self.encode_effects();
     }
 
-    /// The part of a turn's end that is the followers'.
+    /// Performs the end-of-turn work for replicas.
     pub(crate) fn followers_turn(&mut self) {
         if self.followers.take_ack_request(&self.core, &self.following) {
             self.append_to_stream(&[b"REPLCONF", b"GETACK", b"*"]);
@@ -44,22 +46,23 @@ impl Executor {
         }
     }
 
-    /// A follower gets the stream from now on.
+    /// Ensures a nonzero replication offset when a replica starts receiving the stream.
     fn leave_offset_zero(&mut self) {
         if self.core.shard.journal.position().0 == 0 && !self.core.follows() {
-            // An offset of zero says that nothing was ever written.
+            // An offset of zero would mean that nothing was ever written.
             self.append_to_stream(&[b"PING"]);
         }
     }
 
-    /// `REPLCONF ACK`.
+    /// Handles `REPLCONF ACK`.
     pub(crate) fn on_follower_ack(&mut self, id: ConnId, offset: u64, synced: Option<u64>) {
         if self.followers.note_ack(&mut self.core, id, offset, synced) {
             self.leave_offset_zero();
         }
     }
 
-    /// A follower has sent a command that is answered. Its connection has no place for replies.
+    /// Disconnects a replica whose command produced a reply, since a replication link cannot carry
+    /// replies.
     #[cold]
     pub(crate) fn on_reply_to_follower(&mut self, id: ConnId, reply: &[u8]) {
         let name = match self.core.conns.get(id).map(|c| c.activity.last_command()) {
@@ -79,7 +82,7 @@ impl Executor {
         self.core.close_client(id, Close::Now);
     }
 
-    /// What is due some times a second.
+    /// Performs periodic replica maintenance, several times per second.
     pub(crate) fn followers_cron(&mut self) {
         if !self.followers.is_active() {
             return;
@@ -89,8 +92,8 @@ impl Executor {
             if self.followers.is_backlog_unused(&self.core) {
                 tracing::info!("Replication backlog freed without connected replicas.");
                 self.end_stream();
-                // Nobody counts what is written from now on. Whoever compares offsets must not
-                // believe that nothing is.
+                // The offset no longer advances with writes. Change the replication ID so that an
+                // unchanged offset is not mistaken for unchanged data.
                 self.followers.renew_id(&mut self.core);
             }
             return;
@@ -101,7 +104,8 @@ impl Executor {
         self.followers.drop_late(&mut self.core);
     }
 
-    /// Begins a file for the first follower that waits, and all others that take the same one.
+    /// Starts an RDB transfer to the first waiting replica and all others that can share the same
+    /// file.
     fn begin_transfer(&mut self) {
         self.flush_effects();
         let Some((plan, request)) = self

@@ -1,4 +1,4 @@
-//! The append-only file, where it needs the turn's effects or a snapshot.
+//! Append-only file operations that need the turn's effects or a snapshot.
 
 use crate::core::files::LogOut;
 use crate::executor::Executor;
@@ -13,10 +13,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 impl Executor {
-    /// The process has loaded what there was, or there was nothing: effects are logged from now on.
+    /// Opens the append-only file after the initial load, creating a base file if there is none,
+    /// and starts logging effects.
     ///
     /// # Errors
-    /// They cannot be.
+    /// Fails if the files cannot be created or opened.
     pub(crate) fn open_log(&mut self) -> Result<(), String> {
         let file = self.core.config.get("appendfilename").to_owned();
         let mut manifest = self.aof.first_manifest(&self.core)?;
@@ -34,7 +35,7 @@ impl Executor {
         Ok(())
     }
 
-    /// What is executed from now on goes there.
+    /// Directs all subsequent effects to `out`.
     pub(crate) fn begin_logging(&mut self, out: Box<dyn LogOut>) {
         self.flush_effects();
         self.aof.attach(&self.core, out);
@@ -42,8 +43,8 @@ impl Executor {
         self.select_in_log();
     }
 
-    /// What comes next is for the database that the primary's stream has selected, if there is
-    /// one. The file may have selected none yet, or another one.
+    /// Writes a `SELECT` for the database that the primary's stream has selected, if any. The file
+    /// may have a different database selected, or none yet.
     pub(crate) fn select_in_log(&mut self) {
         self.core.fx.reset_stream();
         if let Some(db) = self.following.streamed_db() {
@@ -53,7 +54,8 @@ impl Executor {
         }
     }
 
-    /// How much the disk has while clients wait for it to take more. `None`: nobody waits for it.
+    /// Returns a disk progress counter while clients are waiting for the disk, or `None` if no
+    /// client is waiting.
     pub fn awaits_disk(&self) -> Option<u64> {
         let synced = self.aof.sync_progress(&self.core);
         match self.waits_for_disk() {
@@ -62,10 +64,10 @@ impl Executor {
         }
     }
 
-    /// `BGREWRITEAOF`, or what begins one by itself.
+    /// Starts an AOF rewrite, either for `BGREWRITEAOF` or automatically.
     ///
     /// # Errors
-    /// It cannot begin; the log says why.
+    /// Fails if the rewrite cannot start. The reason is logged.
     pub(crate) fn begin_rewrite(&mut self) -> Result<(), ()> {
         let began = self.try_rewrite();
         if let Err(e) = &began
@@ -100,11 +102,11 @@ impl Executor {
         self.run_save(saving).map(drop)
     }
 
-    /// The first base was put off, and the process ends. Without it the next start would begin
-    /// without any data.
+    /// Writes a postponed first base file at shutdown. Without it, the next start would have no
+    /// data.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn write_first_base(&mut self) -> Result<(), String> {
         let file = self.core.config.get("appendfilename").to_owned();
         let is_rdb = self.core.config.yes("aof-use-rdb-preamble");
@@ -117,7 +119,8 @@ impl Executor {
         self.aof.put_last_base(&self.core, manifest, &name)
     }
 
-    /// Takes over directives that have been changed. If a first base cannot be begun now, that is tried again later.
+    /// Applies changed AOF directives. If the first base file cannot be started now, it is retried
+    /// later.
     pub(crate) fn take_log_settings(&mut self, changed: &[&'static str]) {
         if changed.contains(&"appendonly") {
             match self.core.config.has_append_only_file() {
@@ -129,7 +132,7 @@ impl Executor {
         if changed.contains(&"appendfsync") || changed.contains(&"no-appendfsync-on-rewrite") {
             self.aof.set_sync_policy(&self.core, &self.persist);
             self.release_synced();
-            // Writes may have waited for a base.
+            // Writes may have been waiting for a base file.
             self.core.retry_parked_later();
         }
         if changed.contains(&"aof-disable-auto-gc") {
@@ -140,30 +143,31 @@ impl Executor {
         }
     }
 
-    /// Goes on logging, if that is wanted. The file has rested, and the data may have been replaced
-    /// since, by those of a primary.
+    /// Resumes the append-only file after a suspension, if it is enabled. In the meantime, the
+    /// dataset may have been replaced by a primary's.
     ///
-    /// A start finds the old ones until there is a base. So with `appendfsync always` writes wait
-    /// for it (`AppendOnly::awaits_base`), and are refused once it could not be written. They do
-    /// not wait where `CONFIG SET` has begun the first file: nothing was promised there before.
+    /// Until a new base file exists, a restart would load the old data. With `appendfsync always`,
+    /// writes therefore wait for the base (`AppendOnly::awaits_base`) and are rejected if writing
+    /// it fails. They do not wait for the first base after `CONFIG SET` enables the file, because
+    /// no durability was promised before that.
     pub(crate) fn resume_log(&mut self) {
         if self.aof.note_rest(&self.core) {
             self.start_log();
         }
     }
 
-    /// Logs effects from now on, beginning with the data as they are.
+    /// Starts the append-only file with the current dataset as its base.
     fn start_log(&mut self) {
         if self.aof.await_base(&mut self.core, &self.persist) && self.begin_rewrite().is_err() {
             self.aof.schedule();
         }
     }
 
-    /// The data are those of this file, which has come from a primary. It becomes the base, so
-    /// that none need be written.
+    /// Starts the append-only file with the RDB file just loaded from a primary as its base, which
+    /// avoids a rewrite.
     ///
     /// # Errors
-    /// It cannot, and a base has to be written.
+    /// Fails if the file cannot be adopted. The caller must then write a new base.
     pub(crate) fn start_log_with_file(&mut self, from: &Path) -> io::Result<()> {
         let (out, base) = self.aof.adopt_base(&self.core, &self.persist, from)?;
         self.begin_logging(out);
@@ -171,7 +175,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Effects are not logged any more. The files stay as they are.
+    /// Stops logging effects. The existing files are left unchanged.
     pub(crate) fn stop_log(&mut self) {
         self.flush_effects();
         self.aof.stop(&mut self.core, &mut self.persist);
@@ -183,16 +187,16 @@ impl Executor {
             .unblock_who_wait_for_log(&mut self.core);
     }
 
-    /// What is due some times a second.
+    /// Performs periodic AOF maintenance, several times per second.
     pub(crate) fn log_cron(&mut self) {
         self.aof.look_at_log(&self.core, &mut self.persist);
         if self.aof.is_rewrite_due(&self.core, &self.persist) {
-            // A failure has been noted.
+            // `begin_rewrite` has already recorded any failure.
             let _ = self.begin_rewrite();
         }
     }
 
-    /// The process ends: everything is on the disk when this returns.
+    /// Closes the append-only file at shutdown. All data is synced when this returns.
     pub(crate) fn close_log(&mut self) {
         if self.aof.state() != LogState::Off {
             tracing::info!("Calling fsync() on the AOF file.");
@@ -200,9 +204,11 @@ impl Executor {
         }
     }
 
-    /// A follower's or this node's own word on what of the stream is on its disk.
+    /// Returns the counts for `WAITAOF`: whether this node has synced the stream up to `upto` (0 or
+    /// 1), and how many replicas report that they have.
     pub(crate) fn logged_copies(&self, upto: JournalPos) -> (i64, i64) {
-        // Without a base nothing is, also if nobody has counted what the client has written.
+        // Nothing is durable without a base file, even if the client's writes were made while the
+        // offset was not advancing.
         let is_on = self.aof.state() == LogState::On;
         let own = is_on && self.aof.synced().is_some_and(|synced| synced >= upto);
 

@@ -1,4 +1,4 @@
-//! What other threads ask about files, the primary, the shard and slots.
+//! Read-only queries that other threads make about files, the primary, the shard and its slots.
 
 use crate::core::Ending;
 use crate::core::control::DeferredToken;
@@ -12,73 +12,77 @@ use holdfast_slot_migration::ImportNotice;
 use std::sync::Arc;
 
 impl Executor {
-    /// The journal, if this node is under `durability quorum`.
+    /// Returns the quorum journal, if this node runs with `durability quorum`.
     pub fn quorum(&self) -> Option<&QuorumJournal> {
         self.core.shard.journal.quorum()
     }
 
-    /// Whether the state of the shard with this log is here: the node may have gone to another one.
+    /// Returns whether the executor holds the state of the shard whose log is `group`. The node may
+    /// have moved to another shard.
     pub fn is_of_group(&self, group: &GroupCell) -> bool {
         let is_it = |journal: &QuorumJournal| Arc::ptr_eq(&journal.group_cell(), group);
         self.core.shard.journal.quorum().is_some_and(is_it)
     }
 
-    /// Where the server is that the shard follows, if this node leads the shard.
+    /// Returns the address of the external primary that the shard replicates, if this node leads
+    /// the shard.
     pub fn followed(&self) -> Option<(String, u16)> {
         self.following.followed(&self.core)
     }
 
-    /// Whether the shard's log says that the shard follows this server, by an entry up to `upto`.
-    /// Without that, entries of another leader may have come to the same position.
+    /// Returns whether a log entry at or before `upto` makes the shard replicate this server.
+    /// Checking the position alone is not enough, since another leader's entries may have reached
+    /// it.
     pub fn is_logged_to_follow(&self, host: &str, port: u16, upto: JournalPos) -> bool {
         is_logged_to_follow(&self.core, host, port, upto)
     }
 
-    /// Whether this node will hear what becomes of a slot record that it has proposed. Not if
-    /// another node has led the shard since, also if this one leads again.
+    /// Returns whether this node will still learn the outcome of a slot record that it proposed. It
+    /// will not if another node has led the shard since, even if this node leads again.
     pub fn awaits_outcome(&self, record: RecordId) -> bool {
         awaits_outcome(&self.core, record)
     }
 
-    /// Whether the primary's stream comes.
+    /// Returns whether the primary's replication stream is connected.
     pub fn is_linked(&self) -> bool {
         self.following.is_linked()
     }
 
-    /// The stream behind the primary's file is about to be asked for (`DEBUG PAUSE-AFTER-FORK`).
+    /// Hook for `DEBUG PAUSE-AFTER-FORK`, called before requesting the stream that follows the
+    /// primary's RDB file.
     pub fn pause_before_stream(&self) {
         self.followers.pause_before_stream(&self.core)
     }
 
-    /// Whether this node surely leads, so that collected keys may still be sent. `None`: it has lost
-    /// its leadership since they were collected.
+    /// Returns whether this node is certain that it leads, so that collected keys may still be
+    /// sent. Returns `None` if it has lost leadership since collecting them.
     pub fn sends_keys(&self, token: DeferredToken) -> Option<bool> {
         self.migrate.sends_keys(&self.core, &self.following, token)
     }
 
-    /// Whether what the control thread knows of the shard's slots is all that was decided. `leadership`
-    /// is the number of the one of which it has heard last.
+    /// Returns whether the control thread's view of the shard's slots includes every decision.
+    /// `leadership` is the number of the last leadership that the control thread was notified of.
     pub fn speaks_for(&self, leadership: Option<u64>) -> bool {
         self.migrate.speaks_for(&self.core, leadership)
     }
 
-    /// All hidden keys. `None` while memory is loaded or rebuilt: it may be empty then, and nobody
-    /// is to believe that there are none.
+    /// Returns all held keys, which are hidden from clients. Returns `None` while the dataset is
+    /// being loaded or rebuilt, when an empty result would be misleading.
     pub fn held_slots(&self) -> Option<Vec<Held>> {
         held_slots(&self.core, &self.following)
     }
 
-    /// Imports under way, as somebody would be told of them.
+    /// Returns a notice for each slot import in progress.
     pub fn known_imports(&self) -> Vec<ImportNotice> {
         self.migrate.known_imports()
     }
 
-    /// Whether a file is being loaded.
+    /// Returns whether a file is being loaded.
     pub fn is_loading(&self) -> bool {
         self.persist.is_loading()
     }
 
-    /// Why the process ended by itself, if it was an error.
+    /// Returns the fatal error that is making the process exit, if any.
     pub fn fatal(&self) -> Option<&'static str> {
         self.persist.fatal()
     }

@@ -1,5 +1,5 @@
-//! Snapshots in the form of an RDB file: what stands before their keys, and which of them is given
-//! up for another.
+//! RDB snapshots: starting them, writing the file header, and aborting slow snapshots in favor of
+//! others.
 
 use crate::durable::snapshot::{LOG_TOO_LONG, SnapshotStep};
 use crate::executor::Executor;
@@ -13,19 +13,20 @@ use holdfast_rdb::{RdbVersion, RdbWriter};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What is due by the clock may be a step of a save: so soon it is looked at again.
+/// Polling interval while a save is in progress and its next step is not yet due.
 pub(crate) const POLL: Duration = Duration::from_millis(1);
 
 impl Executor {
-    /// Begins a snapshot of everything, as of now. `None` if nothing was ever applied, or one is under way.
+    /// Starts a point-in-time snapshot of the whole shard. Returns `None` if no entry has ever been
+    /// applied or a snapshot is already running.
     pub fn begin_shard_snapshot(&mut self) -> Option<()> {
         self.flush_turn();
         self.snapshot.begin(&mut self.core)
     }
 
-    /// Takes the running snapshot one step further, once what the last one gave is on its disk.
+    /// Advances the running shard snapshot by one step, once the previous step's output is on disk.
     pub fn step_shard_snapshot(&mut self) -> SnapshotStep {
-        // If its own disk is the slow one, no other snapshot is given up for that.
+        // Do not abort other snapshots if this snapshot's own disk is the bottleneck.
         let may_step = self.snapshot.may_step(&mut self.core);
         if may_step
             && is_full(&self.core.engine)
@@ -36,7 +37,7 @@ impl Executor {
         self.snapshot.step(&mut self.core, may_step)
     }
 
-    /// When persistence has something to do without anything arriving, if it has.
+    /// Returns the time at which persistence next needs to run without an external event, if any.
     pub(crate) fn persistence_deadline_ms(&self) -> Option<u64> {
         let now = self.core.now.mono_ms();
         if self.persist.is_loading() {
@@ -54,7 +55,8 @@ impl Executor {
         }
     }
 
-    /// What the executor did of its own at the end of a turn took so long, in microseconds of the clock and of the processor.
+    /// Records the duration of the executor's end-of-turn background work, in microseconds of
+    /// wall-clock and CPU time.
     pub fn note_own_work(&mut self, took_us: u64, cpu_us: u64) {
         self.core.stats.note_step(took_us, cpu_us);
         self.persist.learn(cpu_us);
@@ -62,7 +64,7 @@ impl Executor {
         self.followers.learn(cpu_us);
     }
 
-    /// `temporary`: the file's name until it is whole.
+    /// Starts a save. The file is written to the path `temporary` until it is complete.
     fn begin_save(&mut self, temporary: PathBuf) -> Result<(), String> {
         if self.following.awaits_file() {
             return Err(crate::texts::LOADING.into());
@@ -73,10 +75,10 @@ impl Executor {
         Ok(())
     }
 
-    /// Begins a snapshot of everything, on its way to a file or to followers.
+    /// Starts a full snapshot for a file or for replicas.
     ///
     /// # Errors
-    /// The host cannot take it.
+    /// Fails while data is being loaded, or if the host cannot create the output.
     pub(super) fn begin_snapshot(
         &mut self,
         request: SaveRequest,
@@ -84,11 +86,12 @@ impl Executor {
         keys: Keys,
     ) -> Result<Saving, String> {
         if let Some(text) = self.core.shard.journal.refusal(false) {
-            // Memory is being loaded: the file would be empty, and take the place of a good one.
+            // The dataset is still loading, so an empty file would replace a good one.
             return Err(text.into());
         }
         if self.following.primary().is_some_and(|up| up.is_partial()) {
-            // The log is taking a primary's file, and the journal may not know yet.
+            // A primary's RDB file is being imported into the log, which the journal may not
+            // reflect yet.
             return Err(crate::texts::LOADING.into());
         }
         self.flush_effects();
@@ -102,7 +105,7 @@ impl Executor {
         Ok(self.persist.begin_saving(&mut self.core, out, writer, keys))
     }
 
-    /// A file with what stands before its keys.
+    /// Creates an RDB writer and writes everything that precedes the keys.
     fn begin_rdb(
         &mut self,
         version: RdbVersion,
@@ -124,7 +127,7 @@ impl Executor {
             writer.aux(LOG_END_FIELD, &end);
         }
         if self.followers.is_active() {
-            // A primary selects it again.
+            // Make a primary emit `SELECT` again before the next effect.
             self.core.fx.reset_stream();
             let db = self.following.streamed_db().unwrap_or(0);
             writer.aux("repl-stream-db", db.to_string().as_bytes());
@@ -155,7 +158,7 @@ impl Executor {
         writer
     }
 
-    /// How much the disk has taken of the files that are being written.
+    /// Returns the combined disk write progress of all snapshot files being written.
     pub(super) fn drafts_taken(&self) -> u64 {
         let savings = [self.persist.saving(), self.aof.rewriting()];
         let savings = savings.into_iter().flatten();
@@ -163,12 +166,12 @@ impl Executor {
         taken + self.snapshot.taken()
     }
 
-    /// Writes the file while everything else waits.
+    /// Saves the RDB file synchronously, blocking the executor.
     ///
     /// # Errors
-    /// What went wrong; it has been logged.
+    /// Returns the reason for the failure, which has already been logged.
     pub(crate) fn save_now(&mut self) -> Result<(), String> {
-        // As in Valkey. There is never more than one such file.
+        // Same name as in Valkey. Only one synchronous save runs at a time, so it is unique.
         let temporary = format!("temp-{}.rdb", std::process::id());
         let began = self.begin_save(self.core.config.path(&temporary));
         let saving = self.persist.take_saving();
@@ -180,10 +183,11 @@ impl Executor {
         result.map(drop)
     }
 
-    /// Writes a file to its end while everything else waits. Returns the count of changes that it has.
+    /// Runs a save to completion, blocking the executor. Returns the number of changes that the
+    /// file covers.
     ///
     /// # Errors
-    /// What went wrong.
+    /// Returns the reason for the failure.
     pub(super) fn run_save(&mut self, mut saving: Saving) -> Result<u64, String> {
         let delay = self.core.config.int("rdb-key-save-delay");
         while saving.awaits_keys() {
@@ -193,8 +197,9 @@ impl Executor {
                 rewriting.catch_up(&mut self.core.engine);
             }
             if is_full(&self.core.engine) {
-                // Each step gives keys to all snapshots that have not got them. Nothing is sent
-                // meanwhile: all data would be in memory a second time.
+                // Each step also hands keys to every other snapshot that lacks them. Nothing is
+                // sent while the executor is blocked, so those snapshots would buffer a second copy
+                // of the dataset.
                 self.give_up_sent("all data had to be saved at once");
             }
             if delay != 0 {
@@ -209,25 +214,25 @@ impl Executor {
         result
     }
 
-    /// Gives up the snapshots that are sent to other servers and have yet to get keys.
+    /// Aborts the snapshots for other servers that have not yet received all keys.
     fn give_up_sent(&mut self, why: &'static str) {
         self.followers
             .give_up_unfinished_transfer(&mut self.core, why);
         self.give_up_exports(why);
     }
 
-    /// Gives up all snapshots that another one can wait for no longer. It would give them keys
-    /// faster than these are taken.
+    /// Aborts the snapshots that are stalling the shard snapshot. If it went ahead, it would hand
+    /// them keys faster than they can drain them.
     fn give_up_slower_snapshots(&mut self, why: &'static str) {
         self.persist
             .give_up_unfinished_save(&mut self.core, &mut self.aof, why);
         self.give_up_sent(why);
     }
 
-    /// Begins a save in the background.
+    /// Starts a background save.
     ///
     /// # Errors
-    /// It cannot begin; that has been logged and counts as a failed save.
+    /// Fails if the save cannot start. The error is logged and counted as a failed save.
     pub(crate) fn begin_background_save(&mut self) -> Result<(), ()> {
         self.persist.unschedule();
         let temporary = self.persist.temporary_rdb(&self.core);
@@ -236,27 +241,27 @@ impl Executor {
             .note_save_begun(&self.core, &mut self.aof, begun)
     }
 
-    /// The memory is replaced by another state: what was being written of it is given up.
+    /// Aborts saves and transfers because the dataset is being replaced.
     pub(crate) fn give_up_snapshots(&mut self) {
         self.persist
             .give_up_replaced_save(&mut self.core, &mut self.aof);
         self.followers.give_up_transfer(&mut self.core);
     }
 
-    /// Begins what is due: a scheduled save, or one by a `save` point.
+    /// Starts a background save if one is scheduled or a `save` point has been reached.
     pub(crate) fn persistence_cron(&mut self) {
         let lacks_data = self.followers.lacks_data(&self.core);
         if self
             .persist
             .is_save_due(&self.core, &self.aof, &self.following, lacks_data)
         {
-            // A failure has been noted.
+            // `begin_background_save` has already recorded any failure.
             let _ = self.begin_background_save();
         }
     }
 
-    /// `FLUSHALL` was executed: a save of what was there before is worth nothing now. With save points the empty file is written
-    /// at once, so that a crash brings nothing back.
+    /// Handles `FLUSHALL` by cancelling snapshots of the old data. If save points are configured,
+    /// writes an empty RDB file immediately, so that a crash does not restore the flushed keys.
     pub(crate) fn persistence_on_flushall(&mut self) {
         if !self.persist.is_enabled() {
             return;
@@ -265,7 +270,7 @@ impl Executor {
         self.persist
             .cancel_background_save(&mut self.core, &mut self.aof);
         if self.persist.has_points() {
-            // A failure has been logged; then a save in the background has to do it.
+            // A failure is already logged. Retry it with a background save.
             let has_failed = self.save_now().is_err();
             self.persist.unschedule();
             if has_failed {
@@ -274,7 +279,7 @@ impl Executor {
         }
     }
 
-    /// Gives up the snapshots of all jobs that have yet to get keys.
+    /// Aborts all export snapshots that have not yet received all keys.
     pub(crate) fn give_up_exports(&mut self, why: &'static str) {
         if self.migrate.give_up_exports(&mut self.core, why) {
             self.encode_effects();

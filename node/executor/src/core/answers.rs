@@ -1,4 +1,5 @@
-//! Replies: written, held until what they depend on is durable, or left to the control thread.
+//! Reply delivery: writing replies, holding them until the writes they depend on are durable, and
+//! deferring commands to the control thread.
 
 use super::Core;
 use crate::connection::output::{HeldKind, UNIT_END};
@@ -23,7 +24,7 @@ impl Core {
         }
     }
 
-    /// An error in the words of the server that this one is to be like.
+    /// Adapts an error message to Redis's wording if Redis compatibility is enabled.
     pub(crate) fn worded<'a>(&self, error: &'a str) -> Cow<'a, str> {
         match self.settings.names_redis {
             true => as_redis(error),
@@ -31,7 +32,7 @@ impl Core {
         }
     }
 
-    /// Replies with an error, given with its code word, and counts it.
+    /// Replies with an error and counts it in the statistics. `text` starts with the error code.
     pub(crate) fn reply_error(&mut self, id: ConnId, text: &str) {
         let text = self.worded(text);
         self.stats
@@ -41,7 +42,7 @@ impl Core {
         }
     }
 
-    /// [`Core::reply_error`] for an encoded error.
+    /// Like [`Core::reply_error`], for an error that is already RESP-encoded.
     pub(crate) fn reply_raw_error(&mut self, id: ConnId, encoded: &[u8]) {
         let text = String::from_utf8_lossy(encoded);
         self.stats.count_error(
@@ -55,20 +56,22 @@ impl Core {
         }
     }
 
-    /// Where a command's reply goes.
+    /// Returns the buffer to write a command's reply to.
     ///
     /// # Panics
-    /// If the connection is gone, which it cannot be while its command executes.
+    /// Panics if the connection has been removed, which cannot happen while its command is
+    /// executing.
     pub(crate) fn out(&mut self, id: ConnId) -> &mut Vec<u8> {
         &mut self.conns[id].out.buf
     }
 
-    /// Hands a command to the control thread; the client waits for its answer.
+    /// Sends a command to the control thread and suspends the client until the reply arrives.
     pub(crate) fn defer(&mut self, id: ConnId, argv: &[&[u8]]) {
         if !self.control.is_present() {
             return self.reply_error(id, "ERR This instance has cluster support disabled");
         }
-        // It knows no names of `rename-command`, and takes what it does not know for `CLUSTER`.
+        // Undo `rename-command`: the control thread only knows the original names, and treats any
+        // unknown command as `CLUSTER`.
         let found = self.table.find(argv);
         let own_words = found.and_then(|entry| self.table.own_words(entry.id, argv));
         let argv = own_words.as_deref().unwrap_or(argv);
@@ -101,12 +104,12 @@ impl Core {
         });
     }
 
-    /// Appends to a connection's output what depends on nothing.
+    /// Appends output that has no journal dependency.
     pub(crate) fn append_free(&mut self, id: ConnId, bytes: &[u8]) {
         self.append_held(id, bytes, JournalPos(0), HeldKind::Free);
     }
 
-    /// Appends to a connection's output what depends on a position.
+    /// Appends output that is held until the journal is durable up to `needs`.
     pub(crate) fn append_held(
         &mut self,
         id: ConnId,
@@ -124,8 +127,8 @@ impl Core {
         self.mark_dirty(id);
     }
 
-    /// [`Core::append_held`] for the answer that a client has waited for, if it wants one
-    /// (`CLIENT REPLY`).
+    /// Like [`Core::append_held`], for a reply that the client has been waiting for. Honors
+    /// `CLIENT REPLY`.
     pub(crate) fn append_answer(
         &mut self,
         id: ConnId,
@@ -141,15 +144,15 @@ impl Core {
         }
         match mode {
             ReplyMode::On | ReplyMode::SkipNext => self.append_held(id, bytes, needs, kind),
-            // The connection may be over without a reply.
+            // The connection may need to be closed even though no reply is sent.
             ReplyMode::Off | ReplyMode::Skip => self.mark_dirty(id),
         }
     }
 
-    /// Marks the reply or message appended since `start` as held, if it depends on anything.
+    /// Holds the reply or message appended since `start`, if it has a dependency.
     ///
-    /// Where the journal gates no replies, the end of the turn marks all that the turn has said
-    /// ([`Core::hold_replies`]). A message marked before would part that.
+    /// If the journal does not gate replies, this does nothing. [`Core::hold_replies`] then holds
+    /// the whole turn's output at once, and holding a message earlier would split that output.
     pub(crate) fn hold_reply(
         &mut self,
         id: ConnId,
@@ -172,7 +175,7 @@ impl Core {
         }
     }
 
-    /// Has all that this turn has said to clients wait for this position.
+    /// Holds all client output of this turn until position `needs` is durable.
     pub(crate) fn hold_replies(&mut self, needs: JournalPos) {
         let now_ms = self.now.mono_ms();
         for id in self.dirty.iter() {
@@ -185,18 +188,18 @@ impl Core {
         }
     }
 
-    /// Replies that are held, over all connections.
+    /// Returns the number of held replies across all connections.
     pub fn held_replies(&self) -> usize {
         let clients = self.holding.clients(&self.conns);
         clients.map(|c| c.out.held_len()).sum()
     }
 
-    /// Held replies that were answered by an error, since the start.
+    /// Returns the number of held replies that have been replaced by an error since startup.
     pub(crate) fn failed_replies(&self) -> u64 {
         self.holding.failed()
     }
 
-    /// What limits a client's output.
+    /// Returns the output buffer limit that applies to a client.
     pub(crate) fn output_limit_of(&self, id: ConnId) -> Option<OutputLimit> {
         self.conns.get(id).map(|c| limit_of(&self.settings, c))
     }
@@ -211,7 +214,8 @@ impl Core {
         }
     }
 
-    /// Tells a client something behind the answer that it has a part of. As much may wait there as otherwise in its output.
+    /// Queues output to follow the forwarded reply that the client has partially received. The
+    /// queued bytes are subject to the client's hard output buffer limit.
     pub(crate) fn tell_behind_answer(&mut self, id: ConnId, said: Replies) {
         let limit = self.output_limit_of(id).map_or(0, |limit| limit.hard_bytes);
         let passed = self.conns.get_mut(id).and_then(Connection::passed_mut);
@@ -223,8 +227,8 @@ impl Core {
         }
     }
 
-    /// Appends a push message to a connection's output, to leave when what it depends on allows it. Returns whether the
-    /// connection is still there.
+    /// Appends a push message to a connection's output, held until its dependency is met. Returns
+    /// whether the connection still exists.
     pub(crate) fn push_with(
         &mut self,
         id: ConnId,
@@ -235,7 +239,7 @@ impl Core {
             return false;
         };
         if c.is_guest() {
-            // Its own node tells it.
+            // A forwarded client receives push messages from its own node.
             return true;
         }
         if self.current.client() == Some(id) {
@@ -260,7 +264,7 @@ impl Core {
         true
     }
 
-    /// Appends the messages that had to wait for the end of a client's own command.
+    /// Appends the push messages that were delayed until the client's own command finished.
     pub(crate) fn deliver_self_pushes(&mut self, id: ConnId) {
         for (message, needs, kind) in self.current.take_pushes() {
             let Some(c) = self.conns.get_mut(id) else {
@@ -276,7 +280,8 @@ impl Core {
         }
     }
 
-    /// Why a client that speaks RESP2 may not send a command: it has subscriptions.
+    /// Returns an error message if the client is in RESP2 subscriber mode and the command is not
+    /// allowed there.
     #[inline(always)]
     pub(crate) fn refuses_subscriber(&self, id: ConnId, entry: &Entry) -> Option<String> {
         let subscribes = matches!(
@@ -303,10 +308,10 @@ impl Core {
         if entry.spec.name == "select"
             && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
         {
-            // What is no database is refused when it is executed, and leaves the selected one.
+            // An invalid index is rejected on execution and leaves the selected database unchanged.
             multi.db = u16::try_from(db).unwrap_or(multi.db);
         }
-        // An aborted transaction will not run: what follows need not be kept.
+        // An aborted transaction will not run, so there is no need to store further commands.
         if !multi.aborted {
             multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();
             multi
@@ -316,7 +321,7 @@ impl Core {
         write::simple(&mut c.out.buf, "QUEUED");
     }
 
-    /// Keeps a command until a load that has just begun is over, or takes longer than most.
+    /// Parks a command until a load that has just started finishes or takes unusually long.
     pub(crate) fn wait_for_load(&mut self, id: ConnId, argv: &[&[u8]]) {
         if let Some(c) = self.conns.get_mut(id) {
             c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());

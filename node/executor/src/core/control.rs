@@ -1,7 +1,7 @@
-//! What the executor tells the control thread, over a bounded queue.
+//! Messages from the executor to the control thread, and the bounded queue that carries them.
 //!
-//! The executor never waits: when the queue is full, messages stay with it, and it takes no more
-//! commands from clients until they are gone ([`ControlOut::is_congested`]).
+//! The executor never blocks. When the queue is full, it buffers messages locally and stops
+//! accepting client commands until they have been sent ([`ControlOut::is_congested`]).
 
 use super::logins::SharedLogins;
 use crate::connection::ConnId;
@@ -20,96 +20,100 @@ use std::task::Poll;
 use std::{fmt, io};
 use tokio::sync::mpsc;
 
-/// Messages that may wait for the control thread.
+/// Capacity of the queue to the control thread.
 pub const TO_CONTROL_MAX: usize = 4096;
 
-/// A client that waits for an answer which the control thread will give.
+/// Identifies a client command that is waiting for the control thread's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeferredToken {
     pub conn: ConnId,
-    /// Which of its deferred commands.
+    /// Sequence number of the deferred command.
     pub seq: u64,
 }
 
-/// What a command that the control thread answers may want to know of its client.
+/// Client context for a command that is deferred to the control thread.
 #[derive(Debug, Clone)]
 pub struct ClientInfo {
-    /// `CLIENT ID`
+    /// The client's `CLIENT ID`.
     pub id: u64,
     pub proto: Proto,
     pub db: u16,
-    /// Where it connects from, if it is a network connection.
+    /// The peer address, for a network connection.
     pub peer: Option<SocketAddr>,
-    /// Keys of the slot that `CLUSTER SETSLOT` names, over all databases; 0 for other commands.
+    /// Number of keys, across all databases, in the slot named by `CLUSTER SETSLOT`. 0 for other
+    /// commands.
     pub keys_in_slot: u64,
-    /// The address that it connected to: what redirections name when a node does not know its own.
+    /// The local address that the client connected to. Redirections use it if the node does not
+    /// know its own address.
     pub local: Option<SocketAddr>,
-    /// Which addresses and ports of nodes it is told.
+    /// Selects which node addresses and ports are announced to the client.
     pub reach: Reach,
 }
 
-/// What the control thread is told.
+/// A message to the control thread.
 #[derive(Debug)]
 pub enum ToControl {
-    /// A command that needs the bus, the log or a migration; answered by [`ToExecutor::Reply`].
+    /// A command that needs the bus, the log or a migration. Answered with [`ToExecutor::Reply`].
     Command {
-        /// To be given back.
+        /// Must be returned with the reply.
         token: DeferredToken,
-        /// The arguments, the command's name first.
+        /// The arguments, starting with the command name.
         argv: Vec<Bytes>,
         client: ClientInfo,
     },
-    /// Commands of one transaction. They are carried out one right after the other: other nodes hear
-    /// of what has come of them, and of nothing in between.
+    /// The commands of one transaction. They are executed back to back, so other nodes see only the
+    /// final result.
     Together(Vec<ToControl>),
-    /// A message was published here: other nodes are to hear of it.
+    /// A message published on this node, to be broadcast to the other nodes.
     Publish {
         channel: Bytes,
         message: Bytes,
         /// `SPUBLISH` rather than `PUBLISH`.
         sharded: bool,
-        /// What it takes of memory.
+        /// Accounts for the message's memory until it is dropped.
         counted: CountedBytes,
     },
     /// Directives that `CONFIG SET` changed, with their new values.
     Config(Vec<(&'static str, String)>),
-    /// Where it stands how nodes that want to join may log in. Comes once, at the start.
+    /// The shared credentials with which joining nodes may authenticate. Sent once, at startup.
     Logins(SharedLogins),
-    /// This node follows a primary from now on, by the link of this number, or none.
+    /// This node now replicates a primary over the link with this number, or has no primary if
+    /// `None`.
     Follow(Option<u64>),
-    /// `CONFIG RESETSTAT`: the bus's counters begin anew.
+    /// Resets the cluster bus counters (`CONFIG RESETSTAT`).
     ResetStats,
-    /// In a cluster: the primary of this replica has sent a `CLUSTER` command. Behind the one that
-    /// names its successor stand the host and the port of that primary.
+    /// A `CLUSTER` command that this replica received from its primary. For the command that names
+    /// the primary's successor, the primary's host and port are appended.
     OfPrimary(Vec<Bytes>),
-    /// In a cluster: this replica has loaded its primary's file. Exactly these slots are open
-    /// there.
+    /// The complete set of open (migrating or importing) slots of this cluster replica's primary,
+    /// sent after loading the primary's RDB file.
     OpenSlots {
-        /// On their way out, and where to.
+        /// Migrating slots and their target nodes.
         migrating: Vec<(u16, NodeId)>,
-        /// On their way in, and where from.
+        /// Importing slots and their source nodes.
         importing: Vec<(u16, NodeId)>,
     },
-    /// The process is about to end, and this node leads a durable shard, or did a moment ago.
-    /// Another node is to lead it instead, and the others to hear of that. Then
-    /// [`Executor::end_hand_over`] is to be called.
+    /// The process is shutting down, and this node leads a durable shard or did so until a moment
+    /// ago. The control thread must transfer leadership, announce it to the other nodes, and then
+    /// call [`Executor::end_hand_over`].
     HandOver,
-    /// The process is to end: finish what must be finished, then send [`ToExecutor::Exit`].
+    /// The process is shutting down. The control thread must finish its essential work and then
+    /// send [`ToExecutor::Exit`].
     Shutdown,
 }
 
-/// Bytes of messages that wait to be sent to other nodes of the cluster: `mem_cluster_links`.
-/// Clones count together.
+/// Total size of the messages queued for other cluster nodes, reported as `mem_cluster_links`.
+/// Clones share one counter.
 #[derive(Debug, Clone, Default)]
 pub struct LinkBytes(Arc<AtomicU64>);
 
 impl LinkBytes {
-    /// How many there are.
+    /// Returns the current total in bytes.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts so many more, until what this returns is dropped.
+    /// Adds `bytes` to the total until the returned guard is dropped.
     #[must_use]
     pub fn count(&self, bytes: usize) -> CountedBytes {
         let (bytes, all) = (bytes as u64, self.clone());
@@ -130,30 +134,30 @@ impl Drop for CountedBytes {
     }
 }
 
-/// The control thread's end of its queue.
+/// The receiving end of the queue to the control thread.
 #[derive(Debug)]
 pub struct ControlInbox {
     rx: mpsc::Receiver<ToControl>,
-    /// Nothing comes here. It is closed when the process is to end.
+    /// Carries no messages. It is closed to signal shutdown.
     running: mpsc::Receiver<Infallible>,
 }
 
 impl ControlInbox {
-    /// The next message; `None` once the executor has ended.
+    /// Receives the next message. Returns `None` once the executor has exited.
     pub async fn recv(&mut self) -> Option<ToControl> {
         self.rx.recv().await
     }
 
-    /// The next message, if one is there.
+    /// Receives the next message without waiting.
     ///
     /// # Errors
-    /// There is none, or the executor has ended.
+    /// Fails if the queue is empty or the executor has exited.
     pub fn try_recv(&mut self) -> Result<ToControl, mpsc::error::TryRecvError> {
         self.rx.try_recv()
     }
 
-    /// The next message if there is room for it. `None` as soon as the process is to end, however
-    /// many messages there are yet.
+    /// Receives the next message, but only if `has_room` is set. Returns `None` as soon as shutdown
+    /// starts, even if messages remain queued.
     pub async fn recv_until_end(&mut self, has_room: bool) -> Option<ToControl> {
         poll_fn(|cx| match self.running.poll_recv(cx) {
             Poll::Ready(_) => Poll::Ready(None),
@@ -164,7 +168,7 @@ impl ControlInbox {
     }
 }
 
-/// A queue to the control thread.
+/// Creates the queue to the control thread.
 pub fn control_queue() -> (ControlOut, ControlInbox) {
     let (tx, rx) = mpsc::channel(TO_CONTROL_MAX);
     let (runs, running) = mpsc::channel(1);
@@ -178,21 +182,21 @@ pub fn control_queue() -> (ControlOut, ControlInbox) {
     )
 }
 
-/// Starts a control thread, with the configuration as it is then.
+/// Callback that starts the control thread with the configuration current at that time.
 pub type StartControl = Box<dyn FnOnce(&Config, ControlInbox) -> io::Result<()> + Send>;
 
 /// The executor's end of the queue to the control thread.
 #[derive(Default)]
 pub struct ControlOut {
     tx: Option<mpsc::Sender<ToControl>>,
-    /// Dropped when the process is to end: see [`ControlInbox::recv_until_end`].
+    /// Dropped to signal shutdown. See [`ControlInbox::recv_until_end`].
     runs: Option<mpsc::Sender<Infallible>>,
     waiting: VecDeque<ToControl>,
-    /// There has been no room for some since [`ControlOut::retry`] succeeded last.
+    /// The queue has been found full since [`ControlOut::retry`] last succeeded.
     is_full: bool,
     is_held: bool,
     gathered: Option<Vec<ToControl>>,
-    /// How to start one where there is none yet.
+    /// Starts the control thread on demand, if it is not running yet.
     start: Option<StartControl>,
 }
 
@@ -206,12 +210,12 @@ impl fmt::Debug for ControlOut {
 }
 
 impl ControlOut {
-    /// Whether there is a control thread at all.
+    /// Returns whether a control thread is running.
     pub fn is_present(&self) -> bool {
         self.tx.is_some()
     }
 
-    /// No control thread yet; it is started when first needed.
+    /// Creates a sender whose control thread is started on first use.
     pub fn to_be_started(start: StartControl) -> ControlOut {
         ControlOut {
             start: Some(start),
@@ -219,7 +223,7 @@ impl ControlOut {
         }
     }
 
-    /// Starts the control thread if there is none. Whether there is one now.
+    /// Starts the control thread if necessary. Returns whether it is running.
     pub fn ensure(&mut self, config: &Config) -> bool {
         if let (None, Some(start)) = (&self.tx, self.start.take()) {
             let (out, inbox) = control_queue();
@@ -231,7 +235,8 @@ impl ControlOut {
         self.is_present()
     }
 
-    /// Sends a message, or keeps it until there is room. Dropped only when there is no control thread.
+    /// Sends a message, or buffers it until the queue has capacity. Messages are only dropped if
+    /// there is no control thread.
     pub fn send(&mut self, message: ToControl) {
         let Some(tx) = &self.tx else { return };
         if let Some(gathered) = &mut self.gathered
@@ -242,7 +247,7 @@ impl ControlOut {
         if let ToControl::Shutdown = message {
             self.runs = None;
         }
-        // Nobody who reads the other messages waits for the primary.
+        // `Follow` may overtake held messages, since their handlers do not depend on the primary.
         let follows = |it: &ToControl| matches!(it, ToControl::Follow(_));
         let overtakes = self.is_held && follows(&message) && !self.waiting.iter().any(follows);
         if !overtakes && (self.is_held || !self.waiting.is_empty()) {
@@ -259,12 +264,13 @@ impl ControlOut {
         }
     }
 
-    /// Keeps all commands from now on.
+    /// Starts collecting commands instead of sending them.
     pub fn gather(&mut self) {
         self.gathered = Some(Vec::new());
     }
 
-    /// Sends what [`ControlOut::gather`] has kept as one [`ToControl::Together`], if it is anything.
+    /// Sends the commands collected since [`ControlOut::gather`], if any, as one
+    /// [`ToControl::Together`].
     pub fn send_gathered(&mut self) {
         let gathered = self.gathered.take().unwrap_or_default();
         if !gathered.is_empty() {
@@ -272,20 +278,20 @@ impl ControlOut {
         }
     }
 
-    /// Keeps all messages from now on, but for those about the connection to a primary: one that is
-    /// given up is to be closed at once.
+    /// Starts holding back all messages except `Follow`, because an abandoned link to a primary
+    /// must be closed immediately.
     pub fn hold(&mut self) {
         self.is_held = true;
     }
 
-    /// Sends what [`ControlOut::hold`] has kept.
+    /// Sends the messages held back since [`ControlOut::hold`].
     pub fn release(&mut self) {
         self.is_held = false;
         self.is_full |= !self.send_waiting();
     }
 
-    /// Tries again what had to wait. Returns whether nothing waits any more. If so, the caller has
-    /// to let clients' commands go on.
+    /// Retries the buffered messages. Returns `true` if none remain, in which case the caller must
+    /// resume client commands.
     pub fn retry(&mut self) -> bool {
         self.is_full = !self.send_waiting();
         !self.is_full
@@ -309,8 +315,8 @@ impl ControlOut {
         true
     }
 
-    /// Whether messages have to wait: no more commands are to be executed until
-    /// [`ControlOut::retry`] has succeeded.
+    /// Returns whether the queue is full. If so, no commands may be executed until
+    /// [`ControlOut::retry`] succeeds.
     pub fn is_congested(&self) -> bool {
         self.is_full
     }

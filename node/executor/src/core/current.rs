@@ -1,4 +1,5 @@
-//! The command under way: whose it is, what its reply depends on, and what its client is told behind it.
+//! State of the command being executed: its client, the dependencies of its reply, and the push
+//! messages to send after the reply.
 
 use crate::connection::ConnId;
 use crate::connection::in_turn::Depends;
@@ -6,69 +7,70 @@ use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
 use crate::journal::JournalPos;
 
-/// See the module's description.
+/// The command being executed.
 #[derive(Debug, Default)]
 pub(crate) struct Current {
-    /// `None`: no client's command is under way.
+    /// The calling client, or `None` if no client command is executing.
     client: Option<ConnId>,
-    /// `EXEC` or a script executes it: it may not wait.
+    /// The command runs inside `EXEC` or a script, so it must not block.
     is_within: bool,
     depends: Depends,
-    /// It has written push messages, which are never suppressed.
+    /// The command has written push messages, which `CLIENT REPLY` never suppresses.
     has_pushed: bool,
-    /// Messages for its client, which may not come in the midst of the reply.
+    /// Push messages for the calling client, delayed so that they do not interrupt the reply.
     pushes: Vec<(Replies, JournalPos, HeldKind)>,
-    /// Where the reply begins in the client's output.
+    /// Offset of the reply in the client's output buffer.
     reply_start: usize,
 }
 
 impl Current {
-    /// A client's command begins, and with it its reply.
+    /// Starts a client command whose reply begins at offset `reply_start`.
     #[inline]
     pub(crate) fn begin(&mut self, client: ConnId, reply_start: usize) {
-        // Whoever is let go on by a command does so behind it: see `Executor::retry_parked`.
+        // Commands do not nest: a client unblocked by a command runs after it. See
+        // `Executor::retry_parked`.
         debug_assert!(self.client.is_none());
         self.client = Some(client);
         self.reply_start = reply_start;
         self.resume(Depends::default());
     }
 
-    /// The reply goes on that depends on this so far.
+    /// Continues a reply whose dependencies so far are `depends`.
     #[inline]
     pub(crate) fn resume(&mut self, depends: Depends) {
         self.depends = depends;
         self.has_pushed = false;
     }
 
-    /// What the client is told from now on goes to its output at once.
+    /// Ends the command. Further push messages go directly to the client's output.
     #[inline]
     pub(crate) fn end(&mut self) {
         self.client = None;
     }
 
-    /// Whose command is under way.
+    /// Returns the client whose command is executing.
     #[inline]
     pub(crate) fn client(&self) -> Option<ConnId> {
         self.client
     }
 
-    /// Returns whose it was before.
+    /// Sets the calling client and returns the previous one.
     pub(crate) fn set_client(&mut self, client: Option<ConnId>) -> Option<ConnId> {
         std::mem::replace(&mut self.client, client)
     }
 
-    /// Whether `EXEC` or a script executes it: it may not wait.
+    /// Returns whether the command runs inside `EXEC` or a script, where it must not block.
     #[inline]
     pub(crate) fn is_within(&self) -> bool {
         self.is_within
     }
 
-    /// Returns whether that was so before.
+    /// Sets whether the command runs inside `EXEC` or a script, and returns the previous value.
     pub(crate) fn set_within(&mut self, is_within: bool) -> bool {
         std::mem::replace(&mut self.is_within, is_within)
     }
 
-    /// Where the reply begins in the client's output.
+    /// Returns the offset of the reply in the client's output buffer.
     #[inline]
     pub(crate) fn reply_start(&self) -> usize {
         self.reply_start
@@ -78,37 +80,37 @@ impl Current {
         self.reply_start = at;
     }
 
-    /// What the reply depends on.
+    /// Returns the dependencies of the reply.
     #[inline]
     pub(crate) fn depends(&self) -> Depends {
         self.depends
     }
 
-    /// It also depends on this.
+    /// Adds `depends` to the dependencies of the reply.
     pub(crate) fn join(&mut self, depends: Depends) {
         self.depends.join(depends);
     }
 
-    /// What the reply depends on. What follows has yet to depend on anything.
+    /// Returns the dependencies of the reply and resets them.
     pub(crate) fn take_depends(&mut self) -> Depends {
         std::mem::take(&mut self.depends)
     }
 
-    /// It has written, and all effects so far end there.
+    /// Records that the command wrote. `end` is the position after all effects so far.
     #[inline]
     pub(crate) fn note_write(&mut self, end: JournalPos) {
         self.depends.wrote = true;
         self.depends.needs = end;
     }
 
-    /// It has read what was written up to there.
+    /// Records that the command read data written up to position `needs`.
     #[inline]
     pub(crate) fn note_read(&mut self, needs: JournalPos) {
         self.depends.read = true;
         self.depends.needs = self.depends.needs.max(needs);
     }
 
-    /// It has written push messages, which are never suppressed.
+    /// Records that the command wrote push messages, which `CLIENT REPLY` never suppresses.
     pub(crate) fn note_push(&mut self) {
         self.has_pushed = true;
     }
@@ -118,12 +120,12 @@ impl Current {
         self.has_pushed
     }
 
-    /// Keeps a message for the client until the reply is whole.
+    /// Delays a push message for the calling client until the reply is complete.
     pub(crate) fn keep_push(&mut self, message: Replies, needs: JournalPos, kind: HeldKind) {
         self.pushes.push((message, needs, kind));
     }
 
-    /// Whether there are any.
+    /// Returns whether any push messages are delayed.
     #[inline]
     pub(crate) fn keeps_pushes(&self) -> bool {
         !self.pushes.is_empty()
@@ -133,7 +135,8 @@ impl Current {
         std::mem::take(&mut self.pushes)
     }
 
-    /// The unit has ended. What waits for that depends on this.
+    /// Assigns the final position and kind to the messages that were waiting for the transaction or
+    /// script to end.
     pub(crate) fn settle_pushes(&mut self, behind: (JournalPos, HeldKind)) {
         for (_, needs, kind) in &mut self.pushes {
             if *needs == UNIT_END {
@@ -142,8 +145,8 @@ impl Current {
         }
     }
 
-    /// The command is a script of this client that goes on later: returns what it then has to find here.
-    /// What called it ends as usual.
+    /// Saves the state of a script of `client` that is being suspended, so that it can be restored
+    /// on resumption. The command that called the script ends normally.
     pub(crate) fn set_aside(&mut self, client: ConnId) -> Current {
         Current {
             client: Some(client),

@@ -1,4 +1,4 @@
-//! Which position of the journal the reply under way depends on.
+//! Computes the journal position that must be durable before the current reply may be sent.
 
 use super::Core;
 use crate::connection::output::HeldKind;
@@ -32,7 +32,8 @@ impl Core {
         self.hold_reply(id, start, needs, kind);
     }
 
-    /// Adds what a command just executed depends on to what the reply under way does.
+    /// Adds the dependencies of the command just executed to the current reply. `before` is the
+    /// length of the effects before the command.
     pub(crate) fn note_dependence(
         &mut self,
         id: ConnId,
@@ -62,8 +63,8 @@ impl Core {
             }
         });
         if !any || found.is_err() || spec.has_unknown_keys() || spec.databases.is_some() {
-            // It looks at the whole keyspace, at keys that others name, at another database, or at
-            // no key. To wait for the last position is right for all of them.
+            // The command reads the whole keyspace, indirectly named keys, another database, or no
+            // key at all. Waiting for the latest position is correct in all of these cases.
             needs = needs.max(if gate.is_empty() { JournalPos(0) } else { last });
         }
         if planted("query_before_commit") && spec.module_category == Some("search") {
@@ -72,14 +73,15 @@ impl Core {
         self.current.note_read(needs);
     }
 
-    /// A command that is no data command has written through the engine: its reply waits for that.
+    /// Makes the reply of a server command wait for the writes that it made through the engine.
     pub(crate) fn note_written(&mut self) {
         if self.shard.gated {
             self.note_end_of_effects();
         }
     }
 
-    /// Functions have changed: what tells of them waits for that.
+    /// Records a change to the function libraries, so that replies that reveal it wait for its
+    /// commit.
     pub(crate) fn note_functions_written(&mut self) {
         self.note_written();
         if self.shard.gated {
@@ -87,7 +89,7 @@ impl Core {
         }
     }
 
-    /// Whether a command of the server may read the memory. If not, its client has been told why.
+    /// Returns whether a server command may read the dataset. If not, replies with the reason.
     fn may_read(&mut self, id: ConnId) -> bool {
         let refusal = match self.shard.gated {
             true => self.shard.journal.refusal(false),
@@ -99,8 +101,10 @@ impl Core {
         refusal.is_none()
     }
 
-    /// A command of the server is about to show keys: its reply waits as that of a data command that looks at all keys.
-    /// Returns false if nothing may be read from memory, and has said so.
+    /// Must be called before a server command reveals keys. Makes the reply wait like that of a
+    /// data command that reads the whole keyspace.
+    ///
+    /// Replies with an error and returns `false` if the dataset may not be read.
     pub(crate) fn may_show_keys(&mut self, id: ConnId) -> bool {
         if !self.may_read(id) {
             return false;
@@ -114,7 +118,7 @@ impl Core {
         true
     }
 
-    /// The same for functions.
+    /// Like `may_show_keys`, for function libraries.
     pub(crate) fn may_show_functions(&mut self, id: ConnId) -> bool {
         let may_read = self.may_read(id);
         if may_read {
@@ -123,23 +127,26 @@ impl Core {
         may_read
     }
 
-    /// The command under way depends on which functions there are.
+    /// Records that the current command depends on the function libraries.
     pub(crate) fn note_functions_read(&mut self) {
         if self.shard.gated && !self.follows_log() {
             self.current.note_read(self.shard.gate.of_key(0, b""));
         }
     }
 
-    /// What a client's command has touched: [`Core::gate_touched`], but for the keys of a unit at
-    /// its end. It is committed as a whole, and nobody else looks at the data before. Each of its
-    /// commands would go through the keys of all before it.
+    /// Calls [`Core::gate_touched`] after a client's write, unless it is inside a transaction or
+    /// script.
+    ///
+    /// Those are gated once at their end, since they commit atomically and no other client sees the
+    /// data earlier. Gating after each command would revisit the keys of all previous ones.
     fn gate_written(&mut self) {
         if !self.fx.is_in_unit() {
             self.gate_touched();
         }
     }
 
-    /// The keys touched since they were last looked at depend on the position behind the effects so far.
+    /// Makes reads of the keys touched since the last call wait for the position after all effects
+    /// so far.
     pub(crate) fn gate_touched(&mut self) {
         let last = JournalPos(self.shard.journal.position().0 + self.fx.len() as u64);
         let within = self.fx.touched_within().iter();
@@ -151,39 +158,41 @@ impl Core {
         }
     }
 
-    /// A command makes its client wait, and may have deleted expired keys all the same. Nobody is
-    /// told that they are gone before that is committed.
+    /// Gates the expired keys that a command deleted before blocking its client, so that no client
+    /// sees the deletions before they are committed.
     pub(crate) fn gate_expired(&mut self, before: usize) {
         if self.shard.gated && self.fx.len() > before {
             self.gate_touched();
         }
     }
 
-    /// A unit of several effects was closed, which has moved the position behind them.
+    /// Updates the reply's dependency after a transaction or script is closed, which moves the end
+    /// position of its effects.
     pub(crate) fn settle_unit(&mut self) {
         if self.shard.gated && self.current.depends().wrote {
             self.note_end_of_effects();
         }
     }
 
-    /// The command under way has written what the effects so far end with.
+    /// Records that the current command's write ends at the end of all effects so far.
     fn note_end_of_effects(&mut self) {
         let end = JournalPos(self.shard.journal.position().0 + self.fx.len() as u64);
         self.current.note_write(end);
         self.gate_written();
     }
 
-    /// Positions begin anew, as in another shard's log. Nobody has to wait for what was committed
-    /// before. What was lost stays lost.
+    /// Resets each client's last write position when positions restart, as on joining another
+    /// shard's log. Earlier commits need no waiting, but lost writes stay marked as lost.
     pub fn restart_positions(&mut self) {
         let lost = JournalPos(u64::MAX);
         let written = self.conns.iter_mut().filter(|c| c.last_write != lost);
         written.for_each(|c| c.last_write = JournalPos(0));
     }
 
-    /// `CLIENT REPLY ON`, or `RESET`: a client takes the answer for the end of all that it has
-    /// written without one. So it waits for that. Returns false if nobody knows what has become of
-    /// these writes, and has said so.
+    /// Makes the reply to `CLIENT REPLY ON` or `RESET` wait for the client's earlier writes,
+    /// because the client treats it as acknowledging all writes whose replies were suppressed.
+    ///
+    /// Replies with an error and returns `false` if the outcome of those writes is unknown.
     pub(crate) fn may_speak_of_silent_writes(&mut self, id: ConnId) -> bool {
         let waits = |c: &&Connection| c.options.durability() != DurabilityChoice::Async;
         let last = self.conns.get(id).filter(waits).map(|c| c.last_write);

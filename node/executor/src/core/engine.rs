@@ -1,4 +1,5 @@
-//! The engine as the configuration sets it up, and what the server asks of it for no client.
+//! Engine construction from the configuration, and engine calls that the server makes on its own
+//! behalf.
 
 use super::Core;
 use super::files::Databases;
@@ -12,7 +13,7 @@ use holdfast_engine::{
 use holdfast_rdb::{DumpCodec, RdbVersion};
 use holdfast_resp::Proto;
 
-/// What makes and reads the payloads of `DUMP`.
+/// Builds the codec for `DUMP` and `RESTORE` payloads.
 pub fn dump_codec(config: &Config, limits: TypeLimits) -> LoggedCodec {
     LoggedCodec(DumpCodec {
         limits,
@@ -23,7 +24,7 @@ pub fn dump_codec(config: &Config, limits: TypeLimits) -> LoggedCodec {
     })
 }
 
-/// A codec that says in the log what is wrong with a payload; the client only learns that something is.
+/// A codec that logs why a payload is malformed. The client only gets a generic error.
 #[derive(Debug, Clone)]
 pub struct LoggedCodec(pub DumpCodec);
 
@@ -50,18 +51,19 @@ impl ValueCodec for LoggedCodec {
 }
 
 impl Core {
-    /// A fresh, empty engine with the present configuration.
+    /// Creates an empty engine with the current configuration and the given codec.
     pub fn empty_engine(&self, codec: Box<dyn ValueCodec>) -> Engine {
         Engine::new(self.engine_config(), codec)
     }
 
-    /// The same with the codec that the configuration asks for.
+    /// Creates an empty engine with the current configuration and the configured codec.
     pub fn new_engine(&self) -> Engine {
         let codec = dump_codec(&self.config, self.engine.limits());
         self.empty_engine(Box::new(codec))
     }
 
-    /// How the present configuration sets up an engine that hashes as this one.
+    /// Returns the engine configuration for the current settings, with the same hash seed as the
+    /// running engine.
     pub(crate) fn engine_config(&self) -> EngineConfig {
         let present = self.engine.config();
         EngineConfig {
@@ -71,14 +73,15 @@ impl Core {
         }
     }
 
-    /// Has the engine make and read payloads as the configuration says now.
+    /// Rebuilds the engine's payload codec from the current configuration.
     pub(crate) fn renew_codec(&mut self) {
         let mut codec = dump_codec(&self.config, self.engine.limits());
         codec.0.ignore_checksum = self.switches.ignore_checksums;
         self.engine.set_codec(Box::new(codec));
     }
 
-    /// Executes a data command that no client has sent, and returns whether it succeeded. Its effects are the turn's.
+    /// Executes an internally generated data command and returns whether it succeeded. Its effects
+    /// are added to the current turn.
     pub(crate) fn execute_quietly(&mut self, db: u16, argv: &[&[u8]]) -> bool {
         let Some(command) = argv.first().and_then(|name| Engine::command(name)) else {
             return false;
@@ -100,12 +103,12 @@ impl Core {
         matches!(self.engine.execute(command, &mut call), Outcome::Done)
     }
 
-    /// Whether a key is there and has not expired. Changes nothing.
+    /// Returns whether a key exists and has not expired, without side effects.
     pub(crate) fn key_exists(&mut self, db: u16, key: &[u8]) -> bool {
         self.engine.key_type(db, key, self.now.unix_ms()).is_some()
     }
 
-    /// What the engine knows of a key, if it is there; in [`Mode::Apply`] also when its time has passed.
+    /// Returns metadata about a key, if it exists. [`Mode::Apply`] also finds expired keys.
     pub(crate) fn key_info(&mut self, db: u16, key: &[u8], mode: Mode) -> Option<KeyInfo> {
         let mut reply = Vec::new();
         let now_ms = self.now.unix_ms();
@@ -125,18 +128,19 @@ impl Core {
         self.engine.key_info(&call, key)
     }
 
-    /// Whether there is not one key, in any database. Keys that nobody sees count: they may be the only copies. Nobody knows
-    /// while memory is loaded or rebuilt.
+    /// Returns whether all databases are known to be empty. Hidden keys count, since they may be
+    /// the only copies. Returns `false` while the dataset is being loaded or rebuilt.
     pub fn is_known_empty(&self) -> bool {
         self.shard.journal.is_whole() && self.engine.is_empty()
     }
 
-    /// Whether there are keys or functions, or may be some.
+    /// Returns whether this node has, or may have, any keys or functions.
     pub fn has_data(&self) -> bool {
         !self.is_known_empty() || !self.engine.catalog.is_empty()
     }
 
-    /// How many keys a slot has; one, if nobody knows.
+    /// Returns the number of keys in a slot, or 1 while the dataset is incomplete and the count is
+    /// unknown.
     pub fn keys_in_slot(&self, slot: u16) -> u64 {
         match self.shard.journal.is_whole() {
             true => self.engine.slot_count(slot) as u64,
@@ -144,12 +148,13 @@ impl Core {
         }
     }
 
-    /// Bytes in use: what the allocator has given out, and what entries take of the engine's own pages.
+    /// Returns the memory in use, in bytes: heap allocations plus the entries in the engine's own
+    /// pages.
     pub fn used_memory(&self) -> u64 {
         self.host.used_memory() + self.engine.entry_bytes() as u64
     }
 
-    /// Says so in the log if clients cannot select some of the keys that are here now.
+    /// Logs a warning if there are keys in a database that clients cannot select.
     pub(crate) fn warn_of_unseen_database(&self) {
         if let Some(db) = self.unseen_database() {
             let Databases { directive, .. } = Databases::of(&self.settings);
@@ -161,8 +166,10 @@ impl Core {
         }
     }
 
-    /// The last database with keys that clients cannot select here. This node had more databases
-    /// before, or its primary or others of its shard have. A Valkey does not start then.
+    /// Returns the highest non-empty database that clients cannot select on this node.
+    ///
+    /// This happens if the node used to have more databases, or if its primary or another shard
+    /// member has more. Valkey refuses to start in this situation.
     pub(crate) fn unseen_database(&self) -> Option<u16> {
         let all = (0..=u16::MAX).take(self.engine.databases_len());
         let mut unseen = all.skip(usize::from(self.settings.databases));

@@ -1,4 +1,4 @@
-//! What the executor asks of the threads that read and write its files, and what they answer.
+//! The interface between the executor and the threads that read and write its files.
 
 use holdfast_config::Settings;
 use holdfast_engine::catalog::Kind;
@@ -8,169 +8,174 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A file to be written.
+/// A request to write a snapshot file.
 #[derive(Debug, Clone)]
 pub struct SaveRequest {
-    /// Where it is to be, once it is whole.
+    /// The final path of the complete file.
     pub path: PathBuf,
-    /// Its name until then.
+    /// The path to write to until the file is complete.
     pub temporary: PathBuf,
-    /// Whether it ends with a checksum.
+    /// Whether to append a checksum.
     pub checksum: bool,
-    /// Whether it is synced as it grows, so that the end has little left to do.
+    /// Whether to sync while writing, which keeps the final sync short.
     pub incremental_sync: bool,
-    /// It is written as commands that make the same data, instead of as an RDB file.
+    /// Write commands that recreate the data, instead of the RDB format.
     pub as_commands: bool,
-    /// The commands begin with the time.
+    /// Start the commands with a timestamp.
     pub notes_time: bool,
-    /// It is for followers: its bytes come back ([`RdbOut::take_bytes`]), and no file stays.
+    /// Set if the file is for replicas. Its bytes are then returned through [`RdbOut::take_bytes`],
+    /// and no file is kept.
     pub send: Option<Framing>,
 }
 
-/// How a follower knows where the file that it is sent ends.
+/// How the end of an RDB transfer is signaled to a replica.
 #[derive(Debug, Clone, Copy)]
 pub enum Framing {
-    /// By its length, in front. It is written to the temporary file first.
+    /// A length prefix. This requires writing the temporary file first.
     Length,
-    /// By these bytes, announced in front and repeated behind.
+    /// An EOF marker, announced before the payload and repeated after it.
     Mark([u8; 40]),
 }
 
-/// Takes the drafts of a file. Dropped before [`RdbOut::finish`], it leaves nothing behind.
+/// Writes a file from drafts (chunks of snapshot data). Dropping the writer before
+/// [`RdbOut::finish`] removes the partial file.
 pub trait RdbOut: Send {
-    /// Takes a draft, or gives it back while the ones before it are not done.
+    /// Submits a draft without blocking.
     ///
     /// # Errors
-    /// The draft.
+    /// Returns the draft if the writer is still busy with earlier ones.
     fn offer(&mut self, draft: Draft) -> Result<(), Draft>;
 
-    /// Takes a draft, waiting for room.
+    /// Submits a draft, blocking until there is capacity.
     fn give(&mut self, draft: Draft);
 
-    /// That was all: the file is to be sealed, synced, and given its name.
+    /// Ends the input. The writer then finalizes, syncs and renames the file.
     fn finish(&mut self);
 
-    /// No more drafts come, and the file is wanted no more. [`RdbOut::outcome`] says when its
-    /// writer has ended. Only for those who have given a draft back.
+    /// Aborts the file. [`RdbOut::outcome`] reports when the writer has stopped. Only needed by
+    /// implementations whose `offer` has returned a draft.
     fn give_up(&mut self) {}
 
-    /// What became of it, once that is known.
+    /// Returns the result, or `None` if the writer has not finished.
     fn outcome(&mut self) -> Option<Result<(), String>>;
 
-    /// The next bytes of a file that is for followers.
+    /// Takes the next chunk of a file that is for replicas.
     fn take_bytes(&mut self) -> Option<Vec<u8>> {
         None
     }
 
-    /// Waits until that is known.
+    /// Blocks until the writer has finished.
     ///
     /// # Errors
-    /// What went wrong.
+    /// Returns the reason why writing failed.
     fn wait(&mut self) -> Result<(), String>;
 }
 
-/// `appendfsync`
+/// The `appendfsync` policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncPolicy {
-    /// Replies wait for the disk.
+    /// Replies wait until their writes are synced.
     Always,
-    /// What is older than a second is on the disk.
+    /// Data is synced once per second.
     EverySecond,
     Never,
 }
 
-/// The file that effects are appended to.
+/// Writer for the append-only file.
 pub trait LogOut: Send {
-    /// Appends. The system has the bytes when this returns, but for [`SyncPolicy::Always`]: then
-    /// [`LogOut::commit`] follows.
+    /// Appends bytes, which have been passed to the operating system on return. With
+    /// [`SyncPolicy::Always`], they are instead written by the following [`LogOut::commit`].
     fn append(&mut self, bytes: &[u8]);
 
-    /// With [`SyncPolicy::Always`]: has all written and synced that was appended. Asked for only when
-    /// what was being synced before is on the disk.
+    /// Starts writing and syncing everything appended, for [`SyncPolicy::Always`]. Only called
+    /// after the previous sync has completed.
     fn commit(&mut self);
 
-    /// What follows goes to this file, which is there. What came before is synced, and stays where it is.
+    /// Switches further appends to the existing file at `path`. Earlier data is synced and stays in
+    /// the old file.
     ///
     /// # Errors
-    /// It cannot be opened; nothing has changed.
+    /// Fails, without changing anything, if the file cannot be opened.
     fn switch(&mut self, path: &Path) -> io::Result<()>;
 
-    /// When it is synced.
+    /// Sets the sync policy.
     fn set_policy(&mut self, policy: SyncPolicy);
 
-    /// A second has passed.
+    /// Called once per second.
     fn tick(&mut self);
 
-    /// Counts the bytes, over all files, that are on the disk.
+    /// Returns the total bytes synced, across all files.
     fn synced(&self) -> u64;
 
-    /// The same for what is being synced now.
+    /// Returns the value that `synced` will have when the current sync completes.
     fn syncing(&self) -> u64;
 
-    /// Bytes in memory that the system has not taken yet.
+    /// Returns the number of buffered bytes not yet passed to the operating system.
     fn unwritten(&self) -> u64 {
         0
     }
 
-    /// Why bytes are not written. They are tried again.
+    /// Returns the current write error, if any. Failed writes are retried.
     fn failure(&self) -> Option<String>;
 
-    /// Waits so long before each write (for tests).
+    /// Sets a delay before each write (for tests).
     fn delay(&mut self, _time: Duration) {}
 
-    /// Whether [`LogOut::settle`] would not take long. If it would, much of what it waits for is
-    /// synced before somebody asks again.
+    /// Returns whether [`LogOut::settle`] would finish quickly. If not, much of the backlog is
+    /// synced before the next call.
     fn settles_soon(&mut self) -> bool {
         true
     }
 
-    /// Waits until all bytes so far are on the disk: about as long as one sync.
+    /// Blocks until all appended bytes are synced, which takes about as long as one sync.
     ///
     /// # Errors
-    /// The system does not take them.
+    /// Fails if the bytes cannot be written.
     fn settle(&mut self) -> io::Result<()>;
 
-    /// Waits until the system has all bytes.
+    /// Blocks until all bytes have been passed to the operating system.
     fn drain(&mut self);
 
-    /// Waits until all is on the disk. Nothing is appended any more.
+    /// Blocks until everything is synced. Nothing may be appended afterwards.
     fn close(&mut self);
 }
 
-/// A file of commands being read.
+/// Reader for an append-only file.
 pub trait LogIn: Send {
-    /// The next bytes, if they are there already; none behind the last ones.
+    /// Returns the next chunk, or `None` if it is not ready yet. An empty chunk marks the end of
+    /// the file.
     fn poll(&mut self) -> Option<io::Result<Vec<u8>>>;
 }
 
-/// A file to be read.
+/// A request to load an RDB file.
 #[derive(Debug, Clone)]
 pub struct LoadRequest {
     pub path: PathBuf,
-    /// Where keys belong in the engine that they are for.
+    /// Computes the location of each key in the target engine.
     pub placer: Placer,
-    /// The forms that values take.
+    /// The limits that select the encodings of values.
     pub limits: TypeLimits,
-    /// Whether its checksum is compared.
+    /// Whether to verify the checksum.
     pub checksum: bool,
-    /// Whether versions that we do not know are tried.
+    /// Whether to attempt loading unknown RDB versions.
     pub relaxed: bool,
-    /// Waits so long behind each key, or, if negative, a microsecond behind so many keys (for tests).
+    /// Delay after each key, for tests. A negative value `-n` means one microsecond every `n` keys.
     pub key_delay_us: i64,
-    /// A file that uses others gives nothing but an error. So it is read twice. `None`: whoever
-    /// takes the keys finds out.
+    /// The allowed databases. A file that uses any other yields only an error, which requires
+    /// reading it twice. If `None`, checking is left to the consumer of the keys.
     pub databases: Option<Databases>,
 }
 
 /// The databases that clients of a durable shard can select.
 ///
-/// It follows no primary that uses others. Nobody could reach the keys there, and those who follow
-/// the shard would not get them. A replica under `durability async` keeps them, whether they come
-/// with a file or with the stream, and says so in its log. Its own files have them as well.
+/// A durable shard refuses to replicate a primary that uses other databases, because their keys
+/// would be unreachable for clients and for the shard's own replicas. A replica under
+/// `durability async` instead keeps such keys, whether they come from the RDB file or the stream,
+/// logs a warning, and includes them in its own files.
 #[derive(Debug, Clone, Copy)]
 pub struct Databases {
     pub count: u16,
-    /// The directive that says so.
+    /// Name of the directive that sets `count`.
     pub directive: &'static str,
 }
 
@@ -185,7 +190,7 @@ impl Databases {
         }
     }
 
-    /// Why a primary that uses this database cannot be followed. `None`: it can.
+    /// Returns an error message if a primary that uses database `db` cannot be replicated.
     pub fn refusal(&self, db: i64) -> Option<String> {
         let Databases { count, directive } = self;
         (db >= i64::from(*count)).then(|| {
@@ -199,38 +204,38 @@ impl Databases {
     }
 }
 
-/// What reading a file gives, in the file's order.
+/// An item read from an RDB file. Items arrive in file order.
 #[derive(Debug)]
 pub enum Loaded {
-    /// Signature and version are good. Comes first.
+    /// The signature and version are valid. Always the first item.
     Accepted,
     Keys(LoadBatch),
-    /// So many keys are to come. No more than the file has room for.
+    /// A hint for the number of keys that follow, capped at what the file's size allows.
     Expect {
         db: u32,
-        /// Their slot, if they are all of one.
+        /// The slot of the keys, if they all share one.
         slot: Option<u16>,
         keys: usize,
     },
     Aux(Vec<u8>, Vec<u8>),
-    /// The text of a definition beside keys, such as a library of functions.
+    /// The source text of a non-key definition, such as a function library.
     Definition(Kind, Vec<u8>),
-    /// A job's name, and slots that it was bringing to the writer of the file.
+    /// Name and slot ranges of an import job that was running on the node that wrote the file.
     SlotImport(Vec<u8>, Vec<(u16, u16)>),
-    /// A key that is left out, since its collection has no elements.
+    /// A key that is skipped because its collection is empty.
     EmptyKey(Vec<u8>),
-    /// That was all, and it was right.
+    /// The file was read completely and is valid.
     End,
-    /// The file is not to be used, or cannot be read.
+    /// The file is invalid or unreadable.
     Failed(Failure),
 }
 
-/// Why a file is not loaded.
+/// The reason why a file failed to load.
 #[derive(Debug, Clone, Default)]
 pub struct Failure {
-    /// What is said to the log.
+    /// Lines to write to the server log.
     pub lines: Vec<String>,
-    /// It is damaged, and not just of another kind.
+    /// The file is corrupt, as opposed to being in an unsupported format.
     pub damaged: bool,
 }
 
@@ -242,16 +247,16 @@ impl Failure {
     }
 }
 
-/// A file being read.
+/// Reader for an RDB file.
 pub trait RdbIn: Send {
-    /// The next piece, if it is there already.
+    /// Returns the next item, or `None` if it is not ready yet.
     fn poll(&mut self) -> Option<Loaded>;
 
     fn wait(&mut self) -> Loaded;
 
-    /// Takes an emptied batch, to be filled again.
+    /// Returns an emptied batch to the reader for reuse.
     fn give_back(&mut self, _batch: LoadBatch) {}
 
-    /// Bytes read, and bytes of the file.
+    /// Returns the number of bytes read and the file size.
     fn progress(&self) -> (u64, u64);
 }

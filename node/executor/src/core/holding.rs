@@ -1,4 +1,5 @@
-//! Clients with replies that have to wait: for a commit, for a quorum that confirms reads, or for a disk.
+//! Tracks clients with held replies: replies that wait for a commit, for the quorum to confirm a
+//! read, or for a disk sync.
 
 use super::rounds::Rounds;
 use crate::connection::dirty::Dirty;
@@ -6,19 +7,19 @@ use crate::connection::output::{HeldKind, Output};
 use crate::connection::{ConnId, Connection, Connections};
 use crate::journal::{Journal, JournalPos};
 
-/// See the module's description.
+/// The set of clients with held replies.
 #[derive(Debug, Default)]
 pub(crate) struct Holding {
     clients: Vec<ConnId>,
-    /// Replies that were answered by an error, since the start.
+    /// Number of held replies replaced by an error since startup.
     failed: u64,
     rounds: Rounds,
-    /// Clients with messages that wait for the end of the transaction or script under way.
+    /// Clients with messages that wait for the running transaction or script to end.
     open: Vec<ConnId>,
 }
 
 impl Holding {
-    /// How many clients there are.
+    /// Returns the number of clients with held replies.
     pub fn len(&self) -> usize {
         self.clients.len()
     }
@@ -27,12 +28,12 @@ impl Holding {
         self.clients.iter().filter_map(|id| conns.get(*id))
     }
 
-    /// Replies that were answered by an error, since the start.
+    /// Returns the number of held replies replaced by an error since startup.
     pub fn failed(&self) -> u64 {
         self.failed
     }
 
-    /// This client has such replies.
+    /// Registers a client that has held replies.
     #[inline]
     pub fn add(&mut self, c: &mut Connection) {
         if !c.holding {
@@ -41,7 +42,8 @@ impl Holding {
         }
     }
 
-    /// Has replies of all clients answered by errors. `f` returns how many of these were.
+    /// Calls `f` on each client's output to replace held replies with errors. `f` returns how many
+    /// it replaced.
     pub fn fail(&mut self, conns: &mut Connections, mut f: impl FnMut(&mut Output) -> usize) {
         for id in &self.clients {
             if let Some(c) = conns.get_mut(*id) {
@@ -50,8 +52,8 @@ impl Holding {
         }
     }
 
-    /// The round of confirmations by which a reply may leave that is given now. `asks`: it has to wait
-    /// for one, whether there is a lease or not.
+    /// Returns the confirmation round that can release a reply produced now. If `asks` is set, the
+    /// reply must wait for that round even with a valid lease.
     #[inline]
     pub fn round(&mut self, asks: bool) -> u64 {
         match asks {
@@ -60,21 +62,23 @@ impl Holding {
         }
     }
 
-    /// The round under way will never be complete.
+    /// Abandons the confirmation round in progress, which can no longer complete.
     pub fn abandon_round(&mut self) {
         self.rounds.abandon();
     }
 
-    /// Asks the quorum, if a read waits for that.
+    /// Starts a confirmation round if a read is waiting for one.
     fn begin_round(&mut self, journal: &mut dyn Journal) {
         if self.rounds.begin() {
             journal.begin_round();
         }
     }
 
-    /// Releases what may leave: what depends on nothing behind `durable`, and reads if the quorum has
-    /// confirmed them. `by_lease`: or if there is a lease, which is asked for at most once. Clients with
-    /// something to be written are added to `dirty`. Returns those that had too much to go on, and may now.
+    /// Releases the replies that depend on no position after `durable`.
+    ///
+    /// Reads also need a completed confirmation round or, if `by_lease` is set, a valid lease. The
+    /// lease is checked at most once. Clients with newly writable output are added to `dirty`.
+    /// Returns the clients that were at their held-reply limit and can now resume.
     pub fn release(
         &mut self,
         conns: &mut Connections,
@@ -88,7 +92,7 @@ impl Holding {
         }
         self.begin_round(journal);
         let rounds = &self.rounds;
-        // The last round that a read has to wait for.
+        // The latest round that any read is waiting for.
         let mut unconfirmed = 0_u64;
         let mut lease = None;
         let mut resumable = Vec::new();
@@ -119,12 +123,13 @@ impl Holding {
         resumable
     }
 
-    /// This client has a message that waits for the end of the transaction or script under way.
+    /// Registers a client with a message that waits for the running transaction or script to end.
     pub fn add_open(&mut self, id: ConnId) {
         self.open.push(id);
     }
 
-    /// That has ended: its messages depend on this.
+    /// Assigns the final position and kind to the messages of a transaction or script that has
+    /// ended.
     pub fn settle_open(
         &mut self,
         conns: &mut Connections,

@@ -1,4 +1,4 @@
-//! What the executor needs of the machine: files, memory, the time, other threads.
+//! The executor's interface to its environment: files, memory, time and other threads.
 
 use super::files::{LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy};
 use crate::ticks::Ticks;
@@ -7,204 +7,210 @@ use holdfast_engine::{Collate, Reaper};
 use std::io;
 use std::time::Duration;
 
-/// The time of a turn.
+/// The timestamp of a turn (one iteration of the executor's event loop).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
-    /// By the wall clock, since 1970. May jump.
+    /// Wall-clock time since the Unix epoch. May jump.
     pub unix_us: u64,
-    /// By the monotonic clock, from any start.
+    /// Monotonic time since an arbitrary origin.
     pub mono_us: u64,
 }
 
 impl Now {
-    /// Wall clock in milliseconds.
+    /// Returns the wall-clock time in milliseconds.
     pub fn unix_ms(self) -> u64 {
         self.unix_us / 1000
     }
 
-    /// Monotonic clock in milliseconds.
+    /// Returns the monotonic time in milliseconds.
     pub fn mono_ms(self) -> u64 {
         self.mono_us / 1000
     }
 }
 
-/// What the executor cannot do by itself and asks its driver for. The simulator has its own.
+/// Operating system services that the driver provides to the executor. The simulator has its own
+/// implementation.
 pub trait Host: Send {
-    /// Stops the executor for a while (`DEBUG SLEEP`).
+    /// Blocks the executor for `time` (`DEBUG SLEEP`).
     fn sleep(&self, time: Duration);
 
-    /// Bytes of memory that the process uses, and that it has resident.
+    /// Returns the used and resident memory of the process, in bytes.
     fn memory(&self) -> (u64, u64);
 
-    /// Bytes of memory that the process uses, asked for before every command where `maxmemory` is set. 0 where it is not known.
+    /// Returns the used memory of the process in bytes, or 0 if unknown. Called before every
+    /// command when `maxmemory` is set.
     fn used_memory(&self) -> u64 {
         0
     }
 
-    /// Processor time of the process so far, in the system and in itself, in seconds.
+    /// Returns the system and user CPU time of the process, in seconds.
     fn cpu_seconds(&self) -> (f64, f64);
 
-    /// Processor time of the calling thread so far, in microseconds. 0 where work takes no time.
+    /// Returns the CPU time of the calling thread in microseconds, or 0 if the host does not
+    /// account for CPU time.
     fn thread_cpu_us(&self) -> u64 {
         0
     }
 
-    /// [`Host::cpu_seconds`] of the executor's own thread.
+    /// Like [`Host::cpu_seconds`], for the executor thread only.
     fn thread_cpu_seconds(&self) -> (f64, f64) {
         (0.0, 0.0)
     }
 
-    /// The clock by which commands are measured.
+    /// Returns the clock used to time commands.
     fn ticks(&self) -> Ticks {
         Ticks::Still
     }
 
-    /// The commit that the program is built from, and its date, where they are known.
+    /// Returns the hash and date of the commit that the program was built from, if known.
     fn commit(&self) -> Option<(&'static str, &'static str)> {
         None
     }
 
-    /// Bytes of memory that the process may have before the system ends it. 0 where it is not known.
+    /// Returns the memory limit in bytes above which the system kills the process, or 0 if unknown.
     fn memory_limit(&self) -> u64 {
         0
     }
 
-    /// The operating system's name, and how many bytes of memory the machine has.
+    /// Returns the operating system name and the machine's total memory in bytes.
     fn machine(&self) -> (String, u64) {
         (std::env::consts::OS.into(), 0)
     }
 
-    /// Whether the new configuration's addresses can be listened on; if not, the directive at fault and why.
+    /// Checks that the server can listen on the addresses of the new configuration.
     ///
     /// # Errors
-    /// They cannot.
+    /// Returns the offending directive and the reason.
     fn can_listen(&self, _old: &Config, _new: &Config) -> Result<(), (&'static str, &'static str)> {
         Ok(())
     }
 
-    /// Has the system allow so many clients. Returns how many it does allow of them.
+    /// Raises the system limits to allow `clients` connections. Returns how many of them are
+    /// actually allowed.
     fn allow_clients(&self, clients: u64) -> u64 {
         clients
     }
 
-    /// Whether the node can still open files of its own if a new client has this file descriptor.
+    /// Returns whether enough file descriptors remain for the node's own files if a new client gets
+    /// this descriptor.
     fn has_files_beside(&self, _fd: i32) -> bool {
         true
     }
 
-    /// Tries whether a directory can be used.
+    /// Checks that a directory is usable.
     ///
     /// # Errors
-    /// It cannot; the text says why as the system does.
+    /// Returns the operating system's error message.
     fn can_use_dir(&self, _path: &std::path::Path) -> Result<(), String> {
         Ok(())
     }
 
-    /// Who frees large values elsewhere than in the executor.
+    /// Returns the reaper that frees large values off the executor thread, if any.
     fn reaper(&self) -> Option<Box<dyn Reaper>> {
         None
     }
 
-    /// Begins an RDB file.
+    /// Starts writing an RDB file.
     ///
     /// # Errors
-    /// It cannot be begun, or this host keeps none.
+    /// Fails if the file cannot be created or the host does not support RDB files.
     fn create_rdb(&self, _request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Begins to read an RDB file.
+    /// Starts reading an RDB file.
     ///
     /// # Errors
-    /// It cannot be opened, or this host keeps none.
+    /// Fails if the file cannot be opened or the host does not support RDB files.
     fn open_rdb(&self, _request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Prints what is wrong with an RDB file that cannot be loaded.
+    /// Prints diagnostics for an RDB file that failed to load.
     fn report_rdb(&self, _path: &std::path::Path) {}
 
-    /// The content of a file.
+    /// Reads a whole file.
     ///
     /// # Errors
-    /// It cannot be read, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn read_file(&self, _path: &std::path::Path) -> io::Result<Vec<u8>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Makes a directory, unless it is there. Its name is durable then.
+    /// Creates a directory if it does not exist, and makes its directory entry durable.
     ///
     /// # Errors
-    /// It cannot be made or synced, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn make_dir(&self, _path: &std::path::Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// How long a file is, and its first bytes.
+    /// Returns the length and the first bytes of a file.
     ///
     /// # Errors
-    /// It cannot be read, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn file_head(&self, _path: &std::path::Path) -> io::Result<(u64, Vec<u8>)> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Takes what is behind the first `len` bytes off a file, durably.
+    /// Durably truncates a file to `len` bytes.
     ///
     /// # Errors
-    /// It cannot be changed, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn cut_file(&self, _path: &std::path::Path, _len: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Writes what a file has from this byte on once more, and syncs it. Then it is on the disk,
-    /// also if an earlier sync has failed.
+    /// Rewrites a file's contents from the given offset and syncs them. This makes them durable
+    /// even if an earlier sync failed.
     ///
     /// # Errors
-    /// It cannot be written, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn write_back(&self, _path: &std::path::Path, _from: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Makes the names in a directory durable.
+    /// Syncs a directory, making its entries durable.
     ///
     /// # Errors
-    /// It is not there, or cannot be synced, or this host has no files.
+    /// Fails if the directory is missing or cannot be synced, or if the host has no file system.
     fn sync_dir(&self, _path: &std::path::Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Gives a file another name, durably.
+    /// Durably renames a file.
     ///
     /// # Errors
-    /// It cannot be changed, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn rename_file(&self, _from: &std::path::Path, _to: &std::path::Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Has a file under another name as well, durably. What is there under that name goes. Where a
-    /// file cannot have two names, the other one is a copy.
+    /// Durably creates a hard link `to`, replacing any existing file. Copies the file if hard links
+    /// are not supported.
     ///
     /// # Errors
-    /// It cannot be read or written, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn link_file(&self, from: &std::path::Path, to: &std::path::Path) -> io::Result<()> {
         self.replace_file(to, &self.read_file(from)?)
     }
 
-    /// Lets those use a file who may use another one. If there is no other one, it stays as it is.
+    /// Gives a file the access permissions of another file. Does nothing if the other file does not
+    /// exist.
     fn permit_as(&self, _path: &std::path::Path, _other: &std::path::Path) {}
 
     /// Removes a file.
     ///
     /// # Errors
-    /// It cannot be removed, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn remove_file(&self, _path: &std::path::Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Opens a file that effects are appended to; it may be new.
+    /// Opens an append-only file for writing, creating it if necessary.
     ///
     /// # Errors
-    /// It cannot be opened, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn open_log_out(
         &self,
         _path: &std::path::Path,
@@ -213,120 +219,119 @@ pub trait Host: Send {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Begins to read a file of commands, from this byte on.
+    /// Starts reading an append-only file at the given offset.
     ///
     /// # Errors
-    /// It cannot be opened, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn open_log_in(&self, _path: &std::path::Path, _from: u64) -> io::Result<Box<dyn LogIn>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Puts a file into the place of another, durably, so that one or the other is there at any time. Who may read it stays.
+    /// Atomically and durably replaces the contents of a file, preserving its permissions.
     ///
     /// # Errors
-    /// It cannot be written, or this host has no files.
+    /// Fails on an I/O error or if the host has no file system.
     fn replace_file(&self, _path: &std::path::Path, _content: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Whether a value of `locale-collate` selects a locale that is installed.
+    /// Returns whether a `locale-collate` value names an installed locale.
     fn has_locale(&self, _name: &str) -> bool {
         true
     }
 
-    /// Orders strings by this value of `locale-collate` from now on.
+    /// Switches string collation to the given `locale-collate` value.
     fn use_locale(&self, _name: &str) {}
 
-    /// The order of strings in the current locale, unless it is that of their bytes.
+    /// Returns the current locale's collation, or `None` if it is plain byte order.
     fn collation(&self) -> Option<Collate> {
         None
     }
 
-    /// Puts TLS in force as a configuration says: at once, and for new connections.
+    /// Applies the TLS configuration. It takes effect immediately for new connections.
     ///
     /// # Errors
-    /// Why that is not possible, for the log. Everything is as before then.
+    /// Returns a reason for the server log. The previous configuration stays in effect.
     fn use_tls(&self, _config: &Config) -> Result<(), String> {
         Ok(())
     }
 
-    /// Looks whether the files of TLS have changed, and says which certificates are about to
-    /// expire, if it is time to. Does not wait.
+    /// When due, checks whether the TLS files have changed and warns about certificates that are
+    /// about to expire. Does not block.
     fn reload_tls(&self, _config: &Config, _now_ms: u64) {}
 
-    /// Starts the program anew, in the place of this process (for tests). Returns only if that
-    /// fails, and why.
+    /// Re-executes the program in place of this process (for tests). Only returns on failure.
     fn restart_process(&self) -> io::Error {
         io::ErrorKind::Unsupported.into()
     }
 
-    /// Stops the whole process until somebody lets it go on (`SIGSTOP`; for tests).
+    /// Stops the whole process with `SIGSTOP` until it is continued (for tests).
     fn pause_process(&self) {}
 
-    /// Has the sockets of all TLS clients count as full for what is written, or no more.
+    /// Sets whether the sockets of all TLS clients are treated as full for writing.
     fn hold_tls_writes(&self, _on: bool) {}
 
-    /// What `INFO tls` says.
+    /// Returns the data for `INFO tls`.
     fn tls_info(&self) -> TlsInfo {
         TlsInfo::default()
     }
 
-    /// Logs as the configuration says (`loglevel`, `log-format` and others).
+    /// Applies the logging configuration (`loglevel`, `log-format` and others).
     fn configure_log(&self, _config: &Config) {}
 
-    /// Whether the log shows this node as a replica.
+    /// Sets whether log lines identify this node as a replica.
     fn show_as_replica(&self, _replica: bool) {}
 
-    /// Has the system know how soon to end this process when memory is short (`oom-score-adj`).
+    /// Sets the process's OOM killer score according to `oom-score-adj`.
     ///
     /// # Errors
-    /// It refuses that. Everything is as before then.
+    /// Fails if the system rejects the score, leaving it unchanged.
     fn set_oom_score(&self, _config: &Config, _is_replica: bool) -> io::Result<()> {
         Ok(())
     }
 
-    /// The service manager that watches this process, as `INFO` shows it.
+    /// Returns the service manager that supervises this process, as shown in `INFO`.
     fn supervised_by(&self, _config: &Config) -> &'static str {
         "no"
     }
 
-    /// The data are loaded, and clients are served.
+    /// Called once the data is loaded and clients are being served.
     fn on_ready(&self, _config: &Config) {}
 
-    /// Random numbers that differ from run to run.
+    /// Returns a random number that differs from run to run.
     fn seed(&self) -> u64;
 }
 
-/// What `INFO tls` says of a certificate.
+/// The certificate details shown in `INFO tls`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateInfo {
-    /// Unix time in seconds at which it expires.
+    /// Expiry time, in Unix seconds.
     pub expires_s: i64,
-    /// Its serial number, in hexadecimal.
+    /// Serial number, in hexadecimal.
     pub serial: String,
 }
 
-/// What `INFO tls` says.
+/// The certificates shown in `INFO tls`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsInfo {
-    /// `tls-cert-file`.
+    /// The certificate from `tls-cert-file`.
     pub server: Option<CertificateInfo>,
-    /// `tls-client-cert-file`.
+    /// The certificate from `tls-client-cert-file`.
     pub client: Option<CertificateInfo>,
-    /// Of the certificates of `tls-ca-cert-file` and `tls-ca-cert-dir`, the one that expires first.
+    /// The earliest-expiring certificate from `tls-ca-cert-file` and `tls-ca-cert-dir`.
     pub ca: Option<CertificateInfo>,
 }
 
-/// What an I/O thread has done so far.
+/// Cumulative statistics of an I/O thread.
 #[derive(Debug, Clone, Copy)]
 pub struct IoThreadStats {
-    /// It is given connections.
+    /// Whether connections are assigned to this thread.
     pub used: bool,
     pub active: bool,
-    /// Its processor time, in microseconds.
+    /// CPU time, in microseconds.
     pub cpu_us: u64,
-    /// How often it read something.
+    /// Number of reads that returned data.
     pub reads: u64,
-    /// How often it wrote something.
+    /// Number of writes that sent data.
     pub writes: u64,
 }

@@ -1,45 +1,48 @@
-//! What this node is to its shard, who leads that, and for how long the leader or the quorum has been silent.
+//! Tracks this node's role in its shard, the current leader, and how long the leader or the quorum
+//! has been unresponsive.
 
 use crate::journal::Journal;
 use holdfast_ids::{NodeId, ShardRole};
 use holdfast_raft_log::{Clock, Moment};
 
-/// Clients wait for so long for a new leader, from when there was none. An election takes less.
+/// How long clients wait for a new leader, measured from the loss of the old one. Longer than an
+/// election takes.
 const ELECTION_MS: u64 = 1500;
-/// All nodes know the next leader so long after this one has stopped leading, if there is one.
+/// Time after this node steps down by which all nodes know the next leader, if there is one.
 const TOLD_MS: u64 = 2000;
-/// Nothing is refused before the quorum has been silent for so long, however short
-/// `durability-timeout` is: pauses and elections are over sooner.
+/// Minimum time that the quorum must be unresponsive before commands are rejected, even with a
+/// shorter `durability-timeout`. Long enough to ride out pauses and elections.
 pub(crate) const SILENCE_MS_MIN: u64 = 2000;
 
-/// See the module's description. `now_ms` is the time of the turn, by the monotonic clock.
+/// The leadership state of this node's shard. In all methods, `now_ms` is the monotonic time of the
+/// current turn.
 #[derive(Debug)]
 pub struct Leadership {
-    /// A leader that has yet to apply earlier entries counts as a replica.
+    /// This node's role. A leader that has yet to apply earlier entries counts as a replica.
     role: ShardRole,
-    /// The newest known term of the shard's log. `None` where no log decides who leads.
+    /// The latest known Raft term, or `None` if the shard has no log.
     term: Option<u64>,
-    /// The log says that this node leads.
+    /// Whether this node is the Raft leader.
     leads_log: bool,
-    /// The node that leads, if it is another one and known.
+    /// The leader, if it is known and is another node.
     leader: Option<NodeId>,
-    /// Since when, in milliseconds.
+    /// When the leader last changed, in milliseconds.
     since_ms: u64,
-    /// When this node has led last, if it did and does no longer.
+    /// When this node last lost leadership, if ever.
     lost_ms: Option<u64>,
-    /// The last [`Journal::followed_since`] of this term.
+    /// The latest [`Journal::followed_since`] seen in this term.
     followed_since: Option<Moment>,
-    /// Since when this primary has heard nothing of its quorum, as far as it has looked.
+    /// When this primary first noticed that its quorum was unresponsive, if it still is.
     silent_since_ms: Option<u64>,
-    /// For how many seconds this replica has heard no leader of its durable shard.
-    /// `None`: it hears one, and does not lack what it has missed.
+    /// Seconds for which this replica of a durable shard has had no contact with a leader. `None`
+    /// if it is in contact and has caught up.
     unled_s: Option<u64>,
-    /// How many entries it needs for that.
+    /// The entry count that this replica must reach to have caught up.
     missed: Option<u64>,
 }
 
 impl Leadership {
-    /// Of a node that has just started. `has_log`: a log decides who leads.
+    /// Creates the initial state. `has_log` is set if a Raft log determines leadership.
     pub(crate) fn new(has_log: bool) -> Leadership {
         let (role, term) = match has_log {
             true => (ShardRole::Replica, Some(0)),
@@ -59,54 +62,55 @@ impl Leadership {
         }
     }
 
-    /// What this node is to its shard.
+    /// Returns this node's role in its shard.
     #[inline]
     pub fn role(&self) -> ShardRole {
         self.role
     }
 
-    /// The newest known term of the shard's log. `None` where no log decides who leads.
+    /// Returns the latest known Raft term, or `None` if the shard has no log.
     pub fn term(&self) -> Option<u64> {
         self.term
     }
 
-    /// Whether this node leads its durable shard, with all earlier entries applied.
+    /// Returns whether this node leads its durable shard and has applied all earlier entries.
     #[inline]
     pub fn leads(&self) -> bool {
         self.term.is_some() && self.role == ShardRole::Primary
     }
 
-    /// Whether another node leads this node's durable shard, or none does. Replicated writes come by its log.
+    /// Returns whether this node is a follower in a durable shard, with or without a current
+    /// leader. Replicated writes then arrive through the log.
     #[inline]
     pub fn follows_log(&self) -> bool {
         self.term.is_some() && self.role == ShardRole::Replica
     }
 
-    /// Whether this node has the data of a primary under `durability async`.
+    /// Returns whether this node replicates a primary under `durability async`.
     #[inline]
     pub fn follows_primary(&self) -> bool {
         self.term.is_none() && self.role == ShardRole::Replica
     }
 
-    /// Whether no log decides who leads, and this node follows nobody.
+    /// Returns whether this node is a primary without a Raft log.
     #[inline]
     pub fn stands_alone(&self) -> bool {
         self.term.is_none() && self.role == ShardRole::Primary
     }
 
-    /// An operator or the cluster has decided, and no log.
+    /// Sets a role that was chosen by an operator or the cluster rather than by Raft.
     pub fn set_without_log(&mut self, role: ShardRole) {
         (self.role, self.term) = (role, None);
     }
 
-    /// The shard's log has decided. Returns whether that is news.
+    /// Sets the role and term from the shard's log. Returns whether they changed.
     pub(crate) fn set(&mut self, role: ShardRole, term: u64) -> bool {
         let before = (self.role, self.term);
         (self.role, self.term) = (role, Some(term));
         before != (self.role, self.term)
     }
 
-    /// The log says whether this node leads the shard, or who else.
+    /// Records the Raft leader: this node if `here` is set, otherwise `node`.
     pub(crate) fn note_leader(&mut self, here: bool, node: Option<NodeId>, now_ms: u64) {
         if (self.leads_log, self.leader) != (here, node) {
             self.lost_ms = self.leads_log.then_some(now_ms).or(self.lost_ms);
@@ -114,66 +118,72 @@ impl Leadership {
         }
     }
 
-    /// The node that leads, by the log.
+    /// Returns the Raft leader, if known.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// The same, if it is another one.
+    /// Returns the Raft leader if it is another node.
     pub fn other_leader(&self) -> Option<NodeId> {
         self.leader.filter(|_| !self.leads_log)
     }
 
-    /// Whether this node has led its shard until a moment ago. Others may still send clients here.
+    /// Returns whether this node stepped down so recently that other nodes may still redirect
+    /// clients to it.
     pub(crate) fn has_just_led(&self, now_ms: u64) -> bool {
         let lost_ms = self.lost_ms.filter(|_| !self.leads_log);
         lost_ms.is_some_and(|at| now_ms.saturating_sub(at) < TOLD_MS)
     }
 
-    /// Whether the shard has changed its leader so lately that clients may wait until the new one serves.
+    /// Returns whether the leader changed recently enough that clients should wait for the new
+    /// leader to start serving.
     pub(crate) fn is_soon_led(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.since_ms) < ELECTION_MS
     }
 
-    /// Whether what was known of the shard's leader at the start may still be true. After this time
-    /// the cluster takes a silent node for failed.
+    /// Returns whether the leader information from startup may still be accurate. After
+    /// `node_timeout_ms`, the cluster considers an unresponsive node failed.
     pub(crate) fn is_leader_fresh(&self, now_ms: u64, node_timeout_ms: u64) -> bool {
         now_ms.saturating_sub(self.since_ms) < node_timeout_ms
     }
 
-    /// The shard's log has been read. Only now this node can hear who leads, so clients wait for
-    /// that as from the begin of an election.
+    /// Records that the shard's log has been loaded. This node cannot learn of a leader any
+    /// earlier, so the election wait for clients starts now.
     pub(crate) fn on_log_read(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
-        // It may have been away for long.
+        // This node may have been down for a long time.
         (self.unled_s, self.missed) = (Some(u64::MAX), None);
     }
 
-    /// This node leads from now on.
+    /// Records that this node has become the leader.
     pub(crate) fn on_lead(&mut self) {
         self.unled_s = None;
     }
 
-    /// This node leads no longer. It may have been cut off from its quorum for long, or not have
-    /// run. Then another one was elected long ago, and what is here is as old as that.
+    /// Records that this node has lost leadership. If it was partitioned or suspended for a long
+    /// time, a successor was elected long ago, so the data counts as stale since the last contact
+    /// with the quorum.
     pub(crate) fn on_lead_lost(&mut self) {
         let followed = self.followed_since.take();
         let silent_s = followed.map(|since| Clock::here().now().since(since).as_secs());
         self.unled_s = silent_s.filter(|s| s.saturating_mul(1000) >= SILENCE_MS_MIN);
     }
 
-    /// Whether this replica hears no leader, or lacks what it has missed since it heard none.
+    /// Returns whether this replica has no contact with a leader, or has not caught up since losing
+    /// contact.
     pub(crate) fn is_unled(&self) -> bool {
         self.unled_s.is_some()
     }
 
-    /// Whether it has heard none for a node time-out, or lacks what it has missed since.
+    /// Returns whether this replica has been without a leader for at least the node timeout and has
+    /// not caught up since.
     pub(crate) fn is_long_unled(&self, node_timeout_ms: u64) -> bool {
         let is_long = |unled_s: u64| unled_s.saturating_mul(1000) >= node_timeout_ms;
         self.unled_s.is_some_and(is_long)
     }
 
-    /// A replica notes whether it hears a leader. To ask with each read would take too long.
+    /// Refreshes a replica's cached leader contact state. Querying the journal on every read would
+    /// be too slow.
     pub(crate) fn watch_leader(
         &mut self,
         journal: &dyn Journal,
@@ -185,7 +195,8 @@ impl Leadership {
             true => journal.unled_s(),
             false => None,
         };
-        // Whoever has heard none since its start may have been away for long, unless it led itself.
+        // A node that has seen no leader since startup may have been down for a long time, unless
+        // it was the leader itself.
         let led_s = match self.leads_log {
             true => Some(0),
             false => (self.lost_ms).map(|at| now_ms.saturating_sub(at) / 1000),
@@ -196,7 +207,7 @@ impl Leadership {
             .unled_s
             .filter(|_| is_copy && self.is_long_unled(node_timeout_ms));
         self.unled_s = match (unled_s, before) {
-            // It is back. What it has is as old as before.
+            // Contact is restored, but the data stays stale until the replica has caught up.
             (None, Some(_)) if self.lacks_missed(journal) => before,
             _ => {
                 self.missed = None;
@@ -205,8 +216,8 @@ impl Leadership {
         };
     }
 
-    /// Whether this replica has yet to get what was committed when it heard a leader again. That
-    /// may take long, if it was away for long.
+    /// Returns whether this replica still lacks entries that were committed by the time it regained
+    /// contact with a leader. Catching up after a long outage can be slow.
     fn lacks_missed(&mut self, journal: &dyn Journal) -> bool {
         let (told, here) = journal.told_entries();
         let missed = self.missed.map_or(told, |missed| missed.min(told));
@@ -214,12 +225,14 @@ impl Leadership {
         here < missed
     }
 
-    /// Looks whether the quorum of this primary answers. Returns whether it is silent.
+    /// Checks whether this primary's quorum is responding. Returns `true` if it is unresponsive.
     pub(crate) fn watch_quorum(&mut self, journal: &dyn Journal, now_ms: u64) -> bool {
-        // Where answers take longer than a lease, there is none. Writes are committed all the same.
+        // If round trips take longer than a lease, the lease is never valid although writes still
+        // commit. So also check for responses.
         let followed = journal.followed_since();
         let has_answered = self.followed_since < followed;
-        // The log forgets it a moment before this node hears that it leads no longer.
+        // Keep the maximum, because the log clears this value just before this node learns that it
+        // has lost leadership.
         self.followed_since = self.followed_since.max(followed);
         if !self.leads() || has_answered || journal.lease_valid() {
             self.hear_quorum();
@@ -229,15 +242,16 @@ impl Leadership {
         true
     }
 
-    /// The quorum answers. It also does so by a commit, which may come before the lease is renewed.
+    /// Records a response from the quorum. A commit also counts, and may arrive before the lease is
+    /// renewed.
     pub(crate) fn hear_quorum(&mut self) {
         self.silent_since_ms = None;
     }
 
-    /// For how long this primary has heard nothing of its quorum.
+    /// Returns how long this primary's quorum has been unresponsive.
     pub(crate) fn silence_ms(&self, journal: &dyn Journal, now_ms: u64) -> u64 {
         match self.silent_since_ms {
-            // The lease may have been renewed since it was looked at last.
+            // The lease may have been renewed since the last check.
             Some(since) if !journal.lease_valid() => now_ms.saturating_sub(since),
             _ => 0,
         }

@@ -1,10 +1,11 @@
-//! The engine lists changes, ready keys and keyspace events only while a listener wants them.
+//! Enables the engine's tracking of changes, ready keys and keyspace events only while a listener
+//! needs it.
 
 use super::Core;
 use holdfast_engine::{EventClass, Listening};
 
 impl Core {
-    /// Lists changes, ready keys and keyspace events only while somebody asks for them.
+    /// Recomputes what the engine must track from the listeners' current interests.
     pub(crate) fn update_tracking(&mut self) {
         let interest = &self.interest;
         let (ready, here) = (interest.waits, interest.subscribers);
@@ -20,8 +21,8 @@ impl Core {
         self.fx.set_track_ready(ready);
 
         let heard = match self.settings.mode.is_durable_server() {
-            // The primary tells the subscribers of all nodes. Others see less of what it executes:
-            // they are told to delete a key, and not that it has expired.
+            // The primary generates events for the subscribers on all nodes, because replicas have
+            // less information: they see a deletion, for example, but not that the key expired.
             true => self.leads() && (here || interest.remote_subscribers),
             false => here,
         };

@@ -1,28 +1,32 @@
-//! How nodes that want to join may log in. The executor shares that with the control thread.
+//! Credentials with which joining nodes may authenticate. The executor shares them with the control
+//! thread.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// How nodes that want to join this one's shard may log in. Users who may not replicate are not in it.
+/// The credentials, by user name, that nodes may use to join this node's shard. Excludes users
+/// without permission to replicate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Logins(pub BTreeMap<Vec<u8>, Login>);
 
-/// The present [`Logins`], for other threads too: who has changed a password can rely on it once that is answered.
+/// The current [`Logins`], shared between threads so that a password change is in effect everywhere
+/// by the time it is acknowledged.
 #[derive(Clone, Debug, Default)]
 pub struct SharedLogins(Arc<Mutex<Logins>>);
 
 impl SharedLogins {
-    /// How this user logs in. `None`: not at all.
+    /// Returns the credentials of `user`, or `None` if that user may not log in.
     pub fn of(&self, user: &[u8]) -> Option<Login> {
         self.lock().0.get(user).cloned()
     }
 
-    /// Whether the executor has not said yet who there is. A default user always is.
+    /// Returns whether the executor has yet to publish the users. Once it has, there is always a
+    /// default user.
     pub fn are_unknown(&self) -> bool {
         self.lock().0.is_empty()
     }
 
-    /// From now on these.
+    /// Replaces all credentials.
     pub fn replace(&self, logins: Logins) {
         *self.lock() = logins;
     }
@@ -32,10 +36,10 @@ impl SharedLogins {
     }
 }
 
-/// How one user logs in.
+/// The authentication requirement of one user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Login {
     Free,
-    /// With one that has one of these SHA-256 hashes.
+    /// Requires a password with one of these SHA-256 hashes.
     Passwords(Vec<[u8; 32]>),
 }

@@ -1,4 +1,4 @@
-//! What all parts of the executor share: [`Core`].
+//! [`Core`], the state shared by all parts of the executor.
 
 pub(crate) mod answers;
 pub(crate) mod commits;
@@ -40,97 +40,101 @@ use shard::Shard;
 use std::time::Duration;
 use switches::Switches;
 
-/// A pause under way.
+/// An active client pause.
 #[derive(Debug, Clone, Copy)]
 pub struct Pause {
-    /// Until then, by the monotonic clock in milliseconds.
+    /// End of the pause, in monotonic milliseconds.
     pub until_ms: u64,
-    /// All commands wait, not only those that may write.
+    /// Whether all commands are paused, rather than only those that may write.
     pub all: bool,
 }
 
-/// Whether the process is to end.
+/// The shutdown state of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
     Running,
-    /// The control thread finishes its work. Only a replica of a durable shard still executes
+    /// The control thread is finishing its work. Only a replica of a durable shard still executes
     /// commands.
     Stopping,
-    /// The driver is to return.
+    /// The driver must exit its loop.
     Done,
 }
 
-/// 40 hex digits.
+/// Returns 40 random hex digits.
 fn random_id(rng: &mut Rng) -> String {
     (0..5)
         .map(|_| format!("{:08x}", rng.next_u64() as u32))
         .collect()
 }
 
-/// Each process of a durable server numbers its clients in a random range of its own, so that an id
-/// names the same client at every node. The 20 random bits keep ids exact in a JavaScript number.
+/// Returns the first client ID for this process.
+///
+/// Each process of a durable server uses its own random range, so that an ID identifies the same
+/// client on every node. With only 20 random bits, IDs stay exactly representable as JavaScript
+/// numbers.
 fn first_client_id(run_id: &str) -> u64 {
     let range = u64::from_str_radix(&run_id[..5], 16).unwrap_or(0);
     (range << 32) + 1
 }
 
-/// What all parts share: the engine, the connections, the clock and the settings.
+/// The state shared by all parts of the executor: the engine, the connections, the clock and the
+/// settings.
 ///
-/// It knows no part. A part takes it as an argument.
+/// `Core` does not depend on any part. Each part receives it as an argument.
 pub struct Core {
     pub config: Config,
-    /// What the data path needs of it.
+    /// The subset of `config` that the data path needs.
     pub settings: Settings,
     pub engine: Engine,
     pub fx: Effects,
     pub rng: Rng,
     pub stats: Stats,
-    /// What is measured of commands and turns, and who watches.
+    /// Measurements of commands and turns, and the `MONITOR` clients.
     pub observer: Observer,
-    /// Its clock, for commands that limit or tell their own time.
+    /// The observer's clock, for commands that limit or report their own run time.
     pub(crate) clock: Clock,
-    /// The commands, by the names that clients use.
+    /// The command table, with the names that clients use.
     pub table: &'static Table,
-    /// The same without `rename-command`.
+    /// The command table without `rename-command` applied.
     pub(crate) own_table: &'static Table,
     pub conns: Connections,
-    /// Connections that the driver is to look at.
+    /// Connections that the driver must flush or close.
     pub(crate) dirty: Dirty,
-    /// The command under way.
+    /// The command being executed.
     pub(crate) current: Current,
-    /// Clients with replies that have to wait.
+    /// Clients with held replies.
     pub(crate) holding: Holding,
     pub(crate) postponed: Postponed,
-    /// `CLIENT PAUSE`
+    /// The active `CLIENT PAUSE`, if any.
     pub(crate) pause: Option<Pause>,
     /// The queue to the control thread.
     pub control: ControlOut,
-    /// What the driver does for us.
+    /// Operating system services provided by the driver.
     pub host: Box<dyn Host>,
-    /// The time of this turn.
+    /// The time of the current turn.
     pub now: Now,
     started: Now,
-    /// What `DEBUG` has set.
+    /// Switches set by `DEBUG`.
     pub(crate) switches: Switches,
     pub(crate) ending: Ending,
     next_client_id: u64,
     pub(crate) next_deferred: u64,
-    /// This node's place in its shard and its cluster.
+    /// This node's state in its shard and cluster.
     pub shard: Shard,
-    /// What listeners want to hear of.
+    /// The events that listeners currently need.
     pub(crate) interest: Interest,
-    /// Changed or ready keys, or keyspace events, are being listed.
+    /// Whether changed keys, ready keys or keyspace events are being tracked.
     pub(crate) tracking: bool,
-    /// 40 hex digits, another at each start.
+    /// 40 random hex digits, regenerated at each start.
     pub run_id: String,
-    /// How long the command under way has slept.
+    /// Time that the current command has spent sleeping.
     slept_us: u64,
-    /// What the driver is to act on.
+    /// Pending changes for the driver to apply.
     pub for_driver: ForDriver,
 }
 
 impl Core {
-    /// Without clients and keys.
+    /// Creates a core with no clients and an empty keyspace.
     pub(crate) fn new(
         config: Config,
         [table, own_table]: [&'static Table; 2],
@@ -192,49 +196,49 @@ impl Core {
         self.started
     }
 
-    /// Whether the driver is to return.
+    /// Returns the shutdown state.
     pub fn ending(&self) -> Ending {
         self.ending
     }
 
-    /// Whether the program is to begin anew, and how long after its end.
+    /// Returns the delay after which the program restarts, if a restart was requested.
     pub fn restart_after(&self) -> Option<std::time::Duration> {
         self.switches.restart_after
     }
 
-    /// Whether clients' commands are executed.
+    /// Returns whether client commands are being executed.
     ///
-    /// When the process ends its files are closed, and what is written then would be lost. A
-    /// replica of a durable shard writes nothing. It answers and redirects clients until the last
-    /// turn: a connection that is closed with a command unread breaks off with an error.
+    /// During shutdown the files are closed, so further writes would be lost. A replica of a
+    /// durable shard does not write, and keeps answering and redirecting clients until the last
+    /// turn, because closing a connection with unread input resets it.
     pub(crate) fn executes(&self) -> bool {
         self.ending == Ending::Running || self.follows_log()
     }
 
-    /// 40 hex digits, others each time.
+    /// Returns a new ID of 40 random hex digits.
     pub(crate) fn random_id(&mut self) -> String {
         random_id(&mut self.rng)
     }
 
-    /// Ends the process, or begins to.
+    /// Sets the shutdown state.
     pub(crate) fn set_ending(&mut self, ending: Ending) {
         self.ending = ending;
     }
 
-    /// Tells the driver to look at a connection at the end of this turn.
+    /// Queues a connection for the driver to flush or close at the end of this turn.
     pub fn mark_dirty(&mut self, id: ConnId) {
         if let Some(c) = self.conns.get_mut(id) {
             self.dirty.add(c);
         }
     }
 
-    /// Whether connections wait to be looked at.
+    /// Returns whether any connection is queued for the driver.
     pub fn has_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    /// Has a client wait for an answer. It comes as a message
-    /// ([`ToExecutor::Reply`](crate::seam::ToExecutor)).
+    /// Suspends a client until its reply arrives as a
+    /// [`ToExecutor::Reply`](crate::seam::ToExecutor) message.
     pub(crate) fn await_answer(&mut self, id: ConnId) -> DeferredToken {
         let seq = self.next_deferred;
         self.next_deferred += 1;
@@ -242,7 +246,7 @@ impl Core {
         DeferredToken { conn: id, seq }
     }
 
-    /// Closes a connection, at the latest when `when` says.
+    /// Schedules a connection to be closed no later than `when`.
     pub(crate) fn close_client(&mut self, id: ConnId, when: Close) {
         if let Some(c) = self.conns.get_mut(id) {
             c.close_when(when);
@@ -250,32 +254,34 @@ impl Core {
         }
     }
 
-    /// `CLIENT ID` of the next one.
+    /// Allocates the next `CLIENT ID`.
     pub(crate) fn new_client_id(&mut self) -> u64 {
         let client = self.next_client_id;
         self.next_client_id += 1;
         client
     }
 
-    /// Whether commands that have waited may be executed now. Once the process ends its files are
-    /// closed. What is written then would be acknowledged and lost. A shard's log is closed later.
-    /// The same holds for what a primary sends.
+    /// Returns whether waiting commands, and commands from a primary, may be executed now.
+    ///
+    /// Once shutdown starts, the files are closed and further writes would be acknowledged but
+    /// lost. Durable shards are exempt because their log is closed later.
     pub(crate) fn may_go_on(&self) -> bool {
         self.shard.gated || self.ending == Ending::Running
     }
 
-    /// Whether a command is being executed by `EXEC`: it may not wait.
+    /// Returns whether the current command runs inside `EXEC` or a script, where it must not block.
     pub(crate) fn is_executing_transaction(&self) -> bool {
         self.current.is_within()
     }
 
-    /// Whether a client waits for the end of its script.
+    /// Returns whether a client is waiting for its script to finish.
     pub(crate) fn is_scripting(&self, id: ConnId) -> bool {
         let c = self.conns.get(id);
         c.is_some_and(|c| matches!(c.state, State::Scripting))
     }
 
-    /// Who stands behind a connection: for scripts, who has asked for them.
+    /// Resolves the script pseudo-connection to the client that called the script. Returns other
+    /// IDs unchanged.
     pub(crate) fn client_behind(&self, id: ConnId) -> ConnId {
         match id == ConnId::SCRIPT {
             true => self.conns.script_caller.unwrap_or(id),
@@ -283,28 +289,28 @@ impl Core {
         }
     }
 
-    /// The same with the end of the turn.
+    /// Schedules a retry of all parked commands at the end of the turn.
     pub(crate) fn retry_parked_later(&mut self) {
         self.postponed.retry_parked();
     }
 
-    /// Has the parked command of a client executed with the end of the turn.
+    /// Schedules a retry of one client's parked command at the end of the turn.
     pub(crate) fn retry_later(&mut self, id: ConnId) {
         self.postponed.retry(id);
     }
 
-    /// Has a client go on with the end of the turn.
+    /// Schedules a client to resume at the end of the turn.
     pub(crate) fn resume_later(&mut self, id: ConnId) {
         self.postponed.unblock(id);
     }
 
-    /// Stops for a while. What follows the command under way sees the later time.
+    /// Blocks the executor for `time`. Commands after the current one see the advanced clock.
     pub(crate) fn sleep(&mut self, time: Duration) {
         self.host.sleep(time);
         self.slept_us += u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 2);
     }
 
-    /// Puts the clock forward by what the command under way has slept.
+    /// Advances the turn's clock by the time that the current command slept.
     #[inline]
     pub(crate) fn wake(&mut self) {
         if self.slept_us > 0 {
@@ -314,7 +320,7 @@ impl Core {
         }
     }
 
-    /// Whether more memory is in use than may be, whatever it is for.
+    /// Returns whether total memory usage exceeds `maxmemory`, without excluding any buffers.
     pub fn lacks_memory(&self) -> bool {
         let max = self.settings.memory_bytes_max;
         max > 0 && self.used_memory() > max
@@ -329,16 +335,17 @@ impl std::fmt::Debug for Core {
     }
 }
 
-/// What listeners want to hear of. Each notes its own, and calls [`Core::update_tracking`].
+/// The events that listeners need. Each listener sets its own flags and then calls
+/// [`Core::update_tracking`].
 #[derive(Debug, Default)]
 pub(crate) struct Interest {
-    /// Keys are watched.
+    /// Some client has watched keys.
     pub watches: bool,
-    /// Clients keep what they read.
+    /// Some client uses client-side caching.
     pub caches: bool,
-    /// Clients wait for keys,
+    /// Some client is blocked on keys.
     pub waits: bool,
-    /// and some of them also for a key to vanish.
+    /// Some blocked client must also wake up when a key is deleted.
     pub waits_for_any_change: bool,
     /// Clients of this node are subscribed to channels or patterns.
     pub subscribers: bool,
@@ -346,11 +353,11 @@ pub(crate) struct Interest {
     pub remote_subscribers: bool,
 }
 
-/// What commands have changed that concerns the driver, which takes it.
+/// Changes made by commands that the driver must take and apply.
 #[derive(Debug, Default)]
 pub struct ForDriver {
     /// Directives that `CONFIG SET` has changed.
     pub config_changed: Vec<&'static str>,
-    /// Writes to TLS clients are not held up any more.
+    /// Writes to TLS clients are no longer suspended.
     pub tls_writes_go_on: bool,
 }

@@ -1,19 +1,20 @@
-//! Commands that wait for the end of a pause.
+//! Client pauses, and the commands that wait for them to end.
 
 use super::{Core, Pause};
 use holdfast_engine::key_slot;
 
 impl Core {
-    /// The pause under way, if any.
+    /// Returns the active pause, if any.
     pub(crate) fn pause(&self) -> Option<Pause> {
         self.pause.filter(|p| p.until_ms > self.now.mono_ms())
     }
 
-    /// Ends a pause of the server's own. What clients have asked for goes on.
+    /// Ends a pause that the server started itself, restoring the client-requested pause `asked` if
+    /// that is still active.
     ///
-    /// Commands that wait then go on waiting. This node may be a replica by now, and a write that is
-    /// looked at again would be refused. Sentinel relies on that: it pauses writes, has the primary
-    /// hand over, and closes the connections before it ends the pause.
+    /// In that case, parked commands stay parked: this node may have become a replica, and a
+    /// retried write would be rejected. Sentinel relies on this. It pauses writes, triggers the
+    /// failover, and closes the connections before it ends the pause.
     pub(crate) fn end_own_pause(&mut self, asked: Option<Pause>) {
         let now_ms = self.now.mono_ms();
         let reads_wait = self.pause.is_some_and(|own| own.all);
@@ -21,33 +22,34 @@ impl Core {
             Some(asked) if asked.all || !reads_wait => self.pause = Some(asked),
             asked => {
                 self.end_pause();
-                // Whoever still has to wait is parked again.
+                // Commands that the remaining pause covers are parked again on retry.
                 self.pause = asked;
             }
         }
     }
 
-    /// Ends the pause. What has waited is executed with the end of the turn: a transaction may be under way.
+    /// Ends the pause. Parked commands are retried at the end of the turn, because a transaction
+    /// may be running now.
     pub(crate) fn end_pause(&mut self) {
         if self.pause.take().is_some() {
             self.retry_parked_later();
         }
     }
 
-    /// Ends the pause when its time is over.
+    /// Ends the pause if it has expired.
     pub(crate) fn check_pause(&mut self) {
         if self.pause.is_some() && self.pause().is_none() {
             self.end_pause();
         }
     }
 
-    /// Whether a write to any of these keys has to wait: another node is being given their slots, and has been sent what was
-    /// to be sent.
+    /// Returns whether a write to any of `keys` must wait because its slot is being handed to
+    /// another node, which has already been sent all data.
     pub(crate) fn are_leaving(&self, keys: &[Box<[u8]>]) -> bool {
         let Some(slots) = self.shard.served.paused() else {
             return false;
         };
-        // Without slots all writes wait.
+        // Outside a cluster, the pause applies to all writes.
         self.shard.routing.is_none() || keys.iter().any(|key| slots.contains(key_slot(key)))
     }
 }

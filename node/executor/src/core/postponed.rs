@@ -1,18 +1,19 @@
-//! Clients whose commands have to wait, and those that may go on in the next turn.
+//! Queues of clients whose commands are waiting, and of clients that can resume.
 
 use crate::connection::ConnId;
 use std::collections::VecDeque;
 
-/// See the module's description.
+/// The queues of waiting and resumable clients.
 #[derive(Debug, Default)]
 pub(crate) struct Postponed {
-    /// Their commands wait until something has changed: see [`Executor::retry_parked`](crate::executor::Executor::retry_parked).
+    /// Clients whose commands wait for a state change. See
+    /// [`Executor::retry_parked`](crate::executor::Executor::retry_parked).
     parked: Vec<ConnId>,
-    /// Theirs wait until a file is loaded.
+    /// Clients whose commands wait for a file to finish loading.
     awaiting_load: Vec<ConnId>,
-    /// Their commands are tried again, in this order.
+    /// Clients whose commands are due for a retry, in order.
     retrying: VecDeque<ConnId>,
-    /// They have their answer, and what they have sent behind that command is next.
+    /// Clients that have received their reply and can continue with their buffered input.
     unblocked: Vec<ConnId>,
 }
 
@@ -25,7 +26,7 @@ impl Postponed {
         !self.parked.is_empty()
     }
 
-    /// All parked commands are to be tried again.
+    /// Queues all parked commands for a retry.
     pub fn retry_parked(&mut self) {
         self.retrying.extend(self.parked.drain(..));
     }
@@ -38,17 +39,17 @@ impl Postponed {
         !self.awaiting_load.is_empty()
     }
 
-    /// The commands that have waited for a load are to be tried again.
+    /// Queues the commands that were waiting for a load for a retry.
     pub fn end_load(&mut self) {
         self.retrying.extend(self.awaiting_load.drain(..));
     }
 
-    /// The command of this client is to be tried again.
+    /// Queues one client's command for a retry.
     pub fn retry(&mut self, id: ConnId) {
         self.retrying.push_back(id);
     }
 
-    /// Whose command is to be tried now.
+    /// Takes the next client whose command is due for a retry.
     pub fn next_retry(&mut self) -> Option<ConnId> {
         self.retrying.pop_front()
     }
@@ -57,7 +58,7 @@ impl Postponed {
         !self.retrying.is_empty()
     }
 
-    /// This client may go on.
+    /// Queues a client to resume.
     pub fn unblock(&mut self, id: ConnId) {
         self.unblocked.push(id);
     }
@@ -66,7 +67,7 @@ impl Postponed {
         self.unblocked.extend(ids);
     }
 
-    /// Who goes on now.
+    /// Takes the next client to resume.
     pub fn next_unblocked(&mut self) -> Option<ConnId> {
         self.unblocked.pop()
     }

@@ -1,4 +1,4 @@
-//! What this node is to its shard, and whether its quorum answers.
+//! `Core` queries about this node's role in its shard and the responsiveness of its quorum.
 
 use super::Core;
 use super::leadership::SILENCE_MS_MIN;
@@ -9,23 +9,25 @@ use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
 
 impl Core {
-    /// Whether this node leads its durable shard, with all earlier entries applied.
+    /// Returns whether this node leads its durable shard and has applied all earlier entries.
     #[inline]
     pub fn leads(&self) -> bool {
         self.shard.leadership.leads()
     }
 
-    /// Whether another node leads this node's durable shard, or none does. Replicated writes come by its log.
+    /// Returns whether this node is a follower in a durable shard, with or without a current
+    /// leader. Replicated writes then arrive through the log.
     #[inline]
     pub(crate) fn follows_log(&self) -> bool {
         self.shard.leadership.follows_log()
     }
 
-    /// `READONLY` and `READWRITE`. The shard's log is told whether anybody reads here: a replica
-    /// is to show at once what is committed.
+    /// Applies `READONLY` or `READWRITE`. Notifies the shard's log whether any client reads from
+    /// this node, since a replica with readers should expose committed writes immediately.
     pub(crate) fn set_readonly(&mut self, id: ConnId, readonly: bool) {
         if id == ConnId::SCRIPT {
-            // As in Valkey, a script reads as its client does. Nobody would count it out again.
+            // As in Valkey, a script inherits its client's mode. Counting it as a reader would leak
+            // the count.
             return;
         }
         let Some(c) = self.conns.get_mut(id) else {
@@ -39,29 +41,32 @@ impl Core {
         self.shard.journal.show_readers(self.shard.readers > 0);
     }
 
-    /// The log says whether this node leads the shard, or who else.
+    /// Records the Raft leader: this node if `here` is set, otherwise `node`.
     pub(crate) fn note_leader(&mut self, here: bool, node: Option<NodeId>) {
         self.shard
             .leadership
             .note_leader(here, node, self.now.mono_ms());
     }
 
-    /// Whether this is a durable server without other nodes that has yet to lead its shard.
+    /// Returns whether this is a single-node durable server that has yet to become its shard's
+    /// leader.
     pub(crate) fn is_about_to_lead(&self) -> bool {
         self.settings.mode == NodeMode::DurableStandalone && self.follows_log()
     }
 
-    /// Whether something that was executed here has yet to be committed.
+    /// Returns whether any write executed on this node is still uncommitted.
     pub fn awaits_commit(&self) -> bool {
         !self.fx.is_empty() || self.shard.journal.durable() < self.shard.journal.position()
     }
 
-    /// A round of confirmations that was asked for under an earlier leadership never ends, also if this one is of the same term.
+    /// Abandons the current confirmation round. A round started under an earlier leadership never
+    /// completes, even within the same term.
     pub(crate) fn abandon_round(&mut self) {
         self.holding.abandon_round();
     }
 
-    /// What this node is to a slot: the one place that decides whether it may serve it. `None` where no log decides.
+    /// Returns this node's relation to a slot, which alone determines whether it may serve the
+    /// slot. Returns `None` if the shard has no log.
     pub(crate) fn standing_to(&self, slot: u16) -> Option<Standing> {
         let owned = self.shard.served.owned()?;
         Some(Standing {
@@ -75,47 +80,48 @@ impl Core {
         self.silence_ms() >= self.settings.durability_timeout_ms
     }
 
-    /// For how long this primary has heard nothing of its quorum.
+    /// Returns how long this primary's quorum has been unresponsive.
     fn silence_ms(&self) -> u64 {
         self.shard
             .leadership
             .silence_ms(&*self.shard.journal, self.now.mono_ms())
     }
 
-    /// Whether a client's command is refused before it is executed, since this primary has lost its
-    /// quorum. A read would wait for nothing. So would a write, and nobody would know what becomes
-    /// of it.
+    /// Returns whether a client's command must be rejected before execution because this primary
+    /// has lost its quorum. A read would wait in vain, and so would a write, whose outcome would
+    /// also be unknown.
     ///
-    /// That begins once the quorum has been silent for `durability-timeout`. The first writes are
-    /// given up then. Before that it may answer in time.
+    /// Rejection starts once the quorum has been unresponsive for `durability-timeout`, when the
+    /// first writes time out. Until then, it may still respond in time.
     pub(crate) fn would_wait_in_vain(&self, id: ConnId, may_write: bool) -> bool {
-        // Under `CLIENT DURABILITY async` it would not wait.
+        // A client with `CLIENT DURABILITY async` does not wait for the quorum.
         let waits = |c: &Connection| c.options.durability() != DurabilityChoice::Async;
-        // A script is refused as a whole. One that has begun goes on.
+        // A script is only rejected as a whole. Once started, it runs to completion.
         id != ConnId::SCRIPT
             && self.has_quorum_stopped(may_write)
             && self.conns.get(id).is_some_and(waits)
     }
 
-    /// Whether the quorum has not answered for so long that nobody waits for it any more.
-    /// `for_writes`: or has committed nothing for so long.
+    /// Returns whether the quorum has been unresponsive for longer than commands wait for it. With
+    /// `for_writes`, also returns `true` if nothing has been committed for that long.
     pub(crate) fn has_quorum_stopped(&self, for_writes: bool) -> bool {
         let patience_ms = self.patience_ms();
         self.silence_ms() >= patience_ms || for_writes && self.standstill_ms() >= patience_ms
     }
 
-    /// Nobody is refused for want of a quorum that answers within this time.
+    /// Returns how long the quorum may be unresponsive before commands are rejected.
     fn patience_ms(&self) -> u64 {
         self.settings.durability_timeout_ms.max(SILENCE_MS_MIN)
     }
 
-    /// Whether this node has the data of a primary under `durability async`.
+    /// Returns whether this node replicates a primary under `durability async`.
     #[inline]
     pub(crate) fn follows(&self) -> bool {
         self.shard.leadership.follows_primary()
     }
 
-    /// Whether this node executes everything itself.
+    /// Returns whether this node is a standalone primary without paused writes, so that every
+    /// command executes locally.
     #[inline]
     pub(crate) fn is_alone(&self) -> bool {
         self.shard.routing.is_none()
@@ -123,8 +129,8 @@ impl Core {
             && !self.shard.served.is_paused()
     }
 
-    /// Whether this replica of a durable shard has heard no leader for so long that it reads no
-    /// key for anybody, as a Valkey whose cluster is down.
+    /// Returns whether this replica of a durable shard rejects all key reads because it has had no
+    /// leader for a node timeout, like a Valkey node whose cluster is down.
     pub(crate) fn is_cut_off(&self) -> bool {
         let routing = self.shard.routing.as_ref();
         let is_long_unled = self
@@ -134,7 +140,8 @@ impl Core {
         is_long_unled && routing.is_some_and(|it| !it.reads_when_down)
     }
 
-    /// What clients are told whose commands were not executed, in words that they know.
+    /// Returns the error messages for unserved commands that suit this deployment's clients:
+    /// cluster or standalone.
     pub(crate) fn unserved(&self) -> &'static Unserved {
         match self.settings.mode.is_durable_server() {
             true => &Unserved::IN_SERVER,
@@ -142,7 +149,7 @@ impl Core {
         }
     }
 
-    /// Whether this node hands most commands on.
+    /// Returns whether this node forwards most commands, being a non-leader in a durable server.
     pub(crate) fn passes_on(&self) -> bool {
         self.settings.mode.is_durable_server() && !self.leads()
     }

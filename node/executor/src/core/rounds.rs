@@ -1,62 +1,64 @@
-//! Reads that wait for a quorum to confirm this node, by rounds that all waiting reads share. All
-//! reads do under `durability-reads quorum`, and others while this node has no lease.
+//! Leadership confirmation rounds for reads.
 //!
-//! A read gets the number of the next round to begin. While one round is under way, reads gather for the one after it.
+//! With `durability-reads quorum`, or while this node has no lease, a read must wait for a quorum
+//! to confirm that this node still leads. Each read is assigned the next round to start. Reads that
+//! arrive during a round therefore share the following one.
 
-/// Which rounds of confirmations are complete, and which one is next.
+/// The progress of confirmation rounds, which are numbered consecutively.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
     done: u64,
-    /// The newest that was begun.
+    /// The latest round started.
     begun: u64,
-    /// The newest that a read waits for.
+    /// The latest round that a read is waiting for.
     wanted: u64,
 }
 
 impl Rounds {
-    /// A read has executed: the first round that confirms it.
+    /// Returns the first round that can confirm a read executed now.
     pub fn upcoming(&self) -> u64 {
         self.begun + 1
     }
 
-    /// A read waits for this round.
+    /// Records that a read is waiting for `round`.
     pub fn want(&mut self, round: u64) {
-        // An abandoned round may have left reads that wait for a later one.
+        // Keep the maximum: after an abandoned round, older reads may be waiting for a later one.
         self.wanted = self.wanted.max(round);
     }
 
-    /// A read has executed, and has to wait for the round that is returned.
+    /// Registers a read that has just executed and returns the round that it must wait for.
     pub fn join(&mut self) -> u64 {
         let round = self.upcoming();
         self.want(round);
         round
     }
 
-    /// Whether one is under way.
+    /// Returns whether a round is in progress.
     pub fn is_under_way(&self) -> bool {
         self.begun > self.done
     }
 
-    /// The one under way is complete.
+    /// Completes the round in progress.
     pub fn complete(&mut self) {
         self.done = self.begun;
     }
 
-    /// Begins the next one, if a read waits for it and none is under way. To be called after commands have executed.
+    /// Starts the next round if a read is waiting for it and none is in progress. Returns whether
+    /// it did. Must be called after commands have executed.
     pub fn begin(&mut self) -> bool {
         let begins = !self.is_under_way() && self.wanted > self.begun;
         self.begun += u64::from(begins);
         begins
     }
 
-    /// The one under way will never be complete; whoever waited for it waits for the next.
+    /// Abandons the round in progress. Its reads wait for the next round instead.
     pub fn abandon(&mut self) {
         if self.is_under_way() {
             self.begun = self.done;
         }
     }
 
-    /// Whether what was given this number may be answered.
+    /// Returns whether reads assigned to `round` may be answered.
     pub fn is_done(&self, round: u64) -> bool {
         round <= self.done
     }
@@ -73,7 +75,7 @@ mod tests {
         let (first, second) = (rounds.join(), rounds.join());
         assert_eq!(first, second);
         assert!(rounds.begin() && !rounds.begin());
-        // The round has begun without this one.
+        // This read arrives after the round has started.
         let late = rounds.join();
         assert!(!rounds.begin(), "one at a time");
         rounds.complete();

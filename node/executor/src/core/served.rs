@@ -1,4 +1,5 @@
-//! The slots that this node's shard serves, as its log says, and those whose writes wait.
+//! The slots that this node's shard serves according to its log, and the slots whose writes are
+//! paused.
 
 use crate::routing::Open;
 use holdfast_cluster_bus as bus;
@@ -8,21 +9,23 @@ use holdfast_raft_log::planted::planted;
 use holdfast_slot_migration::{Claimed, ShardSlots};
 use std::collections::BTreeMap;
 
-/// See the module's description.
+/// The owned, open and paused slots of this node's shard.
 #[derive(Debug, Default)]
 pub struct Served {
-    /// What the log owns, but for slots to which another shard has a newer claim. `None` where there is no such log.
+    /// The slots that the log assigns to this shard, except those with a newer claim from another
+    /// shard. `None` if the shard has no log.
     owned: Option<SlotSet>,
-    /// There are slots with such a claim. They are served no longer, although the log has yet to give them up.
+    /// Some slots have a newer claim from another shard. They are no longer served, although the
+    /// log still assigns them to this shard.
     outranked: bool,
-    /// Those that the log says are open.
+    /// The slots that the log marks as open (migrating or importing).
     open: BTreeMap<u16, Open>,
-    /// They are about to be handed over: writes wait.
+    /// The slots whose writes are paused for an imminent handover.
     paused: Option<SlotSet>,
 }
 
 impl Served {
-    /// The log, or what others claim, has changed.
+    /// Recomputes the served slots after the log's slot state or other shards' claims have changed.
     pub(crate) fn follow(&mut self, log: Option<&ShardSlots>, claims: Option<&SlotClaims>) {
         let before = self.owned.take();
         self.outranked = false;
@@ -38,7 +41,7 @@ impl Served {
             });
         }
         let claims = claims.into_iter().flat_map(SlotClaims::iter);
-        // Most are to slots of other shards.
+        // Skip claims on slots that this shard does not own, which are the majority.
         let claims = claims.filter(|claim| slots.owned().intersects_run(claim.first, claim.last));
         for claimed in claims.flat_map(claimed) {
             if planted("newer_claims_ignored") {
@@ -56,22 +59,22 @@ impl Served {
         self.open.extend(out.chain(into));
     }
 
-    /// The slots that the shard's own log gives to it; `None` where there is no such log.
+    /// Returns the slots that this shard serves according to its log, or `None` if it has no log.
     pub fn owned(&self) -> Option<&SlotSet> {
         self.owned.as_ref()
     }
 
-    /// Which way the keys of a slot go, if the log says that it is open.
+    /// Returns the migration direction of a slot, if the log marks it as open.
     pub(crate) fn open(&self, slot: u16) -> Option<Open> {
         self.open.get(&slot).copied()
     }
 
-    /// The slots that the log says are open.
+    /// Returns the slots that the log marks as open.
     pub(crate) fn all_open(&self) -> impl Iterator<Item = (u16, Open)> {
         self.open.iter().map(|(slot, way)| (*slot, *way))
     }
 
-    /// The slots that are owned, and those whose keys come here by hand.
+    /// Returns the owned slots plus those being imported manually.
     pub(crate) fn with_coming(&self) -> Option<SlotSet> {
         let mut served = self.owned.clone()?;
         let coming = self.open.iter().filter(|(_, way)| **way == Open::In);
@@ -79,29 +82,30 @@ impl Served {
         Some(served)
     }
 
-    /// Whether the log owns more: slots to which another shard has a newer claim.
+    /// Returns whether the log still assigns slots to this shard for which another shard has a
+    /// newer claim.
     pub(crate) fn is_outranked(&self) -> bool {
         self.outranked
     }
 
-    /// Whether this may be one of these slots.
+    /// Returns whether `slot` may be one that was lost to a newer claim.
     pub(crate) fn may_be_outranked(&self, slot: u16) -> bool {
         let is_lost = |owned: &SlotSet| !owned.contains(slot);
         self.outranked && self.owned.as_ref().is_some_and(is_lost)
     }
 
-    /// Writes to these slots wait from now on, and no others. Call `Executor::retry_parked` then.
+    /// Replaces the set of slots whose writes are paused. Call `Executor::retry_parked` afterwards.
     pub(crate) fn pause(&mut self, slots: SlotSet) {
         self.paused = (!slots.is_empty()).then_some(slots);
     }
 
-    /// Slots whose writes wait, if there are any.
+    /// Returns the slots whose writes are paused, if any.
     #[inline]
     pub(crate) fn paused(&self) -> Option<&SlotSet> {
         self.paused.as_ref()
     }
 
-    /// Whether there are any.
+    /// Returns whether writes to any slot are paused.
     #[inline]
     pub(crate) fn is_paused(&self) -> bool {
         self.paused.is_some()
@@ -110,18 +114,18 @@ impl Served {
 
 #[cfg(test)]
 impl Served {
-    /// As if the log owned these slots.
+    /// Simulates the log assigning `slots` to this shard.
     pub(crate) fn own(&mut self, slots: SlotSet) {
         self.owned = Some(slots);
     }
 
-    /// As if the log said that the keys of this slot come by hand.
+    /// Simulates the log marking `slot` as manually importing.
     pub(crate) fn open_in(&mut self, slot: u16) {
         self.open.insert(slot, Open::In);
     }
 }
 
-/// The slots of a claim that was heard on the bus.
+/// Expands a claim received on the cluster bus into its individual slots.
 pub fn claimed(claim: &bus::SlotClaim) -> impl Iterator<Item = Claimed> + use<> {
     let (epoch, owner) = (claim.epoch, claim.owner);
     (claim.first..=claim.last).map(move |slot| Claimed { slot, epoch, owner })

@@ -1,10 +1,10 @@
-//! How the configuration sets up an engine.
+//! Derives the engine's configuration from the server configuration.
 
 use holdfast_config::{Config, Settings, bloom, cuckoo, series};
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{EngineConfig, Eviction, SEARCH_DIRECTIVES};
 
-/// How the engine is set up by the configuration.
+/// Builds the engine configuration from the server's directives.
 pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> EngineConfig {
     EngineConfig {
         cluster: settings.mode.is_cluster(),
@@ -19,7 +19,7 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
         lazyfree_lazy_server_del: c.yes("lazyfree-lazy-server-del"),
         hll_sparse_bytes_max: c.size("hll-sparse-max-bytes"),
         zset_bytes_max: EngineConfig::default().zset_bytes_max,
-        // The host provides it.
+        // The host provides the collation.
         collate: None,
         eviction: Eviction {
             samples: c.size("maxmemory-samples"),
@@ -51,7 +51,7 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
     }
 }
 
-/// From how many bytes on strings are sent without a copy.
+/// Returns the minimum length of strings that are sent without copying.
 fn shared_bytes_min(c: &Config) -> usize {
     let threads = c.int("io-threads");
     let all_from = c.int("min-io-threads-avoid-copy-reply");

@@ -1,4 +1,4 @@
-//! This node's place in its shard and its cluster: the journal, its role, and the slots that it serves.
+//! This node's state in its shard and cluster: the journal, its role and the slots that it serves.
 
 use super::commits::Commits;
 use super::leadership::Leadership;
@@ -11,36 +11,38 @@ use holdfast_config::Settings;
 use holdfast_ids::NodeId;
 use std::sync::Arc;
 
-/// See the module's description.
+/// This node's shard and cluster state.
 pub struct Shard {
     pub journal: Box<dyn Journal>,
-    /// What replies depend on, while they are gated.
+    /// The uncommitted writes that replies can depend on, while replies are gated.
     pub gate: Gate,
     /// Replies wait for the shard's log: on every data node of a durable shard, and nowhere else.
     ///
     /// This caches [`Journal::gates_replies`] to keep a virtual call off the command path. It is a
     /// property of the installed journal, not of the node's mode: a witness has no such journal.
     pub(crate) gated: bool,
-    /// What this node is to its shard, and who leads that.
+    /// This node's role and the shard's current leader.
     pub leadership: Leadership,
-    /// Who serves which slot; `None` when this node is not part of a cluster.
+    /// The slot routing table, or `None` if this node is not part of a cluster.
     pub routing: Option<Arc<Routing>>,
-    /// The slots that the shard serves, and those whose writes wait.
+    /// The slots that the shard serves, and those whose writes are paused.
     pub served: Served,
-    /// How long writes wait for the quorum.
+    /// Commit latency and write throttling.
     pub commits: Commits,
-    /// Since it was started, this node has yet to get what its shard had committed without it.
+    /// This node has restarted and has yet to catch up with what the shard committed in its
+    /// absence.
     pub catches_up: bool,
     pub(crate) health: HealthState,
-    /// Clients that have said `READONLY`.
+    /// Number of clients in `READONLY` mode.
     pub(crate) readers: usize,
 }
 
 impl Shard {
     pub(crate) fn new(settings: &Settings) -> Shard {
-        // Under `durability quorum` nothing is served before the shard's log has spoken.
+        // Under `durability quorum`, serve nothing until the shard's log has assigned a role.
         let leadership = Leadership::new(settings.mode.is_durable());
-        // Nor by one of several nodes before the bus has told who owns what.
+        // With a cluster bus, start with an empty routing table and serve nothing until slot
+        // ownership is known.
         let routing = settings
             .mode
             .has_bus()

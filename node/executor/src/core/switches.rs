@@ -1,26 +1,28 @@
-//! What `DEBUG` switches off, or sets, for tests.
+//! Test switches controlled by `DEBUG`.
 
 use std::time::Duration;
 
-/// How long the peak of a client's replies counts for the size of its buffer.
+/// Default time window over which a client's peak output determines its buffer size.
 pub const REPLY_PEAK_MS: u64 = 5000;
 
-/// See the module's description.
+/// The current values of the `DEBUG` switches.
 #[derive(Debug)]
 pub struct Switches {
     /// Cleared by `DEBUG SET-ACTIVE-EXPIRE 0`.
     pub active_expire: bool,
     /// Set by `DEBUG PAUSE-CRON 1`.
     pub cron_paused: bool,
-    /// How long the peak of a client's replies counts for the size of its buffer; `DEBUG REPLYBUFFER`.
+    /// Time window over which a client's peak output determines its buffer size. Set by
+    /// `DEBUG REPLYBUFFER`.
     pub reply_peak_ms: u64,
     /// Cleared by `DEBUG REPLYBUFFER RESIZING 0`.
     pub resizes_replies: bool,
     /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION 1`.
     pub ignore_checksums: bool,
-    /// Set by `DEBUG CLIENT-ENFORCE-REPLY-LIST`: any reply counts as more than an unauthenticated peer may be owed.
+    /// Set by `DEBUG CLIENT-ENFORCE-REPLY-LIST`: any reply exceeds the output limit for
+    /// unauthenticated clients.
     pub unauthenticated_get_nothing: bool,
-    /// `DEBUG RESTART`: the program is to begin anew so long after its end.
+    /// Set by `DEBUG RESTART`: the delay between shutdown and restart.
     pub restart_after: Option<Duration>,
 }
 

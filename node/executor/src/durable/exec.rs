@@ -1,4 +1,5 @@
-//! What comes of entries of the shard's log, and of proposals. `sources/shard.rs` applies them.
+//! Outcomes of applying and proposing entries of the shard's log. The entries are applied in
+//! `sources/shard.rs`.
 
 use crate::core::Core;
 use bytes::Bytes;
@@ -7,36 +8,36 @@ use holdfast_shard::apply::{AppliedRecord, Fault};
 use holdfast_shard::replica::{RecordId, Replica};
 use std::collections::VecDeque;
 
-/// What applying a batch came to.
+/// The result of applying a batch of committed entries.
 #[derive(Debug, Default)]
 pub struct AppliedBatch {
-    /// Slot records among the entries, in order.
+    /// The slot records in the batch, in log order.
     pub records: Vec<AppliedRecord>,
-    /// Entries not applied because the memory must be rebuilt first.
+    /// Entries left unapplied because the in-memory state must be rebuilt first.
     pub rest: VecDeque<Committed>,
-    /// The log contradicts this node's data: it must stop.
+    /// Set if the log contradicts this node's data, in which case the node must stop.
     pub fault: Option<Fault>,
 }
 
 impl AppliedBatch {
-    /// Whether all of it was applied, and nobody has to hear of it.
+    /// Returns whether the whole batch was applied and needs no follow-up.
     pub fn is_plain(&self) -> bool {
         self.records.is_empty() && self.rest.is_empty() && self.fault.is_none()
     }
 }
 
-/// What has come of a record that an operator wants.
+/// The result of proposing a slot record for an operator.
 #[derive(Debug)]
 pub enum Proposed {
     As(RecordId),
-    /// Nobody leads the shard, as in its first moments.
+    /// The shard has no leader, for example right after its creation.
     Unled,
-    /// Another node does.
+    /// Another node is the leader.
     NotLeading,
 }
 
-/// What the log owns, but for slots to which another shard has a newer claim: those are served no longer, although the
-/// log has yet to give them up.
+/// Recomputes the served slots from the log. Slots for which another shard has a newer claim are no
+/// longer served, even though the log still assigns them to this shard.
 pub(crate) fn own_slots(core: &mut Core) {
     let replica = core.shard.journal.quorum().map(|journal| journal.replica());
     let claims = core.shard.routing.as_deref().map(|routing| &routing.claims);
@@ -45,7 +46,7 @@ pub(crate) fn own_slots(core: &mut Core) {
         .follow(replica.map(Replica::slots), claims);
 }
 
-/// Bytes of a batch of entries, for splitting it.
+/// Returns the payload size of an entry, for splitting batches.
 pub fn payload_bytes(entry: &Committed) -> usize {
     entry.payload.as_ref().map_or(0, Bytes::len)
 }

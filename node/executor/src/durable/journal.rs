@@ -1,5 +1,5 @@
-//! The executor's journal under `durability quorum`: entries go to the shard's log as proposals, and are durable
-//! once they come back committed.
+//! The executor's journal under `durability quorum`. Effects are proposed to the shard's Raft log,
+//! and become durable once they are committed.
 
 #[cfg(test)]
 use super::played::Group;
@@ -26,55 +26,60 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tracing::warn;
 
-/// Bytes proposed and not yet committed beyond which writes are refused. Well below what ends the leadership
-/// (`GroupConfig::backlog_bytes_max`): one command that shows its length only while it is executed must fit behind it.
+/// Uncommitted bytes above which writes are rejected.
+///
+/// This is far below the backlog that ends leadership (`GroupConfig::backlog_bytes_max`), to leave
+/// capacity for one command whose effect size is only known after execution.
 pub const BACKLOG_BYTES_MAX: u64 = 256 << 20;
 
-/// Longer effects are logged in parts.
+/// Maximum size of one entry's effects. Larger effects are logged as a unit of several parts.
 const ENTRY_BYTES_MAX: usize = 3 * MIB;
-/// Length of a part. Heartbeats and other clients' entries go between two of them.
+/// Size of one part of a unit. Heartbeats and other clients' entries can be interleaved between
+/// parts.
 pub const PART_BYTES: usize = MIB / 2;
-/// Effects of one command or transaction while a member does not know units: they are one entry then.
+/// Maximum effect size of one command or transaction while a member does not support units, so that
+/// the effects must fit in a single entry.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
 
-/// A replica that has been silent for longer is not listed.
+/// A replica that has been unresponsive for this long is omitted from the replica list.
 const REPLICA_GONE: Duration = Duration::from_secs(5);
 
-/// What a piece of a unit's effects takes beside its own bytes, at most.
+/// Maximum encoding overhead of one `Piece` of a unit's effects.
 const PIECE_BYTES: usize = 32;
 
-/// Memory is being rebuilt, or may hold what never commits.
+/// Error while the in-memory state is being rebuilt or may contain writes that never commit.
 const REBUILDING: &str = "LOADING This node is rebuilding its data: it was the primary, and some of its writes may not be committed";
-/// The shard has gone on without this node.
+/// Error for a node that has been removed from its shard.
 const BANISHED: &str = "CLUSTERDOWN This node was removed from its shard while it was away, and its data is old. \
                         Join it again with CLUSTER REPLICATE";
-/// Too much waits for the quorum.
+/// Error for writes while the uncommitted backlog is too large.
 const BEHIND: &str =
     "NOREPLICAS Too many writes wait for the quorum of this shard. Try again later.";
 
-/// The group, once it has been started: it and the executor begin independently of each other.
+/// Holds the Raft group once it has started. The group and the executor start independently.
 pub type GroupCell = Arc<OnceLock<Group>>;
 
-/// See the module's description.
+/// A [`Journal`] backed by the shard's Raft log.
 pub struct QuorumJournal {
     replica: Replica,
     group: GroupCell,
-    /// Memory is being rebuilt, or may hold what never commits: nothing may be read from it.
+    /// The in-memory state is being rebuilt or may contain writes that never commit, so it must not
+    /// be read.
     distrusted: bool,
-    /// This node is no member of its shard any more.
+    /// This node has been removed from its shard.
     banished: bool,
-    /// The log is being read after a start.
+    /// The log is being replayed after startup.
     loading: bool,
     /// See [`QuorumJournal::forming`].
     is_formed: Option<Arc<AtomicBool>>,
-    /// The round of confirmations that was asked for last, and in which leadership.
+    /// The leadership and start time of the latest confirmation round.
     round: Option<(LeadershipId, Moment)>,
-    /// What the group was last told of the executor's health.
+    /// The executor health last reported to the group.
     reported: Option<Condition>,
 }
 
 impl QuorumJournal {
-    /// A journal over what `replica` holds.
+    /// Creates a journal from the state in `replica`.
     pub fn new(replica: Replica, group: GroupCell) -> QuorumJournal {
         QuorumJournal {
             replica,
@@ -92,16 +97,17 @@ impl QuorumJournal {
         &self.replica
     }
 
-    /// The bookkeeping, to change.
+    /// Returns the replica state mutably.
     pub fn replica_mut(&mut self) -> &mut Replica {
         &mut self.replica
     }
 
-    /// Takes the news of an election: see [`Replica::on_leadership`].
+    /// Handles a leadership change. See [`Replica::on_leadership`].
     ///
-    /// The executor may have been busy, or rebuilding its memory, for longer than this node led.
-    /// What it executed now would be lost. So it leads only while the group says so. The news of
-    /// what has come next is on its way.
+    /// The notification may be stale: the executor may have been busy or rebuilding for longer than
+    /// the leadership lasted, and writes executed now would be lost. This node therefore only acts
+    /// as leader if the group still confirms it. Otherwise a newer notification is already in
+    /// flight.
     #[must_use]
     pub fn on_leadership(&mut self, leadership: Leadership) -> bool {
         let now = self.group.get().map(|group| group.leadership().get());
@@ -116,40 +122,41 @@ impl QuorumJournal {
         self.replica.on_leadership(leadership)
     }
 
-    /// The shard's group, once started.
+    /// Returns the shard's Raft group, if it has started.
     pub fn group(&self) -> Option<&Group> {
         self.group.get()
     }
 
-    /// The place where the shard's group is, once started.
+    /// Returns the cell that holds the shard's Raft group once it has started.
     pub fn group_cell(&self) -> GroupCell {
         self.group.clone()
     }
 
-    /// Marks the memory as not to be read until it has been rebuilt.
+    /// Marks the in-memory state as unreadable until it has been rebuilt.
     pub fn distrust(&mut self) {
         self.distrusted = true;
     }
 
-    /// The shard has gone on without this node: nothing may be read here.
+    /// Marks this node as removed from its shard, which disables all reads.
     pub fn banish(&mut self) {
         self.banished = true;
     }
 
-    /// Whether the shard has gone on without this node.
+    /// Returns whether this node has been removed from its shard.
     pub fn is_banished(&self) -> bool {
         self.banished
     }
 
-    /// The same journal for a node that is to be in a durable server. Clients are served once that is
-    /// formed. Until then this node is alone in its shard, which it may leave, and nobody else would
-    /// have what clients write.
+    /// Makes the journal reject clients until this node's durable server has formed, as signaled by
+    /// `is_formed`. Until then, the node is alone in a shard that it may leave, so client writes
+    /// would have no other copy.
     pub fn forming(mut self, is_formed: Option<Arc<AtomicBool>>) -> QuorumJournal {
         self.is_formed = is_formed;
         self
     }
 
-    /// Whether this node has read its log, and waits for its durable server to be formed.
+    /// Returns whether this node has replayed its log and is waiting for its durable server to
+    /// form.
     pub fn awaits_server(&self) -> bool {
         let is_formed = self.is_formed.as_ref();
         !self.loading && is_formed.is_some_and(|it| !it.load(Ordering::Relaxed))
@@ -165,35 +172,37 @@ impl QuorumJournal {
         }
     }
 
-    /// The same journal for a memory in which the log has yet to be read.
+    /// Sets whether the log has yet to be replayed into memory.
     pub fn loading(mut self, loading: bool) -> QuorumJournal {
         self.loading = loading;
         self
     }
 
-    /// Whether the log is being read.
+    /// Returns whether the log is being replayed.
     pub fn is_loading(&self) -> bool {
         self.loading
     }
 
-    /// All that was known to be committed at the start is in memory.
+    /// Records that all entries known to be committed at startup have been applied.
     pub fn loaded(&mut self) {
         self.loading = false;
     }
 
-    /// Whether a follower may answer reads from memory: all of it is committed.
+    /// Returns whether reads may be served from memory. On a follower, everything in memory must be
+    /// committed.
     pub fn readable(&self) -> bool {
         !self.distrusted && (self.replica.pending_len() == 0 || self.replica.serving().is_some())
     }
 
-    /// Proposes a slot record behind everything executed so far.
+    /// Proposes a slot record, ordered after everything executed so far.
     pub fn propose_record(&mut self, record: SlotRecord) -> Option<RecordId> {
         let (id, proposal) = self.replica.propose_record(record).ok()?;
         self.send(proposal);
         Some(id)
     }
 
-    /// The newest format level that every member knows; never below the one in force.
+    /// Returns the highest log format level that all members support, and at least the current
+    /// level.
     fn members_know(&self) -> Level {
         if planted("level_raised_too_early") {
             return self.replica.knows();
@@ -203,7 +212,8 @@ impl QuorumJournal {
         group.map_or(in_force, |group| Level(group.level(in_force.0, newest.0)))
     }
 
-    /// Logs the literal spans as parts of the unit, and returns where everything is then.
+    /// Logs the literal spans as parts of the unit. Returns the locations of all spans within the
+    /// unit.
     fn log_literals(&mut self, unit: u64, effects: &[u8], spans: Vec<Span>) -> Option<Vec<Piece>> {
         let mut parts = Parts {
             journal: self,
@@ -240,8 +250,8 @@ impl QuorumJournal {
     }
 
     fn send(&self, proposal: Proposal) {
-        // A refusal ends the leadership, now and for everything behind it; the entries stay pending until a later
-        // leadership shows that they are lost.
+        // A rejection ends the leadership, for this entry and all later ones. The entries stay
+        // pending until a later leadership shows that they were lost.
         if let Err(error) = propose(&self.group, proposal.leadership, proposal.payload) {
             warn!("the log refused an entry: {error}");
         }
@@ -259,11 +269,11 @@ fn propose(
         .propose(leadership, payload)
 }
 
-/// Content of a unit on its way into parts.
+/// Buffers a unit's content and proposes it in parts of `PART_BYTES`.
 struct Parts<'a> {
     journal: &'a mut QuorumJournal,
     unit: u64,
-    /// Where in the unit it begins.
+    /// Offset in the unit of the first part proposed.
     begin: Option<u64>,
     buffer: Vec<u8>,
 }
@@ -295,7 +305,8 @@ impl Parts<'_> {
     }
 }
 
-/// Effects are executed as the leader only, and the leadership changes between turns.
+/// Panic message for a broken invariant: only the leader produces effects, and leadership only
+/// changes between turns.
 const NOT_SERVING: &str = "effects were executed on a node that does not serve its shard";
 
 impl Journal for QuorumJournal {
@@ -320,7 +331,8 @@ impl Journal for QuorumJournal {
     }
 
     fn logs_modules(&self) -> bool {
-        // A client may write the first document as soon as a new shard serves.
+        // Also accept a level that is about to take effect, since a client may write the first
+        // document as soon as a new shard serves.
         let replica = &self.replica;
         replica.level() >= Level::MODULES || replica.next_level() >= Level::MODULES
     }
@@ -348,7 +360,7 @@ impl Journal for QuorumJournal {
             Span::Logged { .. } => PIECE_BYTES,
         };
         let pieces = if spans.iter().map(literal).sum::<usize>() > ENTRY_BYTES_MAX {
-            // Too little of it was logged before.
+            // Too little was logged in advance for the rest to fit in one entry.
             self.log_literals(unit, effects, spans).expect(NOT_SERVING)
         } else {
             let piece = |span| match span {
@@ -365,7 +377,7 @@ impl Journal for QuorumJournal {
     }
 
     fn abort_unit(&mut self, unit: u64) {
-        // Without a leadership it ends by itself.
+        // If leadership was lost, the unit is aborted implicitly.
         if let Ok(proposal) = self.replica.propose_abort(unit) {
             self.send(proposal);
         }
@@ -391,10 +403,10 @@ impl Journal for QuorumJournal {
     }
 
     fn told_offset(&self) -> u64 {
-        // Whoever has just joined loads nothing, and has nothing of the shard's yet.
+        // A node that has just joined is not loading, but has none of the shard's data yet.
         let has_begun = self.replica.last_applied().is_some();
         match has_begun && self.refusal(false).is_none() {
-            // A shard may have no writes yet.
+            // Report at least 1, even if the shard has no writes yet.
             true => self.position().0.max(1),
             false => 0,
         }
@@ -418,7 +430,7 @@ impl Journal for QuorumJournal {
     }
 
     fn on_durable(&mut self, _: JournalPos) {
-        // The replica learned it when the entry was applied.
+        // `replica` already advanced its committed position when the entry was applied.
     }
 
     fn wants_effects(&self) -> bool {
@@ -470,8 +482,8 @@ impl Journal for QuorumJournal {
     }
 
     fn serving(&self) -> Option<u64> {
-        // Others that the shard has gone on without may follow this node still. It does not speak
-        // for the shard: it knows nothing of what has been decided since.
+        // Other removed members may still follow this node. It must not act for the shard, because
+        // it has missed every decision since its removal.
         let leadership = self.replica.serving().filter(|_| !self.banished);
         leadership.map(|leadership| leadership.term)
     }
@@ -532,7 +544,7 @@ impl Journal for QuorumJournal {
         let group = self.group.get()?;
         let leader = group.status().leader;
         let silent = group.told_commits().map(|(silent, _)| silent);
-        // As for the leader that the status names.
+        // Use the same timeout as for the leader in the group status.
         let is_heard = silent.is_some_and(|silent| silent < group.election_timeout() * 2);
         let is_led = leader == Some(group.me()) || leader.is_some() && is_heard;
         let silent_s = silent.map_or(-1, |silent| silent.as_secs() as i64);
@@ -566,7 +578,8 @@ impl Journal for QuorumJournal {
             return Some(LOADING);
         }
         let (_, parts) = self.replica.pending_bytes();
-        // One long command is no reason to refuse others, but two would be too much for the log's queue.
+        // One large command does not cause other writes to be rejected, but two would overflow the
+        // log's queue.
         let too_much = self.in_flight_bytes() > BACKLOG_BYTES_MAX || parts > 2 * BACKLOG_BYTES_MAX;
         let behind = write && too_much;
         behind.then_some(BEHIND)
@@ -574,7 +587,7 @@ impl Journal for QuorumJournal {
 
     fn info(&self, out: &mut String) {
         if let Some(group) = self.group.get() {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(out, "durability_shard:{}\r\n", group.shard());
             describe(group.status(), group.me(), out);
             let _ = write!(
@@ -596,13 +609,15 @@ impl Journal for QuorumJournal {
 }
 
 impl QuorumJournal {
-    /// How the shard is.
+    /// Returns the status of the shard's Raft group, if it has started.
     pub fn status(&self) -> Option<GroupStatus> {
         Some(self.group.get()?.status())
     }
 
-    /// The data node that leads the shard, if it is another one and known. A witness hands its leadership over at once, and
-    /// so does this node if it leads without a leadership.
+    /// Returns the leader if it is known and is another data node.
+    ///
+    /// A witness is excluded because it transfers leadership immediately. So does this node if it
+    /// is the Raft leader without an active leadership.
     pub fn leader(&self) -> Option<NodeId> {
         let Leadership::Follower { leader, .. } = self.replica.leadership() else {
             return None;
@@ -617,16 +632,17 @@ impl QuorumJournal {
     }
 }
 
-/// The group's part of `INFO durability`. Offsets in the log are indexes of entries; `-` is none yet.
+/// Writes the Raft group's fields of `INFO durability`. Log positions are entry indices, with `-`
+/// for none.
 fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
     let is_named = status.members.iter().any(|member| member.node == me);
     if status.removed {
-        // Its own log names it as a member, with others that may be none any more either.
+        // A removed node's log has an outdated member list that still includes the node itself.
         status.members.clear();
         status.leader = None;
     }
     let mut line = |name: &str, value: &dyn Display| {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "durability_{name}:{value}\r\n");
     };
     let index = |index: Option<u64>| index.map_or_else(|| "-".to_owned(), |i| i.to_string());
@@ -638,7 +654,7 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
     let named = |id| status.members.iter().find(|m| m.node == id);
     match (status.leader, status.leader.and_then(named)) {
         (_, Some(leader)) => line("leader", &leader.member.name),
-        // A member that has joined since.
+        // The leader joined after the latest membership known to this node.
         (Some(id), None) => line("leader", &id),
         (None, None) => line("leader", &"-"),
     }
@@ -647,7 +663,7 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
         &match is_named {
             _ if status.removed => "removed",
             true => "yes",
-            // It has yet to get the entry that names it.
+            // This node has not yet received the entry that adds it.
             false => "joining",
         },
     );
@@ -681,7 +697,7 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
             index(member.matched)
         );
         if let Some(silent) = member.heard {
-            // As above.
+            // Writing to a `String` cannot fail.
             let _ = write!(value, ",silent_ms={}", silent.as_millis());
         }
         line(

@@ -1,14 +1,16 @@
-//! The durable shard, as far as the executor has to do with it. What the entries of its log mean is in [`holdfast_shard`].
+//! The executor's side of a durable shard. The meaning of the log entries is defined in
+//! [`holdfast_shard`].
 //!
 //! - [`journal`]: the executor's journal under `durability quorum`.
-//! - [`exec`]: what comes of applied entries, and of proposals.
-//! - [`snapshot`]: snapshots, step by step.
-//! - [`modules`]: values that a member of an older version does not know.
-//! - [`status`]: which members are there, for `INFO`.
+//! - [`exec`]: outcomes of applied entries and of proposals.
+//! - [`snapshot`]: incremental snapshots.
+//! - [`modules`]: values that members running an older version do not support.
+//! - [`status`]: member health, for `INFO`.
 //!
-//! The journal resets the stream's selection of a database after every turn.
+//! The journal resets the stream's selected database after every turn.
 
-/// What counts as long in the log is measured by this. In the simulator it is a KiB, so that short runs have long writes, too.
+/// Unit for the log's size thresholds. It is one KiB in the simulator, so that short runs also
+/// exercise large writes.
 pub const MIB: usize = if cfg!(madsim) { 1 << 10 } else { 1 << 20 };
 
 pub mod exec;

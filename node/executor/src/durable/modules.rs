@@ -1,14 +1,17 @@
-//! Values of modules' types, such as JSON documents. A member of an older version would stop at them. So a shard takes
-//! none, whoever sends them, until all members know them ([`Journal::logs_modules`](crate::journal::Journal::logs_modules)).
+//! Version gating for values of module types, such as JSON documents.
+//!
+//! A member running an older version would stop on such a value. A shard therefore rejects them,
+//! from any source, until all members support them
+//! ([`Journal::logs_modules`](crate::journal::Journal::logs_modules)).
 
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{CommandSpec, Flags, Group};
 use holdfast_rdb::DumpCodec;
 
-/// Why the shard does not take one.
+/// Error for a module value while a member runs an older version.
 pub const NOT_YET: &str = "ERR Values of module types cannot be written as long as this shard has a member of an older version";
 
-/// Whether a command may bring such a value.
+/// Returns whether a command may create a value of a module type.
 pub fn brings_any(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
     match spec.name {
         "restore" | "restore-asking" => argv.get(3).is_some_and(|it| DumpCodec::is_of_module(it)),
@@ -16,7 +19,7 @@ pub fn brings_any(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
     }
 }
 
-/// Whether definitions of this kind came with those values.
+/// Returns whether definitions of this kind require the same format level as module values.
 pub fn is_of_module(kind: Kind) -> bool {
     match kind {
         Kind::Library => false,

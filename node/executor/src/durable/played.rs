@@ -1,9 +1,8 @@
-//! What takes the place of a shard's group in the tests of this crate: see
-//! [`holdfast_raft_log::Group`].
+//! A mock of [`holdfast_raft_log::Group`] for this crate's tests.
 //!
-//! Nothing happens here by itself. The test says who leads, whether the quorum answers, and what
-//! becomes of the proposals. A real group would take real time for each election, and no two runs
-//! would be the same.
+//! The mock does nothing on its own. The test sets the leader, whether the quorum responds, and the
+//! outcome of proposals. A real group would need wall-clock time for each election and would not be
+//! deterministic.
 
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
@@ -18,23 +17,23 @@ pub const ME: MemberId = MemberId([1; 20]);
 /// The other member of the shard.
 pub const OTHER: MemberId = MemberId([2; 20]);
 
-/// What the test decides.
+/// The mock's state, controlled by the test.
 #[derive(Debug)]
 pub struct Play {
-    /// What the group says of this node's leadership.
+    /// The leadership state that the group reports for this node.
     pub leadership: Leadership,
-    /// What it has taken in the present leadership, and what the test has not committed yet.
+    /// Proposals accepted under the current leadership that the test has not committed yet.
     pub proposed: Vec<Bytes>,
-    /// The term of which this node has a lease.
+    /// The term for which this node holds a lease.
     pub lease: Option<u64>,
-    /// The term in which a quorum follows this node, and since when.
+    /// The term in which a quorum last confirmed this node, and the time of that confirmation.
     pub followed: Option<(u64, Moment)>,
-    /// So many entries are committed, as a follower has heard.
+    /// The number of committed entries, as reported to a follower.
     pub commits: u64,
 }
 
 impl Play {
-    /// The leadership ends, or another node is known to lead. What is not committed is lost.
+    /// Makes this node a follower of `leader`, discarding uncommitted proposals.
     pub fn follow(&mut self, leader: Option<MemberId>, term: u64) {
         let leader = leader.map(|node| NodeId(node.0));
         self.leadership = Leadership::Follower { leader, term };
@@ -42,20 +41,20 @@ impl Play {
         (self.lease, self.followed) = (None, None);
     }
 
-    /// A quorum has answered the leader of this term, which is this node.
+    /// Simulates a quorum response to this node as the leader of `term`.
     pub fn answer(&mut self, term: u64) {
-        // Later than each round that was begun before.
+        // Add a nanosecond so that this is later than every round already started.
         let now = Clock::here().now().after(Duration::from_nanos(1));
         self.followed = Some((term, now));
     }
 }
 
-/// See the module's description. Clones are the same group.
+/// The mock Raft group. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Group(Arc<Mutex<Play>>);
 
 impl Default for Group {
-    /// One that nobody leads.
+    /// Creates a group without a leader.
     fn default() -> Group {
         let (leader, term) = (None, 0);
         Group(Arc::new(Mutex::new(Play {
@@ -69,13 +68,14 @@ impl Default for Group {
 }
 
 impl Group {
-    /// What the test decides, to look at and to change. Not while the executor does something.
+    /// Locks the mock's state for inspection or modification. The guard must not be held while the
+    /// executor runs.
     pub fn play(&self) -> MutexGuard<'_, Play> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What the executor asks of a group. See there.
+/// The methods of [`holdfast_raft_log::Group`] that the executor calls.
 impl Group {
     pub fn shard(&self) -> ShardId {
         ShardId([9; 20])

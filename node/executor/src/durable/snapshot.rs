@@ -1,4 +1,4 @@
-//! Snapshots of a durable shard, taken in steps as its disk takes them.
+//! Incremental snapshots of a durable shard, paced by the disk that they are written to.
 
 use crate::core::Core;
 use crate::following::Following;
@@ -17,56 +17,63 @@ use holdfast_shard::fields::{
 };
 use holdfast_shard::state::ShardState;
 
-/// Keys that one step of a snapshot passes at most.
+/// Maximum number of keys visited in one snapshot step.
 const SNAPSHOT_STEP_KEYS: usize = 256;
 
-/// While more than this is to be taken, a step passes none.
+/// A step visits no keys while more output than this is waiting to be written.
 const SNAPSHOT_STEP_BYTES: usize = 1 << 20;
 
-/// A snapshot waits for others that are slower, such as one that is sent to another server. It
-/// gives them keys, too, and these would gather in memory. But the log grows until it is done. So
-/// the others are given up so long after its begin,
+/// Minimum age of a shard snapshot before it aborts slower snapshots.
+///
+/// A shard snapshot waits for slower ones, such as a transfer to another server, because each step
+/// also hands keys to them and those would pile up in memory. But the log grows until the snapshot
+/// completes. The slower ones are therefore aborted once this limit, `SNAPSHOT_WAIT_LOGS` and
+/// `SNAPSHOT_WAIT_PART` are all exceeded.
 const SNAPSHOT_WAIT_MS: u64 = 300_000;
 
-/// if so many times as much was written since as the log should take,
+/// Log growth during the snapshot, as a multiple of `raft-log-max-bytes`, above which slower
+/// snapshots may be aborted.
 const SNAPSHOT_WAIT_LOGS: u64 = 4;
 
-/// and more than this part of the data.
+/// The log growth must also exceed the previous snapshot's size divided by this.
 const SNAPSHOT_WAIT_PART: u64 = 2;
 
-/// Why they are, for people.
+/// The user-facing reason for aborting slower snapshots.
 pub(crate) const LOG_TOO_LONG: &str =
     "the log of the shard has grown too long meanwhile (see raft-log-max-bytes)";
 
-/// Clients wait for the disk of a snapshot for so long at a time.
+/// Maximum time for which clients are stalled at once by a snapshot's slow disk.
 const CLIENTS_WAIT_MS: u64 = 2000;
 
-/// A snapshot of the shard under way.
+/// A shard snapshot in progress.
 #[derive(Debug)]
 struct ShardSnapshot {
     id: SnapshotId,
-    /// When it began, by the monotonic clock.
+    /// Start time, on the monotonic clock.
     begun_ms: u64,
-    /// Settled once everything that was executed at the begin is committed.
+    /// Marks the writes executed before the start. The snapshot is settled once they are all
+    /// committed.
     mark: u64,
     position: JournalPos,
     settled: Option<Settled>,
-    /// Slots whose keys went between the begin and that moment: the file has them still.
+    /// Slots emptied between the start and the moment of settling. The file still contains their
+    /// keys.
     emptied: SlotSet,
     finished: bool,
-    /// It waits for others at least until so much is written.
+    /// The snapshot waits for slower ones at least until the journal passes this position.
     waits_upto: JournalPos,
     pressure: Pressure,
-    /// Since when clients wait for its disk.
+    /// When clients started waiting for the snapshot's disk, if they are waiting.
     held_since_ms: Option<u64>,
-    /// Bytes that could be taken at the end of the last turn.
+    /// Output ready to be written at the end of the last turn, in bytes.
     ready_bytes: usize,
 }
 
-/// What the log had decided when everything in a snapshot was committed.
+/// The log's state at the moment when everything in a snapshot had been committed.
 #[derive(Debug)]
 struct Settled {
-    /// The last entry that the snapshot covers, and the last one whose effects it has: see [`holdfast_shard::unit`], 3.
+    /// The last entry that the snapshot covers. `contains` is the last entry whose effects it
+    /// includes. See [`holdfast_shard::unit`], point 3.
     covers: EntryId,
     contains: EntryId,
     slots: Vec<u8>,
@@ -74,27 +81,28 @@ struct Settled {
     state: ShardState,
 }
 
-/// What a step of a snapshot gave.
+/// The result of a snapshot step.
 #[derive(Debug)]
 pub enum SnapshotStep {
-    /// More bytes of the file. None: the keys that it has passed were in there already.
+    /// The next bytes of the file. Empty if all visited keys had already been written.
     Bytes(Vec<u8>),
-    /// Nothing yet. It waits for others that are slower, or until what it has is committed.
+    /// No output yet. The snapshot is waiting for slower snapshots or for its contents to be
+    /// committed.
     Waits,
-    /// The last bytes of the file, and the last entry that it contains.
+    /// The final bytes of the file, and the last entry that the snapshot covers.
     Done(Vec<u8>, EntryId),
-    /// The memory that it was taken from turned out not to be committed, or was replaced.
+    /// The in-memory state turned out to contain uncommitted writes, or was replaced.
     Aborted,
 }
 
-/// What the shard's snapshot is written to.
+/// Returns the RDB writer of the shard snapshot.
 fn shard_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
     let sink = engine.snapshot_sink(id)?;
     let sink = sink.as_any_mut().downcast_mut::<RdbSink>();
     sink.map(|sink| &mut sink.writer)
 }
 
-/// The snapshots of a durable shard, one at a time.
+/// Manages the snapshots of a durable shard. At most one runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
     running: Option<ShardSnapshot>,
@@ -105,22 +113,23 @@ impl Snapshots {
         self.running.is_some()
     }
 
-    /// How often the disk has taken something of the running one.
+    /// Returns how many times the disk writer has consumed output of the running snapshot.
     pub(crate) fn taken(&self) -> u64 {
         self.running.as_ref().map_or(0, |it| it.pressure.taken())
     }
 
-    /// Bytes that wait for its disk.
+    /// Returns the number of snapshot bytes waiting for the disk.
     pub(crate) fn waiting_bytes(&self) -> Option<usize> {
         self.running.as_ref().map(|it| it.ready_bytes)
     }
 
-    /// Its engine is about to be replaced.
+    /// Drops the running snapshot because the engine is about to be replaced.
     pub(crate) fn forget(&mut self) {
         self.running = None;
     }
 
-    /// A slot record was applied.
+    /// Records the slots that an applied slot record emptied, if the running snapshot is not
+    /// settled yet.
     pub(crate) fn note_record(&mut self, record: &AppliedRecord) {
         if let (Some(snapshot), Ok(applied)) = (&mut self.running, &record.outcome)
             && snapshot.settled.is_none()
@@ -130,7 +139,7 @@ impl Snapshots {
         }
     }
 
-    /// Begins a snapshot. The effects so far are in the journal.
+    /// Starts a snapshot. All effects so far must already be in the journal.
     pub(crate) fn begin(&mut self, core: &mut Core) -> Option<()> {
         if self.running.is_some() || !core.shard.journal.is_trusted() {
             return None;
@@ -139,24 +148,28 @@ impl Snapshots {
         let newest = journal.group().and_then(|group| group.latest_snapshot());
         let replica = journal.replica();
         if replica.is_ahead() {
-            // Nobody could tell which of the entries to come are in it.
+            // It would be impossible to tell which of the upcoming entries the snapshot already
+            // includes.
             return None;
         }
         let (mark, position, level) = (replica.mark(), replica.position(), replica.level());
         let (covers, contains) = replica.covers()?;
         let data_bytes = newest.as_ref().map_or(0, |newest| newest.len);
         if covers != contains && newest.is_some_and(|newest| newest.last.index >= covers.index) {
-            // A long write is open since the last snapshot: a new one would let nothing be cut.
+            // A large write has been open since the last snapshot, so a new one would not allow any
+            // log compaction.
             return None;
         }
         let mut sink = RdbSink::new(RdbVersion::V80);
-        // Whoever starts with it may have to evict keys at once.
+        // Include access statistics, since a node that loads the snapshot may have to evict keys
+        // immediately.
         sink.access = Some((core.engine.config().eviction, core.now.unix_ms()));
         sink.writer
             .aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
         sink.writer
             .aux("repl-offset", position.to_string().as_bytes());
-        // First, so that a version that does not know it reads no further.
+        // Write the level before the data, so that a version that does not support it stops reading
+        // here.
         sink.writer.aux(AUX_LEVEL, level.to_string().as_bytes());
         for (kind, text) in core.engine.catalog.iter() {
             sink.writer.definition(kind, text);
@@ -183,7 +196,7 @@ impl Snapshots {
         Some(())
     }
 
-    /// Notes the moment when everything that the running snapshot contains is committed.
+    /// Captures the log's state as soon as everything in the running snapshot is committed.
     pub(crate) fn settle_snapshot(&mut self, core: &Core) {
         let Some(snapshot) = &mut self.running else {
             return;
@@ -208,11 +221,13 @@ impl Snapshots {
         }
     }
 
-    /// Whether so much of the shard's snapshot waits for its disk that clients have to.
+    /// Returns whether so much snapshot output is waiting for the disk that clients must be
+    /// stalled.
     ///
-    /// They go on after a while, until they have added as much again. The snapshot may have been
-    /// given a huge value at once. Or the disk hangs: the log does without it for some time, and
-    /// then another node leads. The snapshot is not given up for that: the log is cut behind it.
+    /// After `CLIENTS_WAIT_MS`, clients resume until they have added the same amount again. The
+    /// backlog may be a single huge value. Or the disk may hang, which the log tolerates for a
+    /// while before another node takes over. The snapshot is not aborted, because log compaction
+    /// depends on it.
     pub(crate) fn is_shard_snapshot_behind(
         &mut self,
         core: &mut Core,
@@ -239,7 +254,7 @@ impl Snapshots {
         !is_long
     }
 
-    /// Whether the running snapshot can wait for others no longer.
+    /// Returns whether the running snapshot has waited too long for slower snapshots.
     pub(crate) fn is_shard_snapshot_late(&self, core: &Core) -> bool {
         let (now_ms, position) = (core.now.mono_ms(), core.shard.journal.position());
         let is_late = |snapshot: &ShardSnapshot| {
@@ -249,15 +264,16 @@ impl Snapshots {
         self.running.as_ref().is_some_and(is_late)
     }
 
-    /// Takes what the snapshot has given. With `may_step` it passes more keys first.
+    /// Takes the snapshot's next output. If `may_step` is set, visits more keys first.
     pub(crate) fn step(&mut self, core: &mut Core, may_step: bool) -> SnapshotStep {
         let Some(snapshot) = &mut self.running else {
             return SnapshotStep::Aborted;
         };
         let id = snapshot.id;
         snapshot.pressure.on_taken();
-        // A step gives keys to all snapshots that have not got them: also to those for targets of
-        // migrations, which take them more slowly than a disk.
+        // A step hands keys to every snapshot that lacks them, including those for migration
+        // targets, which drain more slowly than a disk. So do not step while their buffers are
+        // full.
         let steps = may_step && !snapshot.finished && !is_full(&core.engine);
         if steps {
             match core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS) {
@@ -266,7 +282,7 @@ impl Snapshots {
                 SnapshotProgress::Unknown => return SnapshotStep::Aborted,
             }
         }
-        // What clients overwrite meanwhile may be much. It is taken little by little.
+        // Concurrent overwrites by clients can produce a lot of output, so take it in parts.
         let writer = shard_writer(&mut core.engine, id).filter(|it| it.ready_bytes() > 0);
         if let Some(writer) = writer {
             return SnapshotStep::Bytes(writer.take_part());
@@ -308,7 +324,7 @@ impl Snapshots {
         SnapshotStep::Done(sink.writer.take(), settled.covers)
     }
 
-    /// Whether a snapshot is under way, and its disk has taken most of what it has given.
+    /// Returns whether a snapshot is running and most of its output so far has been written.
     pub(crate) fn may_step(&self, core: &mut Core) -> bool {
         let Some(snapshot) = &self.running else {
             return false;
@@ -317,7 +333,7 @@ impl Snapshots {
         writer.map_or(0, |writer| writer.ready_bytes()) <= SNAPSHOT_STEP_BYTES
     }
 
-    /// Gives up the running snapshot.
+    /// Aborts the running snapshot.
     pub(crate) fn abort_shard_snapshot(&mut self, core: &mut Core) {
         if let Some(snapshot) = self.running.take() {
             core.engine.snapshot_abort(snapshot.id);

@@ -1,19 +1,22 @@
-//! A shard's health in words: `durability_status` in `INFO`, and the causes that errors name.
+//! Human-readable shard health: `durability_status` in `INFO`, and the causes given in error
+//! messages.
 
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Condition, GroupStatus, MemberStatus, Role};
 use std::fmt::Write;
 use std::time::Duration;
 
-/// `quorum=yes,primary=10.0.0.1:6379,10.0.0.1:6379=up,10.0.0.2:6379=down`. `place`: where clients reach a node.
+/// Formats the status line, such as
+/// `quorum=yes,primary=10.0.0.1:6379,10.0.0.1:6379=up,10.0.0.2:6379=down`. `place` maps a node to
+/// its client-facing address.
 pub fn line(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
-    // What a removed node knows of the others is old.
+    // A removed node's member list is outdated.
     let members = match status.removed {
         true => &[][..],
         false => &status.members,
     };
     let has_quorum = status.is_followed && !status.removed;
-    // A witness leads for a moment at most, and takes no commands.
+    // A witness is never reported as primary: it leads only briefly and accepts no commands.
     let is_primary = |node| Some(node) == status.leader;
     let primary = (members.iter())
         .find(|it| has_quorum && is_primary(it.node) && it.member.role == Role::Data);
@@ -25,23 +28,23 @@ pub fn line(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
     for member in members {
         let health = match status.condition_of(member) {
             Condition::Ready => "up",
-            // The beginning of the line says so already.
+            // The `quorum=no` prefix already reports this.
             Condition::NoQuorum if !has_quorum => "up",
             condition => condition.name(),
         };
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(text, ",{}={health}", place(&member.member.name));
     }
     text
 }
 
-/// Why nothing can be written to this node's log.
+/// Returns the reason why this node's log is unwritable, if it is.
 pub fn log_fault(status: &GroupStatus) -> Option<&str> {
     status.failed.as_deref().or(status.stalled.as_deref())
 }
 
-/// Why the shard cannot serve this node's clients. An election is no outage until it has taken as
-/// long as `timeout`, the time for which their commands wait.
+/// Returns the reason why the shard cannot serve this node's clients, if any. An election only
+/// counts as an outage once it has lasted for `timeout`, the time that commands wait.
 pub fn outage(
     status: &GroupStatus,
     timeout: Duration,
@@ -64,7 +67,7 @@ pub fn outage(
     let is_stuck = |member: &MemberStatus| match status.condition_of(member) {
         Condition::NoQuorum | Condition::Loading | Condition::Repairing | Condition::Down => true,
         Condition::Busy => Some(member.node) == status.leader,
-        // A leader whose own disk lags still serves. One that has entries to apply does not.
+        // A leader whose own disk lags still serves, but one with unapplied entries does not.
         Condition::Behind => status.reported.get(&member.node) == Some(&Condition::Behind),
         _ => false,
     };
@@ -85,7 +88,8 @@ pub fn outage(
     Some(with_causes(what, status, place))
 }
 
-/// The cause, if too few voters are left to commit a write and a full disk is among the reasons.
+/// Returns an error message if too few voters can commit a write and at least one of them has a
+/// full disk.
 pub fn full_disks(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> Option<String> {
     let conditions = || status.all_voters().map(|it| status.condition_of(it));
     if !conditions().any(|it| it == Condition::DiskFull) {
@@ -100,8 +104,8 @@ fn is_majority(status: &GroupStatus, voters: usize) -> bool {
     voters * 2 > status.all_voters().count()
 }
 
-/// `what`, followed by the voters that are not ready. The lack of a quorum is an effect of the
-/// other conditions, and is left out.
+/// Formats `what`, followed by the voters that are not ready. `NoQuorum` is omitted because it is a
+/// consequence of the other conditions.
 fn with_causes(what: &str, status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
     let cause = |member: &MemberStatus| {
         let condition = status.condition_of(member);
@@ -122,7 +126,8 @@ mod tests {
     use holdfast_raft_log::{Greeting, Leadership, LeadershipId, Member, MemberStatus};
     use std::time::Duration;
 
-    /// The first of three members leads, and the third is a witness.
+    /// Builds the status of a three-member shard. The first member leads and the third is a
+    /// witness.
     fn seen(leadership: Leadership, greeted: [Option<(u64, u64)>; 3]) -> GroupStatus {
         let member = |(n, greeted): (u8, Option<(u64, u64)>)| {
             let greeting = |(silent_s, lacked)| Greeting {

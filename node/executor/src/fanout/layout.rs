@@ -1,4 +1,5 @@
-//! The shards of the cluster as fan-outs see them, and the slots that this node answers for.
+//! The cluster's shard layout as needed for fan-outs, and the slots that this node is responsible
+//! for.
 
 use crate::core::Core;
 use crate::routing::{Open, Routing};
@@ -7,7 +8,7 @@ use holdfast_ids::{NodeId, SLOTS, ShardRole, SlotSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The shards by one routing table. They are worked out when they are first needed.
+/// The list of shards, computed lazily and cached per routing table.
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
     table: Option<Arc<Routing>>,
@@ -15,7 +16,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Those with slots by their first slot, then the others.
+    /// Returns the shards, sorted by first slot. Shards without slots come last.
     pub fn shards(&mut self, routing: &Arc<Routing>) -> &[Shard] {
         if !(self.table.as_ref()).is_some_and(|it| Arc::ptr_eq(it, routing)) {
             self.shards = shards_of(routing);
@@ -24,7 +25,7 @@ impl Layout {
         &self.shards
     }
 
-    /// What the bus says that this node's shard owns.
+    /// Returns the slots that this node's shard owns according to the cluster bus.
     fn listed(&mut self, routing: &Arc<Routing>) -> Option<&SlotSet> {
         let primary = match routing.role {
             ShardRole::Primary => routing.me,
@@ -34,7 +35,8 @@ impl Layout {
         own.map(|it| &it.slots)
     }
 
-    /// The slots of this node's shard: by its log, if it has one.
+    /// Returns the slots of this node's shard, according to its log if it has one and to the bus
+    /// otherwise.
     pub fn owned<'a>(&'a mut self, core: &'a Core) -> Option<&'a SlotSet> {
         match core.settings.mode.is_durable() {
             true => core.shard.served.owned(),
@@ -42,7 +44,7 @@ impl Layout {
         }
     }
 
-    /// Whether this node's shard has all keys of the cluster.
+    /// Returns whether this node's shard holds all keys of the cluster.
     pub fn has_all(&mut self, core: &Core) -> bool {
         let is_closed = |routing: &Arc<Routing>| routing.migrating.is_empty();
         core.shard.routing.as_ref().is_some_and(is_closed)
@@ -50,7 +52,8 @@ impl Layout {
             && (self.owned(core)).is_some_and(|it| it.contains_run(0, SLOTS - 1))
     }
 
-    /// What this node answers for, by the rules of [`Routing::route`].
+    /// Returns the slots that this node is responsible for, following the rules of
+    /// [`Routing::route`].
     pub fn serving(&mut self, core: &Core) -> Option<Serving> {
         let routing = core.shard.routing.as_deref()?;
         if !routing.introduced || !routing.state_ok && !routing.reads_when_down {
@@ -79,7 +82,7 @@ impl Layout {
     }
 }
 
-/// Whether this node of a cluster executes its shard's writes.
+/// Returns whether this cluster node executes its shard's writes.
 pub(crate) fn is_primary(core: &Core) -> bool {
     let is_listed = |routing: &Arc<Routing>| routing.role == ShardRole::Primary;
     match core.settings.mode.is_durable() {

@@ -1,5 +1,5 @@
-//! The [fan-outs](holdfast_engine::fanout) that this node runs: for its clients, and to bring
-//! definitions to new shards. [`crate::passing::asking`] carries their questions.
+//! Runs [fan-outs](holdfast_engine::fanout) (requests sent to all shards), both for client commands
+//! and to distribute definitions to new shards. [`crate::passing::asking`] transports the requests.
 
 pub(crate) mod layout;
 
@@ -14,10 +14,10 @@ use holdfast_ids::NodeId;
 use layout::{Layout, is_primary};
 use std::collections::BTreeMap;
 
-/// After so long definitions are shared again that have not reached all shards.
+/// Retry delay for definitions that have not reached all shards.
 const SHARE_AGAIN_MS: u64 = 1000;
 
-/// A client that waits for a reply, and the number of its [`State::Deferred`].
+/// A client waiting for a reply, with the sequence number of its [`State::Deferred`].
 pub(crate) type Waiter = (ConnId, u64);
 
 struct Running {
@@ -27,19 +27,19 @@ struct Running {
     reads_replicas: bool,
     sessions: Vec<Session>,
     answers: Vec<Answer>,
-    /// When it goes on without an answer, by the monotonic clock.
+    /// Deadline for proceeding without a response, on the monotonic clock.
     due_ms: u64,
 }
 
-/// See the module's description.
+/// The fan-outs running on this node.
 #[derive(Default)]
 pub(crate) struct FanOuts {
     pub layout: Layout,
     running: BTreeMap<u64, Running>,
     begun: u64,
-    /// The primaries with slots when definitions were last shared.
+    /// The primaries that owned slots when definitions were last distributed.
     shared_with: Vec<NodeId>,
-    /// When it is looked whether there are others now, by the monotonic clock.
+    /// When to check whether that set has changed, on the monotonic clock.
     share_at_ms: Option<u64>,
 }
 
@@ -49,21 +49,22 @@ impl FanOuts {
         !self.running.is_empty() || self.share_at_ms.is_some()
     }
 
-    /// When a turn is to begin for them, by the monotonic clock.
+    /// Returns the monotonic time at which the fan-outs next need a turn.
     pub fn deadline_ms(&self, passing: &Passing) -> Option<u64> {
         let due = self.running.values().map(|it| it.due_ms);
         let at_once = passing.asking.has_answers().then_some(0);
         due.chain(self.share_at_ms).chain(at_once).min()
     }
 
-    /// When the fan-out that a client waits for goes on at the latest, by the monotonic clock.
+    /// Returns the deadline of the fan-out that a client is waiting for, on the monotonic clock.
     #[cfg(test)]
     pub fn due_ms_of(&self, waiter: Waiter) -> Option<u64> {
         let own = self.running.values().find(|it| it.waiter == Some(waiter));
         own.map(|it| it.due_ms)
     }
 
-    /// It asks its first questions with the end of the turn. `choices` are those of the client.
+    /// Starts a fan-out, which sends its first requests at the end of the turn. `choices` holds the
+    /// client's session options.
     pub fn begin(
         &mut self,
         fan_out: Box<dyn FanOut>,
@@ -84,7 +85,7 @@ impl FanOuts {
         self.running.insert(self.begun, running);
     }
 
-    /// There is a new routing table.
+    /// Handles a new routing table.
     pub fn on_routing(&mut self, core: &Core, passing: &mut Passing) {
         let Some(routing) = core.shard.routing.as_deref() else {
             return;
@@ -97,14 +98,14 @@ impl FanOuts {
         }
     }
 
-    /// Has the definitions shared at this time, even if the shards are the same.
+    /// Schedules the definitions to be distributed at `at_ms`, even if the shards have not changed.
     pub fn share_again(&mut self, at_ms: u64) {
         self.shared_with.clear();
         self.share_at_ms = Some(at_ms);
     }
 
-    /// A primary brings its definitions to shards that have got their first slots, even if it has
-    /// lost its last ones.
+    /// On a primary, distributes the definitions to shards that have acquired their first slots.
+    /// This also applies if this node has just lost its last slots.
     fn share(&mut self, core: &Core) {
         let (Some(routing), Some(spread)) = (&core.shard.routing, SPREAD.first()) else {
             return;
@@ -132,7 +133,7 @@ impl FanOuts {
         }
     }
 
-    /// Lets those go on that can. Returns the replies that are complete.
+    /// Advances all fan-outs that are due. Returns the completed replies.
     pub fn advance(&mut self, core: &mut Core, passing: &mut Passing) -> Vec<(Waiter, Vec<u8>)> {
         let now_ms = core.now.mono_ms();
         if self.share_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
@@ -162,7 +163,7 @@ impl FanOuts {
         replies
     }
 
-    /// Returns the reply once it has ended.
+    /// Advances one fan-out. Returns its reply if it has finished.
     fn advance_one(
         &mut self,
         core: &mut Core,

@@ -1,30 +1,31 @@
-//! The last bytes of the stream.
+//! The replication backlog: the most recent bytes of the replication stream.
 //!
-//! They lie in blocks. So the memory of what nobody needs any more goes back, and none of the rest
-//! is moved where the backlog grows.
+//! The bytes are stored in fixed-size blocks, so that trimming frees memory and growing never moves
+//! existing data.
 
 use std::collections::VecDeque;
 
-/// Length of a block.
+/// Size of a block.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Blocks that are freed in one go, beside as many as were added: some 100 µs.
+/// Maximum number of blocks freed per call, in addition to as many as were added since the last
+/// call. Takes about 100 µs.
 const FREED_AT_ONCE: usize = 64;
 
-/// See the module's documentation.
+/// A window of the replication stream, addressed by stream offset.
 #[derive(Debug)]
 pub(super) struct Backlog {
-    /// All but the last one are full.
+    /// All blocks except the last are full.
     blocks: VecDeque<Vec<u8>>,
-    /// The position of the first block.
+    /// Stream offset of the start of the first block.
     base: u64,
     start: u64,
     end: u64,
-    /// Blocks added since some were freed.
+    /// Blocks added since the last call to `free_some`.
     added: usize,
 }
 
 impl Backlog {
-    /// Empty, at this position of the stream.
+    /// Creates an empty backlog at stream offset `at`.
     pub fn new(at: u64) -> Self {
         Backlog {
             blocks: VecDeque::new(),
@@ -35,12 +36,12 @@ impl Backlog {
         }
     }
 
-    /// The position of the first byte that is there.
+    /// Returns the offset of the first available byte.
     pub fn start(&self) -> u64 {
         self.start
     }
 
-    /// The position behind the last one.
+    /// Returns the offset just past the last byte.
     pub fn end(&self) -> u64 {
         self.end
     }
@@ -49,7 +50,7 @@ impl Backlog {
         (self.end - self.start) as usize
     }
 
-    /// Bytes of memory, `len` or more.
+    /// Returns the allocated size in bytes, which is at least `len`.
     pub fn memory(&self) -> usize {
         self.blocks.len() * BLOCK_BYTES
     }
@@ -71,7 +72,8 @@ impl Backlog {
         }
     }
 
-    /// Keeps no more than the last `most` bytes, but all from `needed` on.
+    /// Trims the backlog to its last `most` bytes, but keeps everything from offset `needed`
+    /// onward.
     pub fn trim(&mut self, most: usize, needed: Option<u64>) {
         let from = self.end.saturating_sub(most as u64);
         let from = needed.map_or(from, |needed| from.min(needed));
@@ -79,7 +81,7 @@ impl Backlog {
         self.free_some();
     }
 
-    /// Frees some of the blocks that have nothing but what was trimmed.
+    /// Frees a bounded number of fully trimmed blocks.
     pub fn free_some(&mut self) {
         for _ in 0..FREED_AT_ONCE + std::mem::take(&mut self.added) {
             let next = self.base + BLOCK_BYTES as u64;
@@ -91,7 +93,7 @@ impl Backlog {
         }
     }
 
-    /// Appends what is between two positions, which is there.
+    /// Appends the bytes in `from..upto` to `out`. The range must be within the backlog.
     pub fn copy(&self, from: u64, upto: u64, out: &mut Vec<u8>) {
         let at = (from - self.base) as usize;
         let mut left = (upto - from) as usize;
@@ -135,7 +137,8 @@ mod tests {
         assert_eq!(out, b"dei");
     }
 
-    /// Pieces of any length, of which a part is trimmed each time, against one long string.
+    /// Pushes chunks of various lengths, trimming after each, and compares the contents with one
+    /// contiguous buffer.
     #[test]
     fn blocks_are_one_string() {
         const AT: u64 = 7;

@@ -1,4 +1,4 @@
-//! What the cluster needs to know of a primary's replicas.
+//! Queries about a primary's replicas that cluster operations need.
 
 use super::{Follower, Followers, Stage};
 use crate::connection::State;
@@ -6,18 +6,18 @@ use crate::core::Core;
 use crate::core::control::DeferredToken;
 use holdfast_ids::NodeId;
 
-/// The last version whose replicas do not take `CLUSTER SETSLOT` from their primary: 7.2.
+/// The last version whose replicas do not accept `CLUSTER SETSLOT` from their primary: 7.2.
 const LAST_WITHOUT: u32 = 0x702ff;
 
-/// The first version whose replicas take over when their primary says so: 9.0.
+/// The first version whose replicas fail over at their primary's request: 9.0.
 const FIRST_WITH_REPLICAID: u32 = 9 << 16;
 
-/// The first version that has `CLUSTER FLUSHSLOT`: 9.0.
+/// The first version that supports `CLUSTER FLUSHSLOT`: 9.0.
 const FIRST_WITH_FLUSHSLOT: u32 = 9 << 16;
 
 impl Followers {
-    /// How many of those followers have acknowledged everything up to there. `None`: nobody wants
-    /// to know any more, since the client is gone or this node follows itself.
+    /// Counts the replicas that support `CLUSTER SETSLOT` and have acknowledged offset `upto`.
+    /// Returns `None` if the client is no longer waiting or this node has become a replica.
     pub(crate) fn have_setslot(
         &self,
         core: &Core,
@@ -37,14 +37,15 @@ impl Followers {
         self.iter().map(|(_, f)| f).filter(knows)
     }
 
-    /// Whether all replicas know `CLUSTER FLUSHSLOT`.
+    /// Returns whether all replicas support `CLUSTER FLUSHSLOT`.
     pub(crate) fn know_flushslot(&self) -> bool {
-        // Whoever came by `SYNC` does not say what it is. It is no replica of our time.
+        // Ignore clients that used `SYNC`: they report no version and are not modern replicas.
         let mut replicas = self.iter().map(|(_, f)| f).filter(|f| !f.silent);
         !replicas.any(|f| f.version < FIRST_WITH_FLUSHSLOT)
     }
 
-    /// The replica that can take over at once. If there is none, the log says why.
+    /// Chooses a fully caught-up replica that can take over immediately. If there is none, logs the
+    /// reason.
     pub(crate) fn choose_successor(&self, core: &Core) -> Option<NodeId> {
         let end = core.shard.journal.position().0;
         let all = self.iter().map(|(_, f)| f);

@@ -1,4 +1,4 @@
-//! What is due for followers by the clock.
+//! Periodic tasks for replicas: pings, keepalives and timeouts.
 
 use super::{Followers, Stage};
 use crate::connection::Close;
@@ -6,11 +6,11 @@ use crate::core::Core;
 use crate::following::Following;
 use std::time::Duration;
 
-/// How often those that wait for a file hear of this node.
+/// Interval between keepalives to replicas that are waiting for an RDB file.
 const NUDGE_MS: u64 = 1000;
 
 impl Followers {
-    /// Whether followers are to be asked for acknowledgements now.
+    /// Returns whether to send `REPLCONF GETACK` now, consuming the pending request.
     pub(crate) fn take_ack_request(&mut self, core: &Core, following: &Following) -> bool {
         !following.is_stream_still(core)
             && std::mem::take(&mut self.wants_acks)
@@ -19,8 +19,8 @@ impl Followers {
             && !core.follows()
     }
 
-    /// On the primary of a durable shard: counts its replicas that are near. To ask the log with
-    /// each write would take too long.
+    /// On the primary of a durable shard, refreshes the cached count of members within the lag
+    /// limit. Querying the log on every write would be too slow.
     pub(crate) fn count_near_members(&mut self, core: &Core) {
         if !core.settings.mode.is_durable() || core.settings.replicas_min == 0 {
             return;
@@ -31,7 +31,8 @@ impl Followers {
         self.near_members = near.count();
     }
 
-    /// An empty line each second says to those that wait long for a file that this node is there.
+    /// Sends a newline every second as a keepalive to replicas that are still waiting for an RDB
+    /// file.
     fn nudge_waiting(&mut self, core: &mut Core) {
         let (now_ms, now_s) = (core.now.mono_ms(), core.now.unix_us / 1_000_000);
         if now_ms.saturating_sub(self.nudged_at_ms) < NUDGE_MS {
@@ -49,7 +50,7 @@ impl Followers {
         }
     }
 
-    /// What is due some times a second while there is a stream.
+    /// Performs periodic maintenance, several times per second while the backlog exists.
     pub(crate) fn tend(&mut self, core: &mut Core) {
         self.expected_cron(core);
         self.nudge_waiting(core);
@@ -58,7 +59,7 @@ impl Followers {
         }
     }
 
-    /// Closes the connections of followers that are silent, or too far behind.
+    /// Disconnects replicas that have timed out or fallen too far behind.
     pub(crate) fn drop_late(&mut self, core: &mut Core) {
         let now = core.now.mono_ms();
         let now_s = core.now.unix_us / 1_000_000;
@@ -69,11 +70,11 @@ impl Followers {
         for (id, f) in &self.all {
             let mut silent_s = now_s.saturating_sub(f.acked_at_s);
             if let Some(c) = core.conns.get(*id) {
-                // While it loads its file it sends empty lines.
+                // A replica sends newlines as keepalives while it loads the RDB file.
                 silent_s = silent_s.min(c.activity.idle_ms(now) / 1000);
             }
             let late = f.is_to_answer() && silent_s > timeout_s;
-            // The stream is kept for it alone.
+            // The backlog retained just for this replica counts against its output limit.
             let behind = f
                 .kept_from()
                 .is_some_and(|from| limit > 0 && end.saturating_sub(from) > limit);
@@ -82,7 +83,8 @@ impl Followers {
             }
         }
         for (id, behind) in doomed {
-            // Only a durable shard limits what a snapshot holds for somebody who reads slowly.
+            // A backup client can continue without the stream, but only in a durable shard, which
+            // bounds the memory that a snapshot holds for a slow reader.
             if behind && core.settings.mode.is_durable() && self.limit_to_file(id) {
                 continue;
             }
@@ -96,15 +98,17 @@ impl Followers {
         }
     }
 
-    /// Without followers: whether the backlog has waited long enough for one.
+    /// Returns whether the backlog has outlived `repl-backlog-ttl`. Only meaningful when there are
+    /// no replicas.
     pub(crate) fn is_backlog_unused(&self, core: &Core) -> bool {
         let ttl_ms = core.config.size("repl-backlog-ttl") as u64 * 1000;
         let unused_ms = core.now.mono_ms().saturating_sub(self.none_since_ms);
-        // Others of the same primary may go on with this node later.
+        // A replica keeps its backlog, since other replicas of the same primary may later resync
+        // partially from it.
         ttl_ms > 0 && self.expected.is_empty() && !core.follows() && unused_ms > ttl_ms
     }
 
-    /// Whether a `PING` is to be put into the stream now.
+    /// Returns whether a `PING` is due in the replication stream, and if so restarts the interval.
     pub(crate) fn take_ping(&mut self, core: &Core, following: &Following) -> bool {
         let now = core.now.mono_ms();
         let period_ms = core.config.size("repl-ping-replica-period") as u64 * 1000;

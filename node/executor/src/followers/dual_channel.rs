@@ -1,14 +1,13 @@
-//! Full synchronizations on two connections (`dual-channel-replication-enabled`), the primary's
-//! side.
+//! The primary's side of dual-channel full synchronization (`dual-channel-replication-enabled`).
 //!
-//! 1. The replica's main connection asks for the stream, which cannot go on where the replica is.
-//!    It is told to fetch the file on another connection.
-//! 2. That other connection, the *file channel*, is told where the file stands in the stream. It
-//!    gets the file and nothing else. From there on the stream is kept for the replica
-//!    ([`Expected`]).
-//! 3. The main connection says which file channel is its own, and asks for what is behind the file.
-//!    It is sent that while the replica still receives and loads the file ([`Stage::Loading`]).
-//! 4. Its first acknowledgement says that the file is loaded.
+//! 1. The replica's main connection requests a partial resync, which is not possible. The primary
+//!    tells it to fetch the RDB file over a second connection.
+//! 2. That connection, the *file channel*, receives the file's replication offset and then only the
+//!    file. The backlog is retained for the replica from that offset ([`Expected`]).
+//! 3. The main connection identifies its file channel and requests the stream after the file. It
+//!    receives the stream while the replica is still receiving and loading the file
+//!    ([`Stage::Loading`]).
+//! 4. The replica's first acknowledgement signals that the file is loaded.
 
 use super::{Follower, Followers, Stage};
 use crate::connection::{Close, ConnId};
@@ -16,34 +15,37 @@ use crate::core::Core;
 use crate::following::Following;
 use holdfast_resp::write;
 
-/// How long the stream is kept for a replica that has the whole file and does not ask for the rest.
+/// How long the backlog is retained for a replica that has the whole RDB file but has not requested
+/// the stream.
 pub(super) const GRACE_S: u64 = 5;
 
-/// A replica that is sent a file, and has yet to ask for what is behind it.
+/// A replica that is receiving an RDB file and has not yet requested the stream after it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Expected {
     conn: ConnId,
-    /// The stream is kept from this offset on.
+    /// The backlog is retained from this offset.
     pub from: u64,
-    /// The file channel has ended.
+    /// The file channel has disconnected.
     is_gone: bool,
-    /// When that was noticed, by the monotonic clock, in milliseconds.
+    /// When the disconnect was noticed, in monotonic milliseconds.
     gone_since_ms: Option<u64>,
 }
 
 impl Followers {
-    /// How many replicas are sent a file, and have yet to ask for what is behind it.
+    /// Returns the number of replicas that have a file channel but have not yet requested the
+    /// stream.
     pub(crate) fn expected(&self) -> usize {
         self.expected.len()
     }
 
-    /// The file channel whose replica this connection belongs to, if that is expected.
+    /// Returns the client ID of the file channel paired with this main connection, if its stream
+    /// request is still pending.
     pub(super) fn expected_by(&self, id: ConnId) -> Option<u64> {
         let client = self.all.get(&id)?.file_client?;
         self.expected.contains_key(&client).then_some(client)
     }
 
-    /// The file of this file channel begins at this offset.
+    /// Announces offset `at` on a file channel and starts retaining the backlog from there.
     pub(super) fn begin_file_channel(
         &mut self,
         core: &mut Core,
@@ -78,12 +80,12 @@ impl Followers {
         self.expected.insert(client, expected);
     }
 
-    /// A follower's connection is gone, which may have been a file channel.
+    /// Handles the disconnect of a replica connection, if it was a file channel.
     pub(super) fn end_file_channel(&mut self, core: &mut Core, id: ConnId, follower: &Follower) {
         if !self.expected.values().any(|it| it.conn == id) {
             return;
         }
-        // Without the whole file the replica begins anew.
+        // A replica that did not get the whole file has to start over.
         let has_file = matches!(follower.stage, Stage::Ending(_));
         self.expected.retain(|_, expected| {
             if expected.conn != id {
@@ -103,8 +105,8 @@ impl Followers {
         }
     }
 
-    /// `REPLCONF set-rdb-client-id`: this is the main connection of the replica whose file channel
-    /// is that client. `false`: nobody is expected there.
+    /// Handles `REPLCONF set-rdb-client-id` by pairing the main connection `id` with the file
+    /// channel `client`. Returns `false` if no such file channel is pending.
     pub(crate) fn pair_with_file_channel(&mut self, id: ConnId, client: u64) -> bool {
         let is_expected = self.expected.contains_key(&client);
         if is_expected {
@@ -113,8 +115,9 @@ impl Followers {
         is_expected
     }
 
-    /// Whether the answer to that waits until the file is sent (`DEBUG PAUSE-AFTER-FORK`): a server
-    /// that forks would stop now, while its child sends the file.
+    /// Returns whether the reply to `REPLCONF set-rdb-client-id` is delayed until the file is sent,
+    /// and queues it if so. This emulates `DEBUG PAUSE-AFTER-FORK`, where a forking server would be
+    /// stopped while its child sends the file.
     pub(crate) fn answers_behind_file(&mut self, id: ConnId, client: u64) -> bool {
         let expected = self.expected.get(&client);
         let waits = self.pauses && expected.is_some_and(|it| !it.is_gone);
@@ -124,7 +127,8 @@ impl Followers {
         waits
     }
 
-    /// Gives up those that are expected in vain, or for whom too much has to be kept.
+    /// Drops pending dual-channel replicas that have exceeded the grace period or the output buffer
+    /// limit.
     pub(super) fn expected_cron(&mut self, core: &mut Core) {
         if self.expected.is_empty() {
             return;
@@ -138,7 +142,8 @@ impl Followers {
                 true => now_ms - *expected.gone_since_ms.get_or_insert(now_ms),
                 false => 0,
             } / 1000;
-            // A server that forks would write nothing while its child sends the file.
+            // Under `DEBUG PAUSE-AFTER-FORK`, a forking server would write nothing during the
+            // transfer, so the limit does not apply yet.
             let is_limited = limit > 0 && (expected.is_gone || !self.pauses);
             if is_limited && end.saturating_sub(expected.from) > limit {
                 core.stats.output_limit_disconnections += 1;
@@ -162,7 +167,8 @@ impl Followers {
         self.trim(core.settings.backlog_bytes);
     }
 
-    /// The stream behind the primary's file is about to be asked for (`DEBUG PAUSE-AFTER-FORK`).
+    /// Hook for `DEBUG PAUSE-AFTER-FORK`, called before requesting the stream that follows the
+    /// primary's RDB file.
     pub(crate) fn pause_before_stream(&self, core: &Core) {
         if self.pauses {
             core.host.pause_process();

@@ -1,28 +1,29 @@
-//! Followers that are given the stream later than it is made: those that load a file, and those
-//! that were away. What they lack stays in the backlog, which is one for all.
+//! Catch-up for replicas that are behind the live stream because they are loading an RDB file or
+//! have reconnected. They are fed from the backlog, which all replicas share.
 
 use super::{Followers, Stage};
 use crate::connection::{Close, ConnId};
 use crate::core::Core;
 
-/// A follower is given no more while so much waits to be written to it.
+/// Catch-up pauses while a replica has this much pending output.
 const PENDING_BYTES_MAX: usize = 512 << 10;
-/// It is given the stream as that is made once no more than this waits: no limit of its output is
-/// lower.
+/// A replica switches to the live stream once at most this much is pending. No output buffer limit
+/// is lower than this.
 const LEVEL_BYTES: u64 = 16 << 10;
-/// How soon it is looked at again then.
+/// Retry delay when a replica's output buffer is full.
 const FULL_MS: u64 = 10;
 
 impl Followers {
-    /// Whether this follower is sent a file, or what it lacks of the stream. Limits of its output
-    /// do not hold then. Pieces of a file may be longer. What it lacks has a limit of its own.
+    /// Returns whether this replica is receiving an RDB file or catching up from the backlog.
+    /// Output buffer limits do not apply then: file chunks may exceed them, and the backlog lag is
+    /// limited separately.
     pub(crate) fn is_fed(&self, id: ConnId) -> bool {
         let follower = self.all.get(&id);
         follower.is_some_and(|f| f.stage != Stage::Online || f.given.is_some())
     }
 
-    /// Gives the followers that lack a part of the stream what they have room for. Behind the
-    /// turn's effects.
+    /// Copies as much of the backlog to lagging replicas as their buffers allow. Must run after the
+    /// turn's effects have been flushed.
     pub(crate) fn feed_behind(&mut self, core: &mut Core) {
         self.feeds_at_ms = None;
         let Some(backlog) = &self.backlog else {
@@ -35,7 +36,7 @@ impl Followers {
                 (Stage::Loading(from), _) | (Stage::Online, Some(from)) => from,
                 _ => continue,
             };
-            // What one that is about to be closed was given may be another stream.
+            // Skip closing connections, whose offsets may refer to a different stream.
             let c = core.conns.get_mut(*id);
             let Some(c) = c.filter(|c| c.close == Close::Open) else {
                 continue;
@@ -46,7 +47,7 @@ impl Followers {
             let room = PENDING_BYTES_MAX.saturating_sub(c.out.pending_bytes());
             let upto = end.min(from + room as u64);
             if upto < end {
-                // Whoever takes nothing now is looked at less often.
+                // Poll less often if the replica accepted nothing.
                 let due_ms = now_ms + if upto > from { 1 } else { FULL_MS };
                 let at_ms = &mut self.feeds_at_ms;
                 *at_ms = Some(at_ms.map_or(due_ms, |at| at.min(due_ms)));

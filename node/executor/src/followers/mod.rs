@@ -1,12 +1,13 @@
-//! Followers of a node: connections that are sent an RDB file and then the effects, by Valkey's replication protocol.
-//! The leader of a durable shard sends committed effects only.
+//! The primary's side of Valkey's replication protocol. A follower (replica connection) receives an
+//! RDB file and then the stream of effects, the replicable commands that writes produce.
 //!
-//! What they are sent is the bytes that `Executor::flush_effects` hands to the journal; their count is the
-//! replication offset. The last ones are kept in a [`Backlog`], so that a follower that was away for a moment goes on
-//! where it was. Without followers and backlog no effects are encoded at all.
+//! The stream consists of the bytes that `Executor::flush_effects` hands to the journal, and their
+//! count is the replication offset. The most recent bytes are kept in a [`Backlog`], so that a
+//! follower can resume after a brief disconnect. With no followers and no backlog, effects are not
+//! encoded at all.
 //!
-//! The leader of a durable shard has followers as well: servers that are no members of it. They get
-//! what is committed, and begin anew with the next leader.
+//! The leader of a durable shard can also have followers, which are servers outside the shard. They
+//! receive only committed effects, and need a full resync after a leader change.
 
 mod backlog;
 mod cluster;
@@ -31,58 +32,59 @@ use holdfast_ids::NodeId;
 use shown::address;
 use std::collections::{BTreeMap, VecDeque};
 
-/// How far a follower is.
+/// A follower's synchronization stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// It has only said who it is so far.
+    /// The connection has only sent `REPLCONF` so far.
     Handshake,
-    /// The file is still to be begun.
+    /// Waiting for an RDB transfer to start.
     Waiting,
-    /// The file is under way; the stream goes on behind this offset.
+    /// Receiving the RDB file. The stream continues from this offset.
     Receiving(u64),
-    /// It has the file, and is to say so before the stream goes on.
+    /// The whole file has been sent. The stream continues once the follower acknowledges it.
     Ending(u64),
-    /// It gets the file on another connection. It has been given the stream up to this offset.
+    /// Receiving the file on another connection. The stream has been sent up to this offset.
     Loading(u64),
-    /// It gets the stream, and loads nothing more.
+    /// Synchronized and receiving the stream.
     Online,
 }
 
-/// A connection that follows, or is about to.
+/// A replica connection, possibly still in its handshake.
 #[derive(Debug, Clone)]
 pub(crate) struct Follower {
     pub stage: Stage,
-    /// How many had begun to follow when it did, itself included.
+    /// The 1-based order in which this follower started replicating.
     pub number: u64,
-    /// Online: up to where it has been given the stream, as long as that comes out of the backlog.
+    /// The offset sent so far, while an online follower is catching up from the backlog.
     given: Option<u64>,
-    /// What it has acknowledged, and when, in seconds.
+    /// The last acknowledged offset. `acked_at_s` is its time in Unix seconds.
     pub acked: u64,
     pub acked_at_s: u64,
-    /// `REPLCONF listening-port`, `ip-address`
+    /// This and `address` are set by `REPLCONF listening-port` and `ip-address`.
     pub port: u16,
     pub address: Option<String>,
-    /// What it has on its disk, if it says that.
+    /// The offset that the follower has synced to disk, if it reports one (`says_synced`).
     pub synced: u64,
     pub says_synced: bool,
-    /// `REPLCONF capa`
+    /// This and `takes_new_id` are set by `REPLCONF capa eof` and `capa psync2`.
     pub takes_eof_mark: bool,
     pub takes_new_id: bool,
-    /// It can fetch the file on another connection.
+    /// The follower supports dual-channel synchronization.
     pub takes_dual_channel: bool,
     /// `REPLCONF version`, as `major << 16 | minor << 8 | patch`.
     pub version: u32,
-    /// `REPLCONF set-cluster-node-id`
+    /// Set by `REPLCONF set-cluster-node-id`.
     pub node: Option<NodeId>,
-    /// `REPLCONF rdb-only`: nothing is sent behind the file.
+    /// `REPLCONF rdb-only`: send only the RDB file, without the stream.
     pub rdb_only: bool,
-    /// `REPLCONF rdb-filter-only`: the file has no keys.
+    /// `REPLCONF rdb-filter-only`: omit the keys from the RDB file.
     pub without_keys: bool,
-    /// It came by `SYNC` and acknowledges nothing.
+    /// The follower used `SYNC` and sends no acknowledgements.
     pub silent: bool,
-    /// `REPLCONF rdb-channel`: another connection of the replica gets the stream.
+    /// `REPLCONF rdb-channel`: this connection carries only the file, and another one carries the
+    /// stream.
     pub is_file_channel: bool,
-    /// `REPLCONF set-rdb-client-id`: the client on whose connection the file comes.
+    /// `REPLCONF set-rdb-client-id`: the client ID of this replica's file channel.
     pub file_client: Option<u64>,
 }
 
@@ -111,7 +113,7 @@ impl Follower {
         }
     }
 
-    /// Where its stream begins that it is not sent yet.
+    /// Returns the offset from which the backlog must be retained for this follower, if any.
     fn kept_from(&self) -> Option<u64> {
         match self.stage {
             Stage::Loading(from) => Some(from),
@@ -122,13 +124,14 @@ impl Follower {
         }
     }
 
-    /// Whether a replica is behind it, and no tool that wants a file only or acknowledges nothing.
+    /// Returns whether this is a real replica, rather than a tool that only wants the file or never
+    /// acknowledges.
     fn is_replica(&self) -> bool {
         self.is_file_channel || !self.silent && !self.rdb_only
     }
 
-    /// Whether it is to say each second that it is there. Otherwise it is given up, since the
-    /// stream is kept for it.
+    /// Returns whether the follower must send a heartbeat every second. One that does not is
+    /// disconnected, since the stream is being retained for it.
     fn is_to_answer(&self) -> bool {
         match self.stage {
             Stage::Online => !self.silent,
@@ -137,11 +140,12 @@ impl Follower {
         }
     }
 
-    /// The word for its stage, as `INFO` has it.
+    /// Returns the stage name as shown in `INFO`.
     pub fn state(&self) -> &'static str {
         match self.stage {
             Stage::Handshake | Stage::Waiting => "wait_bgsave",
-            // In Valkey, too, such a file is made while it is sent.
+            // Valkey also reports a diskless transfer this way, since the file is generated while
+            // it is sent.
             Stage::Receiving(_) if self.takes_eof_mark => "wait_bgsave",
             Stage::Ending(_) if self.rdb_only => "rdb_transmitted",
             Stage::Receiving(_) | Stage::Ending(_) => "send_bulk",
@@ -150,7 +154,7 @@ impl Follower {
         }
     }
 
-    /// What it is sent, as `INFO` has it.
+    /// Returns the connection type as shown in `INFO`.
     pub fn channel(&self) -> &'static str {
         match self.stage {
             _ if self.is_file_channel => "rdb-channel",
@@ -160,42 +164,40 @@ impl Follower {
     }
 }
 
-/// All followers, and the stream.
+/// All followers and the state of the replication stream.
 pub struct Followers {
     all: BTreeMap<ConnId, Follower>,
-    /// How many have begun to follow so far.
+    /// Number of followers that have started replicating so far.
     begun: u64,
     backlog: Option<Backlog>,
-    /// Nobody has been told of a place in the stream yet.
+    /// No offset of this stream has been announced to a follower yet.
     is_new: bool,
-    /// Under `durability quorum`: effects that are not committed, and where each entry of them
-    /// ends.
+    /// Under `durability quorum`, the uncommitted effects with the end position of each entry.
     uncommitted: VecDeque<(JournalPos, Vec<u8>)>,
     id: String,
-    /// What it was called before, and up to which offset it was the same.
+    /// The previous replication ID and the offset up to which it is valid.
     before: Option<StreamStart>,
-    /// The database that the stream had selected when this node was started, as long as it has no other history.
+    /// The stream's selected database at startup. Cleared when the replication history changes.
     selected_before: Option<u16>,
     transfer: Option<Transfer>,
-    /// Replicas that have yet to ask for what is behind their file, by the client that gets the
-    /// file.
+    /// Dual-channel replicas that have yet to request the stream, keyed by the client ID of their
+    /// file channel.
     expected: BTreeMap<u64, Expected>,
-    /// For how many seconds more they are expected once they have it.
+    /// Seconds for which such a replica may delay its request after receiving the file.
     grace_s: u64,
-    /// When followers that lack a part of the stream are given more of it, by the monotonic clock.
+    /// When to next feed lagging followers from the backlog, on the monotonic clock.
     feeds_at_ms: Option<u64>,
-    /// `DEBUG PAUSE-AFTER-FORK`: the process stops itself in each full synchronization on two
-    /// connections.
+    /// `DEBUG PAUSE-AFTER-FORK`: the process stops itself during each dual-channel synchronization.
     pauses: bool,
-    /// Connections that are answered behind that.
+    /// Connections whose replies are delayed until after that stop.
     unanswered: Vec<ConnId>,
-    /// Under `durability quorum`, with `min-replicas-to-write`: how many replicas of the shard were
-    /// near when it was looked last.
+    /// Cached number of shard members within the lag limit, for `min-replicas-to-write` under
+    /// `durability quorum`.
     near_members: usize,
-    /// Somebody waits for acknowledgements (`WAIT`).
+    /// A client is waiting for acknowledgements (`WAIT`).
     wants_acks: bool,
     pinged_at_ms: u64,
-    /// When those that wait for a file last heard of this node.
+    /// When the last keepalive was sent to followers waiting for a file.
     nudged_at_ms: u64,
     none_since_ms: u64,
     full: u64,
@@ -204,14 +206,14 @@ pub struct Followers {
 }
 
 impl Followers {
-    /// Begins to count anew.
+    /// Resets the synchronization counters.
     pub(crate) fn reset_stats(&mut self) {
         self.full = 0;
         self.partial = 0;
         self.refused = 0;
     }
 
-    /// Nobody follows yet; the stream has this name.
+    /// Creates the state with no followers and the replication ID `id`.
     pub(crate) fn new(id: String) -> Self {
         Followers {
             all: BTreeMap::new(),
@@ -239,7 +241,7 @@ impl Followers {
         }
     }
 
-    /// Those that follow, in order of their connections.
+    /// Iterates over the followers that are past the handshake, in connection ID order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (ConnId, &Follower)> + Clone {
         self.all
             .iter()
@@ -251,17 +253,17 @@ impl Followers {
         self.iter().count()
     }
 
-    /// Whether effects are kept and sent.
+    /// Returns whether the backlog exists, so that effects are retained and sent.
     pub(crate) fn is_active(&self) -> bool {
         self.backlog.is_some()
     }
 
-    /// What is known of a connection that has used `REPLCONF`.
+    /// Returns the state of a connection that is using `REPLCONF`, creating it if necessary.
     pub(crate) fn handshake(&mut self, id: ConnId) -> &mut Follower {
         self.all.entry(id).or_insert_with(Follower::new)
     }
 
-    /// A connection begins to follow. Its stage is still to be set.
+    /// Registers a connection as a follower. The caller must set its stage.
     fn begin(&mut self, id: ConnId) -> &mut Follower {
         self.begun += 1;
         let number = self.begun;
@@ -270,8 +272,9 @@ impl Followers {
         follower
     }
 
-    /// Has a follower be sent no more than its file, if that may be all that it wants: `valkey-cli --cluster backup` says `SYNC`, and no
-    /// more. `false`: it has the file, or needs the stream.
+    /// Restricts a `SYNC` client to the RDB file, which may be all that it wants:
+    /// `valkey-cli --cluster backup` sends a bare `SYNC`. Returns `false` if the follower already
+    /// has the file or needs the stream.
     fn limit_to_file(&mut self, id: ConnId) -> bool {
         let has_yet_to_get_it = |stage| matches!(stage, Stage::Waiting | Stage::Receiving(_));
         let follower = self.all.get_mut(&id);
@@ -279,20 +282,21 @@ impl Followers {
         backup.map(|f| f.rdb_only = true).is_some()
     }
 
-    /// A connection, if it follows.
+    /// Returns the follower for a connection, if it is past the handshake.
     pub(crate) fn get_mut(&mut self, id: ConnId) -> Option<&mut Follower> {
         self.all
             .get_mut(&id)
             .filter(|f| f.stage != Stage::Handshake)
     }
 
-    /// What the backlog takes of memory, but for the last `most` bytes of the stream.
+    /// Returns the backlog's memory usage beyond the last `most` bytes of the stream.
     pub(crate) fn bytes_beyond(&self, most: usize) -> usize {
         let backlog = self.backlog.as_ref();
         backlog.map_or(0, |b| b.memory() - b.len().min(most))
     }
 
-    /// Sends a piece to those that have all that comes before it. Others get it out of the backlog.
+    /// Appends a chunk to the backlog and sends it to all caught-up followers. The others get it
+    /// from the backlog later.
     fn feed(&mut self, bytes: &[u8], end: JournalPos, around: &mut Around<'_>) {
         let Some(backlog) = &mut self.backlog else {
             return;
@@ -319,7 +323,7 @@ impl Followers {
         }
     }
 
-    /// Keeps no more of the stream than the last `most` bytes, and what followers lack.
+    /// Trims the backlog to its last `most` bytes, keeping whatever followers still need.
     fn trim(&mut self, most: usize) {
         let Some(backlog) = &mut self.backlog else {
             return;
@@ -329,20 +333,20 @@ impl Followers {
         backlog.trim(most, lacking.chain(expected).min());
     }
 
-    /// First offset kept, counted from 1 as the protocol does, and how many bytes.
+    /// Returns the backlog's first offset, 1-based as in the protocol, and its length.
     pub(crate) fn backlog(&self) -> Option<(u64, usize)> {
         let b = self.backlog.as_ref()?;
         Some((b.start() + 1, b.len()))
     }
 
-    /// The turn's own work took so long.
+    /// Reports the CPU time of the turn's background work, for pacing the transfer.
     pub(crate) fn learn(&mut self, cpu_us: u64) {
         if let Some(transfer) = &mut self.transfer {
             transfer.learn(cpu_us);
         }
     }
 
-    /// The stream's name.
+    /// Returns the replication ID.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
@@ -355,7 +359,7 @@ impl Followers {
         self.selected_before
     }
 
-    /// The file that is being sent.
+    /// Returns the RDB transfer in progress, if any.
     pub(crate) fn transfer(&self) -> Option<&Transfer> {
         self.transfer.as_ref()
     }
@@ -364,52 +368,54 @@ impl Followers {
         self.feeds_at_ms
     }
 
-    /// Full synchronizations, for `INFO`.
+    /// Returns the number of full resyncs, for `INFO`.
     pub(crate) fn full(&self) -> u64 {
         self.full
     }
 
-    /// Partial ones.
+    /// Returns the number of accepted partial resyncs.
     pub(crate) fn partial(&self) -> u64 {
         self.partial
     }
 
-    /// Partial ones that were refused.
+    /// Returns the number of rejected partial resyncs.
     pub(crate) fn refused(&self) -> u64 {
         self.refused
     }
 
-    /// Has followers asked for acknowledgements with the end of the turn.
+    /// Requests acknowledgements from all followers at the end of the turn.
     pub(crate) fn ask_for_acks(&mut self) {
         self.wants_acks = true;
     }
 
-    /// `DEBUG PAUSE-AFTER-FORK`
+    /// Applies `DEBUG PAUSE-AFTER-FORK`.
     pub(crate) fn set_pauses(&mut self, pauses: bool) {
         self.pauses = pauses;
     }
 
-    /// `DEBUG DELAY-RDB-CLIENT-FREE-SECONDS`
+    /// Applies `DEBUG DELAY-RDB-CLIENT-FREE-SECONDS`.
     pub(crate) fn set_grace(&mut self, seconds: u64) {
         self.grace_s = seconds;
     }
 
-    /// Whether a connection follows.
+    /// Returns whether a connection is a follower that is past the handshake.
     pub(crate) fn is_follower(&self, id: ConnId) -> bool {
         self.all
             .get(&id)
             .is_some_and(|f| f.stage != Stage::Handshake)
     }
 
-    /// Whether a connection is sent the stream.
+    /// Returns whether a connection is an online follower.
     pub(crate) fn is_online(&self, id: ConnId) -> bool {
         let follower = self.all.get(&id);
         follower.is_some_and(|f| f.stage == Stage::Online)
     }
 
-    /// Whether every replica has all of the stream. One that still gets its file, or loads it, has
-    /// not: what was written since the file was begun may be nowhere else. Nobody waits for those
-    /// of a durable shard, which begin anew with its next leader.
+    /// Returns whether every replica has acknowledged the whole stream.
+    ///
+    /// A replica that is still receiving or loading its RDB file has not, and writes since the
+    /// snapshot may exist only on this node. Always `true` in a durable shard, whose followers
+    /// resync with the next leader.
     pub(crate) fn followers_are_level(&self, core: &Core) -> bool {
         let end = core.shard.journal.position().0;
         let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
@@ -418,7 +424,8 @@ impl Followers {
             || self.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
     }
 
-    /// Whether one of those that get the stream has it up to there, or there are none.
+    /// Returns whether some online replica has acknowledged `upto`, or there are no online
+    /// replicas.
     pub(crate) fn is_on_follower(&self, upto: JournalPos) -> bool {
         let online = self.all.values();
         let online = online.filter(|f| f.stage == Stage::Online && !f.silent);
@@ -426,13 +433,14 @@ impl Followers {
         furthest.is_none_or(|acked| acked >= upto.0)
     }
 
-    /// Whether fewer followers are near than `min-replicas-to-write` asks for.
+    /// Returns whether fewer replicas are within the lag limit than `min-replicas-to-write`
+    /// requires.
     pub(crate) fn lacks_followers(&self, core: &Core) -> bool {
         self.good_followers(core) < core.settings.replicas_min
     }
 
-    /// How many followers are near enough to count for `min-replicas-to-write`. In a durable shard
-    /// its data nodes count.
+    /// Returns the number of replicas that count for `min-replicas-to-write`. In a durable shard,
+    /// these are the other data nodes.
     pub(crate) fn good_followers(&self, core: &Core) -> usize {
         if core.settings.mode.is_durable() {
             return self.near_members;
@@ -445,7 +453,7 @@ impl Followers {
         self.all.values().filter(near).count()
     }
 
-    /// A follower that can take over, if there is one at this address.
+    /// Returns the follower at this address, if any, as a failover target.
     pub(crate) fn follower_at(&self, core: &Core, host: &str, port: u16) -> Option<ConnId> {
         let here = |(id, f): &(ConnId, &crate::followers::Follower)| {
             f.port == port && address(core, *id, f).eq_ignore_ascii_case(host)
@@ -453,7 +461,7 @@ impl Followers {
         self.iter().find(here).map(|(id, _)| id)
     }
 
-    /// How many followers have the stream on their disks up to there.
+    /// Returns the number of followers that have synced the stream to disk up to `upto`.
     pub(crate) fn count_synced(&self, upto: JournalPos) -> usize {
         let others = self
             .iter()
@@ -485,7 +493,7 @@ impl Sink for Followers {
         }
     }
 
-    /// Replicas need a full synchronization. Backups go on.
+    /// Disconnects replicas, which need a full resync. Backup transfers continue.
     fn on_break(&mut self, around: &mut Around<'_>) {
         self.uncommitted.clear();
         self.backlog = None;

@@ -1,10 +1,10 @@
-//! Replicas as `INFO` and `ROLE` show them.
+//! The replica list for `INFO` and `ROLE`.
 
 use super::{Follower, Followers};
 use crate::connection::ConnId;
 use crate::core::Core;
 
-/// Where a follower can be reached.
+/// Returns a follower's announced address, or else its peer IP address.
 pub(crate) fn address(core: &Core, id: ConnId, f: &Follower) -> String {
     f.address.clone().unwrap_or_else(|| {
         core.conns
@@ -20,16 +20,16 @@ pub(crate) struct Listed {
     pub port: u16,
     pub state: &'static str,
     pub acked: u64,
-    /// Seconds since it was last heard.
+    /// Seconds since the replica last responded.
     pub lag_s: u64,
-    /// What it is sent on this connection.
+    /// The connection type: `replica`, `main-channel` or `rdb-channel`.
     pub channel: &'static str,
-    /// It follows a durable shard, and is no member of it.
+    /// The replica follows a durable shard without being a member.
     pub is_outside: bool,
 }
 
-/// The replicas of this node: those that follow its stream, in the order in which they have begun
-/// to, or those of its shard.
+/// Lists this node's replicas: first the followers of its stream, in the order in which they
+/// started, then the other data nodes of its shard.
 pub(crate) fn replicas(core: &Core, followers: &Followers) -> Vec<Listed> {
     let now_s = core.now.unix_us / 1_000_000;
     let mut followers: Vec<_> = followers.iter().collect();

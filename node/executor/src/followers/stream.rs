@@ -1,4 +1,4 @@
-//! The stream's name and history, and whether it is kept.
+//! The replication ID and history, and the lifecycle of the backlog.
 
 use super::Followers;
 use super::backlog::Backlog;
@@ -8,7 +8,8 @@ use crate::following::{Following, StreamStart};
 use crate::journal::JournalPos;
 
 impl Followers {
-    /// Keeps the stream from now on. `false`: it is kept already, or there is none.
+    /// Creates the backlog. Returns `false` if it already exists or this node has no stream to
+    /// serve.
     pub(super) fn begin_stream(&mut self, core: &mut Core) -> bool {
         if self.backlog.is_some() {
             return false;
@@ -17,13 +18,14 @@ impl Followers {
         if !is_plain && core.shard.journal.serving().is_none() {
             return false;
         }
-        // The stream begins behind them.
+        // The new stream starts after the uncommitted effects.
         self.uncommitted.clear();
         self.backlog = Some(Backlog::new(core.shard.journal.position().0));
         self.is_new = true;
 
         core.fx.reset_stream();
-        // A new stream needs a new name: whoever knew the old one knows nothing of this.
+        // A new stream needs a new replication ID, so that no replica resumes with an offset from
+        // the old one.
         self.id = core.random_id();
         self.before = None;
         self.pinged_at_ms = core.now.mono_ms();
@@ -34,13 +36,14 @@ impl Followers {
         true
     }
 
-    /// The stream is not kept any more.
+    /// Frees the backlog.
     pub(crate) fn end_stream(&mut self) {
         self.backlog = None;
         self.before = None;
     }
 
-    /// This node's data are those of a stream of another primary.
+    /// Adopts the replication ID and offset of another primary's stream, which this node's data now
+    /// reflects.
     pub(crate) fn adopt_stream(&mut self, core: &mut Core, start: StreamStart) {
         set_position(core, start.offset);
         self.backlog = Some(Backlog::new(start.offset));
@@ -50,7 +53,8 @@ impl Followers {
         self.none_since_ms = core.now.mono_ms();
     }
 
-    /// The stream goes on under another name. Followers come back at once, and learn it.
+    /// Continues the stream under a new replication ID. Followers are disconnected, and learn the
+    /// ID when they reconnect.
     pub(crate) fn rename_stream(&mut self, core: &mut Core, id: String) {
         let offset = core.shard.journal.position().0;
         let id = std::mem::replace(&mut self.id, id);
@@ -60,13 +64,15 @@ impl Followers {
         self.drop_followers(core);
     }
 
-    /// Gives the stream another name, under which no follower can go on.
+    /// Generates a new replication ID and discards the previous one, so that no follower can resync
+    /// partially.
     pub(crate) fn renew_id(&mut self, core: &mut Core) {
         self.id = core.random_id();
         self.before = None;
     }
 
-    /// What this node executes from now on is a history of its own. Whoever has what was before can go on with it.
+    /// Starts a new replication history for this node's own writes. Replicas that share the earlier
+    /// history can still resync partially.
     pub(crate) fn begin_history(&mut self, core: &mut Core) {
         let id = core.random_id();
         if self.is_active() {
@@ -79,7 +85,7 @@ impl Followers {
         self.none_since_ms = core.now.mono_ms();
     }
 
-    /// Closes the connections of all followers.
+    /// Disconnects all followers.
     pub(crate) fn drop_followers(&mut self, core: &mut Core) {
         self.give_up_transfer(core);
         self.expected.clear();
@@ -89,7 +95,7 @@ impl Followers {
         }
     }
 
-    /// Goes on with a stream at this place, where it has selected this database.
+    /// Resumes a stream at `start`, with database `db` selected.
     pub(crate) fn go_on_from(&mut self, core: &mut Core, start: StreamStart, db: u16) {
         self.selected_before = Some(db);
         let id = match core.follows() {
@@ -101,8 +107,8 @@ impl Followers {
         self.before = before;
     }
 
-    /// How much of the primary's stream this replica has, for whoever compares replicas. Sentinel
-    /// has the one with the most take over. So what is here of another history counts as nothing.
+    /// Returns the replication offset that this replica reports. Sentinel promotes the replica with
+    /// the highest offset, so data from an unrelated history is reported as 0.
     pub(crate) fn shown_offset(&self, core: &Core, following: &Following) -> u64 {
         let up = following.primary();
         let is_its = self.is_active() && up.is_some_and(|up| !up.is_unrelated());
@@ -112,10 +118,10 @@ impl Followers {
         }
     }
 
-    /// The name of the stream that this node's data are of.
+    /// Returns the replication ID that this node's data belongs to.
     pub(crate) fn stream_id(&self, core: &Core) -> &str {
-        // In a cluster a node hears whom it follows after its file is loaded. If nothing was
-        // written since, it goes on there.
+        // A cluster node only learns its primary after loading its RDB file. If nothing was written
+        // since, it resumes with the ID from that file.
         let before = self.before.as_ref();
         let is_from_file = self.selected_before.is_some();
         let before =
@@ -123,8 +129,8 @@ impl Followers {
         before.map_or(&self.id, |before| &before.id)
     }
 
-    /// Whether this replica has given its data up for those of its primary, which have not come.
-    /// Should they never come, the RDB file is all that is left.
+    /// Returns whether this replica has discarded its data for a full sync that has not completed.
+    /// If it never completes, the existing RDB file is the only remaining copy.
     pub(crate) fn lacks_data(&self, core: &Core) -> bool {
         core.follows() && !self.is_active() && core.engine.is_empty()
     }

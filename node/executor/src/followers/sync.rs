@@ -1,4 +1,5 @@
-//! A follower asks for the stream, gets it, acknowledges it, and goes.
+//! The lifecycle of a follower: `SYNC` or `PSYNC`, going online, acknowledgements and
+//! disconnection.
 
 use super::{Followers, Stage};
 use crate::connection::{Close, ConnId, ReplyMode};
@@ -8,12 +9,12 @@ use crate::persist::log::AppendOnly;
 use holdfast_raft_log::planted::planted;
 use holdfast_resp::write;
 
-/// For each so many bytes of data a file waits a second for others that need it, too. To send them
-/// takes several.
+/// By default, a transfer is delayed by one second per this many bytes of data, so that other
+/// replicas can share it. Sending that much takes several seconds.
 const BYTES_A_SECOND: u64 = 512 << 20;
 
 impl Followers {
-    /// `SYNC` and `PSYNC`. Returns whether the stream has begun with it.
+    /// Handles `SYNC` and `PSYNC`. Returns whether this created the backlog.
     pub(crate) fn follow(
         &mut self,
         core: &mut Core,
@@ -53,7 +54,8 @@ impl Followers {
         has_begun
     }
 
-    /// Sends a follower what it has missed, if that is still there.
+    /// Accepts a partial resync if the backlog still has the requested offset. Returns whether it
+    /// did.
     fn goes_on(&mut self, core: &mut Core, id: ConnId, name: &[u8], offset: i64) -> bool {
         let wanted = u64::try_from(offset).ok().and_then(|n| n.checked_sub(1));
         let (Some(from), Some(backlog)) = (wanted, &self.backlog) else {
@@ -108,15 +110,16 @@ impl Followers {
             None => (Stage::Online, Some(from)),
         };
         if let Some(client) = file_client {
-            // From now on the stream is kept for this connection.
+            // The main connection now retains the backlog.
             self.expected.remove(&client);
         }
-        // Its line stands already.
+        // The `+CONTINUE` line is already in the output buffer.
         suppress_replies(core, id);
         true
     }
 
-    /// Whether followers wait for a file, and no more need be waited for that could share it.
+    /// Returns whether followers are waiting for an RDB file and the delay for others to join has
+    /// passed.
     pub(crate) fn is_transfer_due(
         &self,
         core: &Core,
@@ -124,8 +127,8 @@ impl Followers {
         following: &Following,
     ) -> bool {
         if log.awaits_base(core) && !following.is_copy(core) && !log.base_has_failed() {
-            // Clients' writes wait for the base. Each of its steps would give keys to this file as
-            // well, and the slowest follower would decide how long they wait.
+            // Client writes are waiting for the AOF base file. Each of its steps would also hand
+            // keys to this transfer, so the slowest follower would determine how long they wait.
             return false;
         }
         let waiting = self.all.values();
@@ -133,9 +136,9 @@ impl Followers {
         let Some(first_s) = waiting.clone().map(|f| f.acked_at_s).min() else {
             return false;
         };
-        // Whoever comes a moment later has to wait until this file is sent. When a primary is back,
-        // all of its replicas come within a second or two. Where there is little data, that is no
-        // reason to wait.
+        // A replica that arrives just after the start must wait for the whole transfer, and after a
+        // primary's outage all replicas reconnect within a second or two. With a small dataset that
+        // costs little, so the default delay scales with the data size.
         let most_s = core.config.size("repl-diskless-sync-delay") as u64;
         let delay_s = match core.config.is_given("repl-diskless-sync-delay") {
             true => most_s,
@@ -143,13 +146,13 @@ impl Followers {
         };
         let enough = core.config.size("repl-diskless-sync-max-replicas");
         let now_s = core.now.unix_us / 1_000_000;
-        // If the clock was put back since, it would be long before it says that the time is over.
+        // If the wall clock has stepped backwards, do not wait for it to catch up.
         let was_put_back = now_s < first_s;
         was_put_back || now_s - first_s >= delay_s || enough > 0 && waiting.count() >= enough
     }
 
-    /// Sends the follower the stream from `from` on.
-    /// `false`: it does not want the stream, or cannot have it.
+    /// Starts streaming to a follower from offset `from`. Returns `false` if it does not want the
+    /// stream or the offset is unavailable.
     pub(super) fn put_online(&mut self, core: &mut Core, id: ConnId, from: u64) -> bool {
         let now_s = core.now.unix_us / 1_000_000;
         if self.all.get(&id).is_some_and(|f| f.rdb_only) {
@@ -160,19 +163,19 @@ impl Followers {
             return false;
         };
         if from < backlog.start() || from > backlog.end() {
-            // It had asked for the file alone, and has changed its mind.
+            // The follower first requested only the file, so the backlog was not retained for it.
             core.close_client(id, Close::Now);
             return false;
         }
         follower.stage = Stage::Online;
-        // Not now: the command under way may be its own, whose replies are not sent.
+        // Defer sending: the current command may be the follower's own, whose output is discarded.
         follower.given = Some(from);
         follower.acked_at_s = now_s;
         tracing::info!("Synchronization with replica succeeded");
         true
     }
 
-    /// `REPLCONF ACK`. Returns whether the follower gets the stream from now on.
+    /// Handles `REPLCONF ACK`. Returns whether the follower has just gone online.
     pub(crate) fn note_ack(
         &mut self,
         core: &mut Core,
@@ -198,7 +201,7 @@ impl Followers {
         is_online
     }
 
-    /// `WAIT` counts by the journal.
+    /// Passes the acknowledged offsets to the journal, which `WAIT` consults.
     fn tell_acks(&self, core: &mut Core) {
         let acks = self
             .all
@@ -211,7 +214,7 @@ impl Followers {
         }
     }
 
-    /// The connection is gone.
+    /// Removes a follower after its connection has closed.
     pub(crate) fn forget_follower(&mut self, core: &mut Core, id: ConnId) {
         if let Some(gone) = self.all.remove(&id) {
             if gone.stage != Stage::Handshake
@@ -230,7 +233,7 @@ impl Followers {
     }
 }
 
-/// What the connection's commands say from now on is not sent; what is in its buffer is.
+/// Suppresses all further replies on the connection. Output that is already buffered is still sent.
 fn suppress_replies(core: &mut Core, id: ConnId) {
     core.current.note_push();
     if let Some(c) = core.conns.get_mut(id) {

@@ -1,4 +1,5 @@
-//! The file that a follower is sent first: made of a snapshot, packed on another thread, for all that wait for one of its kind.
+//! RDB transfers for full synchronization. The file is generated from a snapshot, encoded on
+//! another thread, and shared by all waiting followers that need the same kind of file.
 
 use super::{Followers, Stage};
 use crate::connection::ConnId;
@@ -9,20 +10,20 @@ use crate::persist::Persistence;
 use crate::persist::save::{Keys, Saving, end_snapshot, keys_allowed_in};
 use holdfast_rdb::RdbVersion;
 
-/// While a follower has more than this still to be written, it gets no more.
+/// The transfer pauses while any follower has this much pending output.
 const PENDING_BYTES_MAX: usize = 512 << 10;
 
-/// A file on its way.
+/// An RDB transfer in progress.
 pub(crate) struct Transfer {
     saving: Saving,
     to: Vec<ConnId>,
-    /// The offset behind which the stream goes on.
+    /// The replication offset of the snapshot, from which the stream continues.
     at: u64,
-    /// It ends with a mark instead of having its length in front.
+    /// The file ends with an EOF marker instead of having a length prefix.
     marked: bool,
     outcome: Option<Result<(), String>>,
     nudged_at_ms: u64,
-    /// When bytes could be handed to all of them, or there were none.
+    /// The last time at which every recipient had buffer capacity.
     flowed_at_ms: u64,
 }
 
@@ -40,19 +41,19 @@ impl Transfer {
     }
 }
 
-/// A file that is about to be begun.
+/// The parameters of a transfer that is about to start.
 pub(crate) struct TransferPlan {
     pub version: RdbVersion,
     pub keys: Keys,
     to: Vec<ConnId>,
     marked: bool,
-    /// It goes over file channels.
+    /// The file is sent over dual-channel file connections.
     dual: bool,
     at: u64,
 }
 
 impl Followers {
-    /// The next file, if a follower waits for one.
+    /// Plans the next transfer, if a follower is waiting for one.
     pub(crate) fn plan_transfer(
         &self,
         core: &mut Core,
@@ -63,19 +64,20 @@ impl Followers {
         let has_expiring_fields = databases.any(|db| core.engine.expiring_hashes_len(db) > 0);
         let kind = |f: &super::Follower| {
             let version = match (f.takes_eof_mark, f.version) {
-                // A backup tool such as `valkey-cli --rdb` stores the file without reading it. It
-                // gets an older version, which more servers load, only if that can hold the data.
+                // A backup tool such as `valkey-cli --rdb` stores the file without parsing it. It
+                // gets an older, more widely loadable version only if that version can represent
+                // the data.
                 (true, 0) if has_expiring_fields && !f.is_replica() && !f.without_keys => {
                     RdbVersion::V80
                 }
-                // Redis does not say its version, nor does Valkey 7.2: it is taken for Redis 7.0.
+                // Neither Redis nor Valkey 7.2 reports its version, so assume Redis 7.0.
                 (true, 0) if !f.rdb_only => RdbVersion::V10,
                 (true, said) if said < 9 << 16 => RdbVersion::V11,
                 _ => RdbVersion::V80,
             };
             let keys = match f.without_keys {
                 true => Keys::None,
-                // A plain `SYNC` may be for a backup.
+                // A bare `SYNC` may be a backup, so it gets `Keys::Own` too.
                 false if is_durable && !f.rdb_only && !f.silent => Keys::Left,
                 false => Keys::Own,
             };
@@ -115,7 +117,7 @@ impl Followers {
         Some((plan, request))
     }
 
-    /// The snapshot for a file has begun.
+    /// Starts a transfer once its snapshot has begun.
     pub(crate) fn begin_transfer(
         &mut self,
         core: &mut Core,
@@ -133,10 +135,10 @@ impl Followers {
         if std::mem::take(&mut self.is_new)
             && let Some(backlog) = &mut self.backlog
         {
-            // This is the first place that anybody knows.
+            // This is the first offset announced to any follower, so earlier bytes are not needed.
             backlog.trim(0, None);
         }
-        // The follower has no database selected.
+        // Emit `SELECT` again, since the follower has no database selected.
         core.fx.reset_stream();
         let line = format!("+FULLRESYNC {} {at}\r\n", self.id);
         for id in &to {
@@ -174,7 +176,7 @@ impl Followers {
         });
     }
 
-    /// It cannot begin.
+    /// Disconnects the followers of a transfer that failed to start.
     pub(crate) fn refuse_transfer(&mut self, core: &mut Core, plan: TransferPlan, e: &str) {
         tracing::warn!("BGSAVE for replication failed: {e}");
         for id in plan.to {
@@ -183,7 +185,7 @@ impl Followers {
         }
     }
 
-    /// Goes on with the file. Returns whether a follower gets the stream from now on.
+    /// Advances the transfer. Returns whether a follower has just gone online.
     pub(crate) fn transfer_turn(&mut self, core: &mut Core, persist: &mut Persistence) -> bool {
         let now = core.now.mono_ms();
         let timeout_ms = core.config.size("repl-timeout") as u64 * 1000;
@@ -196,14 +198,15 @@ impl Followers {
         let followers = &self.all;
         t.to.retain(|id| followers.contains_key(id));
         if t.to.is_empty() {
-            // Valkey's words for this, on one connection and on two.
+            // This combines Valkey's log messages for single- and dual-channel sync.
             tracing::warn!(
                 "Background RDB transfer error: Diskless rdb transfer, last replica dropped, killing fork child."
             );
             let gone = self.transfer.take();
             let is_own = persist.is_enabled() && !core.config.yes("repl-diskless-sync");
             if is_own && persist.has_points() {
-                // In Valkey this file is the server's own as well, and is finished.
+                // In Valkey, a disk-based transfer also produces the server's own RDB file and runs
+                // to completion, so schedule a save.
                 persist.schedule();
             }
             end_snapshot(core, gone.map(|t| t.saving));
@@ -225,7 +228,8 @@ impl Followers {
             });
             if !room {
                 if now.saturating_sub(t.flowed_at_ms) > timeout_ms {
-                    // It keeps the others from their file, and the snapshot in memory.
+                    // A stalled follower blocks the other recipients and keeps the snapshot in
+                    // memory.
                     stuck.extend(t.to.iter().filter(|id| {
                         let c = core.conns.get(**id);
                         c.is_some_and(|c| c.out.pending_bytes() >= PENDING_BYTES_MAX)
@@ -248,7 +252,7 @@ impl Followers {
             }
         }
         if !progress && !t.marked && now.saturating_sub(t.nudged_at_ms) >= 1000 {
-            // Empty lines say that we are alive, until the length comes.
+            // Send newlines as keepalives until the length prefix is ready.
             t.nudged_at_ms = now;
             if !t.saving.has_given_bytes() {
                 for id in &t.to {
@@ -277,18 +281,18 @@ impl Followers {
         is_online
     }
 
-    /// Gives up the file under way: whoever gets it has to ask again.
+    /// Aborts the transfer in progress. Its recipients must request a new sync.
     pub(crate) fn give_up_transfer(&mut self, core: &mut Core) {
         self.fail_transfer(core, "this node's data was replaced by its shard's");
     }
 
-    /// All keys are gone. A file that is still to get many of them would keep them in memory, only
-    /// for its replicas to delete them.
+    /// Aborts an unfinished transfer after all keys were flushed. It would keep the old keys in
+    /// memory only for the replicas to delete them again.
     pub(crate) fn end_transfer_of_flushed(&mut self, core: &mut Core) {
         self.give_up_unfinished_transfer(core, "all keys were deleted meanwhile");
     }
 
-    /// Gives up the file under way if it has yet to get keys.
+    /// Aborts the transfer in progress if its snapshot has not yet received all keys.
     pub(crate) fn give_up_unfinished_transfer(&mut self, core: &mut Core, why: &str) {
         let transfer = self.transfer.as_ref();
         if transfer.is_some_and(|t| !t.saving.has_all_keys()) {
@@ -302,7 +306,7 @@ impl Followers {
         }
     }
 
-    /// Returns whether a follower gets the stream from now on.
+    /// Finishes a transfer. Returns whether a follower has just gone online.
     fn end_transfer(&mut self, core: &mut Core, t: Transfer, outcome: Result<(), String>) -> bool {
         let Transfer {
             saving,
@@ -331,7 +335,8 @@ impl Followers {
             if !marked {
                 is_online |= self.put_online(core, id, at);
             } else if let Some(f) = self.get_mut(id) {
-                // It looks for the mark in the last bytes that it has: nothing may come behind them before it has seen it.
+                // The follower looks for the EOF marker at the end of its input, so nothing may be
+                // sent until it acknowledges the file.
                 f.stage = Stage::Ending(at);
                 f.acked_at_s = now_s;
                 if f.rdb_only {

@@ -1,9 +1,9 @@
-//! What a replica keeps of the stream while it receives and loads the file that this goes on
-//! behind.
+//! Accounting for the replication stream that a replica buffers while it receives and loads the
+//! preceding RDB file.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How much that is. The link to the primary has the bytes themselves.
+/// Counters for the buffered stream. The bytes themselves are held by the link to the primary.
 #[derive(Debug, Default)]
 pub struct Ahead {
     bytes: AtomicU64,
@@ -12,17 +12,17 @@ pub struct Ahead {
 }
 
 impl Ahead {
-    /// Bytes that are not executed yet.
+    /// Returns the number of buffered bytes not yet executed.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The most that there were in the last synchronization.
+    /// Returns the peak buffer size during the last synchronization.
     pub fn peak_bytes(&self) -> u64 {
         self.peak_bytes.load(Ordering::Relaxed)
     }
 
-    /// Pieces that were freed by another thread, since nobody needed them any more.
+    /// Returns the number of discarded chunks that were freed on another thread.
     pub fn freed_pieces(&self) -> u64 {
         self.freed_pieces.load(Ordering::Relaxed)
     }
@@ -32,19 +32,19 @@ impl Ahead {
         self.peak_bytes.store(0, Ordering::Relaxed);
     }
 
-    /// So many have come.
+    /// Records that `bytes` more have been buffered.
     pub fn add(&self, bytes: usize) {
         let before = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let now = before + bytes as u64;
         self.peak_bytes.fetch_max(now, Ordering::Relaxed);
     }
 
-    /// So many are left.
+    /// Sets the number of bytes still buffered.
     pub fn set(&self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// So many pieces are freed elsewhere.
+    /// Records chunks handed to another thread to be freed.
     pub fn note_freed(&self, pieces: usize) {
         self.freed_pieces
             .fetch_add(pieces as u64, Ordering::Relaxed);

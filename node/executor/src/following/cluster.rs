@@ -1,4 +1,5 @@
-//! A node of a cluster under `durability async`: the cluster says whom it follows, and when writes wait for a takeover.
+//! Replication on a cluster node under `durability async`. The cluster determines the node's
+//! primary and when writes pause for a failover.
 
 use super::Following;
 use crate::core::control::ToControl;
@@ -10,7 +11,7 @@ use holdfast_resp::parse_i64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// What the control thread reads of this node's data and their stream.
+/// Replication state that the executor publishes for the control thread.
 #[derive(Debug, Default)]
 pub struct StreamFacts {
     offset: AtomicU64,
@@ -21,30 +22,32 @@ pub struct StreamFacts {
 }
 
 impl StreamFacts {
-    /// Bytes of the stream that this node has, or has written itself. 0: its data are of no stream,
-    /// or not yet.
+    /// Returns the replication offset that this node has received or written, or 0 if its data does
+    /// not belong to a stream yet.
     pub fn offset(&self) -> u64 {
         self.offset.load(Ordering::Acquire)
     }
 
-    /// Grows whenever something comes from the primary. 0: nothing ever did.
+    /// Returns a counter that increases whenever data arrives from the primary. 0 means that none
+    /// ever has.
     pub fn heard(&self) -> u64 {
         self.heard.load(Ordering::Acquire)
     }
 
-    /// A replica's data are those of a stream. It is at 0 until the primary sends something.
+    /// Returns whether the replica's data belongs to a stream. The offset may still be 0 until the
+    /// primary sends something.
     pub fn has_data(&self) -> bool {
         self.has_data.load(Ordering::Acquire)
     }
 
-    /// The primary's stream comes, and clients could write here at once if this node took the
-    /// primary's place.
+    /// Returns whether the link to the primary is up and this node could accept writes immediately
+    /// if promoted.
     pub fn can_take_over(&self) -> bool {
         self.can_take_over.load(Ordering::Acquire)
     }
 
-    /// The primary's file has come as a whole, and is being loaded. It is given up if this node
-    /// becomes a primary.
+    /// Returns whether the primary's RDB file has been fully received and is being loaded.
+    /// Promotion would abort the load.
     pub fn is_loading(&self) -> bool {
         self.is_loading.load(Ordering::Acquire)
     }
@@ -58,24 +61,25 @@ impl StreamFacts {
     }
 }
 
-/// Writes wait, since a replica wants to take over (`CLUSTER FAILOVER`).
+/// A write pause on the primary while a replica takes over (`CLUSTER FAILOVER`).
 #[derive(Debug)]
 pub(crate) struct Takeover {
-    /// What `CLIENT PAUSE` has asked for.
+    /// The `CLIENT PAUSE` to restore afterwards.
     pub pause: Option<Pause>,
     until_ms: u64,
-    /// Slots that went to other nodes meanwhile. Their keys go when it is over.
+    /// Slots lost to other nodes during the pause. Their keys are deleted when it ends.
     lost: SlotSet,
 }
 
 impl Takeover {
-    /// The stream must not go on, and the replica deletes these keys itself if it takes over.
+    /// Defers deleting the keys of `slots`. The replication offset must not advance during the
+    /// pause, and the replica deletes these keys itself if it takes over.
     pub(crate) fn loses_later(&mut self, slots: &SlotSet) {
         self.lost.extend(slots);
     }
 }
 
-/// A command that is kept.
+/// Copies a command's arguments into owned buffers.
 pub(crate) fn owned(argv: &[&[u8]]) -> Vec<Bytes> {
     let words = argv.iter().map(|word| Bytes::copy_from_slice(word));
     words.collect()
@@ -86,14 +90,15 @@ impl Following {
         self.stream_facts = Some(facts);
     }
 
-    /// The primary's stream is there.
+    /// Records activity on the primary's stream.
     pub(super) fn note_heard(&self) {
         if let Some(facts) = &self.stream_facts {
             facts.heard.fetch_add(1, Ordering::Release);
         }
     }
 
-    /// Writes wait until then. `pause`: what `CLIENT PAUSE` has asked for.
+    /// Records a failover write pause that lasts until `until_ms`. `pause` is the `CLIENT PAUSE` to
+    /// restore afterwards.
     pub(crate) fn begin_takeover(&mut self, pause: Option<Pause>, until_ms: u64, lost: SlotSet) {
         self.takeover = Some(Box::new(Takeover {
             pause,
@@ -102,7 +107,8 @@ impl Following {
         }));
     }
 
-    /// Ends a takeover. Returns what `CLIENT PAUSE` has asked for, and the slots that were lost.
+    /// Ends the failover pause. Returns the `CLIENT PAUSE` to restore and the slots lost in the
+    /// meantime.
     pub(crate) fn take_takeover(&mut self) -> Option<(Option<Pause>, SlotSet)> {
         let takeover = self.takeover.take()?;
         Some((takeover.pause, takeover.lost))
@@ -114,7 +120,7 @@ impl Following {
     }
 }
 
-/// What followers are told with the file of which slots are open.
+/// Encodes the open (migrating or importing) slots for the RDB file that is sent to replicas.
 pub(crate) fn open_slots_text(core: &Core) -> Option<String> {
     let routing = core
         .shard
@@ -131,8 +137,10 @@ pub(crate) fn open_slots_text(core: &Core) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// The same, read. What the file does not name is not open at the primary, whatever this node
-/// has heard before. A Valkey keeps such slots open.
+/// Parses the output of `open_slots_text` and sends it to the control thread.
+///
+/// A slot that the file does not list is not open on the primary, regardless of what this node knew
+/// before. Valkey instead keeps such slots open.
 pub(crate) fn take_open_slots(core: &mut Core, text: &[u8]) {
     if core.settings.mode != NodeMode::Cluster {
         return;
@@ -157,7 +165,7 @@ pub(crate) fn take_open_slots(core: &mut Core, text: &[u8]) {
     });
 }
 
-/// The primary has executed a command that concerns the cluster.
+/// Forwards a cluster command from the primary's stream to the control thread.
 pub(crate) fn hand_to_cluster(core: &mut Core, argv: &[&[u8]]) {
     core.control.send(ToControl::OfPrimary(owned(argv)));
 }

@@ -38,7 +38,7 @@ impl LinkFailure {
         state.failed_loads
     }
 
-    /// Forgets all failures, once the link is up.
+    /// Clears all recorded failures. Called once the link is up.
     pub fn clear(&self) {
         *self.state() = State::default();
     }
@@ -47,7 +47,7 @@ impl LinkFailure {
     pub fn write_info(&self, out: &mut String) {
         let state = self.state();
         if !state.reason.is_empty() {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(
                 out,
                 "master_link_last_error:{}\r\nmaster_sync_failed_loads:{}\r\n",

@@ -1,30 +1,30 @@
-//! `FAILOVER`: a primary under `durability async` gives its leadership to one of its followers, and
-//! follows that from then on. Nothing is lost: writes wait until the follower has everything.
+//! `FAILOVER` under `durability async`: the primary promotes one of its replicas and becomes a
+//! replica of it. No data is lost, because writes are paused until the target has caught up.
 
 use super::Following;
 use crate::core::{Core, Pause};
 
-/// The follower that is to be the primary.
+/// Host and port of the replica to promote.
 pub(crate) type Target = (String, u16);
 
-/// A handover under way.
+/// A `FAILOVER` in progress.
 #[derive(Debug)]
 pub(crate) struct Handover {
-    /// `None`: whoever has everything first.
+    /// `None` selects the first replica to catch up.
     target: Option<Target>,
     until_ms: Option<u64>,
-    /// When the time is over it happens all the same.
+    /// Fail over even if the timeout expires (`FORCE`).
     is_forced: bool,
-    /// This node follows the target already, which has yet to accept that.
+    /// This node already replicates the target, which has yet to accept the promotion.
     is_under_way: bool,
-    /// The target may have lacked writes by then.
+    /// The failover was forced, so the target may be missing writes.
     is_lossy: bool,
-    /// What `CLIENT PAUSE` has asked for.
+    /// The `CLIENT PAUSE` to restore afterwards.
     pause: Option<Pause>,
 }
 
 impl Handover {
-    /// As `INFO` has it.
+    /// Returns the failover state as shown in `INFO`.
     pub fn word(&self) -> &'static str {
         match self.is_under_way {
             true => "failover-in-progress",
@@ -32,12 +32,13 @@ impl Handover {
         }
     }
 
-    /// What `CLIENT PAUSE` has asked for, while writes wait anyhow.
+    /// Returns the saved `CLIENT PAUSE`, so that clients can change it while the failover pauses
+    /// writes.
     pub fn pause_of_clients(&mut self) -> &mut Option<Pause> {
         &mut self.pause
     }
 
-    /// Its target, for the log.
+    /// Describes the target for log messages.
     pub fn name(&self) -> String {
         match &self.target {
             Some((host, port)) => format!("{host}:{port}"),
@@ -45,7 +46,7 @@ impl Handover {
         }
     }
 
-    /// Whether this node follows the target already.
+    /// Returns whether this node already replicates the target.
     pub fn is_under_way(&self) -> bool {
         self.is_under_way
     }
@@ -54,14 +55,15 @@ impl Handover {
         self.until_ms.is_some_and(|at| at <= now_ms)
     }
 
-    /// Whether it happens all the same when it is late.
+    /// Returns whether the failover proceeds even if the timeout expires.
     pub fn is_forced(&self) -> bool {
         self.is_forced
     }
 }
 
 impl Following {
-    /// Writes wait from now on. `pause`: what `CLIENT PAUSE` has asked for.
+    /// Records the start of a failover, during which writes are paused. `pause` is the
+    /// `CLIENT PAUSE` to restore afterwards.
     pub(crate) fn begin_handover(
         &mut self,
         core: &Core,
@@ -83,21 +85,23 @@ impl Following {
         self.handover = Some(Box::new(handover));
     }
 
-    /// The target has accepted, or it is given up.
+    /// Ends the failover and its write pause, after the target has accepted or the failover was
+    /// aborted.
     pub(crate) fn end_handover(&mut self, core: &mut Core) {
         if let Some(handover) = self.handover.take() {
             core.end_own_pause(handover.pause);
         }
     }
 
-    /// Whether the target, whose stream is at offset `at`, lacks writes that it had when it was
+    /// Returns whether the target, now at offset `at`, is missing writes that it had when it was
     /// chosen.
     pub(crate) fn is_target_behind(&self, core: &Core, at: u64) -> bool {
         let handover = self.handover.as_deref();
         handover.is_some_and(|handover| !handover.is_lossy) && at < core.shard.journal.position().0
     }
 
-    /// Whom this node follows from now on, if any. `level`: the followers that have everything.
+    /// Chooses the replica to promote, if one is ready. `level` lists the replicas that have caught
+    /// up.
     pub(crate) fn choose_target(&mut self, level: Vec<Target>, is_late: bool) -> Option<Target> {
         let mut level = level.into_iter();
         let handover = self.handover.as_deref()?;
@@ -112,7 +116,8 @@ impl Following {
             Some(target) => level.find(|known| known == target),
             None => level.next(),
         };
-        // They say how far they are every second. To ask would move the stream's end.
+        // If none is ready, wait: replicas report their offset every second, and requesting an ack
+        // would advance the stream.
         let (host, port) = target?;
         if !is_late {
             tracing::info!("Failover target {host}:{port} is synced, failing over.");

@@ -1,4 +1,4 @@
-//! The link to the primary: what it connects to, and how far it is.
+//! The replication link to the primary: its connection parameters and state transitions.
 
 use super::logged::logged_file;
 use super::own::OwnKeys;
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts the bytes of a primary's file as they come.
+/// Counts the bytes of a primary's RDB file as they arrive.
 #[derive(Debug)]
 pub struct FileCount {
     file: Arc<AtomicU64>,
@@ -22,12 +22,12 @@ pub struct FileCount {
 }
 
 impl FileCount {
-    /// How many are here of this file.
+    /// Returns the bytes of this file received so far.
     pub fn bytes(&self) -> u64 {
         self.file.load(Ordering::Relaxed)
     }
 
-    /// So many more are here.
+    /// Records `bytes` more received bytes.
     pub fn add(&self, bytes: usize) {
         for count in [&self.file, &self.all] {
             count.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -35,47 +35,47 @@ impl FileCount {
     }
 }
 
-/// What a link is to do.
+/// The parameters for one connection attempt to the primary.
 #[derive(Clone)]
 pub struct LinkPlan {
     pub host: String,
-    /// Its port for clients.
+    /// The primary's client port.
     pub port: u16,
-    /// `primaryuser`
+    /// The `primaryuser` directive.
     pub user: Option<String>,
-    /// `primaryauth`
+    /// The `primaryauth` directive.
     pub password: Option<String>,
-    /// What the primary is told of where this node is.
+    /// The port that this node announces to the primary.
     pub announced_port: u16,
-    /// As above, if it is not what the primary sees.
+    /// The IP address to announce, if it differs from the one that the primary sees.
     pub announced_ip: Option<String>,
-    /// This node's name, in a cluster.
+    /// This node's ID, in a cluster.
     pub node: Option<String>,
-    /// The primary's name there. Another server may have its address by now.
+    /// The primary's cluster node ID, since another server may have taken over its address.
     pub primary: Option<String>,
-    /// The stream that this node knows; `?` for none.
+    /// The replication ID to request, or `?` if there is none.
     pub stream: String,
-    /// The offset of the next byte of it, counted from 1; -1 for none.
+    /// The 1-based offset of the next byte to request, or -1 if there is none.
     pub next: i64,
-    /// The primary is to become a replica of this node.
+    /// Ask the other server to take over as primary (`PSYNC FAILOVER`).
     pub takes_over: bool,
-    /// The primary's file may come on another connection than the stream.
+    /// Allow dual-channel sync, where the RDB file arrives on a separate connection.
     pub dual_channel: bool,
-    /// How much of the stream has come before the file is loaded.
+    /// Counters for the stream that is buffered until the RDB file is loaded.
     pub ahead: Arc<Ahead>,
-    /// With more than so many bytes of it nothing more is read until then. 0: no limit.
+    /// Size of that buffer above which reading stops until the file is loaded. 0 means no limit.
     pub ahead_bytes_max: usize,
-    /// Where the link records why it has failed.
+    /// Where the link records its failures.
     pub failure: Arc<LinkFailure>,
-    /// The primary is given up when it is silent for so many milliseconds. It may change.
+    /// Inactivity timeout for the primary, in milliseconds. May change at run time.
     pub timeout_ms: Arc<AtomicU64>,
-    /// How the primary's file is loaded.
+    /// How to load the primary's RDB file.
     pub load: LoadWay,
-    /// Where it is kept: its last name, and the one until it is whole.
+    /// The final and the temporary path of the file.
     pub file: [PathBuf; 2],
-    /// How it is read.
+    /// Options for reading the file.
     pub request: LoadRequest,
-    /// What the primary sends goes into the log of this node's shard.
+    /// Data from the primary is written to the log of this node's durable shard.
     pub is_logged: bool,
 }
 
@@ -88,18 +88,18 @@ impl fmt::Debug for LinkPlan {
     }
 }
 
-/// `repl-diskless-load`, and what it comes to for the data that are there.
+/// How a primary's RDB file is loaded, derived from `repl-diskless-load` and the current dataset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoadWay {
-    /// The file is received first. The data that are there are served until it is whole.
+    /// Receive the file to disk first, serving the old data until it is complete.
     FromDisk,
-    /// It is loaded as it comes. What was there is gone when it begins.
+    /// Flush the old data, then load the file as it arrives.
     AsItComes,
-    /// It is loaded as it comes, beside the data that are there. These are served meanwhile.
+    /// Load the file as it arrives into a separate dataset, serving the old data meanwhile.
     Beside,
 }
 
-/// The port at which clients reach this node.
+/// Returns the port at which clients reach this node.
 fn announced_port(config: &Config) -> u16 {
     let announced = config.int("replica-announce-port");
     let own = match config.yes("tls-replication") && config.int("tls-port") > 0 {
@@ -115,24 +115,24 @@ impl Following {
         self.upstream.as_deref_mut().filter(|up| up.link == link)
     }
 
-    /// The primary, if this is the number of the present link.
+    /// Returns the primary if `link` is the number of the current link.
     pub(crate) fn link(&self, link: u64) -> Option<&Upstream> {
         self.primary().filter(|up| up.link == link)
     }
 
-    /// Has no primary any more, and ends the link.
+    /// Removes and returns the primary, and closes the link.
     pub(super) fn unlink(&mut self, core: &mut Core) -> Option<Box<Upstream>> {
         let up = self.upstream.take()?;
         core.control.send(ToControl::Follow(None));
         Some(up)
     }
 
-    /// The same. Returns whether there was one.
+    /// Like `unlink`, but only returns whether there was a primary.
     pub(crate) fn drop_primary(&mut self, core: &mut Core) -> bool {
         self.unlink(core).is_some()
     }
 
-    /// Has the control thread make the link, unless that has been done.
+    /// Asks the control thread to establish the link, unless it has already been asked.
     pub(crate) fn begin_link(&mut self, core: &mut Core) {
         let Some(up) = self.upstream.as_deref_mut().filter(|up| !up.begun) else {
             return;
@@ -144,7 +144,8 @@ impl Following {
         }
     }
 
-    /// Gives up the link. The next one has another number. Returns whether it was connected.
+    /// Abandons the current link and assigns a new number to the next one. Returns whether it was
+    /// connected, or `None` if no link had been started.
     pub(crate) fn end_link(&mut self, core: &mut Core) -> Option<bool> {
         let link = self.links + 1;
         let up = self.upstream.as_deref_mut().filter(|up| up.begun)?;
@@ -158,8 +159,11 @@ impl Following {
         Some(was_up)
     }
 
-    /// What a link is to connect to now. `own_stream`: the stream that the data are of, if any.
-    /// `temporary`: the name of the primary's file until it is whole. `request`: how it is read.
+    /// Builds the plan for a connection attempt.
+    ///
+    /// `own_stream` is the replication ID of the local data, if any. `temporary` is the path for
+    /// the primary's RDB file while it is incomplete, and `request` holds the options for reading
+    /// it.
     pub(crate) fn plan_link(
         &mut self,
         core: &mut Core,
@@ -172,7 +176,7 @@ impl Following {
         let client = (core.new_client_id(), core.now.unix_ms());
         let now_ms = core.now.mono_ms();
         let file = match core.settings.mode.is_durable() {
-            // A backup may have the other name.
+            // Do not use `dbfilename`, which may hold a backup.
             true => logged_file(core),
             false => core.config.path(core.config.get("dbfilename")),
         };
@@ -182,7 +186,8 @@ impl Following {
         let next = core.shard.journal.position().0 as i64 + 1;
 
         let is_logged = core.settings.mode.is_durable();
-        // To the primary of a durable shard this node is an unrelated server.
+        // The external primary of a durable shard is not part of this node's cluster, so send no
+        // node IDs.
         let routing = core.shard.routing.as_deref().filter(|_| !is_logged);
         let up = self.upstream.as_deref_mut().filter(|up| up.link == link)?;
         up.stage = Stage::Connecting;
@@ -199,7 +204,7 @@ impl Following {
         up.asked = Some((stream.clone(), next));
         let text = |name: &str| Some(core.config.get(name).to_owned()).filter(|t| !t.is_empty());
         let load = match core.config.get("repl-diskless-load") {
-            // It is read through before the log takes any of it.
+            // The whole file is validated before any of it is written to the log.
             _ if is_logged => LoadWay::FromDisk,
             "swapdb" => LoadWay::Beside,
             "flush-before-load" => LoadWay::AsItComes,
@@ -233,13 +238,13 @@ impl Following {
         })
     }
 
-    /// `repl-timeout`, for the link.
+    /// Publishes `repl-timeout` to the link.
     pub(crate) fn set_link_timeout(&self, core: &Core) {
         let ms = core.config.size("repl-timeout") as u64 * 1000;
         self.link_timeout_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// A link has come so far. Returns whether it is still wanted.
+    /// Records that a link has reached `stage`. Returns whether the link is still current.
     pub(crate) fn note_link(&mut self, core: &Core, link: u64, stage: Stage) -> bool {
         let now_ms = core.now.mono_ms();
         let Some(up) = self.linked(link) else {
@@ -253,7 +258,7 @@ impl Following {
         true
     }
 
-    /// The primary has told whether it is a Redis.
+    /// Records whether the primary is a Redis server.
     pub(crate) fn note_kind(&mut self, link: u64, is_redis: bool) {
         if let Some(up) = self.linked(link) {
             up.is_redis = is_redis;
@@ -268,7 +273,7 @@ impl Following {
         }
     }
 
-    /// The connection is gone, or could not be made.
+    /// Handles a lost connection or a failed connection attempt.
     pub(crate) fn on_link_down(&mut self, core: &mut Core, link: u64) {
         let now_ms = core.now.mono_ms();
         let Some(up) = self.linked(link) else { return };
@@ -279,11 +284,12 @@ impl Following {
         up.is_named = false;
         let mut will = up.stream.take_will();
         if !will.is_empty() {
-            // The cluster may know by now that another node has taken its place.
+            // Identify the old primary, since the cluster may already know that another node has
+            // replaced it.
             will.push(up.host.clone().into());
             will.push(up.port.to_string().into());
         }
-        // A command that was cut off comes again.
+        // Discard any partial command. The primary will resend it.
         up.stream.restart();
         self.drop_long_keys(core);
         if !will.is_empty() {
@@ -291,12 +297,12 @@ impl Following {
         }
     }
 
-    /// The stream and the offset that a link has asked for.
+    /// Takes the replication ID and offset that a link requested.
     pub(crate) fn take_asked(&mut self, link: u64) -> Option<(String, i64)> {
         self.linked(link)?.asked.take()
     }
 
-    /// The primary goes on where this node is.
+    /// Records that the primary accepted a partial resync.
     pub(crate) fn note_continued(&mut self, link: u64) {
         if let Some(up) = self.linked(link) {
             up.down_since_ms = None;
@@ -305,7 +311,8 @@ impl Following {
         }
     }
 
-    /// The primary's file is about to come. Returns where to count its bytes.
+    /// Records the start of a full sync. Returns the counter for the received bytes of the RDB
+    /// file.
     pub(crate) fn begin_sync(
         &mut self,
         core: &Core,
@@ -326,21 +333,22 @@ impl Following {
         Some(FileCount { file, all })
     }
 
-    /// Whether the primary's file has the name under which this node saves.
-    /// Returns whether the link is still wanted.
+    /// Records whether the primary's RDB file is stored under this node's own save file name.
+    /// Returns whether the link is still current.
     pub(crate) fn note_named(&mut self, link: u64, is_named: bool) -> bool {
         self.linked(link).map(|up| up.is_named = is_named).is_some()
     }
 
-    /// Whether a save would take the place of a primary's file that is still to be loaded.
+    /// Returns whether a save would overwrite a primary's RDB file that has yet to be loaded.
     pub(crate) fn awaits_file(&self) -> bool {
         self.upstream.as_deref().is_some_and(|up| up.is_named)
     }
 
-    /// The primary's file is loaded. Its stream goes on in this database.
+    /// Records that the primary's RDB file has been loaded. The stream continues with database `db`
+    /// selected.
     pub(crate) fn note_synced(&mut self, core: &Core, db: Option<u16>) {
         let now_ms = core.now.mono_ms();
-        // Also where nothing was flushed for it: all keys are the primary's.
+        // All keys now belong to the primary, even if the dataset was not flushed for the load.
         self.own_keys = OwnKeys::default();
 
         if let Some(up) = self.upstream.as_deref_mut() {

@@ -1,4 +1,5 @@
-//! Keys that leave by hand: `MIGRATE`, and the deletion of keys of other shards' slots.
+//! Removal of keys outside atomic slot migration: `MIGRATE`, and the deletion of keys in slots that
+//! other shards own.
 
 use crate::connection::State;
 use crate::connection::output::HeldKind;
@@ -13,21 +14,21 @@ use holdfast_ids::{SLOTS, ShardRole, SlotRanges};
 use holdfast_resp::{parse_i64, write};
 use holdfast_slot_migration::SlotRecord;
 
-/// Keys that one step of a deletion deletes at most. Clients wait meanwhile.
+/// Maximum number of keys deleted per step, since each step blocks clients.
 const DROPPED_AT_ONCE: usize = 1000;
 
-/// Keys that one effect of `CLUSTER FLUSHSLOT` names.
+/// Maximum number of keys in one `UNLINK` effect of `CLUSTER FLUSHSLOT`.
 const KEYS_AT_ONCE: usize = 1000;
 
 impl Executor {
-    /// The keys that are here, with writes to their slots waiting from now on.
+    /// Serializes those of `keys` that exist for `MIGRATE`, and pauses writes to their slots.
     ///
     /// # Errors
-    /// This node has lost its leadership since the command came: the pause would outlast the writes of
-    /// others. Or another node may lead by now: that one may have sent newer keys. Or writes have
-    /// begun to wait since. Another `MIGRATE` may be sending the keys: clients may have changed
-    /// them on the other side by the time that they came there once more. Or their slots have
-    /// moved.
+    /// - This node lost leadership after the command arrived, so the pause would span another
+    ///   leader's writes. Or its lease has expired, so a new leader may have sent newer keys.
+    /// - Writes have been paused in the meantime. Another `MIGRATE` may be sending the same keys,
+    ///   and a second transfer could overwrite changes that clients made on the target.
+    /// - The slots of the keys have moved.
     pub fn collect_keys(
         &mut self,
         token: DeferredToken,
@@ -50,8 +51,10 @@ impl Executor {
         Ok(out)
     }
 
-    /// Deletes what the other side has, answers, and lets writes go on. `false`: nothing is deleted
-    /// yet, since clients have this node pause. Another one may be taking its place.
+    /// Completes `MIGRATE`: deletes the keys that the target now has, replies, and resumes writes.
+    ///
+    /// Returns `false` without deleting anything during a client pause, since another node may be
+    /// taking over.
     pub fn finish_migrate(
         &mut self,
         token: DeferredToken,
@@ -78,15 +81,15 @@ impl Executor {
             } else if self.following.is_taken_over()
                 || self.migrate.is_paused_for(PauseId::HandOver)
             {
-                // The replica that takes over was told where the stream ends. Or the shard's log
-                // takes no more from this node.
+                // Either the replica that is taking over already knows the final offset, or the
+                // shard's log accepts no more entries from this node.
                 answer.clear();
                 write::error(
                     &mut answer,
                     b"ERR The keys were sent, but not deleted here: a replica is taking over",
                 );
             } else if !self.core.may_go_on() {
-                // The next start would find the keys.
+                // The deletion would not be persisted, so the keys would reappear after a restart.
                 answer.clear();
                 write::error(
                     &mut answer,
@@ -98,7 +101,7 @@ impl Executor {
                 let mut argv: Vec<&[u8]> = vec![b"DEL"];
                 argv.extend(gone.iter().map(Vec::as_slice));
                 execute_own(&mut self.core, db, Mode::Primary, &argv);
-                // Who finds them gone has to wait until they are gone for good.
+                // Reads that find the keys missing must wait until the deletion is committed.
                 self.note_background_writes();
             } else {
                 answer.clear();
@@ -117,7 +120,7 @@ impl Executor {
             if wrote > 0 {
                 c.last_write = needs;
             }
-            // `NOKEY`, or that keys were copied, is what a read says.
+            // A `NOKEY` reply, or success without deleting (`COPY`), counts as a read.
             let has_read =
                 answer.starts_with(b"+") && self.core.shard.leadership.role() != ShardRole::Replica;
             let kind = match wrote > 0 {
@@ -132,14 +135,14 @@ impl Executor {
         true
     }
 
-    /// Deletes some of the keys that are here for [`Reason::Foreign`], of these slots from `from`
-    /// on. The deletions go through the shard's log, like those of clients.
+    /// Deletes one batch of keys held for [`Reason::Foreign`], from `slots` starting at slot
+    /// `from`. The deletions go through the shard's log like client writes.
     pub fn drop_foreign(&mut self, slots: &SlotRanges, from: u16) -> DropStep {
         self.flush_effects();
         if self.core.shard.journal.serving().is_none() || self.following.is_copy(&self.core) {
             return DropStep::NotLeading;
         }
-        // A record that is on its way may make the slots this shard's, or open them.
+        // An uncommitted slot record may assign the slots to this shard or open them for import.
         let records = self
             .core
             .shard
@@ -169,25 +172,25 @@ impl Executor {
         self.note_background_writes();
         let has_more = gone == DROPPED_AT_ONCE && self.core.engine.slot_count(slot) > 0;
         let next = if has_more { slot } else { slot + 1 };
-        // The slot is not open, so this changes nothing. Its outcome says that what stands before
-        // it in the log is committed.
+        // The slot is not open, so this record is a no-op. It serves as a barrier: its outcome
+        // shows that the preceding deletions are committed.
         match self.propose_record(SlotRecord::SetStable { slot }) {
             Some(record) => DropStep::Dropped { record, next },
             None => DropStep::NotLeading,
         }
     }
 
-    /// Deletes the keys of a slot like any others: whoever has a copy, watches a key or is about to get the slot learns of it.
-    /// Returns how many there were.
+    /// Deletes all keys of a slot through the normal write path, so that replicas, key watchers and
+    /// slot migration targets see the deletions. Returns the number of deleted keys.
     pub(crate) fn delete_slot(&mut self, slot: u16) -> usize {
         self.delete_from_slot(slot, usize::MAX)
     }
 
-    /// The same for at most `count` of them.
+    /// Like `delete_slot`, but deletes at most `count` keys.
     pub(crate) fn delete_from_slot(&mut self, slot: u16, count: usize) -> usize {
         let mut gone = 0;
         self.core.fx.begin_unit();
-        // A primary may have more of them than are configured here.
+        // A primary may have more databases than are configured on this node.
         for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
             let keys = self.core.engine.slot_keys(db, slot, count - gone);
             gone += keys.len();
@@ -201,11 +204,12 @@ impl Executor {
         gone
     }
 
-    /// A primary in a cluster has executed `CLUSTER FLUSHSLOT`. This copy of its data is in none.
-    /// A Valkey refuses that, and keeps the keys. To find them takes a look at all keys.
+    /// Applies a cluster primary's `CLUSTER FLUSHSLOT` on a replica that is not in cluster mode.
+    /// This requires a scan of all keys. Valkey rejects the command in this case and keeps the
+    /// keys.
     ///
     /// # Errors
-    /// What is wrong with the command.
+    /// Returns the error reply if the arguments are invalid.
     pub(crate) fn flush_slot_like_primary(&mut self, argv: &[&[u8]]) -> Result<(), &'static str> {
         let slot = slot_to_flush(argv)?;
         self.delete_slot(slot);
@@ -217,10 +221,10 @@ pub(crate) fn slot_of(number: i64) -> Option<u16> {
     u16::try_from(number).ok().filter(|slot| *slot < SLOTS)
 }
 
-/// The slot that `CLUSTER FLUSHSLOT` names.
+/// Parses the arguments of `CLUSTER FLUSHSLOT` and returns the slot.
 ///
 /// # Errors
-/// What is wrong with the command.
+/// Returns the error reply if the arguments are invalid.
 pub(crate) fn slot_to_flush(argv: &[&[u8]]) -> Result<u16, &'static str> {
     let slot = parse_i64(argv[2]).and_then(slot_of);
     let slot = slot.ok_or("ERR Invalid or out of range slot")?;

@@ -1,4 +1,5 @@
-//! Slots that move: exports, pauses and proposals, and the clients that wait for them.
+//! Slot migration in the executor: exports, write pauses, slot record proposals, and the clients
+//! that wait for them.
 
 use crate::durable::exec::Proposed;
 use crate::durable::journal::QuorumJournal;
@@ -15,7 +16,8 @@ use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Whether a slot may be served here no longer, not even to those who say `ASKING`.
+/// Returns whether `applied` may stop this node from serving a slot, even to clients that send
+/// `ASKING`.
 fn may_end_service(applied: &Applied) -> bool {
     match applied {
         Applied::HandedOff(..)
@@ -38,8 +40,10 @@ fn may_end_service(applied: &Applied) -> bool {
 }
 
 impl Executor {
-    /// Proposes a slot record, behind everything executed so far. `None` if this node does not
-    /// serve its shard, or is about to end it. Slots that came then would go with the log.
+    /// Proposes a slot record, ordered after everything executed so far.
+    ///
+    /// Returns `None` if this node is not serving its shard or is about to dissolve it, in which
+    /// case newly acquired slots would be lost with the log.
     pub fn propose_record(&mut self, record: SlotRecord) -> Option<RecordId> {
         self.flush_turn();
         if self.migrate.is_paused_for(PauseId::End) {
@@ -48,10 +52,10 @@ impl Executor {
         self.core.shard.journal.quorum_mut()?.propose_record(record)
     }
 
-    /// The same for a record that an operator wants.
+    /// Like `propose_record`, for a record requested by an operator.
     ///
     /// # Errors
-    /// Why it cannot be, as a text.
+    /// Returns a message that explains why the record is not allowed.
     pub(crate) fn propose_by_command(&mut self, record: SlotRecord) -> Result<Proposed, String> {
         if let Some(why) = self.kept_from_slots(&record) {
             return Err(why);
@@ -78,11 +82,11 @@ impl Executor {
         })
     }
 
-    /// Raises the epochs of slots that the shard had when it came into its cluster. To be tried again
-    /// later, as long as there are such slots.
+    /// Raises the epochs of the slots that the shard already owned when it joined the cluster. Must
+    /// be retried while such slots remain.
     ///
-    /// The record would take slots back that the shard has given away just before. So it is proposed at
-    /// the moment in which the slots are looked at, and only if no other record is on its way.
+    /// A stale record would take back slots that the shard has just given away. The slots are
+    /// therefore read and the record proposed in one step, and only if no other record is pending.
     pub(crate) fn settle_slots(&mut self) {
         let Some(replica) = self.core.shard.journal.quorum().map(QuorumJournal::replica) else {
             return;
@@ -95,10 +99,12 @@ impl Executor {
         }
     }
 
-    /// Under `durability async`: slots that the bus gave to another node. Their keys go.
+    /// Deletes the keys of slots that the cluster bus has reassigned to another node, under
+    /// `durability async`.
     ///
-    /// Not if this node has a primary by now. That one's stream says which keys go. It may go on
-    /// behind the data that are here, and would not bring any of them again.
+    /// Does nothing if this node has since become a replica, because the primary's stream then
+    /// decides which keys are deleted. A partial resync would continue from the local data and
+    /// never restore the keys.
     pub fn lose_slots(&mut self, slots: SlotSet) {
         if self.core.shard.leadership.role() == ShardRole::Replica
             || self.persist.loses_later(&slots)
@@ -114,7 +120,8 @@ impl Executor {
             let routing = routing.as_deref();
             routing.is_some_and(|it| it.owner(slot).is_some_and(|owner| owner.node == it.me))
         };
-        // Of keys that a migration brings its outcome decides. Others may have come back by now.
+        // Skip slots that are being imported, whose keys depend on the migration's outcome, and
+        // slots that this node owns again.
         let slots: SlotSet = slots
             .iter()
             .filter(|slot| !self.migrate.plain().contains(*slot) && !is_ours(*slot))
@@ -127,45 +134,47 @@ impl Executor {
             return;
         }
         self.delete_slots(&slots, &dirty);
-        // Clients may also have kept that a key is not there. These are nobody's changes: clients
-        // with NOLOOP are told, too.
+        // Clients may also have cached the absence of a key. The invalidations have no originating
+        // client, so `NOLOOP` clients receive them too.
         self.core.engine.note_lost_slots(&slots);
         self.listeners.tell_changes(&mut self.core, None);
     }
 
-    /// `dirty`: those that have keys.
+    /// Deletes all keys of `slots`. `dirty` lists the slots that contain keys.
     fn delete_slots(&mut self, slots: &SlotSet, dirty: &[u16]) {
         if dirty.is_empty() {
             return;
         }
         let me = self.core.shard.routing.as_ref().map(|routing| routing.me);
-        // `FLUSHALL` would drop indexes, too.
+        // `FLUSHALL` would also drop search indexes.
         let has_indexes = self.core.engine.catalog.has_scoped();
         let is_all = self.migrate.has_no_other_keys(&self.core, dirty) && !has_indexes;
         for slot in dirty {
             let me = me.map_or_else(String::new, |me| me.to_string());
             tracing::info!("Deleting keys in dirty slot {slot} on node {me}");
             if self.core.fx.enabled() && !is_all {
-                // Followers and the append-only file learn of each deletion.
+                // Propagate each deletion to replicas and the append-only file.
                 self.delete_slot(*slot);
             }
         }
         if is_all {
-            // The same in one word. Another shard may have taken this primary's place, and clients
-            // would wait for as long as millions of deletions take.
+            // Use a single `FLUSHALL`. Another shard may have taken all of this primary's slots,
+            // and millions of individual deletions would stall clients.
             self.core.execute_quietly(0, &[b"FLUSHALL"]);
         }
-        // The others go without a command. The RDB file has them still.
+        // Drop the remaining keys without a command. Count them as changes, since the RDB file
+        // still has them.
         let left: u64 = dirty.iter().map(|slot| self.core.keys_in_slot(*slot)).sum();
         self.core.fx.add_dirty(left);
         self.core.engine.flush_slots(slots);
     }
 
-    /// Ends the shard with this node, its last data node: no write is executed any more, and no slots come, until
-    /// [`PauseId::End`] is over. What is acknowledged now would be lost.
+    /// Starts dissolving the shard, of which this node is the last data node. No writes or new
+    /// slots are accepted until [`PauseId::End`] is lifted, because anything acknowledged now would
+    /// be lost.
     ///
     /// # Errors
-    /// Why the shard must go on.
+    /// Returns the reason why the shard cannot be dissolved.
     pub fn end_shard(&mut self, with_slots: bool) -> Result<(), Lasts> {
         self.flush_effects();
         may_end_shard(&self.core, with_slots)?;
@@ -174,7 +183,8 @@ impl Executor {
         Ok(())
     }
 
-    /// The leadership may have changed. Told when it has.
+    /// Checks whether leadership has changed. If so, drops the old migration state and notifies the
+    /// control thread.
     pub fn migrate_on_leadership(&mut self) {
         if !self.migrate.is_connected() {
             return;
@@ -191,17 +201,18 @@ impl Executor {
         self.migrate.begin_leadership(&self.core, now);
     }
 
-    /// Everything of a leadership that is over: its successor begins anew.
+    /// Drops all migration state of a leadership that has ended. The next leader starts from
+    /// scratch.
     pub(crate) fn drop_migrations(&mut self) {
         self.migrate.drop_jobs(&mut self.core);
         self.encode_effects();
         self.show_pauses();
     }
 
-    /// Slot records were applied, and [`Executor::served`] follows them already.
+    /// Handles applied slot records. [`Executor::served`] must already reflect them.
     ///
-    /// Clients go on only when all records are noted. Otherwise one that waits for a slot of the
-    /// second record would be told that nobody serves it.
+    /// Clients resume only after all records are processed. Otherwise a client waiting for a slot
+    /// of a later record would get an error that the slot is not served.
     pub fn migrate_on_records(&mut self, records: &[AppliedRecord]) {
         if records.is_empty() {
             return;
@@ -210,7 +221,7 @@ impl Executor {
             self.note_record(&it.record, &it.outcome);
         }
         let mut applied = records.iter().filter_map(|it| it.outcome.as_ref().ok());
-        // On replicas, too: there `READONLY` clients wait.
+        // This also applies on replicas, where `READONLY` clients can be blocked.
         if applied.any(may_end_service) {
             self.rerun_blocked_elsewhere();
         }
@@ -230,8 +241,8 @@ impl Executor {
         }
     }
 
-    /// Slots may be served here no longer. Whoever waits for keys of such a slot starts over. So
-    /// does who said `ASKING` for one that is not open any more.
+    /// Re-executes blocked commands whose slots are no longer served here. This includes commands
+    /// sent with `ASKING` for a slot that is no longer being imported.
     pub(crate) fn rerun_blocked_elsewhere(&mut self) {
         if self.core.shard.routing.is_none() || self.listeners.waiting.is_empty() {
             return;
@@ -241,8 +252,8 @@ impl Executor {
         }
     }
 
-    /// Begins a job's snapshot and its tap, at this instant. The target reads keys in this form.
-    /// Returns the number of keys.
+    /// Starts an export job's snapshot and its capture of subsequent effects at the same instant.
+    /// `form` is the key encoding that the target accepts. Returns the number of keys.
     pub fn begin_export(
         &mut self,
         job: JobId,
@@ -263,7 +274,7 @@ impl Executor {
         Some(keys)
     }
 
-    /// One step of a job's snapshot. `None` if there is none.
+    /// Advances an export job's snapshot by one step. Returns `None` if the job has no snapshot.
     pub fn export_step(&mut self, job: JobId) -> Option<ExportStep> {
         if !self.migrate.has_export(job) {
             return None;
@@ -275,14 +286,15 @@ impl Executor {
         step
     }
 
-    /// Ends a job's snapshot and tap.
+    /// Ends an export job's snapshot and its capture of effects.
     pub fn end_export(&mut self, job: JobId) {
         if self.migrate.end_export(&mut self.core, job) {
             self.encode_effects();
         }
     }
 
-    /// Lets writes to the slots wait from now on. Returns the position at which a job's stream ends.
+    /// Pauses writes to `slots`. For a migration job, returns the position at which its stream
+    /// ends.
     pub fn pause_slots(&mut self, id: PauseId, slots: &SlotRanges) -> u64 {
         self.flush_effects();
         self.migrate.add_pause(id, slots);
@@ -291,7 +303,7 @@ impl Executor {
         self.migrate.seal(&mut self.core, job)
     }
 
-    /// Lets the writes go on.
+    /// Lifts the write pause `id`.
     pub fn resume_slots(&mut self, id: PauseId) {
         if self.migrate.remove_pause(id) {
             if id == PauseId::End {
@@ -306,14 +318,15 @@ impl Executor {
         self.retry_parked();
     }
 
-    /// Proposes to stage slots, unless there are keys of one of them here: returns why not then.
-    /// Staging deletes such keys, and they may be the only copies.
+    /// Proposes a record that stages slots for import. Returns an error instead if this node has
+    /// keys in one of the slots, because staging would delete what may be the only copies.
     pub fn propose_stage(&mut self, record: SlotRecord) -> Option<SlotError> {
         let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
         if let SlotRecord::Stage { slots, .. } = &record
             && let Some(slot) = slots.iter().find(has_keys)
         {
-            // The log may know why they are here. Then they are not listed as keys that can go.
+            // Prefer the error from the log's slot state, if there is one. Keys that the log
+            // accounts for are not listed as droppable.
             let known = self
                 .core
                 .shard
@@ -323,19 +336,20 @@ impl Executor {
             let known = known.and_then(Result::err);
             return Some(known.unwrap_or(SlotError::HoldsKeys(slot)));
         }
-        // If this node has lost its leadership, the job hears of that by itself.
+        // If this node has lost leadership, the job is notified separately.
         self.propose_slots(record);
         None
     }
 
-    /// Proposes a record that is about this shard alone.
+    /// Proposes a slot record that only concerns this shard.
     pub fn propose_slots(&mut self, record: SlotRecord) -> bool {
         self.flush_effects();
         self.migrate
             .propose_slots(&mut self.core, &self.following, record)
     }
 
-    /// Proposes a hand-off in the older way, if no key is left.
+    /// Proposes a hand-off for legacy (key-by-key) migration, provided that the slots have no keys
+    /// left.
     pub fn propose_hand_off_if_empty(
         &mut self,
         job: JobId,
@@ -358,7 +372,8 @@ impl Executor {
         Err("This node does not serve its shard".into())
     }
 
-    /// A handed-off job's target is ready: whoever waited is sent there.
+    /// Redirects waiting clients to `target`, now that it is ready to serve the slots that the job
+    /// handed off.
     pub fn release_handed_off(&mut self, job: JobId, target: NodeId) {
         if self.migrate.release(job, target) {
             self.retry_parked();

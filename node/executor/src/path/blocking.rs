@@ -273,8 +273,8 @@ impl Executor {
         }
     }
 
-    /// Clients that wait for keys of slots that are no longer served here start over: they are
-    /// sent on, or told why.
+    /// Re-executes the blocked commands that wait for a key in a slot matching `is_gone`, so that
+    /// their clients are redirected or get an error.
     pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
         let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
         let ids: Vec<ConnId> = self

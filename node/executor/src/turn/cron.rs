@@ -351,7 +351,7 @@ impl Executor {
         self.note_background_writes();
     }
 
-    /// The part of a turn's end that is persistence's.
+    /// Performs the end-of-turn work for persistence.
     pub(crate) fn persistence_turn(&mut self) {
         if self.persist.is_loading() {
             self.load_step();

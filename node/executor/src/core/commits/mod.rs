@@ -1,8 +1,10 @@
-//! How long writes wait for the quorum of their shard. One write at a time is timed: the first one after the last that was.
+//! Commit latency measurement and write throttling for a durable shard.
 //!
-//! If clients write more than a slow network or disk takes, more and more waits. In the end each
-//! write would be given up before it is committed. So only those are executed that are committed in
-//! time. The others wait before that, as clients of a slow server do.
+//! One write is timed at a time. When it completes, the next write becomes the sample.
+//!
+//! If clients write faster than a slow network or disk can commit, the backlog grows until every
+//! write times out. To prevent that, only writes that can be committed in time are executed. The
+//! rest wait before execution, so clients just see a slow server.
 
 pub(crate) mod timing;
 
@@ -11,59 +13,60 @@ use crate::connection::ConnId;
 use crate::durable::journal::BACKLOG_BYTES_MAX;
 use crate::journal::JournalPos;
 
-/// No disk that works takes so long: such a write is a slow command, too, if any are logged.
+/// Minimum commit latency for a write to enter the slow log, if that is enabled. A healthy disk
+/// never takes this long.
 const SLOW_US: u64 = 1_000_000;
-/// With fewer bytes in front of it, a write that has waited long does not tell how much the quorum
-/// takes. A disk may have stalled.
+/// Minimum backlog ahead of a slow write for its latency to indicate the quorum's throughput. With
+/// less, the cause may be a brief disk stall.
 const TELLING_BYTES: u64 = 1 << 20;
-/// However much the quorum takes, no write is executed with more. Beyond twice as much, writes are
-/// refused.
+/// In-flight bytes above which writes are throttled, regardless of throughput. Above twice this,
+/// writes are rejected.
 const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
-/// With more of their deletions in flight, keys that have expired are not deleted by themselves,
-/// unless other effects have as much. These are the deletions of some 100,000 keys.
+/// In-flight bytes of expiry deletions above which active expiry pauses, unless other effects have
+/// at least as much in flight. Corresponds to about 100,000 keys.
 const EXPIRED_BYTES_MAX: u64 = 4 << 20;
-/// It is looked at least so often whether anything is committed, unless this node is busy.
+/// Maximum interval between checks for commit progress, unless this node is busy.
 const LOOK_MS_MAX: u64 = 1000;
 
-/// A write whose effects are on their way.
+/// The sampled write whose commit is being timed.
 #[derive(Debug)]
 struct Timed {
     needs: JournalPos,
-    /// So many bytes were in flight before it.
+    /// Bytes in flight ahead of this write.
     behind: u64,
     begun_us: u64,
     client: ConnId,
     argv: Vec<Box<[u8]>>,
 }
 
-/// The write that is timed, and what was measured.
+/// Commit latency statistics and throttling state.
 #[derive(Debug, Default)]
 pub struct Commits {
     under_way: Option<Timed>,
-    /// How long each write that was timed has waited.
+    /// Commit latencies of the sampled writes.
     pub waited: Histogram,
-    /// While the quorum is slow: with more bytes in flight no write is executed.
+    /// In-flight bytes above which writes are throttled. Only set while the quorum is slow.
     in_flight_max: Option<u64>,
-    /// Clients wait for that.
+    /// Whether any client write is being throttled.
     holds_back: bool,
-    /// Where the last write of a client ends.
+    /// End position of the last client write.
     written: JournalPos,
-    /// Where the last deletion ends of a key that has expired by itself,
+    /// End position of the last deletion by active expiry.
     expired: JournalPos,
-    /// and how many bytes such deletions have had since none was in flight.
+    /// Bytes of expiry deletions since the last time that none were in flight.
     expired_bytes: u64,
-    /// For how long nothing has been committed that was to be expected, as far as this node has
-    /// looked,
+    /// Observed time without commit progress while data was in flight.
     still_ms: u64,
-    /// and when it did so last.
+    /// Time of the last progress check.
     looked_ms: u64,
 }
 
 impl Commits {
-    /// A write has waited for so long behind so many bytes. The next ones are to wait for no more
-    /// than half of `limit_us`.
+    /// Updates the in-flight limit from a write that took `took_us` to commit with `behind` bytes
+    /// ahead of it. The target latency is half of `limit_us`.
     ///
-    /// Nothing is limited before writes wait for a quarter of it: most bursts are soon committed.
+    /// There is no limit while latency is below a quarter of `limit_us`, because most bursts commit
+    /// quickly.
     pub(crate) fn learn(&mut self, behind: u64, took_us: u64, limit_us: u64) {
         if took_us < limit_us / 4 {
             self.in_flight_max = None;
@@ -73,35 +76,36 @@ impl Commits {
         }
     }
 
-    /// Whether clients' writes wait since the quorum is behind.
+    /// Returns whether client writes are being throttled because the quorum is lagging.
     pub(crate) fn holds_back(&self) -> bool {
         self.holds_back
     }
 
-    /// A client's write has been executed, and ends there. It may be one of long ago, of which the
-    /// client hears only now.
+    /// Records the end position of a client write. Positions may arrive out of order, since a
+    /// client can learn of an old write late.
     pub(crate) fn note_write(&mut self, upto: JournalPos) {
         self.written = self.written.max(upto);
     }
 
-    /// Nothing is committed now, and that is no standstill.
+    /// Resets the stall timer, because the quorum is idle or making progress.
     pub(crate) fn rest(&mut self, now_ms: u64) {
         (self.still_ms, self.looked_ms) = (0, now_ms);
     }
 
-    /// Something is in flight, and nothing has been committed since the last look. If that was long
-    /// ago, this node was busy, and may have yet to hear of commits.
+    /// Advances the stall timer when data is in flight but nothing was committed since the last
+    /// check. The step is capped: after a long gap this node was busy, and may not have processed
+    /// commit notifications yet.
     pub(crate) fn stand_still(&mut self, now_ms: u64) {
         self.still_ms += now_ms.saturating_sub(self.looked_ms).min(LOOK_MS_MAX);
         self.looked_ms = now_ms;
     }
 
-    /// Begins to count anew (`CONFIG RESETSTAT`).
+    /// Resets the latency histogram (`CONFIG RESETSTAT`).
     pub fn reset(&mut self) {
         self.waited = Histogram::default();
     }
 
-    /// Whether so many deletions of expired keys are in flight that others may wait.
+    /// Returns whether enough expiry deletions are in flight that active expiry may have paused.
     pub(crate) fn has_many_expired(&self) -> bool {
         self.expired_bytes > EXPIRED_BYTES_MAX
     }
@@ -114,7 +118,7 @@ mod tests {
     use crate::seam::ToExecutor;
     use crate::tests::Test;
 
-    /// The leader of a shard whose quorum is behind with the first write.
+    /// Returns a leader whose first write is uncommitted and that throttles further writes.
     fn leader_of_slow_shard() -> Test {
         let mut t = Test::new(true);
         let id = t.connect();
@@ -123,12 +127,13 @@ mod tests {
         t
     }
 
-    /// Those that wait for longer are given up. All of them would be, for as long as clients go on.
+    /// Writes that exceed the timeout fail. Without throttling, all writes would fail for as long
+    /// as the load continues.
     #[test]
     fn writes_wait_for_less_than_the_time_out_however_short_that_is() {
         let mut t = Test::new(true);
         let (a, b) = (t.connect(), t.connect());
-        // Something else is in front of it.
+        // Simulate a backlog ahead of the write.
         t.journal().position.0 += 4 << 20;
         t.send(a, "SET early 1\n");
         t.pass(900);
@@ -139,7 +144,7 @@ mod tests {
         assert_eq!(t.entries().len(), 2, "the last one waits");
     }
 
-    /// Their clients could keep the quorum behind. All others would wait for as long as they go on.
+    /// Otherwise script clients could keep the quorum lagging and starve all other writers.
     #[test]
     fn scripts_that_may_write_wait_as_other_writes_do() {
         let mut t = leader_of_slow_shard();
@@ -152,8 +157,8 @@ mod tests {
         assert_eq!(t.read(id), ":1\n");
     }
 
-    /// Each try of a client would be executed for nobody, in front of those who still wait. And it
-    /// would keep a connection, until there are none left.
+    /// Otherwise each abandoned attempt would be executed ahead of clients that are still waiting,
+    /// and would occupy a connection until none are left.
     #[test]
     fn who_hangs_up_while_the_quorum_is_behind_has_given_up() {
         let mut t = leader_of_slow_shard();
@@ -161,7 +166,8 @@ mod tests {
         t.send(a, "INCR n\n");
         t.send(b, "INCR n\n");
         assert!(t.ex.on_input_over(a), "the connection can be closed");
-        // Something was committed, and this one is about to be tried again. It still has to wait.
+        // A commit has cleared the flag and this write is about to be retried, but it will be
+        // throttled again.
         t.ex.core.shard.commits.holds_back = false;
         assert!(!t.ex.on_input_over(b));
         t.ex.core.retry_parked_later();
@@ -172,7 +178,7 @@ mod tests {
         assert_eq!(t.entries().len(), 1, "neither was executed");
     }
 
-    /// A slot migration that comes here keeps the log full for hours.
+    /// An incoming slot migration can keep the log full for hours.
     #[test]
     fn writes_go_on_although_something_else_fills_the_log() {
         let mut t = leader_of_slow_shard();
@@ -191,7 +197,7 @@ mod tests {
         assert_eq!(t.entries().len(), 1, "it has been executed");
     }
 
-    /// With one write at a time, many clients would wait for minutes.
+    /// Releasing one write at a time would make many clients wait for minutes.
     #[test]
     fn all_who_have_waited_go_on_together_although_something_else_fills_the_log() {
         let mut t = leader_of_slow_shard();
@@ -212,8 +218,8 @@ mod tests {
         assert!(t.entries().is_empty(), "this one waits for them");
     }
 
-    /// If they went on, all of them would be given up before they are committed, and so would all
-    /// that come later.
+    /// If the writes were executed, they and all later writes would time out before being
+    /// committed.
     #[test]
     fn writes_wait_as_long_as_the_quorum_takes_for_what_clients_have_written() {
         let mut t = leader_of_slow_shard();
@@ -229,7 +235,7 @@ mod tests {
         assert_eq!(t.entries().len(), 1, "it has been executed");
     }
 
-    /// With many clients and long values this took more time than all else.
+    /// With many clients and large values, copying on each retry would dominate CPU time.
     #[test]
     fn what_waits_on_is_not_copied_again() {
         let mut t = leader_of_slow_shard();
@@ -245,7 +251,7 @@ mod tests {
         assert_eq!(words(&t), before);
     }
 
-    /// Each of its commands would wait by itself.
+    /// Otherwise each queued command would be throttled separately.
     #[test]
     fn a_transaction_waits_once() {
         let mut t = leader_of_slow_shard();
@@ -260,7 +266,8 @@ mod tests {
         assert_eq!(t.read(id), "*2\n:1\n:2\n");
     }
 
-    /// The others answer heartbeats, but their disks hang. It would wait for as long as they do.
+    /// The followers answer heartbeats, but their disks hang. An async client must not be throttled
+    /// for the whole stall.
     #[test]
     fn who_waits_for_no_commit_writes_on_when_there_is_none() {
         let mut t = leader_of_slow_shard();
@@ -274,7 +281,7 @@ mod tests {
         assert_eq!(t.read(id), "+OK\n");
     }
 
-    /// This node may have yet to hear what was committed meanwhile.
+    /// After a long script, this node may not have processed the commits that happened meanwhile.
     #[test]
     fn no_write_is_refused_because_a_script_took_long() {
         let mut t = Test::new(true);
@@ -285,14 +292,14 @@ mod tests {
         t.send(b, "SET late 1\n");
         t.pass(3000);
         assert!(t.ex.scripts.is_paused());
-        // What the script has written is logged before others go on.
+        // The script's writes are logged before other clients resume.
         t.ex.on_message(ToExecutor::Visit(Box::new(|_| {})));
         t.finish_scripts();
         t.commit_all();
         assert_eq!(t.read(b), "+OK\n");
     }
 
-    /// The leader of a shard with 400 keys that are about to expire. Their deletions have 12 MB.
+    /// Returns a leader with 400 keys that are about to expire. Their deletions total 12 MB.
     fn leader_with_expiring_keys() -> Test {
         let mut t = Test::new(true);
         let id = t.connect();
@@ -304,7 +311,7 @@ mod tests {
         t
     }
 
-    /// Without a quorum their deletions would gather until this node leads no longer.
+    /// Without a quorum, the deletions would otherwise accumulate until this node lost leadership.
     #[test]
     fn expired_keys_stay_while_many_deletions_wait_for_the_quorum() {
         let mut t = leader_with_expiring_keys();
@@ -318,7 +325,7 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// Memory would fill with them as long as clients go on.
+    /// Otherwise expired keys would fill memory for as long as clients keep writing.
     #[test]
     fn keys_expire_although_clients_write_more_than_the_quorum_takes() {
         let mut t = Test::new(true);
@@ -330,7 +337,7 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// The same, if keys expire as fast as clients write them.
+    /// Expiry must also keep up when keys expire as fast as clients write them.
     #[test]
     fn as_many_keys_expire_as_clients_write() {
         let mut t = leader_with_expiring_keys();
@@ -339,7 +346,8 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// The quorum may take more in a moment than is allowed in flight.
+    /// The quorum may commit the in-flight limit's worth almost instantly, so expiry must resume
+    /// without delay.
     #[test]
     fn more_keys_expire_as_soon_as_their_deletions_are_committed() {
         let mut t = leader_with_expiring_keys();

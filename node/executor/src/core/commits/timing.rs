@@ -1,4 +1,4 @@
-//! Writes are timed, and held back while the quorum is behind.
+//! Times commits and throttles writes while the quorum is lagging.
 
 use super::{EXPIRED_BYTES_MAX, IN_FLIGHT_BYTES_MAX, SLOW_US, Timed};
 use crate::connection::ConnId;
@@ -9,7 +9,8 @@ use crate::journal::JournalPos;
 use crate::table::Entry;
 
 impl Core {
-    /// A command of this client has had effects that must reach `needs`.
+    /// Starts timing a client's write whose effects end at `needs`, unless another write is being
+    /// timed.
     pub(crate) fn time_commit(
         &mut self,
         client: ConnId,
@@ -20,7 +21,7 @@ impl Core {
         if self.shard.commits.under_way.is_none() && needs > self.shard.journal.durable() {
             let behind = self.shard.journal.in_flight_bytes();
             if behind == 0 {
-                // What was slow may have been so long ago.
+                // With nothing in flight, the old limit may be long out of date.
                 self.shard.commits.in_flight_max = None;
                 self.shard.commits.rest(self.now.mono_ms());
             }
@@ -34,7 +35,7 @@ impl Core {
         }
     }
 
-    /// The journal has become durable up to there.
+    /// Completes the sample if the journal is now durable up to the timed write.
     pub(crate) fn note_commits(&mut self, durable: JournalPos) {
         if self
             .shard
@@ -47,7 +48,7 @@ impl Core {
         }
     }
 
-    /// What has waited for so long is given up.
+    /// Completes the sample if the timed write has waited for `limit_ms` and has thus timed out.
     pub(crate) fn note_late_commit(&mut self, limit_ms: u64) {
         let now_us = self.now.mono_us;
         let is_late = |timed: &Timed| now_us.saturating_sub(timed.begun_us) >= limit_ms * 1000;
@@ -56,7 +57,8 @@ impl Core {
         }
     }
 
-    /// Nobody will ever hear of the write that is timed.
+    /// Discards the sample and the throttling state, because the outcome of the timed write will
+    /// never be known.
     pub(crate) fn abandon_commit(&mut self) {
         self.shard.commits.under_way = None;
         self.shard.commits.in_flight_max = None;
@@ -64,12 +66,14 @@ impl Core {
         self.shard.commits.expired = JournalPos(0);
     }
 
-    /// Whether more waits for the quorum than it takes in time.
+    /// Returns whether more data is in flight than the quorum can commit in time.
     ///
-    /// Something else may keep the log full for hours, as slots do that come here. So clients wait
-    /// only while some of it is theirs. Then all of them go on, not just the first: what is executed
-    /// before the next entry is committed with it. Nor do they wait for a quorum that has stopped,
-    /// or where another node leads. Most writes are refused then.
+    /// Other traffic, such as a slot import, can keep the log full for hours. Clients are therefore
+    /// throttled only while some of the backlog is their own. Once that is committed, all of them
+    /// resume together, because everything executed before the next entry is committed with it.
+    ///
+    /// Writes are not throttled if the quorum has stopped or another node leads. Most are rejected
+    /// in those cases.
     fn is_quorum_behind(&self) -> bool {
         if !self.leads() {
             return false;
@@ -83,13 +87,15 @@ impl Core {
         (is_slow && is_theirs || in_flight > IN_FLIGHT_BYTES_MAX) && !self.has_quorum_stopped(true)
     }
 
-    /// Whether keys stay for now although their time has passed. Nobody reads them. Clients' writes
-    /// would wait behind millions of deletions. And without a quorum these would gather until the
-    /// log takes no more, which ends this node's leadership.
+    /// Returns whether active expiry should pause. Expired keys remain invisible to reads.
     ///
-    /// Clients that write much may have far more in flight for hours. Then the deletions may be
-    /// half of that, or memory would fill with keys that have expired. Half is enough: a deletion
-    /// is shorter than the write that has made the key.
+    /// Without the pause, client writes could queue behind millions of deletions. And without a
+    /// quorum, deletions would accumulate until the log is full, which costs this node its
+    /// leadership.
+    ///
+    /// Heavy client traffic can keep much more in flight for hours. Deletions may then make up half
+    /// of the backlog, so that expired keys do not fill memory. Half is enough, because a deletion
+    /// is shorter than the write that created the key.
     pub(crate) fn keeps_expired_keys(&mut self) -> bool {
         if self.shard.commits.expired <= self.shard.journal.durable() {
             self.shard.commits.expired_bytes = 0;
@@ -98,7 +104,8 @@ impl Core {
         self.shard.gated && self.shard.commits.expired_bytes > most
     }
 
-    /// Keys that have expired were deleted. `before`: how long this turn's effects were without that.
+    /// Accounts for deletions of expired keys. `before` is the length of this turn's effects before
+    /// those deletions.
     pub(crate) fn note_expired(&mut self, before: usize) {
         let len = self.fx.len();
         if len > before {
@@ -107,14 +114,16 @@ impl Core {
         }
     }
 
-    /// Whether a client's write has to wait before it is executed. It goes on by itself.
+    /// Returns whether a client's write must wait before execution. Throttled writes are retried
+    /// automatically.
     pub(crate) fn holds_writes_back(&mut self) -> bool {
         let is_behind = self.is_quorum_behind();
         self.shard.commits.holds_back |= is_behind;
         is_behind
     }
 
-    /// Writes that were held back go on, or are refused if nothing moves any more.
+    /// Updates the stall timer and retries throttled writes once throttling ends. If the quorum has
+    /// stopped, the retry rejects them.
     pub(crate) fn let_writes_go_on(&mut self) {
         let now_ms = self.now.mono_ms();
         match self.shard.journal.in_flight_bytes() {
@@ -132,7 +141,7 @@ impl Core {
             return;
         };
         let took_us = self.now.mono_us.saturating_sub(timed.begun_us);
-        // Then writes are given up.
+        // Writes fail after this timeout.
         let limit_us = self.settings.durability_timeout_ms.saturating_mul(1000);
         self.shard.commits.learn(timed.behind, took_us, limit_us);
         self.shard
@@ -155,8 +164,8 @@ impl Core {
         }
     }
 
-    /// For how long nothing has been committed although something is in flight. The others may
-    /// answer heartbeats while their disks hang. Time in which this node was busy does not count.
+    /// Returns how long data has been in flight without any commit, excluding time in which this
+    /// node was busy. This detects followers that answer heartbeats while their disks hang.
     pub(crate) fn standstill_ms(&self) -> u64 {
         match self.shard.journal.in_flight_bytes() {
             0 => 0,

@@ -1,32 +1,34 @@
-//! The command log: the last commands that took long, came with much or were answered with much.
+//! The command log: recent commands that were slow or had a large request or reply.
 //!
-//! Only what is shown: where it comes from is in [`crate::core::observer`], the commands are in [`crate::commands`].
+//! This module only stores the entries. They are produced in [`crate::core::observer`] and queried
+//! in [`crate::commands`].
 
 use holdfast_config::LogLimits;
 use std::collections::VecDeque;
 
-/// Arguments of a command that are kept; the last of them says how many there were.
+/// Maximum number of arguments stored per entry. If there are more, the last one says how many were
+/// omitted.
 const ARGUMENTS_MAX: usize = 32;
-/// Bytes of an argument that are kept.
+/// Maximum number of bytes stored per argument.
 const ARGUMENT_BYTES_MAX: usize = 128;
-/// What is shown in place of what nobody should see.
+/// Placeholder for secret arguments.
 pub const REDACTED: &[u8] = b"(redacted)";
 
-/// What a log is about.
+/// The metric that a command log is based on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogKind {
-    /// Microseconds of execution.
+    /// Execution time, in microseconds.
     Slow,
-    /// Bytes of the request.
+    /// Request size, in bytes.
     LargeRequest,
-    /// Bytes of the reply.
+    /// Reply size, in bytes.
     LargeReply,
 }
 
 impl LogKind {
     pub const ALL: [LogKind; 3] = [LogKind::Slow, LogKind::LargeRequest, LogKind::LargeReply];
 
-    /// The one of that name.
+    /// Looks up a kind by name, ignoring case.
     pub fn named(name: &[u8]) -> Option<LogKind> {
         let names: [(&[u8], LogKind); 3] = [
             (b"slow", LogKind::Slow),
@@ -38,13 +40,13 @@ impl LogKind {
     }
 }
 
-/// One command of a log.
+/// An entry in a command log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     pub id: u64,
-    /// When, in seconds since 1970.
+    /// Timestamp, in Unix seconds.
     pub at_s: u64,
-    /// What the log is about.
+    /// The measured value, in the unit of the log's kind.
     pub value: u64,
     pub argv: Vec<Box<[u8]>>,
     pub peer: String,
@@ -53,7 +55,7 @@ pub struct LogEntry {
 
 #[derive(Debug, Default)]
 struct Log {
-    /// The newest first.
+    /// Newest first.
     entries: VecDeque<LogEntry>,
     next_id: u64,
 }
@@ -73,12 +75,12 @@ impl CommandLog {
         log.entries.truncate(limits.len);
     }
 
-    /// Entries, the newest first.
+    /// Returns the entries, newest first.
     pub fn entries(&self, kind: LogKind) -> impl ExactSizeIterator<Item = &LogEntry> {
         self.logs[kind as usize].entries.iter()
     }
 
-    /// Drops what a log has beyond its limit.
+    /// Truncates a log to its newest `len` entries.
     pub fn shorten(&mut self, kind: LogKind, len: usize) {
         self.logs[kind as usize].entries.truncate(len);
     }
@@ -88,7 +90,8 @@ impl CommandLog {
     }
 }
 
-/// A command as it is kept: not all of its arguments, not all of each, and none that is secret.
+/// Copies a command for logging. Limits the number and length of the arguments, and redacts those
+/// at the `secret` indices.
 pub fn shortened(argv: &[&[u8]], secret: &[usize]) -> Vec<Box<[u8]>> {
     let kept = argv.len().min(ARGUMENTS_MAX);
     let mut out: Vec<Box<[u8]>> = Vec::with_capacity(kept);
@@ -112,7 +115,7 @@ pub fn shortened(argv: &[&[u8]], secret: &[usize]) -> Vec<Box<[u8]>> {
     out
 }
 
-/// The arguments of a command that nobody else should see: passwords.
+/// Returns the indices of a command's sensitive arguments, such as passwords.
 pub fn secrets(name: &str, argv: &[&[u8]], is_sensitive: impl Fn(&[u8]) -> bool) -> Vec<usize> {
     let is = |i: usize, word: &str| {
         argv.get(i)

@@ -1,20 +1,22 @@
-//! How long a command has taken, each time: counts in logarithmic buckets, as an HDR histogram of two digits has them.
+//! A latency histogram with logarithmic buckets, equivalent to an HDR histogram with two
+//! significant digits.
 //!
-//! Most commands always take about as long. So there is memory for the powers of two between the
-//! shortest and the longest time only: some KiB, where all buckets would take 30.
+//! Most commands have a narrow latency range, so buckets are only allocated for the powers of two
+//! between the smallest and largest value. That takes a few KiB instead of 30 KiB for all buckets.
 
-/// Values below this have a bucket each; above, each power of two has half as many buckets.
+/// Each value below this has its own bucket. Above it, each power of two is split into `LINEAR / 2`
+/// buckets.
 const LINEAR: u64 = 256;
 const LINEAR_BITS: u32 = LINEAR.trailing_zeros();
 const HALF: usize = LINEAR as usize / 2;
-/// Longer ones are counted as this long: 68 seconds.
+/// Durations are capped at 2^36 ns, about 68 seconds.
 const VALUE_BITS: u32 = 36;
 const VALUE_MAX: u64 = (1 << VALUE_BITS) - 1;
 
-/// Counts of durations in nanoseconds, to within a hundredth.
+/// A histogram of durations in nanoseconds, accurate to 1%.
 #[derive(Clone, Default)]
 pub struct Histogram {
-    /// Those of the buckets from `first` on: whole rows of [`HALF`].
+    /// Counts of the buckets starting at `first`, allocated in multiples of [`HALF`].
     counts: Vec<u64>,
     first: usize,
     total: u64,
@@ -29,19 +31,19 @@ impl std::fmt::Debug for Histogram {
     }
 }
 
-/// The bucket of a value.
+/// Returns the bucket index of a value.
 #[inline]
 fn bucket(value: u64) -> usize {
     if value < LINEAR {
         return value as usize;
     }
     let value = value.min(VALUE_MAX);
-    // How far it must be shifted to have as many bits as the largest value with a bucket of its own.
+    // The shift that reduces the value to `LINEAR_BITS` significant bits.
     let shift = u64::BITS - value.leading_zeros() - LINEAR_BITS;
     shift as usize * HALF + (value >> shift) as usize
 }
 
-/// The highest value of a bucket.
+/// Returns the highest value in a bucket.
 fn highest(bucket: usize) -> u64 {
     if bucket < LINEAR as usize {
         return bucket as u64;
@@ -64,7 +66,7 @@ impl Histogram {
         }
     }
 
-    /// The same for a duration that there was no room for.
+    /// Grows the allocated range to include `bucket`, and counts a value in it.
     #[cold]
     fn record_beyond(&mut self, bucket: usize) {
         let row = bucket - bucket % HALF;
@@ -80,17 +82,17 @@ impl Histogram {
         (self.counts, self.first) = (counts, from);
     }
 
-    /// How many durations have been counted.
+    /// Returns the number of recorded durations.
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// All of them together, in nanoseconds.
+    /// Returns the sum of all recorded durations, in nanoseconds.
     pub fn sum_ns(&self) -> u64 {
         self.sum_ns
     }
 
-    /// The duration that so many percent do not exceed, 0 if there are none.
+    /// Returns the duration at the given percentile, or 0 if the histogram is empty.
     pub fn percentile(&self, percent: f64) -> u64 {
         let rank = (self.total as f64 * percent / 100.0 + 0.5) as u64;
         let rank = rank.clamp(1, self.total.max(1));
@@ -104,7 +106,8 @@ impl Histogram {
         0
     }
 
-    /// For each power of two from `2^from` on: the highest duration that cannot be told from it, and how many did not exceed that.
+    /// Returns cumulative counts for each power of two from `2^from` upward. Each item is the upper
+    /// bound of the bucket that contains the power, and the number of durations up to that bound.
     pub fn by_powers(&self, from: u32) -> impl Iterator<Item = (u64, u64)> {
         let mut power = from.min(VALUE_BITS);
         let (mut next, mut upto) = (0, 0);

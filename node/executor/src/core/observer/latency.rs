@@ -1,40 +1,41 @@
-//! The latency monitor: for each kind of event, the worst of each second in which one took longer than a threshold.
+//! The latency monitor. For each kind of event, it keeps the worst latency of every second in which
+//! the threshold was exceeded.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Samples that are kept of an event.
+/// Maximum number of samples kept per event.
 const SAMPLES_MAX: usize = 160;
 
-/// The worst of one second.
+/// The worst latency within one second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sample {
-    /// When, in seconds since 1970.
+    /// Timestamp, in Unix seconds.
     pub at_s: u64,
     pub ms: u64,
 }
 
-/// One kind of event.
+/// The latency history of one kind of event.
 #[derive(Debug, Clone, Default)]
 pub struct Series {
-    /// In order of time.
+    /// Oldest first.
     pub samples: VecDeque<Sample>,
-    /// The longest that there was.
+    /// The all-time maximum latency.
     pub max_ms: u64,
-    /// All of them together.
+    /// Sum of all recorded latencies.
     pub sum_ms: u64,
-    /// How many there were.
+    /// Number of recorded latencies.
     pub count: u64,
 }
 
-/// What the samples of an event say.
+/// Summary statistics of an event's samples.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Analysis {
-    /// How many there are.
+    /// Number of samples.
     pub samples: u64,
     pub mean_ms: u64,
-    /// Their mean distance from the mean.
+    /// Mean absolute deviation.
     pub deviation_ms: u64,
-    /// Since the first of them.
+    /// Seconds since the oldest sample.
     pub period_s: u64,
 }
 
@@ -66,7 +67,7 @@ impl Series {
     }
 }
 
-/// The events so far.
+/// The latency histories of all events.
 #[derive(Debug, Default)]
 pub struct LatencyMonitor {
     events: BTreeMap<&'static str, Series>,
@@ -77,7 +78,7 @@ impl LatencyMonitor {
         self.events.entry(event).or_default().add(at_s, ms);
     }
 
-    /// The events, by name.
+    /// Returns the events, sorted by name.
     pub fn events(&self) -> impl ExactSizeIterator<Item = (&'static str, &Series)> {
         self.events.iter().map(|(name, s)| (*name, s))
     }
@@ -86,7 +87,7 @@ impl LatencyMonitor {
         self.events().find(|(n, _)| n.as_bytes() == name)
     }
 
-    /// Forgets those that are named, or all. Returns how many there were.
+    /// Removes the named events, or all events if `names` is empty. Returns the number removed.
     pub fn reset(&mut self, names: &[&[u8]]) -> usize {
         let before = self.events.len();
         self.events.retain(|name, _| {

@@ -1,4 +1,4 @@
-//! Commands and turns are measured as they are executed.
+//! Measures commands and turns as they execute.
 
 use super::commandlog::{LogEntry, LogKind, shortened};
 use super::{Cost, GROUP_MAX, SMALL_BYTES, SlotTraffic, bytes_on_wire, secret_arguments};
@@ -9,7 +9,7 @@ use holdfast_engine::Flags;
 use holdfast_resp::format_i64;
 
 impl Core {
-    /// A command is about to be executed. Returns whether it may be measured together with others.
+    /// Called before a command executes. Returns whether it may be timed as part of a group.
     #[inline]
     pub(crate) fn observe_next(&mut self, entry: &Entry) -> bool {
         let flags = entry.spec.flags;
@@ -26,8 +26,8 @@ impl Core {
         grouped
     }
 
-    /// Bytes that all followers together are sent for the command that has been executed. A
-    /// selected database belongs to no slot.
+    /// Returns the total bytes sent to all replicas for the command just executed. Excludes any
+    /// `SELECT`, which belongs to no slot.
     fn bytes_for_followers(&mut self, followers: usize) -> u64 {
         let now = (self.fx.len(), self.fx.selected_db());
         let (len, selected) = std::mem::replace(&mut self.observer.effects, now);
@@ -39,7 +39,8 @@ impl Core {
         (bytes * followers) as u64
     }
 
-    /// A command has been executed that may be measured together with others. Returns its cost, if that is worth a note.
+    /// Counts an executed command that is timed as part of a group. Returns its cost if it may need
+    /// to be logged.
     #[inline]
     pub(crate) fn count_grouped(
         &mut self,
@@ -66,7 +67,7 @@ impl Core {
         }
     }
 
-    /// Counts a command that was measured by itself. Returns whether it is worth a note.
+    /// Counts a command that was timed individually. Returns whether it needs `note_command`.
     #[inline]
     pub(crate) fn count_command(&mut self, entry: &Entry, cost: Cost) -> bool {
         let tracking = self.observer.settings.tracking;
@@ -78,7 +79,8 @@ impl Core {
         cost.took_ns >= o.slow_ns || o.is_large(cost.reply_bytes) || o.all_noted
     }
 
-    /// Measures what has been executed since the clock was read last. Returns how long it took.
+    /// Reads the clock and splits the elapsed time evenly among the commands of the current group.
+    /// Returns the elapsed time.
     #[inline]
     pub(crate) fn settle_group(&mut self) -> u64 {
         if self.observer.group.is_empty() {
@@ -94,7 +96,7 @@ impl Core {
         took_ns
     }
 
-    /// The commands of a batch have been executed.
+    /// Finishes the measurement of a batch.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
         let took_ns = self.settle_group();
@@ -104,13 +106,13 @@ impl Core {
         }
     }
 
-    /// Begins to measure commands that come from a primary.
+    /// Starts timing commands from a primary's stream. Returns the start time.
     pub(crate) fn begin_streamed(&mut self) -> u64 {
         self.observer.start();
         self.observer.at_ns()
     }
 
-    /// Counts one of them, and returns when the next one begins.
+    /// Counts one command from a primary's stream. Returns the start time of the next one.
     pub(crate) fn observe_streamed(&mut self, entry: &Entry, begin_ns: u64) -> u64 {
         let took_ns = self.observer.lap(begin_ns);
         let tracking = self.observer.settings.tracking;
@@ -118,7 +120,8 @@ impl Core {
         self.observer.at_ns()
     }
 
-    /// A client that had to wait has its answer, in the making of which its command was executed for so long.
+    /// Records a blocked command that has now completed. `cost` covers its execution time,
+    /// excluding the wait.
     pub(crate) fn observe_unblocked(
         &mut self,
         id: ConnId,
@@ -140,7 +143,8 @@ impl Core {
         self.observer.request_bytes = under_way;
     }
 
-    /// Notes what is worth it. `followers`: so many are sent the command's effects.
+    /// Updates the latency monitor, the slot statistics and the command logs for a command.
+    /// `followers` is the number of replicas that receive its effects.
     #[cold]
     pub(crate) fn note_command(
         &mut self,
@@ -167,7 +171,7 @@ impl Core {
         if self.observer.slots.is_some() && self.is_executing_transaction() {
             let parts = &mut self.observer.parts;
             parts.keys = parts.keys.and(entry, argv);
-            // Nobody has sent what a script executes.
+            // Commands issued by a script cause no network input.
             let is_sent = id != ConnId::SCRIPT;
             parts.bytes_in += if is_sent { request_bytes as u64 } else { 0 };
         } else if self.observer.slots.is_some() {
@@ -209,7 +213,8 @@ impl Core {
         self.observer.commands_at_turn = self.stats.commands;
     }
 
-    /// The driver has written what the turn has brought, and is about to wait.
+    /// Records the end of a turn. Called when the driver has written the turn's output and is about
+    /// to wait.
     pub fn on_turn_over(&mut self) {
         let took_ns = self.observer.lap(self.observer.turn_ns);
         let commands =
@@ -217,7 +222,7 @@ impl Core {
         self.stats.turn_over(took_ns, commands);
     }
 
-    /// An event for the latency monitor, if it took long enough.
+    /// Records an event in the latency monitor if it reached the threshold.
     pub(crate) fn note_latency(&mut self, event: &'static str, took_ns: u64) {
         let threshold_ms = self.observer.settings.latency_ms;
         let ms = took_ns / 1_000_000;

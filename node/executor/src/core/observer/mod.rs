@@ -1,9 +1,12 @@
-//! Measuring: how long each command takes, and who is to hear of it.
+//! Command timing, and the statistics, logs and monitors that consume it.
 //!
-//! The clock is read before the commands of a batch and behind each: where one ends the next begins. Small commands of constant
-//! time are measured some at a time, since reading the clock takes a tenth of what they do, and each is taken to have used an equal
-//! part; not where somebody wants to know what took less than a millisecond. All that is rare (a slow command, a large one, somebody
-//! who monitors) is behind one comparison of each figure.
+//! The clock is read before a batch and after each command, so one reading ends a command and
+//! starts the next. A reading costs about a tenth of a small constant-time command, so such
+//! commands are timed in groups and each is charged an equal share. Grouping is disabled if a
+//! threshold below one millisecond is configured.
+//!
+//! The rare cases (a slow command, a large request or reply, an active `MONITOR`) each cost one
+//! comparison on the fast path.
 
 pub(crate) mod commandlog;
 pub(crate) mod histogram;
@@ -21,36 +24,36 @@ use holdfast_engine::key_slot;
 use latency::LatencyMonitor;
 use smallvec::SmallVec;
 
-/// Slots of a cluster.
+/// Number of hash slots in a cluster.
 const SLOTS: usize = 16384;
 
-/// Commands that are measured together, at most.
+/// Maximum number of commands timed as one group.
 const GROUP_MAX: usize = 8;
-/// A request or a reply of so many bytes is not small.
+/// A request or reply of at least this size ends the current group.
 const SMALL_BYTES: usize = 4096;
-/// With a threshold below this each command is measured by itself.
+/// With a slow-command threshold below this, each command is timed individually.
 const GROUPED_FROM_NS: u64 = 1_000_000;
 
-/// What a command has taken.
+/// The execution time and reply size of a command.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cost {
     pub took_ns: u64,
     pub reply_bytes: usize,
 }
 
-/// What commands on the keys of a slot have used.
+/// CPU time and network traffic of the commands on one slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SlotTraffic {
-    /// Nanoseconds of execution.
+    /// Execution time, in nanoseconds.
     pub ns: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
 }
 
-/// Bytes of `MULTI`, as clients send it.
+/// Wire size of a `MULTI` command.
 const MULTI_BYTES: u64 = b"*1\r\n$5\r\nMULTI\r\n".len() as u64;
 
-/// Where the keys of some commands are.
+/// The slots covered by the keys of one or more commands.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum KeySlots {
     #[default]
@@ -60,9 +63,9 @@ pub(crate) enum KeySlots {
 }
 
 impl KeySlots {
-    /// With those of another command.
+    /// Adds the keys of another command.
     pub(crate) fn and(mut self, entry: &Entry, argv: &[&[u8]]) -> KeySlots {
-        // Arguments that fit no rule have been refused by the command itself.
+        // Ignore errors: the command itself has rejected arguments that match no key spec.
         let _ = entry.spec.each_key(argv, &mut |i, _| {
             let slot = argv.get(i).map(|key| key_slot(key));
             self = match (self, slot) {
@@ -76,53 +79,56 @@ impl KeySlots {
     }
 }
 
-/// What the transaction or the script that is being executed has done so far.
+/// Accumulated usage of the running transaction or script.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Parts {
     keys: KeySlots,
-    /// Bytes in which its commands came.
+    /// Total request size of its commands.
     bytes_in: u64,
 }
 
-/// What was measured last, what is worth a note, and the notes.
+/// Timing state, logging thresholds, and the resulting logs and statistics.
 #[derive(Debug)]
 pub struct Observer {
     pub(crate) ticks: Ticks,
-    /// When what is under way began.
+    /// Start time of the current measurement.
     at_ns: u64,
-    /// More commands of the same batch may follow.
+    /// Whether commands of the current batch may be timed in groups.
     in_batch: bool,
-    /// The clock is read in microseconds: those of a slot add up to those of its commands.
+    /// Round clock readings down to microseconds, so that a slot's CPU time equals the sum reported
+    /// for its commands.
     in_whole_us: bool,
-    /// Commands since `at_ns`, by their ids.
+    /// Table IDs of the commands executed since `at_ns`.
     group: SmallVec<[u16; GROUP_MAX]>,
-    /// Bytes of the request that is being executed.
+    /// Size of the request being executed.
     pub(crate) request_bytes: usize,
-    /// Figures from which on a command is looked at more closely.
+    /// This and the next two fields are the thresholds at which a command takes the slow logging
+    /// path.
     slow_ns: u64,
     request_bytes_noted: usize,
     reply_bytes_noted: usize,
-    /// Every command is: somebody monitors, or traffic of slots is counted.
+    /// Every command takes the slow logging path, because `MONITOR` or slot statistics are active.
     all_noted: bool,
     settings: Observed,
     monitors: Vec<ConnId>,
-    /// Lines for the monitors at other nodes of a durable server, while there are any.
+    /// Buffered lines for `MONITOR` clients on other nodes of a durable server, or `None` if there
+    /// are no such clients.
     monitor_lines: Option<Vec<Vec<u8>>>,
     turn_ns: u64,
-    /// The turn did more than to wait.
+    /// Value of the command counter at the start of the turn.
     commands_at_turn: u64,
-    /// `SLOWLOG`, `COMMANDLOG`
+    /// The data for `SLOWLOG` and `COMMANDLOG`.
     pub log: CommandLog,
-    /// `LATENCY`
+    /// The data for `LATENCY`.
     pub latency: LatencyMonitor,
     slots: Option<Box<[SlotTraffic]>>,
     parts: Parts,
-    /// How long the effects were when the command under way began, and which database was selected.
+    /// Length of the effects and their selected database at the start of the current command.
     effects: (usize, Option<u16>),
 }
 
 impl Observer {
-    /// Nanoseconds by the clock that measures.
+    /// Reads the measurement clock, in nanoseconds.
     pub fn now_ns(&self) -> u64 {
         self.ticks.now()
     }
@@ -154,7 +160,7 @@ impl Observer {
         observer
     }
 
-    /// Takes over what has changed in the configuration.
+    /// Applies changed settings.
     pub(crate) fn configure(&mut self, settings: &Observed) {
         self.settings = *settings;
         let from = |kind: LogKind| settings.logs[kind as usize].from;
@@ -180,24 +186,24 @@ impl Observer {
         self.all_noted = self.is_monitored() || self.in_whole_us;
     }
 
-    /// What the clock is called.
+    /// Returns the name of the measurement clock.
     pub fn clock(&self) -> &'static str {
         self.ticks.name()
     }
 
-    /// The traffic of all slots, if it is counted.
+    /// Returns the per-slot statistics, if they are enabled.
     pub fn slots(&self) -> Option<&[SlotTraffic]> {
         self.slots.as_deref()
     }
 
-    /// Begins to count anew (`CONFIG RESETSTAT`).
+    /// Resets the per-slot statistics (`CONFIG RESETSTAT`).
     pub fn reset_slots(&mut self) {
         if let Some(slots) = &mut self.slots {
             slots.fill(SlotTraffic::default());
         }
     }
 
-    /// What has changed its owner is counted anew.
+    /// Resets the statistics of slots that have changed owner.
     pub(crate) fn reset_moved_slots(&mut self, has_moved: impl Fn(u16) -> bool) {
         let slots = self.slots.as_deref_mut().unwrap_or_default();
         for (traffic, slot) in slots.iter_mut().zip(0..) {
@@ -207,7 +213,7 @@ impl Observer {
         }
     }
 
-    /// Adds a command to the traffic of its slot, and with it what it has executed.
+    /// Charges a command to its slot. For `EXEC` or a script, this includes the nested commands.
     pub(crate) fn count_traffic(&mut self, entry: &Entry, argv: &[&[u8]], mut used: SlotTraffic) {
         let ends_transaction = entry.special == Special::Exec;
         let parts = match ends_transaction || entry.runs_scripts {
@@ -219,7 +225,7 @@ impl Observer {
         self.charge(parts.keys.and(entry, argv), used);
     }
 
-    /// Adds what was used to the traffic of the slot that has the keys, if it is one.
+    /// Charges `used` to the slot of `keys`, if they are all in one slot.
     pub(crate) fn charge(&mut self, keys: KeySlots, used: SlotTraffic) {
         if let KeySlots::One(slot) = keys
             && let Some(slots) = &mut self.slots
@@ -231,7 +237,7 @@ impl Observer {
         }
     }
 
-    /// Subscribers of a shard channel were sent a message: so many bytes in all.
+    /// Charges the total `bytes` delivered to a shard channel's subscribers to the channel's slot.
     pub(crate) fn count_message(&mut self, channel: &[u8], bytes: usize) {
         if let Some(slots) = &mut self.slots
             && let Some(traffic) = slots.get_mut(usize::from(key_slot(channel)))
@@ -249,46 +255,46 @@ impl Observer {
         }
     }
 
-    /// What follows is a command, or something else worth measuring.
+    /// Starts a measurement.
     #[inline]
     pub(crate) fn start(&mut self) {
         self.at_ns = self.look();
     }
 
-    /// Commands of a batch follow.
+    /// Starts measuring a batch of commands.
     #[inline]
     pub(crate) fn start_batch(&mut self) {
         self.in_batch = self.slow_ns >= GROUPED_FROM_NS && !self.all_noted;
         self.start();
     }
 
-    /// When what is under way began.
+    /// Returns the start time of the current measurement.
     #[inline]
     pub(crate) fn at_ns(&self) -> u64 {
         self.at_ns
     }
 
-    /// Nanoseconds since then; what follows begins now.
+    /// Returns the nanoseconds since `begin_ns` and starts the next measurement.
     #[inline]
     pub(crate) fn lap(&mut self, begin_ns: u64) -> u64 {
         self.at_ns = self.look();
         self.at_ns.saturating_sub(begin_ns)
     }
 
-    /// Whether the request under way, or its reply, is long enough for the command log.
+    /// Returns whether the current request or its reply is large enough for the command log.
     #[inline]
     fn is_large(&self, reply_bytes: usize) -> bool {
         self.request_bytes >= self.request_bytes_noted || reply_bytes >= self.reply_bytes_noted
     }
 
-    /// Whether a client of this node or of another one is shown every command.
+    /// Returns whether a client of this or another node is in `MONITOR` mode.
     #[inline]
     pub(crate) fn is_monitored(&self) -> bool {
         self.has_own_monitors() || self.monitor_lines.is_some()
     }
 }
 
-/// Bytes of a command as clients send it.
+/// Returns the RESP-encoded size of a command.
 pub(crate) fn bytes_on_wire(argv: &[&[u8]]) -> usize {
     let digits = |n: usize| n.checked_ilog10().unwrap_or(0) as usize + 1;
     let header = |n: usize| digits(n) + 3;
@@ -299,7 +305,7 @@ pub(crate) fn bytes_on_wire(argv: &[&[u8]]) -> usize {
             .sum::<usize>()
 }
 
-/// The arguments of a command that nobody else should see.
+/// Returns the indices of a command's sensitive arguments.
 pub(crate) fn secret_arguments(entry: &Entry, argv: &[&[u8]]) -> Vec<usize> {
     secrets(&entry.full_name, argv, holdfast_config::is_sensitive)
 }
@@ -314,7 +320,7 @@ mod tests {
     use holdfast_resp::{Limits, Parse, RequestParser};
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// An executor whose clock goes on with each look, and how often it was looked at.
+    /// Returns an executor whose clock advances on each reading, and the clock's counter.
     fn looked_at() -> (Test, &'static AtomicU64) {
         let looks: &'static AtomicU64 = Box::leak(Box::default());
         let mut t = Test::new(false);
@@ -348,14 +354,14 @@ mod tests {
         let begin = looks.load(Ordering::Relaxed);
         t.ex.on_bytes(id, &wire(&["GET k"; 16]));
         assert_eq!((looks.load(Ordering::Relaxed) - begin) / 100, 3);
-        // Parts of a nanosecond are lost.
+        // Fractions of a nanosecond are rounded down.
         assert_eq!(figures(&t, "get"), (16, 2 * 8 * 12));
         assert_eq!(
             (t.ex.core.stats.commands, t.ex.core.stats.command_ns),
             (16, 200)
         );
 
-        // Others are measured by themselves, and what was before them is measured first.
+        // Other commands are timed individually, after the preceding group is closed.
         t.ex.on_bytes(
             id,
             &wire(&["GET k", "GET k", "CONFIG RESETSTAT", "GET k", "KEYS x"]),
@@ -364,7 +370,8 @@ mod tests {
         assert_eq!(figures(&t, "keys"), (1, 100));
         assert_eq!(figures(&t, "config|resetstat"), (1, 100));
 
-        // So are all where less than a millisecond is of interest, and what a transaction does.
+        // Commands are also timed individually inside a transaction, or if the threshold is below
+        // one millisecond.
         t.ex.on_bytes(id, &wire(&["MULTI", "SET a b", "SET a b", "EXEC"]));
         assert_eq!(figures(&t, "set"), (2, 200));
         assert_eq!(figures(&t, "exec"), (1, 300));
@@ -376,7 +383,7 @@ mod tests {
         assert_eq!(figures(&t, "get"), (3, 300));
     }
 
-    /// These commands as an I/O thread sends them.
+    /// Builds the batch that an I/O thread would send for these commands.
     fn batch(t: &Test, lines: &[&str]) -> Batch {
         let (data, mut batch, mut at) = (wire(lines), Batch::default(), 0);
         let mut parser = RequestParser::new();
@@ -398,7 +405,7 @@ mod tests {
         let (mut t, looks) = looked_at();
         let id = t.connect();
         let send = |t: &mut Test, lines: &[&str]| {
-            // Time in which nothing happens.
+            // Idle time, which must not be charged to any command.
             looks.fetch_add(5000, Ordering::Relaxed);
             let mut batch = batch(t, lines);
             t.ex.on_requests(id, &mut batch);
@@ -471,7 +478,7 @@ mod tests {
         assert_eq!(t.read(m), "");
     }
 
-    /// What a transaction or a script executes is a part of what it takes itself.
+    /// Commands nested in a transaction or script are included in its cost and not charged again.
     #[test]
     fn slots_are_charged_once() {
         let (mut t, _) = looked_at();
@@ -508,7 +515,7 @@ mod tests {
         let reply = b"*2\r\n+OK\r\n$1\r\nv\r\n".len() as u64;
         assert_eq!(charged, [(slot, traffic(ns, &transaction, reply))]);
 
-        // What others are sent for a command counts, too.
+        // Bytes sent to subscribers and replicas are charged too.
         let listener = t.connect();
         t.ex.on_bytes(listener, &wire(&["SSUBSCRIBE k"]));
         let publish = ["SPUBLISH k hello"];
@@ -528,7 +535,7 @@ mod tests {
         assert_eq!(charged.bytes_out, 5 + wire(&set).len() as u64);
     }
 
-    /// It has the same bytes of requests as its primary.
+    /// A replica reports the same request bytes as its primary.
     #[test]
     fn a_replica_charges_slots_for_its_primarys_stream() {
         let (mut t, _) = looked_at();
@@ -544,7 +551,7 @@ mod tests {
         let transaction = wire(&["MULTI", "SET k v", "INCR {k}n", "EXEC"]);
         let several = wire(&["MULTI", "SET k v", "SET other v", "EXEC"]);
 
-        // Nobody has sent what is in a file.
+        // Commands loaded from a file are not charged.
         let mut file = FileStream::default();
         assert!(t.ex.execute_file(&mut file, &set).is_ok());
         assert_eq!(charged(&mut t), []);
@@ -561,7 +568,7 @@ mod tests {
         t.ex.following
             .note_link(&t.ex.core, link, following::Stage::Connected);
         for (stream, ns) in [(&set, 100), (&transaction, 200)] {
-            // It may come in pieces.
+            // The stream may arrive in chunks.
             let (begin, end) = stream.split_at(stream.len() / 2);
             assert!(t.ex.apply_stream(link, begin).is_some());
             assert!(t.ex.apply_stream(link, end).is_some());

@@ -1,4 +1,4 @@
-//! `MONITOR`: who is shown every command that is executed.
+//! `MONITOR` support: streams executed commands to monitoring clients.
 
 use crate::connection::ConnId;
 use crate::connection::text::Text;
@@ -8,7 +8,7 @@ use crate::core::observer::{Observer, secret_arguments};
 use crate::table::Entry;
 use holdfast_engine::Flags;
 
-/// A string in quotes, with what cannot be printed escaped.
+/// Appends `bytes` as a quoted string, escaping unprintable characters.
 fn repr(bytes: &[u8], out: &mut String) {
     out.push('"');
     for b in bytes {
@@ -30,13 +30,13 @@ fn repr(bytes: &[u8], out: &mut String) {
 }
 
 impl Observer {
-    /// Whether a client of this node has sent `MONITOR`.
+    /// Returns whether a local client is in `MONITOR` mode.
     pub(crate) fn has_own_monitors(&self) -> bool {
         !self.monitors.is_empty()
     }
 
-    /// The lines for other nodes since the last call. `records`: whether to record them until the
-    /// next call.
+    /// Takes the lines recorded for other nodes since the last call. `records` sets whether to keep
+    /// recording until the next call.
     pub(crate) fn take_monitor_lines(&mut self, records: bool) -> Vec<Vec<u8>> {
         let lines = std::mem::replace(&mut self.monitor_lines, records.then(Vec::new));
         self.update();
@@ -45,7 +45,7 @@ impl Observer {
 }
 
 impl Core {
-    /// Shows a client every command from now on.
+    /// Puts a client into `MONITOR` mode.
     pub(crate) fn start_monitoring(&mut self, id: ConnId) {
         if let Some(c) = self.conns.get_mut(id)
             && !c.role.is_monitor()
@@ -56,7 +56,7 @@ impl Core {
         }
     }
 
-    /// Shows a client no commands any more.
+    /// Takes a client out of `MONITOR` mode.
     pub(crate) fn stop_monitoring(&mut self, id: ConnId) {
         if let Some(c) = self.conns.get_mut(id)
             && c.role.is_monitor()
@@ -67,7 +67,7 @@ impl Core {
         }
     }
 
-    /// Shows a command to those who monitor.
+    /// Sends a command to all monitors, unless its flags exclude it.
     #[inline]
     pub(crate) fn feed_monitors(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
         let hidden = Flags::ADMIN.and(Flags::SKIP_MONITOR);
@@ -76,7 +76,7 @@ impl Core {
         }
     }
 
-    /// Shows a script to those who monitor, before what it does.
+    /// Sends a script invocation to all monitors, ahead of the commands that the script executes.
     pub(crate) fn feed_script(&mut self, id: ConnId, argv: &[&[u8]]) {
         if self.observer.is_monitored()
             && let Some(entry) = self.table.find(argv)
@@ -114,11 +114,11 @@ impl Core {
         self.show_monitor_line(line.into_bytes());
     }
 
-    /// Sends a line to the monitors of this node.
+    /// Sends a line to the local monitors.
     pub(crate) fn show_monitor_line(&mut self, line: Vec<u8>) {
         let line = Text::new(line);
         for monitor in self.observer.monitors.clone() {
-            // What it executes itself is shown behind the reply.
+            // A monitor sees its own commands after their replies.
             self.push_with(monitor, crate::connection::output::FREE, |out, blobs, _| {
                 line.write_line(out, blobs);
             });

@@ -1,40 +1,41 @@
-//! Counters that `INFO` shows. Cheap to keep: plain additions on the executor's thread.
+//! Counters for `INFO`. They are cheap to update, being plain additions on the executor thread.
 
 use super::histogram::Histogram;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Different error codes that are counted apart; further ones that a script makes up are counted together.
+/// Limit on distinct error codes. Further custom codes from scripts are counted under
+/// `ERROR_OVERFLOW`.
 const ERROR_KINDS_MAX: usize = 128;
 const ERROR_OVERFLOW: &str = "ERRORSTATS_OVERFLOW";
 
-/// Counters of one command.
+/// Statistics for one command.
 #[derive(Debug, Clone, Default)]
 pub struct CommandStats {
     pub calls: u64,
     pub rejected: u64,
-    /// Answered with an error.
+    /// Calls that returned an error.
     pub failed: u64,
-    /// Nanoseconds of execution.
+    /// Total execution time, in nanoseconds.
     pub ns: u64,
-    /// How long each execution took, since the first that was to be tracked.
+    /// Latency histogram, allocated on the first call with latency tracking enabled.
     pub latency: Option<Box<Histogram>>,
 }
 
-/// How often users were not permitted to do something, by what it was about.
+/// Counts of ACL denials, by reason.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeniedStats {
     pub password: u64,
-    /// To execute a command.
+    /// Denied commands.
     pub command: u64,
-    /// To use a key.
+    /// Denied key accesses.
     pub key: u64,
-    /// To use a channel.
+    /// Denied channel accesses.
     pub channel: u64,
-    /// To log in by a certificate.
+    /// Failed certificate authentications.
     pub certificate: u64,
-    /// To use a database.
+    /// Denied database accesses.
     pub database: u64,
 }
 
@@ -45,72 +46,74 @@ pub struct DeniedStats {
 #[derive(Debug, Default)]
 pub struct Stats {
     pub commands: u64,
-    /// How often this node could not execute what its primary, or a replica, has sent.
+    /// Commands from the primary or a replica that failed on this node.
     pub unexpected_errors: u64,
     pub connections: u64,
     pub rejected_connections: u64,
     /// Bytes received from clients.
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// Bytes of the primary's stream.
+    /// Bytes of replication stream received from the primary.
     pub streamed_in: u64,
-    /// Bytes of primaries' files. Links count them as they come.
+    /// Bytes of RDB files received from primaries. Updated by the replication links as data
+    /// arrives.
     pub files_in: Arc<AtomicU64>,
-    /// Bytes for this node's replicas. They are part of what is sent.
+    /// Bytes sent to replicas. Included in `bytes_out`.
     pub streamed_out: u64,
-    /// Bytes of slots that have come from other shards. They are part of what was received.
+    /// Bytes received for slot imports. Included in `bytes_in`.
     pub slots_in: u64,
-    /// Bytes of slots that were sent to other shards.
+    /// Bytes sent for slot exports.
     pub slots_out: u64,
-    /// Since when memory has been above `maxmemory`, by the monotonic clock in microseconds.
+    /// When memory usage exceeded `maxmemory`, in monotonic microseconds, if it still does.
     pub full_since_us: Option<u64>,
-    /// For how long it was before that, in microseconds.
+    /// Total duration of earlier periods above `maxmemory`, in microseconds.
     pub full_us: u64,
-    /// The longest end of a turn in which there was something to do that no client had asked for, in microseconds of
-    /// wall-clock time: expiry, eviction, freeing, a snapshot.
+    /// Longest end-of-turn step with background work (expiry, eviction, freeing or a snapshot), in
+    /// wall-clock microseconds.
     pub longest_step_us: u64,
-    /// The same in processor time: without what others have taken of the processor meanwhile.
+    /// Like `longest_step_us`, in CPU time, which excludes time spent descheduled.
     pub longest_step_cpu_us: u64,
-    /// Commands that do not exist.
+    /// Number of unknown commands received.
     pub unknown_commands: u64,
-    /// Scripts forgotten because there were too many.
+    /// Scripts evicted from the full script cache.
     pub evicted_scripts: u64,
-    /// Clients closed for too much input.
+    /// Clients disconnected for exceeding the query buffer limit.
     pub query_limit_disconnections: u64,
-    /// Clients closed for too much output.
+    /// Clients disconnected for exceeding the output buffer limit.
     pub output_limit_disconnections: u64,
-    /// Clients closed because all together took too much memory.
+    /// Clients evicted to enforce `maxmemory-clients`.
     pub evicted_clients: u64,
-    /// Error replies by their code.
+    /// Error reply counts, by error code.
     pub errors: BTreeMap<String, u64>,
     pub error_replies: u64,
-    /// Turns of the executor.
+    /// Number of event loop iterations.
     pub turns: u64,
-    /// Nanoseconds of turns, from waking up to waiting again.
+    /// Total time from wakeup to the next wait, over all turns, in nanoseconds.
     pub turn_ns: u64,
     /// The longest turn, in nanoseconds.
     pub turn_ns_max: u64,
-    /// The most commands that one turn has executed.
+    /// Maximum number of commands executed in one turn.
     pub turn_commands_max: u64,
-    /// Nanoseconds of commands.
+    /// Time spent executing commands, in nanoseconds.
     pub command_ns: u64,
-    /// Nanoseconds of what is done some times a second.
+    /// Time spent on periodic tasks, in nanoseconds.
     pub cron_ns: u64,
-    /// Nanoseconds of deleting keys whose time has passed.
+    /// Time spent on active expiry, in nanoseconds.
     pub expire_ns: u64,
-    /// How often the memory of several clients' keys was fetched together.
+    /// Number of prefetch batches, each of which prefetches the keys of several clients.
     pub prefetch_batches: u64,
     pub prefetch_entries: u64,
-    /// Reads from clients that brought something.
+    /// Number of client reads that returned data.
     pub reads: u64,
     pub writes: u64,
-    /// What users were not permitted to do.
+    /// ACL denials.
     pub denied: DeniedStats,
     per_command: Vec<CommandStats>,
     sample: Sample,
 }
 
-/// For `instantaneous_ops_per_sec` and its kind: the figures at the last sample, and the rates since.
+/// The counter values at the last sample, and the resulting rates for the `instantaneous_*` fields
+/// of `INFO`.
 #[derive(Debug, Default, Clone, Copy)]
 struct Sample {
     at_ms: u64,
@@ -118,23 +121,23 @@ struct Sample {
     rates: Rates,
 }
 
-/// What has come and gone a second lately.
+/// Per-second rates over the last sampling interval.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Rates {
     pub commands: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// Bytes of a primary. They are part of what was received.
+    /// Bytes received from a primary. Included in `bytes_in`.
     pub streamed_in: u64,
-    /// Bytes for replicas. They are part of what was sent.
+    /// Bytes sent to replicas. Included in `bytes_out`.
     pub streamed_out: u64,
     pub turns: u64,
-    /// How long one turn has taken, in microseconds.
+    /// Average turn duration, in microseconds.
     pub turn_us: u64,
 }
 
 impl Stats {
-    /// Counters for so many commands.
+    /// Creates zeroed counters for a table of `commands` commands.
     pub fn new(commands: usize) -> Stats {
         Stats {
             per_command: vec![CommandStats::default(); commands],
@@ -154,12 +157,12 @@ impl Stats {
         };
     }
 
-    /// Bytes received from primaries.
+    /// Returns the total bytes received from primaries.
     pub fn replication_in(&self) -> u64 {
         self.streamed_in + self.files_in.load(Ordering::Relaxed)
     }
 
-    /// Whether memory is above `maxmemory` now.
+    /// Records whether memory usage currently exceeds `maxmemory`.
     #[inline]
     pub fn note_full(&mut self, is_full: bool, now_us: u64) {
         match self.full_since_us {
@@ -172,13 +175,13 @@ impl Stats {
         }
     }
 
-    /// The end of a turn with work of the server's own took so long.
+    /// Records the duration of an end-of-turn step with background work.
     pub fn note_step(&mut self, took_us: u64, cpu_us: u64) {
         self.longest_step_us = self.longest_step_us.max(took_us);
         self.longest_step_cpu_us = self.longest_step_cpu_us.max(cpu_us);
     }
 
-    /// A command has been executed.
+    /// Records an executed command.
     #[inline]
     pub fn executed(&mut self, id: u16, took_ns: u64, tracking: bool) {
         self.commands += 1;
@@ -191,41 +194,41 @@ impl Stats {
         }
     }
 
-    /// A turn has ended that took so long, in which so many commands were executed.
+    /// Records the duration and command count of a completed turn.
     pub fn turn_over(&mut self, took_ns: u64, commands: u64) {
         self.turn_ns += took_ns;
         self.turn_ns_max = self.turn_ns_max.max(took_ns);
         self.turn_commands_max = self.turn_commands_max.max(commands);
     }
 
-    /// A command was refused before execution.
+    /// Records a command that was rejected before execution.
     pub fn reject(&mut self, id: u16) {
         if let Some(c) = self.per_command.get_mut(usize::from(id)) {
             c.rejected += 1;
         }
     }
 
-    /// A command has answered with this error.
+    /// Records a failed command and its RESP-encoded error.
     pub fn fail(&mut self, id: u16, encoded: &[u8]) {
         self.fail_quietly(id);
         self.note_error(encoded);
     }
 
-    /// An error reply, as it is sent.
+    /// Counts a RESP-encoded error reply by its code.
     pub fn note_error(&mut self, encoded: &[u8]) {
         let text = String::from_utf8_lossy(encoded.get(..64).unwrap_or(encoded));
         let code = text.trim_start_matches('-');
         self.count_error(code.split([' ', '\r']).next().unwrap_or_default());
     }
 
-    /// A command has answered with an error that has been counted.
+    /// Records a failed command whose error has already been counted.
     pub fn fail_quietly(&mut self, id: u16) {
         if let Some(c) = self.per_command.get_mut(usize::from(id)) {
             c.failed += 1;
         }
     }
 
-    /// An error reply with this code.
+    /// Counts an error reply with the given code.
     pub fn count_error(&mut self, code: &str) {
         self.error_replies += 1;
         match self.errors.get_mut(code) {
@@ -236,18 +239,18 @@ impl Stats {
         }
     }
 
-    /// [`Stats::count_error`] for a code that a client has made up, of which there may be any number.
+    /// Like [`Stats::count_error`], for client-defined codes, whose number must be bounded.
     pub fn count_custom_error(&mut self, code: &str) {
         let known = self.errors.len() < ERROR_KINDS_MAX || self.errors.contains_key(code);
         self.count_error(if known { code } else { ERROR_OVERFLOW });
     }
 
-    /// Counters of a command.
+    /// Returns the statistics of the command with table ID `id`.
     pub fn of(&self, id: u16) -> Option<&CommandStats> {
         self.per_command.get(usize::from(id))
     }
 
-    /// Takes a sample, some times a second.
+    /// Updates the rates. Called several times per second.
     pub fn sample(&mut self, now_ms: u64) {
         let s = self.sample;
         let passed = now_ms.saturating_sub(s.at_ms);
@@ -281,7 +284,7 @@ impl Stats {
         };
     }
 
-    /// What has come and gone a second lately.
+    /// Returns the per-second rates over the last sampling interval.
     pub fn rates(&self) -> Rates {
         self.sample.rates
     }
@@ -334,7 +337,7 @@ mod tests {
         stats.reset();
         assert!(stats.of(0).unwrap().latency.is_none());
         assert_eq!(stats.replication_in(), 0);
-        // A file that is on its way is counted from here on.
+        // A transfer in progress is still counted after the reset.
         files_in.store(5, Ordering::Relaxed);
         assert_eq!(stats.replication_in(), 5);
     }
