@@ -1,5 +1,5 @@
-//! The end of the process, in order: followers are given a moment to catch up, and the RDB file is
-//! written. A durable shard gets another leader first.
+//! Graceful shutdown: gives replicas time to catch up, then writes the RDB file. The leader of a
+//! durable shard first transfers its leadership.
 
 use crate::connection::ConnId;
 use crate::core::control::ToControl;
@@ -13,7 +13,8 @@ use crate::upkeep::shutdown::{
 use std::time::Duration;
 
 impl Executor {
-    /// Begins to end the process: at once if nobody has to be waited for and there is no control thread.
+    /// Starts the shutdown. It completes immediately if there is no node to wait for and no control
+    /// thread.
     pub fn begin_shutdown(&mut self, options: ShutdownOptions, client: Option<ConnId>) {
         if self.core.ending != Ending::Running {
             return;
@@ -23,7 +24,7 @@ impl Executor {
             return wait_for_end(&mut self.core, client);
         }
         let timeout_ms = self.core.config.size("shutdown-timeout") as u64 * 1000;
-        // What this turn has written counts.
+        // Replicas must also get this turn's writes.
         self.flush_effects();
         let awaited = match !options.now && timeout_ms > 0 {
             true => self.await_others(options),
@@ -36,7 +37,8 @@ impl Executor {
             return wait_for_end(&mut self.core, client);
         }
         match self.finish_shutdown(options) {
-            // It is to hear no answer to what it has sent behind that.
+            // Block the client, so that it gets no replies to the commands it sent after
+            // `SHUTDOWN`.
             true => wait_for_end(&mut self.core, client),
             false => client
                 .into_iter()
@@ -44,7 +46,7 @@ impl Executor {
         }
     }
 
-    /// Tells other nodes what the end waits for. Returns which, if there are any.
+    /// Asks other nodes for what the shutdown needs. Returns what to wait for, if anything.
     fn await_others(&mut self, options: ShutdownOptions) -> Option<Awaited> {
         let leads = self.core.leads();
         if (leads
@@ -66,8 +68,8 @@ impl Executor {
         self.abort_handover("the server is shutting down");
         self.followers.ask_for_acks();
         let pause = self.core.pause();
-        // Not as one that clients have asked for, though another one of the server's own may be
-        // under way.
+        // Set the pause directly, so that it is not recorded as a client pause even if another
+        // internal pause is active.
         self.core.pause = Some(Pause {
             until_ms: u64::MAX,
             all: pause.is_some_and(|pause| pause.all),
@@ -75,8 +77,9 @@ impl Executor {
         Some(Awaited::Followers { pause })
     }
 
-    /// The control thread has done what [`ToControl::HandOver`] asks for, or cannot: the process
-    /// ends with this turn. A script that has written nothing ends before.
+    /// Called when the control thread has completed or abandoned [`ToControl::HandOver`]. The
+    /// shutdown finishes in this turn, after a running script that has not written anything is
+    /// killed.
     pub fn end_hand_over(&mut self) {
         if let Some(pending) = &mut self.shutdown
             && pending.awaits_successor()
@@ -86,20 +89,20 @@ impl Executor {
         }
     }
 
-    /// Whether nobody has to be waited for. A replica that is to take over has to know which slots
-    /// are this node's.
+    /// Whether the shutdown need not wait any longer. A replica that is about to take over must
+    /// know which slots this node owns.
     fn may_end(&self, options: ShutdownOptions) -> bool {
         self.followers.followers_are_level(&self.core)
             && !(options.failover && self.migrate.awaits_claim(&self.core))
     }
 
-    /// How long an end under way waits for other nodes yet, in milliseconds.
+    /// Returns the remaining time in milliseconds that a pending shutdown waits for other nodes.
     pub(crate) fn shutdown_in_ms(&self) -> Option<u64> {
         let pending = self.shutdown.as_ref()?;
         Some(pending.left_ms(&self.core))
     }
 
-    /// Gives up an end that waits. Whether there was one.
+    /// Aborts a pending shutdown. Returns whether there was one.
     pub(crate) fn abort_shutdown(&mut self) -> bool {
         let Some(pending) = self.shutdown.take() else {
             return false;
@@ -108,7 +111,7 @@ impl Executor {
         true
     }
 
-    /// Ends the process once everybody waited for is there, or the time is over.
+    /// Finishes a pending shutdown once the other nodes are ready or the timeout has passed.
     pub(crate) fn shutdown_turn(&mut self) {
         let Some(pending) = &self.shutdown else {
             return;
@@ -128,7 +131,7 @@ impl Executor {
         }
     }
 
-    /// Says how far the replicas are that will be left alone.
+    /// Logs how far the replicas lag at shutdown.
     fn tell_of_replicas(&self) {
         let end = self.core.shard.journal.position().0;
         let all = replicas(&self.core, &self.followers);
@@ -154,9 +157,9 @@ impl Executor {
         }
     }
 
-    /// Whether the process ends. If not, the log says why.
+    /// Completes the shutdown. Returns `false` and logs the reason if it cannot.
     fn finish_shutdown(&mut self, options: ShutdownOptions) -> bool {
-        // Those of a durable shard have all that was acknowledged.
+        // The replicas of a durable shard already have every acknowledged write.
         if self.core.shard.journal.slots().is_none() {
             self.tell_of_replicas();
         }
@@ -177,18 +180,18 @@ impl Executor {
         ends
     }
 
-    /// Starts the program anew (for tests), as if it had crashed. Returns only if that fails; the
-    /// log says why.
+    /// Restarts the process as if it had crashed (for tests). Returns only on failure, which is
+    /// logged.
     pub(crate) fn crash_and_recover(&mut self, delay: Duration) {
         self.core.host.sleep(delay);
         let error = self.core.host.restart_process();
         tracing::warn!("The server cannot be started anew: {error}");
     }
 
-    /// Writes what is to be on the disk. Whether that has succeeded, or does not matter.
+    /// Writes and closes the persistence files. Returns whether the shutdown may proceed.
     fn close_files(&mut self, options: ShutdownOptions) -> bool {
         if self.aof.state() == LogState::Waiting && self.aof.rewriting().is_some() {
-            // The next start would look for a file that is not there yet.
+            // The next start would look for a file that does not exist yet.
             if !options.force {
                 tracing::warn!("Writing initial AOF, can't exit.");
                 return false;
@@ -202,7 +205,8 @@ impl Executor {
             let wanted = options
                 .save
                 .unwrap_or(has_points && !self.followers.lacks_data(&self.core));
-            // Memory has half of what is in a file, or less than a file that has just come.
+            // Skip the save if memory holds a partially loaded file, or is older than a file just
+            // received.
             if wanted && !self.is_loading() && !self.following.awaits_file() {
                 tracing::info!("Saving the final RDB snapshot before exiting.");
                 if self.save_now().is_err() && !options.force {
@@ -235,7 +239,7 @@ mod tests {
     use crate::upkeep::shutdown::SUCCESSOR_MS;
     use holdfast_ids::ShardRole;
 
-    /// The leader of a durable shard, and what it tells its control thread.
+    /// Returns the leader of a durable shard and the inbox of its control thread.
     fn leader() -> (Test, ControlInbox) {
         let mut t = Test::new(true);
         let (control, inbox) = control_queue();
@@ -243,7 +247,7 @@ mod tests {
         (t, inbox)
     }
 
-    /// Other nodes send clients here until they know who leads next.
+    /// Other nodes keep sending clients here until they know the next leader.
     #[test]
     fn a_leader_serves_until_its_successor_is_known() {
         let (mut t, mut inbox) = leader();
@@ -258,7 +262,7 @@ mod tests {
         t.ex.end_hand_over();
         t.pass(0);
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Shutdown)));
-        // The log is being closed, and then the driver has its last turn.
+        // The node still answers while the log is closed and during the driver's last turn.
         t.send(client, "PING\n");
         t.ex.on_message(ToExecutor::Exit);
         t.send(client, "PING\n");
@@ -266,7 +270,7 @@ mod tests {
         assert_eq!(t.read(operator), "");
     }
 
-    /// Somebody has had a replica take over, to stop this node then.
+    /// An operator fails over to a replica and then stops this node.
     #[test]
     fn a_node_that_has_just_led_goes_on_until_its_successor_is_known() {
         for (later_ms, ends) in [(0, false), (2000, true)] {
@@ -282,7 +286,7 @@ mod tests {
         }
     }
 
-    /// The control thread may wait for a disk that hangs.
+    /// The control thread may be stuck on a hung disk.
     #[test]
     fn a_leader_waits_for_its_successor_only_so_long() {
         let wait = ShutdownOptions::default();
@@ -307,7 +311,7 @@ mod tests {
         }
     }
 
-    /// It may have been begun while replicas were waited for.
+    /// The load may have started while the shutdown waited for replicas.
     #[test]
     fn half_of_a_file_is_not_saved() {
         let mut t = Test::new(false);
@@ -318,13 +322,13 @@ mod tests {
         assert!(t.ex.close_files(ShutdownOptions::default()));
     }
 
-    /// Who has only the one for SIGTERM say `force` does not lose data by Ctrl-C.
+    /// `force` in `shutdown-on-sigterm` must not make Ctrl-C lose data.
     #[test]
     fn each_signal_has_a_directive() {
         for interrupted in [false, true] {
             let mut t = Test::with(false, &[("shutdown-on-sigterm", "force")]);
             t.ex.persist.enable();
-            // There is no disk.
+            // The test has no disk, so the final save fails.
             t.ex.on_message(ToExecutor::Shutdown { interrupted });
             assert_eq!(t.ex.core.ending() == Ending::Running, interrupted);
         }

@@ -1,18 +1,18 @@
-//! Which uncommitted position a reply depends on.
+//! Tracks which uncommitted journal position a reply has to wait for.
 //!
-//! A write's reply depends on the write itself. A read's depends on the newest uncommitted write of
-//! the keys it names; whole-keyspace reads depend on the newest of all. Only used while
-//! [`crate::journal::Journal::gates_replies`].
+//! The reply to a write depends on the write itself. A read depends on the newest uncommitted write
+//! of the keys it names, and a whole-keyspace read on the newest write of any key. Used only if
+//! [`crate::journal::Journal::gates_replies`] is true.
 
 use crate::journal::JournalPos;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 
-/// Stands for a key. Two keys may have the same one: then a read of one also waits for a write of
+/// Hash of a database and key. A collision is harmless: a read of one key also waits for a write of
 /// the other.
 type Key = u64;
 
-/// About the bytes of memory that a note takes, in the tree as in the queue: neither is full.
+/// Approximate memory per entry in either the tree or the queue, including their spare capacity.
 const NOTE_BYTES: usize = 24;
 
 fn key_of(db: u16, key: &[u8]) -> Key {
@@ -22,12 +22,12 @@ fn key_of(db: u16, key: &[u8]) -> Key {
     hasher.finish()
 }
 
-/// Uncommitted positions by key. Holds as many entries as there are uncommitted writes of keys, which
-/// the journal bounds.
+/// The newest uncommitted position of each key. The size is bounded by the number of uncommitted
+/// key writes, which the journal limits.
 #[derive(Debug, Default)]
 pub struct Gate {
     keys: BTreeMap<Key, JournalPos>,
-    /// In order of position, for cleaning up as commits come in.
+    /// Writes in order of position, for removing entries as they commit.
     order: VecDeque<(JournalPos, Key)>,
     /// The newest write that touched every key (`FLUSHALL`).
     all: JournalPos,
@@ -35,7 +35,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// A key was written by the effects that end at `at`.
+    /// Records a write of `key` by the effects that end at `at`.
     pub fn on_write(&mut self, db: u16, key: &[u8], at: JournalPos) {
         let key = key_of(db, key);
         if self.keys.insert(key, at) != Some(at) {
@@ -43,12 +43,12 @@ impl Gate {
         }
     }
 
-    /// Every key was written by the effects that end at `at`.
+    /// Records a write of every key by the effects that end at `at`.
     pub fn on_write_all(&mut self, at: JournalPos) {
         self.all = at;
     }
 
-    /// All up to `upto` is committed: what depended on that depends on nothing now.
+    /// Removes the writes up to `upto`, which are now committed.
     pub fn on_durable(&mut self, upto: JournalPos) {
         self.durable = self.durable.max(upto);
         while let Some((at, _)) = self.order.front()
@@ -63,7 +63,7 @@ impl Gate {
         }
     }
 
-    /// The position that a read of a key depends on; zero if none.
+    /// Returns the position that a read of `key` depends on, or zero if there is none.
     pub fn of_key(&self, db: u16, key: &[u8]) -> JournalPos {
         let all = if self.all > self.durable {
             self.all
@@ -80,7 +80,7 @@ impl Gate {
             .max(all)
     }
 
-    /// Forgets everything: the memory it spoke of is gone.
+    /// Drops all tracked writes, after the keyspace that they refer to has been discarded.
     pub fn clear(&mut self) {
         *self = Gate {
             durable: self.durable,
@@ -88,17 +88,17 @@ impl Gate {
         };
     }
 
-    /// How many keys have uncommitted writes.
+    /// Returns the number of keys with uncommitted writes.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// About the bytes of memory that all of this takes.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         (self.keys.len() + self.order.len()) * NOTE_BYTES
     }
 
-    /// How many writes are noted, with those that later ones have made void.
+    /// Returns the number of tracked writes, including superseded ones.
     #[cfg(test)]
     pub fn notes(&self) -> usize {
         self.order.len()
@@ -133,7 +133,8 @@ mod tests {
         assert!(g.is_empty());
     }
 
-    /// Against a list of all writes: who reads, what was written, and what is committed, in any order.
+    /// Compares the gate with a plain list of all writes, under a random sequence of writes,
+    /// commits and reads.
     #[test]
     fn a_read_waits_for_whatever_has_changed_its_key_and_is_not_committed() {
         let mut random = 1u64;

@@ -17,28 +17,29 @@ use holdfast_raft_log::GroupStatus;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A successful check for `PING` is reused for this long, so that a flood of them takes no locks.
+/// How long a successful `PING` health check is cached, so that a flood of `PING`s takes no locks.
 const PING_CHECK_MS: u64 = 20;
 
 /// Returns the status of each log that this node keeps.
 pub type LogsView = Box<dyn Fn() -> Vec<GroupStatus> + Send>;
 
-/// What the control thread has told the executor about this node's health.
+/// Health information that the control thread has reported to the executor.
 #[derive(Default)]
 pub struct HealthState {
     pub(crate) logs: Option<LogsView>,
     /// Shards whose log has failed at this witness and has not been reopened yet.
     pub(crate) failed_logs: BTreeSet<ShardId>,
-    /// What a durable server that is being formed waits for.
+    /// What the durable server is waiting for, while it is being formed.
     pub(crate) forming: Option<String>,
-    /// The reason that clients are given when no primary takes their commands.
+    /// The explanation given to clients when no primary is available for their commands.
     explanation: Option<String>,
-    /// Until when `PING` succeeds without another check, by the monotonic clock.
+    /// Monotonic time until which `PING` succeeds without another check.
     pong_until_ms: u64,
 }
 
 impl Executor {
-    /// This node's health. A witness of several shards has the worst of its conditions in them.
+    /// Returns this node's health. A witness of several shards reports the worst of its per-shard
+    /// conditions.
     pub fn condition(&self) -> Condition {
         let local = self.local_condition();
         let in_shard = if self.is_witness() {
@@ -62,14 +63,14 @@ impl Executor {
         self.core.config.yes("witness")
     }
 
-    /// The logs that this node keeps as a witness.
+    /// Returns the status of each log that this node keeps as a witness.
     pub(crate) fn witness_logs(&self) -> Vec<GroupStatus> {
         let view = self.core.shard.health.logs.as_ref();
         let view = view.filter(|_| self.is_witness());
         view.map_or_else(Vec::new, |view| view())
     }
 
-    /// The part of the condition that the shard's log cannot see.
+    /// Returns the part of the condition that only the executor knows.
     fn local_condition(&self) -> Condition {
         let (core, journal) = (&self.core, &self.core.shard.journal);
         let upstream = self.following.primary();
@@ -111,8 +112,8 @@ impl Executor {
         }
     }
 
-    /// A replica that has its primary's data stays ready when the primary is away, unless it is
-    /// configured to refuse reads then.
+    /// Returns the condition of a node without a log. A synced replica stays ready while its
+    /// primary is unreachable, unless it is configured to refuse stale reads.
     fn condition_without_log(&self) -> Condition {
         let routing = self.core.shard.routing.as_deref();
         let is_alone =
@@ -133,28 +134,28 @@ impl Executor {
         }
     }
 
-    /// Whether this is a cluster node without slots. Alone in its shard, such a node is new or has
-    /// lost its disk, and a rolling restart must wait for it.
+    /// Whether this is a cluster node without slots. If such a node is alone in its shard, it is
+    /// new or has lost its disk, and a rolling restart must wait for it.
     fn is_unassigned(&self) -> bool {
         let routing = self.core.shard.routing.as_deref();
         self.core.settings.mode.is_cluster() && routing.is_none_or(|it| !it.has_slots(&it.me))
     }
 
-    /// The status of this node's shard, also on the witness of a durable server.
+    /// Returns the status of this node's shard. Also works on the witness of a durable server.
     pub(crate) fn shard_status(&self) -> Option<GroupStatus> {
         let Some(journal) = self.core.shard.journal.quorum() else {
             return self.passing.shard();
         };
         let group = journal.group()?;
-        // The last report is old if a slow command has just ended. While a script runs it must age:
-        // no entries are applied, although health checks are answered.
+        // Refresh the report, which is stale if a slow command has just ended. While a script runs,
+        // let it go stale: health checks are answered, but no entries are applied.
         if !self.scripts.is_paused() {
             group.report(self.local_condition());
         }
         Some(group.status())
     }
 
-    /// Where clients reach a node, or its id if that is unknown.
+    /// Returns a node's client address, or its ID if the address is unknown.
     pub(crate) fn address_of(&self, node: &NodeId) -> String {
         let routing = self.core.shard.routing.as_deref();
         let endpoint = routing.and_then(|routing| routing.any_endpoint(node));
@@ -162,8 +163,8 @@ impl Executor {
         endpoint.map_or_else(|| node.to_string(), Endpoint::address)
     }
 
-    /// Reports to the shard's log at the end of a turn. The log takes a missing report for a blocked
-    /// executor, so `is_due` repeats an unchanged one.
+    /// Reports the local condition to the shard's log at the end of a turn. The log treats a
+    /// missing report as a stalled executor, so `is_due` forces a report even if nothing changed.
     pub(crate) fn report_condition(&mut self, is_due: bool) {
         let condition = self.local_condition();
         if let Some(journal) = self.core.shard.journal.quorum_mut() {
@@ -171,14 +172,15 @@ impl Executor {
         }
     }
 
-    /// Why this node's shard cannot serve, as a message for clients.
+    /// Returns a message for clients that explains why this node's shard cannot serve.
     fn outage(&self) -> Option<String> {
         let shard = self.shard_status()?;
         let timeout = Duration::from_millis(self.core.settings.durability_timeout_ms);
         status::outage(&shard, timeout, |node| self.address_of(node))
     }
 
-    /// The error for a command that is refused because full disks keep the shard from committing.
+    /// Returns the error for a command that is refused because full disks keep the shard from
+    /// committing.
     pub(crate) fn full_disks_error(&self) -> Option<String> {
         let shard = self.shard_status()?;
         let cause = status::full_disks(&shard, |node| self.address_of(node))?;
@@ -206,10 +208,11 @@ impl Executor {
         is_outage
     }
 
-    /// Why `PING` fails. On a durable server it fails whenever the node cannot serve, so that load
-    /// balancers avoid the node. In a cluster it fails only while the node starts.
+    /// Returns the error with which `PING` must fail, if any. On a durable server it fails whenever
+    /// the node cannot serve, so that load balancers avoid the node. In a cluster it fails only
+    /// while the node starts.
     ///
-    /// `Executor::reject` replaces [`NO_PRIMARY`] by the current explanation.
+    /// `Executor::reject` replaces [`NO_PRIMARY`] with the current explanation.
     pub(crate) fn refuses_ping(&mut self, is_health_check: bool) -> Option<&'static str> {
         let (shard, settings) = (&self.core.shard, &self.core.settings);
         if settings.mode.is_durable_server() && !self.passing.knows_primary() {

@@ -1,5 +1,8 @@
-//! The seam between "executed" and "acknowledged": one way to append a turn's effects, one way to
-//! learn how far they are durable.
+//! The boundary between executing a write and acknowledging it.
+//!
+//! The executor appends the effects of each turn (one iteration of its event loop) to a
+//! [`Journal`], and learns from the journal how far they are durable. Effects are the commands that
+//! reproduce a write on a replica.
 
 use crate::durable::journal::QuorumJournal;
 use crate::texts::LOADING;
@@ -13,114 +16,126 @@ use holdfast_shard::unit::Span;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::time::Duration;
 
-/// Another node that keeps this shard's data, as its primary sees it.
+/// The primary's view of a replica of this shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaView {
-    /// The node's name on the cluster bus.
+    /// The node's ID on the cluster bus.
     pub node: NodeId,
-    /// Up to where it surely has everything on its disk. `None` while it lacks what comes before the log.
+    /// The position up to which the replica is known to have everything on disk. `None` while it
+    /// still needs a snapshot.
     pub acked: Option<JournalPos>,
-    /// How long ago it was last known to follow.
+    /// Time since the replica was last known to be following.
     pub silent: Duration,
 }
 
-/// Where a turn's effects go. The executor owns one and asks it on its own thread; nothing here may block.
+/// The destination of each turn's effects. The executor owns the journal and calls it on its own
+/// thread, so no method may block.
 pub trait Journal: Send {
-    /// Appends the effects of one turn, or of several, as one entry and returns the position behind them. Never called
-    /// with nothing.
+    /// Appends the effects of one or more turns as one entry and returns the position after them.
+    /// `effects` is never empty.
     fn append(&mut self, effects: &[u8]) -> JournalPos;
 
-    /// The position behind the last entry appended.
+    /// Returns the position after the last appended entry.
     fn position(&self) -> JournalPos;
 
-    /// The replication offset that the cluster is told. Clients are told to read from a replica
-    /// unless it is 0.
+    /// Returns the replication offset to advertise to the cluster. A replica is offered to clients
+    /// for reads only if its offset is not 0.
     fn told_offset(&self) -> u64 {
         self.position().0
     }
 
-    /// Up to where nothing can be lost any more. Only ever grows while one journal lives.
+    /// Returns the position up to which no write can be lost. Never decreases during the journal's
+    /// lifetime.
     fn durable(&self) -> JournalPos;
 
-    /// How many entries are on their way to durability.
+    /// Returns the number of entries that are appended but not yet durable.
     fn in_flight(&self) -> usize {
         0
     }
 
-    /// Their bytes. Parts of units are left out.
+    /// Returns the size of the in-flight entries in bytes, excluding parts of units.
     fn in_flight_bytes(&self) -> u64 {
         self.position().0.saturating_sub(self.durable().0)
     }
 
-    /// Bytes of memory that the newest entries take, also once they are durable: members that are a
-    /// little behind get them from there.
+    /// Returns the memory used by the cache of recent entries. Entries stay cached after they are
+    /// durable, to serve members that lag slightly.
     fn cached_bytes(&self) -> u64 {
         0
     }
 
-    /// Takes the news that all up to `upto` is durable.
+    /// Notifies the journal that everything up to `upto` is durable.
     fn on_durable(&mut self, upto: JournalPos);
 
-    /// Whether anybody reads the effects. If not, the engine does not encode them and replies wait for nothing.
+    /// Whether the effects have a consumer. If not, the engine does not encode them and replies
+    /// never wait.
     fn wants_effects(&self) -> bool;
 
     /// Whether replies wait for [`Journal::durable`].
     fn gates_replies(&self) -> bool;
 
-    /// Whether, by a clock read now, this node may still answer reads. Asked after they have executed.
+    /// Whether this node may still answer reads, according to a fresh clock reading. Checked after
+    /// the reads have executed.
     fn lease_valid(&self) -> bool;
 
-    /// Since when a quorum is known to follow this node. Each of its answers makes this later, also
-    /// one that comes too late for the lease.
+    /// Returns the latest time at which a quorum is known to have followed this node. Every quorum
+    /// response advances it, even one that arrives too late to renew the lease.
     fn followed_since(&self) -> Option<Moment> {
         None
     }
 
-    /// Has a quorum confirm that this node still serves, in a round that begins now: for reads that
-    /// trust no lease, or have none.
+    /// Starts a round in which a quorum confirms that this node is still the leader. Used for reads
+    /// that do not trust the lease or have none.
     fn begin_round(&mut self) {}
 
-    /// Whether the round that was begun last is complete. What had executed before it began may then be answered.
+    /// Whether the latest confirmation round is complete. If so, reads executed before it started
+    /// may be answered.
     fn round_done(&self) -> bool {
         self.lease_valid()
     }
 
-    /// The shard's slots as its log has decided them; `None` where there is no such log.
+    /// Returns the shard's slots according to its log, or `None` without a replicated log.
     fn slots(&self) -> Option<&ShardSlots> {
         None
     }
 
-    /// The term in which this node serves its shard, with everything before the term applied; `None` if it does not.
+    /// Returns the term in which this node serves as leader, with all earlier entries applied.
+    /// Returns `None` if it is not serving.
     fn serving(&self) -> Option<u64> {
         None
     }
 
-    /// Proposes a slot record, behind all effects appended so far. `false` if this node does not serve.
+    /// Proposes a slot record, ordered after all effects appended so far. Returns `false` if this
+    /// node is not serving.
     fn propose_slots(&mut self, _: SlotRecord) -> bool {
         false
     }
 
-    /// Whether the keyspace in memory is the one that the log describes. If not, it is being rebuilt, and may be empty meanwhile.
+    /// Whether the in-memory keyspace matches the log. If not, it is being rebuilt and may be empty
+    /// in the meantime.
     fn is_trusted(&self) -> bool {
         true
     }
 
-    /// Whether all of the shard's data is in memory. If not, what is missing there may exist all the same.
+    /// Whether all of the shard's data is in memory. If not, a key that is missing from memory may
+    /// still exist.
     fn is_whole(&self) -> bool {
         true
     }
 
-    /// Bytes that the effects of one command or transaction may have.
+    /// Returns the maximum size in bytes of the effects of one command or transaction.
     fn entry_bytes_max(&self) -> usize {
         usize::MAX
     }
 
-    /// The format that all members of the shard read. It says what may be logged. `None` where there is no such log.
+    /// Returns the log format level that all members support, which limits what may be logged.
+    /// Returns `None` without a replicated log.
     fn level(&self) -> Option<Level> {
         None
     }
 
-    /// Whether values of modules' types may be among the effects: every member knows of them.
+    /// Whether effects may contain values of module types, which requires that every member
+    /// supports them.
     fn logs_modules(&self) -> bool {
         true
     }
@@ -135,32 +150,35 @@ pub trait Journal: Send {
         None
     }
 
-    /// Begins a unit, whose content is logged before it takes effect. `None` if there is no need for that, or no way.
+    /// Starts a unit: content that is logged in parts before it takes effect. Returns `None` if
+    /// units are unnecessary or unavailable.
     fn begin_unit(&mut self) -> Option<u64> {
         None
     }
 
-    /// Logs more content of a unit. `false` if the unit is none of the present leadership.
+    /// Logs another part of a unit. Returns `false` if the unit does not belong to the current
+    /// leadership.
     fn append_part(&mut self, _unit: u64, _content: Vec<u8>) -> bool {
         false
     }
 
-    /// As [`Journal::append`], where the spans are the effects: parts of `literal`, and content of the unit, which is over then. Only for
-    /// journals that log units.
+    /// Like [`Journal::append`], but the effects are described by spans that refer to `literal` and
+    /// to the unit's content. Ends the unit. Only for journals that support units.
     fn append_unit(&mut self, _unit: u64, literal: &[u8], _spans: Vec<Span>) -> JournalPos {
         self.append(literal)
     }
 
-    /// Ends a unit that is to have no effect.
+    /// Ends a unit without applying it.
     fn abort_unit(&mut self, _unit: u64) {}
 
-    /// Does what is due some times a second, and when this node begins to serve.
+    /// Runs periodic maintenance. Called several times per second, and when this node starts
+    /// serving.
     fn tend(&mut self) {}
 
-    /// Says whether any client reads at a replica, or would if this node were one.
+    /// Reports whether any client reads from this node as a replica, or would do so if it were one.
     fn show_readers(&mut self, _any: bool) {}
 
-    /// Nodes other than this one that surely have everything up to `upto` on their disks.
+    /// Returns the number of other nodes that are known to have everything up to `upto` on disk.
     fn copies(&self, _upto: JournalPos) -> usize {
         0
     }
@@ -170,23 +188,25 @@ pub trait Journal: Send {
         false
     }
 
-    /// On a primary: the shard's replicas that follow.
+    /// On a primary, returns the replicas that are following it.
     fn replicas(&self) -> Vec<ReplicaView> {
         Vec::new()
     }
 
-    /// On a replica that hears no leader: for how many seconds, or -1 if it never heard one.
+    /// On a replica without a leader, returns the seconds since the last contact with one, or -1 if
+    /// there never was any.
     fn unled_s(&self) -> Option<i64> {
         None
     }
 
-    /// On a replica: how many entries were committed when it heard its leader last, and how many of
-    /// them are in memory.
+    /// On a replica, returns the number of committed entries as of the last contact with the
+    /// leader, and how many of them are applied.
     fn told_entries(&self) -> (u64, u64) {
         (0, 0)
     }
 
-    /// Why no data command (`write`: no write) may be executed now, as the text of the error.
+    /// Returns the error text if data commands cannot be executed now. `write` says whether the
+    /// command is a write.
     fn refusal(&self, _write: bool) -> Option<&'static str> {
         None
     }
@@ -196,15 +216,15 @@ pub trait Journal: Send {
         false
     }
 
-    /// Adds `name:value` lines of its own to `INFO durability`.
+    /// Appends this journal's `name:value` lines to `INFO durability`.
     fn info(&self, _out: &mut String) {}
 
-    /// This journal, if it is that of a node under `durability async`.
+    /// Downcasts to the journal used under `durability async`.
     fn plain(&mut self) -> Option<&mut AsyncJournal> {
         None
     }
 
-    /// This journal, if it is a shard's log.
+    /// Downcasts to the journal that is backed by a shard's log.
     fn quorum(&self) -> Option<&QuorumJournal> {
         None
     }
@@ -213,7 +233,7 @@ pub trait Journal: Send {
         None
     }
 
-    /// This journal, if it is one of a test.
+    /// Downcasts to a test journal.
     #[cfg(test)]
     fn of_test(&mut self) -> Option<&mut dyn std::any::Any> {
         None
@@ -221,13 +241,14 @@ pub trait Journal: Send {
 }
 
 impl dyn Journal {
-    /// Whom the shard follows by its log (`REPLICAOF`), and how far that is committed.
+    /// Returns the primary that the shard replicates from according to its log (`REPLICAOF`), with
+    /// the committed offset.
     pub(crate) fn origin(&self) -> Option<&Origin> {
         self.shard_state()?.origin.as_ref()
     }
 
-    /// The effects that are appended next lead to this place of that server's stream, or end the
-    /// following. So may the slot record that is proposed next.
+    /// Sets the replication origin to record with the next appended effects or proposed slot
+    /// record: the offset reached in the primary's stream, or the end of replication.
     pub(crate) fn note_origin(&mut self, origin: Option<Origin>) {
         if let Some(metadata) = self.next_metadata() {
             metadata.origin = Some(origin);
@@ -235,27 +256,28 @@ impl dyn Journal {
     }
 }
 
-/// `durability async`: nothing waits, and nothing is encoded unless somebody follows.
+/// The journal for `durability async`: replies never wait, and effects are encoded only if they
+/// have a consumer.
 #[derive(Debug, Default)]
 pub struct AsyncJournal {
     position: JournalPos,
     wants_effects: bool,
-    /// How far each follower has said that it is.
+    /// The offset that each replica has acknowledged.
     acks: Vec<u64>,
 }
 
 impl AsyncJournal {
-    /// Whether somebody reads the effects from now on.
+    /// Sets whether the effects have a consumer.
     pub fn set_wants_effects(&mut self, wants: bool) {
         self.wants_effects = wants;
     }
 
-    /// The stream goes on from here: it is another one's, or was read from a file.
+    /// Sets the position at which the stream continues, as taken from a primary or a file.
     pub fn set_position(&mut self, position: JournalPos) {
         self.position = position;
     }
 
-    /// How far each follower has said that it is.
+    /// Sets the offset that each replica has acknowledged.
     pub fn set_acks(&mut self, acks: Vec<u64>) {
         self.acks = acks;
     }
@@ -298,7 +320,8 @@ impl Journal for AsyncJournal {
     }
 }
 
-/// Stands in for a shard's log until that is open. Until then nothing can be said of the data, not even that there are none.
+/// Placeholder journal until the shard's log is open. Refuses all data commands, because it is not
+/// even known yet whether the shard is empty.
 #[derive(Debug, Default)]
 pub struct UnopenedLog;
 

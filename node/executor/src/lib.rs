@@ -60,7 +60,7 @@ mod turn;
 mod upkeep;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The version of Valkey whose commands and replies are followed.
+/// The Valkey version whose commands and replies Holdfast implements.
 pub const COMPATIBLE_VALKEY_VERSION: &str = "9.1.2";
-/// The version of Redis that clients are told: what Valkey itself tells them.
+/// The Redis version reported to clients, the same that Valkey reports.
 pub const COMPATIBLE_REDIS_VERSION: &str = "7.2.4";

@@ -91,7 +91,7 @@ impl Activity {
             return false;
         }
         let start = *self.soft_limit_since_ms.get_or_insert(now_ms);
-        // Whole seconds, as Valkey counts them: never early.
+        // Count whole seconds as Valkey does, so that the limit never triggers early.
         now_ms.saturating_sub(start) / 1000 > limit.soft_seconds
     }
 

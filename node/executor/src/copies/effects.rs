@@ -106,21 +106,22 @@ impl Executor {
         }
     }
 
-    /// Ends the piece of the stream that the effects so far are. It becomes one entry of the journal.
+    /// Appends the pending effects to the journal as one entry.
     pub fn flush_effects(&mut self) {
         if !self.log_own_effects() && !self.core.fx.is_empty() {
             self.pour_effects(None);
         }
     }
 
-    /// [`Executor::flush_effects`] where a unit of the shard's log has a part of them already.
+    /// Like [`Executor::flush_effects`], where `unit` may be a log unit that already contains part
+    /// of the effects.
     pub(crate) fn pour_effects(&mut self, unit: Option<(u64, &[Span])>) {
-        // A unit is handed over as a whole.
+        // The effects of a transaction or script are appended only as a whole.
         if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
             return;
         }
         if cfg!(debug_assertions) && self.core.settings.mode.is_durable() {
-            // The other members would stop there.
+            // Malformed effects would stop the other members.
             assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
         }
         if self.core.settings.mode.is_durable() && self.following.has_primary() {
@@ -142,7 +143,7 @@ impl Executor {
         let waiting = self.core.holding.len();
         self.gathering.on_entry(waiting, self.core.now.mono_ms());
         if self.core.shard.gated {
-            // Each entry of a shard's log can be applied by itself.
+            // Each entry of a shard's log must be self-contained.
             self.core.fx.reset_stream();
         }
     }

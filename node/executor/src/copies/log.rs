@@ -215,10 +215,10 @@ impl Executor {
         (i64::from(own), self.followers.count_synced(upto) as i64)
     }
 
-    /// Whether clients wait for a disk that is far behind.
+    /// Whether clients must wait for a disk that lags far behind.
     ///
-    /// Not while a script is set aside. No snapshot goes on then, so the disk would stay behind for
-    /// as long as the script runs, and nobody could say `SCRIPT KILL`.
+    /// Never true while a script is suspended. Snapshots make no progress then, so the disk would
+    /// lag for as long as the script runs, and no client could send `SCRIPT KILL`.
     pub(crate) fn waits_for_disk(&self) -> bool {
         self.upkeep.is_disk_behind() && !self.scripts.is_paused()
     }

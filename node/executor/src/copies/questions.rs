@@ -87,12 +87,12 @@ impl Executor {
         self.persist.fatal()
     }
 
-    /// Whether this node lacks its primary, and is not to answer from data that may be old.
+    /// Whether the link to the primary is down and this node is configured not to serve stale data.
     pub(crate) fn is_stale(&self) -> bool {
         self.following.has_primary() && !self.core.settings.serves_stale_data && !self.is_linked()
     }
 
-    /// Whether the process is about to end.
+    /// Whether a shutdown is in progress.
     pub(crate) fn is_stopping(&self) -> bool {
         self.shutdown.is_some() || self.core.ending != Ending::Running
     }

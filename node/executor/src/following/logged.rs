@@ -1,17 +1,19 @@
-//! The leader of a durable shard as a replica: what the primary sends goes into the shard's log.
+//! Lets the leader of a durable shard replicate from an external primary, writing what it receives
+//! to the shard's log.
 //!
-//! The link is that of any replica. What it brings is executed here, and its effects are logged as those of
-//! clients are. So every member has them. Each entry also says up to where in the primary's stream its
-//! effects lead ([`holdfast_shard::origin`]). Three rules follow:
+//! The replication link is the same as for any replica. The leader executes the received commands
+//! and logs their effects like those of client commands, so every member gets them. Each entry also
+//! records the offset in the primary's stream that its effects correspond to
+//! ([`holdfast_shard::origin`]). Three rules follow:
 //!
-//! 1. The next leader asks the primary for what is behind the committed entries: nothing is applied twice,
-//!    and nothing is left out.
-//! 2. The primary is told the committed offset only.
-//! 3. A file of the primary's replaces the shard's data key by key. While only some of its keys are in the
-//!    log nobody may read, and whoever goes on begins with a new file.
+//! 1. The next leader resumes from the offset of the last committed entry, so no command is applied
+//!    twice or skipped.
+//! 2. Only the committed offset is acknowledged to the primary.
+//! 3. The primary's RDB file replaces the shard's data key by key. While the log has only some of
+//!    its keys, reads are refused, and a new leader starts over with a full sync.
 //!
-//! Clients' writes are refused meanwhile, and nothing expires, is evicted or moves to another shard by
-//! itself: only the primary changes the data.
+//! While the shard replicates, client writes are refused, and keys are not expired, evicted or
+//! migrated automatically: only the primary changes the data.
 
 use super::stream::Incoming;
 use super::{Following, Stage, StreamStart, Upstream};
@@ -36,82 +38,85 @@ use holdfast_shard::unit::{Place, Span, long_words, refer_around};
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::path::PathBuf;
 
-/// Bytes that are proposed and not committed beyond which nothing more is taken from the primary.
+/// Limit on proposed but uncommitted bytes. At the limit, reading from the primary pauses.
 const IN_FLIGHT_BYTES_MAX: u64 = if cfg!(madsim) { 32 << 10 } else { 8 << 20 };
-/// A longer value of the primary's file is logged in parts. In one go it could be more than the log
-/// takes in flight: the leadership would end, and the next leader begin anew, with the same file.
+/// Values in the primary's RDB file that exceed this size are logged in parts. A single entry could
+/// exceed the log's in-flight limit. That would end the leadership, and the next leader would fail
+/// on the same file.
 const LONG_BYTES: usize = MIB;
-/// Where the primary's file is while it comes and is read.
+/// File that holds the primary's RDB while it is received and loaded.
 const FILE: &str = "primary.rdb";
 
-/// Why a server is not followed by a local address. The log has that address, and whoever leads
-/// next would copy what is there on its own machine.
+/// Error for a primary with a local address. The address is stored in the log, so a leader on
+/// another machine would replicate from the wrong server.
 const IS_LOCAL: &str = "ERR The nodes of this shard are on several machines, and any of them may \
                         have to go on with this. Give an address by which all of them reach the \
                         server";
 
-/// Why nobody is followed without a name. In the log that means that the shard follows nobody, so
-/// the next leader would take writes, maybe with a part of the keys.
+/// Error for an empty host name. In the log an empty host means "no primary", so the next leader
+/// would accept writes, possibly with only some of the keys.
 const NO_HOST: &str = "ERR Invalid master host";
 
-/// Why `REPLICAOF NO ONE` is not taken. What insists has other words: who is told that it is too
-/// early says the same again.
+/// Error for `REPLICAOF NO ONE` before the initial sync is complete. The override has a different
+/// spelling, so that simply retrying the command cannot trigger it.
 const NOT_COPIED: &str = "ERR This shard does not have its primary's data yet. A server that \
                           followed it now would lose its keys. Wait for master_link_status:up. \
                           REPLICAOF NO-ONE FORCE goes on without the data";
-/// The same, for a shard that could not do all that its primary did.
+/// Error for `REPLICAOF NO ONE` if the shard has refused some of the primary's commands.
 const NOT_EQUAL: &str = "ERR This shard has refused some of its primary's commands, as its log \
                          says. A server that followed it now would lose what these have written. \
                          REPLICAOF NO-ONE FORCE goes on without that";
-/// The same, for a shard that lacks slots of its primary's keys.
+/// Error for `REPLICAOF NO ONE` if the shard has replicated keys in slots that it does not own.
 const NOT_SHOWN: &str = "ERR This shard has keys of its primary whose slots it does not own. \
                          Clients would not find them, and a server that followed the shard now \
                          would lose them. REPLICAOF NO-ONE FORCE goes on, and hides them";
 
-/// Why `REPLICAOF host port` is not taken by a shard with keys.
+/// Error for `REPLICAOF host port` on a shard that has keys.
 const IN_USE: &str = "ERR This shard serves clients, and its keys would be replaced. If they can go, \
                       say FLUSHALL first";
 
-/// What `holdfast migrate` calls its connection to a server whose clients are about to go to another one.
+/// Prefix of the client name that `holdfast migrate` uses on a server whose clients are about to be
+/// moved to another server.
 const MOVES_CLIENTS: &[u8] = b"holdfast-migrate-";
 
-/// Why `REPLICAOF host port` is not taken by a shard without slots.
+/// Error for `REPLICAOF host port` on a shard without slots.
 const NO_SLOTS: &str = "ERR This shard has no slots: it would refuse all clients when it stops \
                         following. Say FLUSHALL and CLUSTER ADDSLOTSRANGE 0 16383 first. To take \
                         the place of a primary of its cluster, say CLUSTER REPLICATE instead";
 
-/// What became of a piece of the primary's file.
+/// The result of offering a chunk of the primary's RDB file to the executor.
 #[derive(Debug)]
 pub enum Taken {
-    /// It is on its way into the log. If it had keys, here is their memory.
+    /// The chunk is being logged. If it had keys, their batch is returned for its memory.
     Piece(Option<LoadBatch>),
-    /// Here it is again, for later: the log is behind.
+    /// The log is lagging, so the chunk is handed back to be retried later.
     Later(Loaded),
-    /// The file is over.
+    /// The file has ended.
     End(SyncEnd),
 }
 
-/// A primary whose clients wait until this shard takes its place.
+/// A primary that has paused its clients until this shard takes over.
 #[derive(Clone, Debug)]
 pub struct PausedPrimary {
-    /// Its host and port.
+    /// The primary's host and port.
     pub place: (String, u16),
-    /// Where its stream ends.
+    /// The end of the primary's replication stream.
     pub end: StreamStart,
-    /// This node's clock says then that they may not wait much longer.
+    /// The time, on this node's clock, at which the pause is close to expiring.
     pub until: Moment,
 }
 
-/// A key of the primary's file with a long value, on its way into the log. The engine gets it when
-/// the log has all of it: memory that is ahead of the log must never pass for what the log says.
+/// A key from the primary's RDB file whose large value is being logged in parts. The key is added
+/// to the engine only once it is fully logged, so that memory ahead of the log is never mistaken
+/// for logged state.
 #[derive(Debug)]
 pub(crate) struct LongKey {
     db: u16,
-    /// The command that makes it.
+    /// The `RESTORE` command that creates the key.
     command: [Vec<Vec<u8>>; 1],
-    /// The unit that gets the command's text, once it has begun,
+    /// The log unit that receives the encoded command, once it has been started.
     unit: Option<u64>,
-    /// and how far it has that.
+    /// How much of the encoded command has been logged.
     place: Place,
 }
 
@@ -130,7 +135,7 @@ impl LongKey {
 }
 
 impl Upstream {
-    /// What the log is to say of it.
+    /// Returns the replication state to record in the log.
     pub fn origin(&self) -> Origin {
         Origin {
             host: self.host.clone(),
@@ -140,23 +145,25 @@ impl Upstream {
         }
     }
 
-    /// Whether the data are a part of the primary's file.
+    /// Whether only a part of the primary's RDB file has been loaded.
     pub fn is_partial(&self) -> bool {
         self.reached == Reached::Part
     }
 }
 
 impl Following {
-    /// Why the shard cannot follow `host`, or stop following, as the text of the error.
-    /// `kept_from_flushes`: why its keys cannot be deleted.
+    /// Returns the error text if the shard cannot start replicating from `host`, or stop
+    /// replicating if `host` is `None`. `kept_from_flushes` is the error, if any, that prevents
+    /// deleting the shard's keys.
     pub(crate) fn kept_from_following(
         &self,
         core: &Core,
         host: Option<&str>,
         kept_from_flushes: Option<&'static str>,
     ) -> Option<&'static str> {
-        // Clients that have waited for a rebuild go on a moment before the leadership begins. Then the
-        // node would follow whom the log says, and that is not committed yet.
+        // Clients that waited for a rebuild resume just before the leadership starts. At that point
+        // the node adopts the primary named in the log, which would override this still uncommitted
+        // change.
         let leads = core.leads();
         if !leads || core.shard.journal.serving().is_none() {
             return Some(NOT_LEADING);
@@ -182,7 +189,7 @@ impl Following {
         if let Some(text) = kept_from_flushes {
             return Some(text);
         }
-        // A staging that is on its way into the log would delete keys that the primary has sent.
+        // A staging record that is still in flight would delete keys received from the primary.
         let records = core
             .shard
             .journal
@@ -194,21 +201,21 @@ impl Following {
             || !slots.stagings().is_empty()
             || !slots.claims().is_empty()
             || !slots.exports().is_empty()
-            // Keys that have come by hand are nowhere else.
+            // Keys that were migrated manually have no other copy.
             || slots.all_importing().next().is_some()
             || slots.handed_off().values().any(|job| !job.slots.is_empty());
         if moves {
             return Some("ERR Slots are on their way to this shard or away from it");
         }
-        // Outside of a cluster there are no slots, and clients use all keys.
+        // Without cluster mode there are no slots, and all keys are in use.
         let is_used = !slots.owned().is_empty() || !core.settings.mode.is_cluster();
         (is_used && !core.is_known_empty()).then_some(IN_USE)
     }
 
-    /// Why `REPLICAOF NO ONE` is not taken unless that is insisted on, as the text of the error.
+    /// Returns the error text if `REPLICAOF NO ONE` must be refused unless forced.
     ///
-    /// Clients would not find what the shard lacks of its primary's data. Next, an operator has the
-    /// old primary follow the shard: that would lose it there, too.
+    /// Clients would not find the data that the shard is missing. The operator's usual next step,
+    /// making the old primary a replica of this shard, would then destroy the remaining copy.
     pub(crate) fn kept_from_leading(&self, core: &Core) -> Option<&'static str> {
         let up = self
             .upstream
@@ -216,20 +223,22 @@ impl Following {
             .filter(|_| core.settings.mode.is_durable())?;
         match up.reached {
             Reached::Nothing | Reached::Part => Some(NOT_COPIED),
-            // The data are of another history, or the primary has yet to say whether they are.
+            // The data is from another replication history, or the primary has not yet confirmed
+            // the history.
             _ if up.is_unrelated || up.stage == Stage::Handshake => Some(NOT_COPIED),
             Reached::Place { refused: 1.., .. } => Some(NOT_EQUAL),
             Reached::Place { .. } => has_keys_of_others(core).then_some(NOT_SHOWN),
         }
     }
 
-    /// Forgets the primary. Returns how far its stream was executed.
+    /// Drops the primary and returns how far its stream was executed.
     pub(crate) fn take_reached(&mut self) -> Reached {
         let before = self.upstream.take();
         before.map_or(Reached::Nothing, |up| up.reached)
     }
 
-    /// The shard has no primary any more. Returns whether its data are a part of that one's file.
+    /// Stops replicating. Returns whether the RDB file was only partially loaded, or `None` if
+    /// there was no primary.
     pub(crate) fn stop_following(&mut self, core: &mut Core) -> Option<bool> {
         let up = self.unlink(core)?;
         if let Reached::Place { refused: 1.., .. } = up.reached {
@@ -238,14 +247,15 @@ impl Following {
         Some(up.is_partial())
     }
 
-    /// Where the server is that the shard follows, if this node leads the shard.
+    /// Returns the address of the shard's primary, if this node is the shard's leader.
     pub(crate) fn followed(&self, core: &Core) -> Option<(String, u16)> {
         let up = self.upstream.as_deref();
         up.filter(|_| core.settings.mode.is_durable())
             .map(|up| (up.host.clone(), up.port))
     }
 
-    /// Why no command gives the shard slots, or takes them, while it follows a primary.
+    /// Returns the error text if `record` adds or removes slots while the shard replicates from a
+    /// primary.
     pub(crate) fn kept_from_slots(&self, core: &Core, record: &SlotRecord) -> Option<String> {
         let way = match record {
             SlotRecord::Assign { .. }
@@ -265,15 +275,16 @@ impl Following {
         ))
     }
 
-    /// Whether the shard has its primary's stream up to this end, and could take that one's place.
+    /// Returns whether the shard has the primary's stream up to `end` and is ready to take over.
     ///
     /// # Errors
-    /// Why it never could, as a text.
+    /// Returns the reason if the shard can never take over in its current state.
     pub(crate) fn has_reached(&self, core: &Core, end: &StreamStart) -> Result<bool, String> {
         if core.shard.journal.serving().is_none() {
             return Err(NOT_LEADING.into());
         }
-        // Others could make this one fail. The shard would have neither slots nor a primary then.
+        // Another pending slot record could make the takeover record fail, leaving the shard with
+        // neither slots nor a primary.
         let records = core
             .shard
             .journal
@@ -302,7 +313,7 @@ impl Following {
         Ok(*offset >= end.offset && !core.shard.served.is_paused() && is_alone)
     }
 
-    /// Has the primary that the log names.
+    /// Adopts the primary recorded in the log.
     pub(crate) fn set_origin(&mut self, core: &mut Core, origin: Origin) {
         let Origin {
             host,
@@ -322,7 +333,7 @@ impl Following {
         self.show_upstream(core);
     }
 
-    /// The primary goes on with its stream where this node is, under this name if it has a new one.
+    /// Handles an accepted partial resync. Adopts `id` if the primary has a new replication ID.
     pub(crate) fn go_on_logged(&mut self, id: Option<String>) {
         if let (Some(up), Some(id)) = (self.upstream.as_deref_mut(), id)
             && let Reached::Place { stream, .. } = &mut up.reached
@@ -333,7 +344,8 @@ impl Following {
         }
     }
 
-    /// So many bytes of the primary's stream have been executed, and nothing of their effects is in the journal yet.
+    /// Records that `bytes` more bytes of the primary's stream were executed. Their effects must
+    /// not be in the journal yet.
     #[inline]
     pub(crate) fn note_streamed(&mut self, bytes: usize, selected: u16) {
         if let Some(up) = self.upstream.as_deref_mut()
@@ -344,8 +356,8 @@ impl Following {
         }
     }
 
-    /// The shard cannot do what its primary did. It must not take the primary's place like that,
-    /// whoever leads it then.
+    /// Records that a command from the primary was refused. The count is logged, so that no leader
+    /// takes over from the primary with incomplete data.
     pub(crate) fn note_refused(&mut self) {
         if let Some(up) = self.upstream.as_deref_mut()
             && let Reached::Place { refused, .. } = &mut up.reached
@@ -354,7 +366,8 @@ impl Following {
         }
     }
 
-    /// Effects are about to be journaled: their entry is to say where in the primary's stream they end.
+    /// Attaches the current offset in the primary's stream to the next journal entry. Called just
+    /// before effects are journaled.
     pub(crate) fn note_origin(&mut self, core: &mut Core) {
         if let Some(up) = self.upstream.as_deref_mut() {
             let before = std::mem::replace(&mut up.journaled, up.reached.offset());
@@ -363,14 +376,15 @@ impl Following {
                 && before > 0
                 && planted("place_logged_late")
             {
-                // The mistake: only the next entry says how far this one leads.
+                // Injected bug: the offset is recorded one entry late.
                 *offset = before;
             }
             core.shard.journal.note_origin(Some(origin));
         }
     }
 
-    /// The primary has sent something without effects: it is to be acknowledged all the same.
+    /// Logs a `PING` if the stream advanced without effects, so that the new offset is still
+    /// committed and acknowledged.
     pub(crate) fn log_progress(&self, core: &mut Core) {
         let up = self.upstream.as_deref();
         let is_news = up.is_some_and(|up| up.reached.offset() != up.journaled);
@@ -379,7 +393,8 @@ impl Following {
         }
     }
 
-    /// How far this node has its primary's stream. Under `durability quorum`: how far that is committed.
+    /// Returns this node's offset in the primary's stream. Under `durability quorum` this is the
+    /// committed offset.
     pub(crate) fn stream_offset(&self, core: &Core) -> u64 {
         if !core.settings.mode.is_durable() {
             return core.shard.journal.position().0;
@@ -396,7 +411,7 @@ impl Following {
         origin.map_or(0, |origin| origin.reached.offset())
     }
 
-    /// How far it has executed that stream.
+    /// Returns the offset up to which the primary's stream has been executed.
     pub(crate) fn executed_offset(&self, core: &Core) -> u64 {
         match self.upstream.as_deref() {
             Some(up) if core.settings.mode.is_durable() => up.reached.offset(),
@@ -404,13 +419,14 @@ impl Following {
         }
     }
 
-    /// A piece of the primary's file has come. Returns whether the link is still wanted.
+    /// Records that a chunk of the primary's RDB file arrived. Returns whether `link` is still the
+    /// current link.
     pub(crate) fn note_piece(&mut self, core: &Core, link: u64) -> bool {
         let now_ms = core.now.mono_ms();
         self.linked(link).map(|up| up.heard_ms = now_ms).is_some()
     }
 
-    /// The data are a part of the primary's file from now on.
+    /// Marks the data as a partially loaded RDB file.
     pub(crate) fn begin_logged_file(&mut self) {
         if let Some(up) = self.upstream.as_deref_mut() {
             up.stream = Incoming::default();
@@ -418,7 +434,7 @@ impl Following {
         }
     }
 
-    /// The data are all of the primary's file. Its stream goes on at `start`.
+    /// Marks the RDB file as fully loaded. The stream continues at `start`.
     pub(crate) fn end_logged_file(&mut self, start: &StreamStart) {
         if let Some(up) = self.upstream.as_deref_mut() {
             up.reached = Reached::Place {
@@ -433,7 +449,8 @@ impl Following {
         }
     }
 
-    /// The journal has the place in this primary's stream.
+    /// Records the journal position from which logged offsets refer to the current primary's
+    /// stream.
     pub(crate) fn note_logged_place(&mut self, core: &Core, link: u64) {
         let position = core.shard.journal.position();
         if let Some(up) = self.linked(link) {
@@ -441,7 +458,8 @@ impl Following {
         }
     }
 
-    /// Puts keys in, each as an effect. `Executor::log_long_keys` logs those with long values.
+    /// Loads a batch of keys and emits a `RESTORE` effect for each. Keys with large values are
+    /// queued for `Executor::log_long_keys`.
     pub(crate) fn log_keys(
         &mut self,
         core: &mut Core,
@@ -487,7 +505,7 @@ impl Following {
         Ok(())
     }
 
-    /// The next key that the log has yet to take.
+    /// Removes and returns the next large key that is waiting to be logged.
     pub(crate) fn pop_long_key(&mut self) -> Option<LongKey> {
         self.upstream.as_deref_mut()?.long.pop_front()
     }
@@ -498,8 +516,9 @@ impl Following {
         }
     }
 
-    /// The leadership is another one, maybe of the same term. The units that were begun before are over,
-    /// and no member could apply an entry that names them.
+    /// Restarts the logging of large keys after a leadership change, even within the same term.
+    /// Units of the earlier leadership are closed, and no member could apply an entry that refers
+    /// to them.
     pub(crate) fn restart_long_keys(&mut self) {
         let up = self.upstream.as_deref_mut();
         for key in up.into_iter().flat_map(|up| &mut up.long) {
@@ -507,7 +526,8 @@ impl Following {
         }
     }
 
-    /// The rest of the primary's file does not come. The log could not be cut while a unit is open.
+    /// Drops the queued large keys when the transfer is aborted. Their units are aborted too,
+    /// because an open unit blocks log compaction.
     pub(crate) fn drop_long_keys(&mut self, core: &mut Core) {
         let up = self.upstream.as_deref_mut();
         let long = up.map(|up| std::mem::take(&mut up.long));
@@ -517,26 +537,28 @@ impl Following {
     }
 }
 
-/// Whether `holdfast migrate` is refused only because the shard has keys.
+/// Returns whether the client is `holdfast migrate` and is refused only because the shard has keys.
 pub(crate) fn is_moving_clients(core: &Core, id: ConnId, reason: &str) -> bool {
     let moves = (core.conns.get(id)).is_some_and(|c| c.identity.name().starts_with(MOVES_CLIENTS));
-    // Another shard would have keys that the server to be followed lacks.
+    // The shard must own all slots. Otherwise other shards would have keys that the new primary
+    // lacks.
     let slots = core.shard.journal.slots().map(|slots| slots.owned().len());
     let has_all = !core.settings.mode.is_cluster() || slots == Some(SLOTS.into());
     reason == IN_USE && moves && has_all
 }
 
-/// Why `REPLICAOF host port` is not taken by a shard without slots, as the text of the error.
-/// Such a shard follows primaries of its cluster only (`Executor::replicate_by_log`), and
-/// gets their slots.
+/// Returns the error text for `REPLICAOF host port` if the shard has no slots. Such a shard may
+/// replicate only from a primary in its own cluster (`Executor::replicate_by_log`), whose slots it
+/// later takes over.
 pub(crate) fn kept_without_slots(core: &Core) -> Option<&'static str> {
     let has_none = |slots: &ShardSlots| slots.owned().is_empty();
     let lacks = core.settings.mode.is_cluster() && core.shard.journal.slots().is_some_and(has_none);
     lacks.then_some(NO_SLOTS)
 }
 
-/// Whether a shard that has slots also has keys of others. A shard without any follows a
-/// primary of its cluster. If that is lost, an operator gives the shard its slots afterwards.
+/// Returns whether the shard owns some slots but also has keys in other slots. A shard without
+/// slots is exempt: it replicates from a primary in its cluster, and if that primary is lost, an
+/// operator assigns the slots afterwards.
 fn has_keys_of_others(core: &Core) -> bool {
     let slots = core.shard.journal.slots();
     let slots = slots.filter(|it| core.settings.mode.is_cluster() && !it.owned().is_empty());
@@ -546,37 +568,39 @@ fn has_keys_of_others(core: &Core) -> bool {
     })
 }
 
-/// Whether the shard's log says that the shard follows this server, by an entry up to `upto`.
-/// Without that, entries of another leader may have come to the same position.
+/// Returns whether the log is committed up to `upto` and names this server as the shard's primary.
+/// The position alone is not enough, because another leader's entries may have reached it.
 pub(crate) fn is_logged_to_follow(core: &Core, host: &str, port: u16, upto: JournalPos) -> bool {
     let origin = core.shard.journal.origin();
     let is_it = origin.is_some_and(|it| it.host == host && it.port == port);
     is_it && core.shard.journal.durable() >= upto
 }
 
-/// Whether this node will hear what becomes of a slot record that it has proposed. Not if
-/// another node has led the shard since, also if this one leads again.
+/// Returns whether this node will still learn the outcome of a slot record that it proposed. It
+/// will not if another node has led the shard since, even if this node leads again.
 pub(crate) fn awaits_outcome(core: &Core, record: RecordId) -> bool {
     let journal = core.shard.journal.quorum();
     let replica = journal.map(|journal| journal.replica());
     replica.is_some_and(|it| it.serving().is_some() && it.pending_records().contains(&record))
 }
 
-/// Whether the log has room for more of what the primary sends. Not while writes wait, since another node is about to lead.
+/// Returns whether the log can accept more data from the primary. It cannot while writes are paused
+/// for a leadership transfer.
 pub(crate) fn has_room_in_log(core: &Core) -> bool {
     let journal = core.shard.journal.quorum();
     let in_flight = journal.map_or(0, |journal| journal.replica().pending_bytes().0);
     !core.shard.served.is_paused() && in_flight < IN_FLIGHT_BYTES_MAX
 }
 
-/// Where the primary's file is kept until the log has its data.
+/// Returns the path where the primary's RDB file is kept until its data is logged.
 pub(super) fn logged_file(core: &Core) -> PathBuf {
     core.config.path(FILE)
 }
 
-/// Has the log take a key's text, as far as there is room. Returns its unit when that was all.
+/// Logs as much of the key's encoded command as the log has capacity for. Returns the unit once the
+/// whole command is logged.
 pub(crate) fn log_long_key(core: &mut Core, key: &mut LongKey) -> Option<u64> {
-    // Without one the leadership has ended, and the news of it is on its way.
+    // If no unit can be started, the leadership has ended and the notification is pending.
     key.unit = key.unit.or_else(|| core.shard.journal.begin_unit());
     let unit = key.unit?;
     while has_room_in_log(core) {
@@ -592,15 +616,15 @@ pub(crate) fn log_long_key(core: &mut Core, key: &mut LongKey) -> Option<u64> {
     None
 }
 
-/// The log has the text of the command. One small entry has it take effect.
-/// Returns which parts of its effect the log has already.
+/// Applies a large key whose command is fully logged, so that one small entry can make it take
+/// effect. Returns the spans that describe the effect in terms of the parts already logged.
 pub(crate) fn end_long_key(core: &mut Core, key: &LongKey) -> Vec<Span> {
     let text = &key.command[..];
     let words = long_words(text, LONG_BYTES);
     let logged = words.map(|(word, from)| LoggedArgument::new(word, from));
     core.fx.set_logged(logged.collect());
     let argv: Vec<&[u8]> = key.command.iter().flatten().map(Vec::as_slice).collect();
-    // As on all other members.
+    // Apply the command the same way as the other members do.
     let mut state = ApplyState::default();
     state.db = key.db;
     let applied = (core.engine).apply_one(&argv, &mut state, core.now.unix_ms());

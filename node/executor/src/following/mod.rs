@@ -1,15 +1,17 @@
-//! This node as a replica under `durability async`: it has the data of another server, its primary,
-//! and executes what that executes.
+//! The replica side of Valkey replication under `durability async`: this node copies the data of a
+//! primary and executes its command stream.
 //!
-//! The connection belongs to a task of the control thread, the *link*. It asks here what to connect
-//! to (`Executor::plan_link`), says how far it is, and hands over what the primary sends
-//! (`Executor::apply_stream`). Each change of the primary makes a new link, with a number of its
-//! own. What an older one says is ignored.
+//! The connection is owned by a task on the control thread, the *link*. The link asks the executor
+//! where to connect (`Executor::plan_link`), reports its progress, and delivers what the primary
+//! sends (`Executor::apply_stream`). Each change of primary creates a link with a new number.
+//! Messages from older links are ignored.
 //!
-//! What the primary sends goes on to this node's own followers, byte for byte. So offsets are the
-//! same everywhere, and any replica can go on with any other one where its primary has left it.
+//! The primary's stream is forwarded byte for byte to this node's own replicas. Offsets are
+//! therefore the same on all nodes, and any replica can resume from any other with a partial
+//! resync.
 //!
-//! The leader of a durable shard can follow a primary as well, by the same link: see `logged.rs`.
+//! The leader of a durable shard can replicate from a primary over the same kind of link: see
+//! `logged.rs`.
 
 mod ahead;
 pub(crate) mod cluster;
@@ -47,21 +49,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use stream::Incoming;
 
-/// How far a link is.
+/// The state of a replication link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// It is to connect.
+    /// Waiting to connect.
     Connect,
     Connecting,
-    /// Both sides say who they are.
+    /// The replication handshake is in progress.
     Handshake,
-    /// The primary's file comes, or is being loaded.
+    /// The primary's RDB file is being received or loaded.
     Sync,
     Connected,
 }
 
 impl Stage {
-    /// As `ROLE` has it.
+    /// Returns the name that `ROLE` reports for this state.
     pub(crate) fn word(self) -> &'static str {
         match self {
             Stage::Connect => "connect",
@@ -73,28 +75,28 @@ impl Stage {
     }
 }
 
-/// Whose data these are, and who is about to take this node's place.
+/// Replication state: this node's primary, and any failover in which this node is being replaced.
 #[derive(Default)]
 pub struct Following {
-    /// The primary, if this node follows one: as a replica under `durability async`, or as the leader
-    /// of a durable shard.
+    /// The primary, if this node replicates from one, either as a replica under `durability async`
+    /// or as the leader of a durable shard.
     upstream: Option<Box<Upstream>>,
-    /// This primary is about to make a replica the primary (`FAILOVER`).
+    /// A `FAILOVER` in progress, in which this primary promotes a replica.
     handover: Option<Box<Handover>>,
-    /// A replica is about to take this primary's place in the cluster (`CLUSTER FAILOVER`).
+    /// A `CLUSTER FAILOVER` in progress, in which a replica replaces this primary.
     takeover: Option<Box<Takeover>>,
-    /// In a cluster: what the control thread is told of the stream.
+    /// In cluster mode, the stream state that is shared with the control thread.
     stream_facts: Option<Arc<StreamFacts>>,
-    /// What clients have written on this replica.
+    /// Keys with an expiry that clients wrote directly on this replica.
     own_keys: OwnKeys,
-    /// `repl-timeout`, as the link to the primary knows it.
+    /// `repl-timeout`, shared with the link task.
     link_timeout_ms: Arc<AtomicU64>,
-    /// Links to primaries there have been.
+    /// Number of links created so far, which is also the number of the latest link.
     links: u64,
 }
 
 impl Following {
-    /// The primary, and the link to it.
+    /// Returns the primary and the state of the link to it.
     #[inline]
     pub(crate) fn primary(&self) -> Option<&Upstream> {
         self.upstream.as_deref()
@@ -105,33 +107,34 @@ impl Following {
         self.upstream.is_some()
     }
 
-    /// The number of the last link to a primary.
+    /// Returns the number of the latest link.
     pub fn last_link(&self) -> u64 {
         self.links
     }
 
-    /// Whether a `FAILOVER` is under way here.
+    /// Whether a `FAILOVER` is in progress on this node.
     pub(crate) fn hands_over(&self) -> bool {
         self.handover.is_some()
     }
 
-    /// Whether a `CLUSTER FAILOVER` is under way on a replica of this node.
+    /// Whether a replica of this node is running a `CLUSTER FAILOVER`.
     pub(crate) fn is_taken_over(&self) -> bool {
         self.takeover.is_some()
     }
 
-    /// Whether either is.
+    /// Whether a `FAILOVER` or `CLUSTER FAILOVER` is replacing this primary.
     pub(crate) fn makes_way(&self) -> bool {
         self.hands_over() || self.is_taken_over()
     }
 
-    /// How far a `FAILOVER` is, in Valkey's words.
+    /// Returns the `FAILOVER` state as Valkey names it.
     pub(crate) fn failover_state(&self) -> &'static str {
         let handover = self.handover.as_deref();
         handover.map_or("no-failover", Handover::word)
     }
 
-    /// What `CLIENT PAUSE` has asked for, while writes wait for another primary anyhow.
+    /// While a failover pauses writes, returns the slot that stores the pause requested by
+    /// `CLIENT PAUSE`.
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         match (&mut self.handover, &mut self.takeover) {
             (Some(handover), _) => Some(handover.pause_of_clients()),
@@ -140,57 +143,58 @@ impl Following {
         }
     }
 
-    /// Notes slots that are lost, if a replica is about to take this node's place. Returns whether one is.
+    /// If a replica is taking over from this node, records the lost `slots` for later and returns
+    /// `true`.
     pub(crate) fn loses_when_taken_over(&mut self, slots: &SlotSet) -> bool {
         let takeover = self.takeover.as_mut();
         takeover.map(|it| it.loses_later(slots)).is_some()
     }
 
-    /// How many keys clients have written on this replica.
+    /// Returns the number of keys with an expiry that clients wrote on this replica.
     pub(crate) fn own_keys(&self) -> usize {
         self.own_keys.count()
     }
 
-    /// In a cluster: what the control thread is told of the stream.
+    /// In cluster mode, returns the stream state that is shared with the control thread.
     pub(crate) fn facts(&self) -> Option<&StreamFacts> {
         self.stream_facts.as_deref()
     }
 
-    /// The `FAILOVER` that is under way here.
+    /// Returns the `FAILOVER` in progress, if any.
     pub(crate) fn handover(&self) -> Option<&Handover> {
         self.handover.as_deref()
     }
 
-    /// Whether the data are another server's, which alone changes them.
+    /// Whether this node's data is replicated from another server, which alone may change it.
     #[inline]
     pub(crate) fn is_copy(&self, core: &Core) -> bool {
         core.shard.leadership.role() == ShardRole::Replica || self.upstream.is_some()
     }
 
-    /// Whether the data are another server's, or the cluster may be about to say so. A node begins
-    /// to load its file before it hears whom it follows. If it deleted a key by itself until then,
-    /// the primary's stream could not go on behind that file.
+    /// Whether this node is a replica, or the cluster may be about to make it one. A node starts
+    /// loading its RDB file before it learns its role. If it deleted a key on its own in that
+    /// window, it could not resume the primary's stream from the file's offset.
     pub(crate) fn may_be_copy(&self, core: &Core) -> bool {
         let routing = core
             .shard
             .routing
             .as_deref()
             .filter(|_| !core.settings.mode.is_durable());
-        // The first table says nothing.
+        // The initial routing table (version 0) does not know the role yet.
         let may_follow = |it: &Routing| it.version == 0 || it.role == ShardRole::Replica;
         self.is_copy(core) || routing.is_some_and(may_follow)
     }
 
-    /// Whether the primary's stream comes.
+    /// Whether the link is up and streaming.
     pub(crate) fn is_linked(&self) -> bool {
         let up = self.upstream.as_deref();
         up.is_some_and(|up| up.stage == Stage::Connected)
     }
 
-    /// The link to the primary, as it is shown among the clients.
+    /// Returns the link to the primary as an entry for the client list.
     pub(crate) fn shown_primary(&self) -> Option<Connection> {
         let up = self.upstream.as_deref().filter(|_| self.is_linked())?;
-        // By a name, it may be anywhere.
+        // If the host is a name rather than an IP address, the peer address is unknown.
         let ip = up.host.parse::<IpAddr>().ok();
         let peer = ip.map(|ip| SocketAddr::new(ip, up.port));
         let (client, begun_ms) = up.client;
@@ -200,8 +204,8 @@ impl Following {
         Some(c)
     }
 
-    /// Has this primary from now on, under `durability async`.
-    /// `selected`: the database that the stream had selected when this node was started.
+    /// Starts replicating from the given primary under `durability async`. `selected` is the
+    /// database that the stream had selected when this node started.
     pub(crate) fn set_primary(
         &mut self,
         core: &mut Core,
@@ -213,7 +217,7 @@ impl Following {
         let before = self.upstream.as_deref();
         let down_since_ms = before.and_then(|up| up.down_since_ms);
         let is_unrelated = before.is_some_and(|up| up.is_unrelated);
-        // If it is the same stream, the selection of its database may have come already.
+        // After a partial resync the stream may not repeat `SELECT`, so keep the selected database.
         let mut stream = Incoming::default();
         let selected = self.streamed_db().or(selected);
         stream.db = selected.unwrap_or(0);
@@ -236,10 +240,10 @@ impl Following {
         self.show_upstream(core);
     }
 
-    /// What `CONFIG GET replicaof` says, and `CONFIG REWRITE` writes.
+    /// Updates the `replicaof` value that `CONFIG GET` reports and `CONFIG REWRITE` writes.
     pub(crate) fn show_upstream(&self, core: &mut Core) {
         if core.settings.mode == NodeMode::Cluster {
-            // There the cluster says whom to follow.
+            // In a cluster of plain shards, the cluster state determines the primary.
             return;
         }
         let up = self.upstream.as_deref();
@@ -247,30 +251,33 @@ impl Following {
         core.config.note("replicaof", place);
     }
 
-    /// The database that the primary's stream has selected, if there is one.
+    /// Returns the database selected by the primary's stream, if there is a primary.
     pub(crate) fn streamed_db(&self) -> Option<u16> {
         self.upstream.as_deref().map(|up| up.stream.db)
     }
 
-    /// The stream goes on behind the selection of this one.
+    /// Sets the selected database with which the stream continues.
     pub(crate) fn select_streamed_db(&mut self, db: u16) {
         if let Some(up) = self.upstream.as_deref_mut() {
             up.stream.db = db;
         }
     }
 
-    /// Whether this replica lacks something before `next`, an offset counted from 1, and has had
-    /// no stream since its start: all that it has is an old file.
+    /// Whether this replica is missing data before the 1-based offset `next` and has not been
+    /// connected since it started, so that all it has is a stale file.
     pub(crate) fn has_old_file_only(&self, core: &Core, next: i64) -> bool {
         let had_stream = |up: &Upstream| up.stage == Stage::Connected || up.down_since_ms.is_some();
         let is_behind = next > core.shard.journal.position().0 as i64 + 1;
         is_behind && !self.upstream.as_deref().is_some_and(had_stream)
     }
 
-    /// Whether nothing of ours may be put into the stream. Whoever is about to take over waits for
-    /// its end. And a leader that hands a durable shard over must execute nothing that is not logged
-    /// any more: it would have to build its memory anew. A primary that ends may have said who takes
-    /// its place, and nothing comes behind that.
+    /// Whether this node must not add anything to its replication stream. That is the case when:
+    ///
+    /// - A replica that is taking over waits for the end of the stream.
+    /// - The leader of a durable shard is transferring leadership. Executing anything that is no
+    ///   longer logged would force it to rebuild its keyspace.
+    /// - The primary is shutting down. It may have named its successor, which must be the last
+    ///   command in the stream.
     pub(crate) fn is_stream_still(&self, core: &Core) -> bool {
         self.is_taken_over()
             || core.settings.mode.is_durable() && core.shard.served.is_paused()
@@ -278,64 +285,66 @@ impl Following {
     }
 }
 
-/// The primary, and the link to it.
+/// The primary that this node replicates from, and the state of the link to it.
 pub(crate) struct Upstream {
     pub host: String,
     pub port: u16,
     link: u64,
-    /// As which client the present connection is shown, and when it was begun, in Unix
-    /// milliseconds.
+    /// The client ID of the current connection, and its start time in Unix milliseconds.
     client: (u64, u64),
-    /// The control thread has been told of the link.
+    /// Whether the control thread has been asked to start the link.
     begun: bool,
     pub stage: Stage,
     heard_ms: u64,
-    /// Since when there has been no stream, if there ever was one.
+    /// When the link went down, if it has ever been up.
     down_since_ms: Option<u64>,
-    /// The file that comes: its length, if it was announced, and how much is there.
+    /// The length of the incoming RDB file, if announced. `received` counts the bytes so far.
     total: Option<u64>,
     received: Arc<AtomicU64>,
-    /// That file has, or is about to get, the name under which this node saves. It is loaded next.
+    /// Whether the received file has been, or is about to be, renamed to this node's own RDB file.
+    /// It is loaded next.
     is_named: bool,
-    /// What has come of the stream before the file is loaded.
+    /// Stream data that was received before the RDB file finished loading.
     pub ahead: Arc<Ahead>,
     /// Why the link is down.
     pub failure: Arc<LinkFailure>,
     stream: Incoming,
-    /// The node that the primary is told to make way for it (`FAILOVER`).
+    /// Whether the handshake asks the new primary to take over from this node (`FAILOVER`).
     pub takes_over: bool,
-    /// Under `durability quorum`: how far this node has executed what the primary has sent.
+    /// Under `durability quorum`: how far this node has executed the primary's data.
     reached: Reached,
-    /// And up to which offset the journal has that.
+    /// The stream offset up to which effects have been journaled.
     journaled: u64,
-    /// Keys of its file that the log has yet to take.
+    /// Large keys from the RDB file that are waiting to be logged.
     long: VecDeque<LongKey>,
-    /// It calls a script that is not here. So its file is asked for. Behind that it sends each
-    /// script again.
+    /// The stream called an unknown script, so a full sync is requested. After a full sync the
+    /// primary sends each script again.
     lacks_script: bool,
-    /// That has been done once.
+    /// Whether a full sync has already been done because of a missing script.
     has_renewed: bool,
-    /// Up to where its stream was executed when what followed was no command.
+    /// The executed offset at which the stream last failed to parse.
     garbled_at: Option<u64>,
-    /// That has come again as it was. So its file is asked for.
+    /// Parsing failed twice at the same offset, so a full sync is requested.
     is_garbled: bool,
-    /// Before this position of the journal is durable, the log may name a place in the stream of
-    /// another primary, which was followed before.
+    /// Until this journal position is durable, the offset in the log may refer to the stream of a
+    /// previous primary.
     named_from: JournalPos,
-    /// It sends its file, since the data that are here are not of its stream. Under `durability
-    /// quorum` also until it has said whether they are, if another server was followed before.
+    /// Whether the local data is not from this primary's history, so that a full sync is needed.
+    /// Under `durability quorum` this is also set after a change of primary, until the new primary
+    /// has answered.
     is_unrelated: bool,
-    /// What it was last asked for: a stream, and the offset of the next byte.
+    /// The arguments of the last `PSYNC`: a replication ID and the offset of the next byte.
     asked: Option<(String, i64)>,
-    /// A transaction under way has made this node a replica. What it writes is of the history that
-    /// was before.
+    /// A transaction that is still running made this node a replica. Its writes belong to the
+    /// previous replication history.
     begins_in_unit: bool,
-    /// It is a Redis. Where modules of Redis and Valkey differ, its commands mean what they mean there.
+    /// Whether the primary is a Redis server. Where Redis and Valkey modules differ, its commands
+    /// get Redis semantics.
     is_redis: bool,
 }
 
 impl Upstream {
-    /// A primary that no link was made to yet.
+    /// Creates the state for a primary that has not been connected to yet.
     fn new(host: String, port: u16, link: u64, now_ms: u64) -> Upstream {
         Upstream {
             host,
@@ -368,24 +377,26 @@ impl Upstream {
         }
     }
 
-    /// Its file is loaded.
+    /// Resets the reasons for a full sync after the RDB file has been loaded.
     fn note_file(&mut self) {
         self.has_renewed |= std::mem::take(&mut self.lacks_script);
         (self.garbled_at, self.is_garbled) = (None, false);
         self.is_unrelated = false;
     }
 
-    /// Behind this offset its stream makes no sense. It may have been damaged on its way.
+    /// Records a parse failure at offset `at`. A single failure may be corruption in transit, so
+    /// only a repeat forces a full sync.
     fn note_garbled(&mut self, at: u64) {
         self.is_garbled = self.garbled_at.replace(at) == Some(at);
     }
 
-    /// Bytes of the stream that are here and not executed: a command or a transaction without its end.
+    /// Returns the number of received but unexecuted bytes, such as an incomplete command or
+    /// transaction.
     pub fn unexecuted(&self) -> usize {
         self.stream.len()
     }
 
-    /// Seconds since the primary was last heard; -1 without a stream.
+    /// Returns the seconds since the primary last sent data, or -1 if the link is not up.
     pub fn silent_s(&self, now: Now) -> i64 {
         match self.stage {
             Stage::Connected => (now.mono_ms().saturating_sub(self.heard_ms) / 1000) as i64,
@@ -393,13 +404,14 @@ impl Upstream {
         }
     }
 
-    /// Seconds since there was a stream; -1 if there never was.
+    /// Returns the seconds since the link went down, or -1 if it was never up.
     pub fn down_s(&self, now: Now) -> i64 {
         let since = self.down_since_ms;
         since.map_or(-1, |at| (now.mono_ms().saturating_sub(at) / 1000) as i64)
     }
 
-    /// How long the file is that comes (0 if nobody knows), how much of it is there, and seconds since the last of it came.
+    /// Returns the RDB transfer's total size (0 if unknown), the bytes received, and the seconds
+    /// since data last arrived.
     pub fn transfer(&self, now: Now) -> (u64, u64, u64) {
         let received = self.received.load(Ordering::Relaxed);
         let silent_s = now.mono_ms().saturating_sub(self.heard_ms) / 1000;
@@ -410,38 +422,39 @@ impl Upstream {
         self.is_redis
     }
 
-    /// Whether the data that are here may be of another stream than its own.
+    /// Whether the local data may be from a different replication history than the primary's.
     pub fn is_unrelated(&self) -> bool {
         self.is_unrelated
     }
 
-    /// Whether its file was asked for once, since it called a script that was not here.
+    /// Whether a full sync has already been done because of a missing script.
     pub fn has_renewed(&self) -> bool {
         self.has_renewed
     }
 }
 
-/// Where a primary's stream goes on.
+/// The point at which a primary's stream continues.
 #[derive(Debug, Clone)]
 pub struct StreamStart {
     pub id: String,
-    /// Its offset so far.
+    /// The replication offset reached so far.
     pub offset: u64,
 }
 
-/// How far the stream has been executed.
+/// Progress in executing the primary's stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamAt {
-    /// The offset that the primary may be told. Under `durability quorum` all up to there is
-    /// committed. With `appendfsync always` it is on this node's disk.
+    /// The offset to acknowledge to the primary. Under `durability quorum` everything up to it is
+    /// committed. With `appendfsync always` everything up to it is on this node's disk.
     pub offset: u64,
-    /// The offset of what has been executed.
+    /// The offset up to which the stream has been executed.
     pub executed: u64,
-    /// The same for what is on this node's disk, if it has an append-only file.
+    /// The offset up to which the append-only file is synced, if there is one.
     pub synced: Option<u64>,
-    /// The primary wants to hear of it now.
+    /// Whether the primary has requested an immediate acknowledgement.
     pub is_asked_for: bool,
-    /// Nothing more is to be read for now: the shard's log or the append-only file is behind, a
-    /// script has not ended, or clients have this node pause. Or what is here takes long.
+    /// Whether the link must stop reading for now: the shard's log or the append-only file is
+    /// lagging, a script is still running, the node is paused by a client, or the buffered commands
+    /// are slow to execute.
     pub is_held: bool,
 }

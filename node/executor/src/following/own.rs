@@ -1,6 +1,8 @@
-//! What clients write on a replica that takes writes (`replica-read-only no`). Nobody else knows of
-//! such keys, so nobody says when their time has passed. They are no part of the primary's stream.
-//! But this node's append-only file has them: it may take the primary's place later.
+//! Tracks keys that clients write on a writable replica (`replica-read-only no`).
+//!
+//! The primary does not know these keys, so the replica must expire them itself. The writes are not
+//! part of the replication stream, but they go to this node's append-only file, because the node
+//! may be promoted later.
 
 use super::Following;
 use crate::core::Core;
@@ -8,12 +10,12 @@ use holdfast_engine::{Command, Mode};
 use holdfast_resp::write;
 use std::collections::BTreeSet;
 
-/// Keys looked at in one go.
+/// Number of keys checked for expiry per step.
 const KEYS_AT_ONCE: usize = 100;
-/// Keys forgotten in one go.
+/// Number of keys dropped from tracking per step.
 const FORGOTTEN_AT_ONCE: usize = 1000;
 
-/// Such keys that expire, and where to go on looking at them.
+/// Locally written keys that have an expiry, and the cursor of the expiry scan.
 #[derive(Debug, Default)]
 pub(crate) struct OwnKeys {
     keys: BTreeSet<(u16, Box<[u8]>)>,
@@ -21,15 +23,14 @@ pub(crate) struct OwnKeys {
 }
 
 impl OwnKeys {
-    /// How many there are.
     pub fn count(&self) -> usize {
         self.keys.len()
     }
 }
 
 impl Following {
-    /// Takes out the effects so far, for the append-only file, if they are of clients' writes on
-    /// this replica and no unit is open.
+    /// Takes the pending effects for the append-only file, if they come from client writes on this
+    /// replica and no transaction or script is open.
     #[inline]
     pub(crate) fn take_own_effects(&mut self, core: &mut Core) -> Option<Vec<u8>> {
         if !core.follows() || core.fx.is_in_unit() {
@@ -45,13 +46,14 @@ impl Following {
         let mut effects = core.fx.for_file().into_owned();
         core.fx.clear_turn();
         core.fx.reset_stream();
-        // What follows in the file is the primary's.
+        // Restore the database that the primary's stream has selected, since its commands follow in
+        // the file.
         let db = self.streamed_db().unwrap_or(0);
         write::command(&mut effects, &["SELECT", &db.to_string()]);
         Some(effects)
     }
 
-    /// A client has executed a write on this replica.
+    /// Tracks the expiring keys of a write that a client executed on this replica.
     pub(crate) fn note_own_write(
         &mut self,
         core: &mut Core,
@@ -61,7 +63,7 @@ impl Following {
     ) {
         self.forget_flushed(command);
         let mut keys: Vec<Box<[u8]>> = Vec::new();
-        // Arguments that fit no rule were refused.
+        // The error can be ignored: a command whose arguments match no key spec was refused.
         let spec = &command.resolve(argv).spec;
         let _ = spec.each_key(argv, &mut |i, _| {
             keys.extend(argv.get(i).map(|k| Box::from(*k)))
@@ -74,7 +76,8 @@ impl Following {
         }
     }
 
-    /// If a command has deleted all keys, what comes under their names now is somebody else's.
+    /// Clears the tracked keys after `FLUSHALL`, because keys created later under the same names
+    /// may be the primary's.
     #[inline]
     pub(crate) fn forget_flushed(&mut self, command: &'static Command) {
         if !self.own_keys.keys.is_empty() && command.spec.name == "flushall" {
@@ -82,7 +85,7 @@ impl Following {
         }
     }
 
-    /// This node is a primary now, which expires all keys alike.
+    /// Drops a batch of tracked keys. Called on a primary, where normal expiry covers all keys.
     pub(crate) fn forget_own_keys(&mut self, core: &Core) {
         if !core.switches.active_expire {
             return;
@@ -94,13 +97,13 @@ impl Following {
         }
     }
 
-    /// All keys are gone.
+    /// Stops tracking all keys, after the keyspace has been emptied.
     pub(crate) fn clear_own_keys(&mut self) {
         self.own_keys = OwnKeys::default();
     }
 
-    /// Deletes those whose time has passed.
-    /// Returns whether any were looked at.
+    /// Checks a batch of tracked keys and deletes the expired ones. Returns whether any key was
+    /// checked.
     pub(crate) fn expire_own_keys(&mut self, core: &mut Core) -> bool {
         if self.own_keys.keys.is_empty() || !core.switches.active_expire {
             return false;
@@ -120,7 +123,7 @@ impl Following {
                 continue;
             }
             if at.is_some() {
-                // A primary deletes what it finds expired.
+                // Access the key in primary mode, so that lazy expiry deletes it.
                 core.execute_quietly(db, &[b"EXISTS", &key]);
             }
             self.own_keys.keys.remove(&(db, key));

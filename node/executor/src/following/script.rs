@@ -1,14 +1,15 @@
-//! What is kept of scripts that a stream has as such. `sources/script.rs` executes them.
+//! State for scripts that are replicated verbatim rather than by their effects. `sources/script.rs`
+//! executes them.
 
-/// What an RDB file calls a script.
+/// Name of the RDB auxiliary field that holds a script.
 pub(crate) const SCRIPT_FIELD: &str = "lua";
 
-/// What is known of such a script beside what is known of every one.
+/// State of a running replicated script, in addition to the state that every script has.
 #[derive(Debug)]
 pub(crate) struct Replayed {
     pub db: u16,
-    /// It has called one of [`RANDOM`].
+    /// Whether the script has called a command in [`RANDOM`].
     pub is_random: bool,
-    /// What this node cannot do.
+    /// The error for a call that this node could not execute.
     pub refused: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! What has come of a primary's stream, or of a file of commands, and how far it is executed.
-//! `sources/stream.rs` executes it.
+//! Buffering and execution progress for a primary's replication stream or a file of commands.
+//! `sources/stream.rs` executes the commands.
 
 use super::{Following, Stage};
 use crate::core::Core;
@@ -7,64 +7,68 @@ use crate::core::observer::KeySlots;
 use bytes::Bytes;
 use holdfast_resp::RequestParser;
 
-/// What has come of a stream, and was not executed yet. It is lent to the executor, which keeps
-/// its place in the open fields.
+/// Received stream data that has not been executed yet. The executor borrows this value and keeps
+/// its progress in the public fields.
 #[derive(Debug, Default)]
 pub(crate) struct Incoming {
-    /// The database that it has selected.
+    /// The database that the stream has selected.
     pub db: u16,
     pub parser: RequestParser,
-    /// From the first command on that is not executed.
+    /// Buffered bytes, starting at the first unexecuted command.
     rest: Vec<u8>,
-    /// How far it has been looked at. What is before that is a transaction without its end.
+    /// Number of bytes already parsed. They belong to a transaction whose `EXEC` has not arrived.
     pub seen: usize,
     pub in_transaction: bool,
-    /// A transaction is being executed.
+    /// Whether a transaction is being executed.
     pub in_unit: bool,
-    /// Of the command or the transaction that comes next the append-only file gets what it has
-    /// written. See [`Logged::Effects`].
+    /// Whether the append-only file gets the effects of the next command or transaction instead of
+    /// its text. See [`Logged::Effects`].
     pub by_effects: bool,
-    /// Bytes at the beginning of `rest` that are a script which has begun and was suspended.
+    /// Length of the suspended script command at the start of `rest`, or 0.
     pub replaying: usize,
-    /// There is more to execute, but that has taken long already. Others have their turn first.
+    /// Whether execution stopped early to yield to other work, with commands left over.
     pub is_cut_short: bool,
     pub is_asked: bool,
-    /// It is a file's: notes are passed over, and nothing goes on to followers.
+    /// Whether the source is a file. If so, annotations are skipped and nothing is forwarded to
+    /// replicas.
     pub is_file: bool,
-    /// The file is executed in turns. A script in it may be suspended.
+    /// Whether the file is executed over several turns, so that its scripts may be suspended.
     pub takes_turns: bool,
-    /// What a file may not hold.
+    /// The error for a command that is not allowed in a file.
     pub refused: Option<String>,
-    /// The last note of a file that so many bytes before it were not synced, and where it is.
+    /// The file's latest sync annotation: its position, and the number of bytes before it that were
+    /// not synced.
     pub unsynced: Option<(usize, u64)>,
-    /// When the command under way began, by the observer's clock.
+    /// Start time of the current command, on the observer's clock.
     pub begun_ns: u64,
-    /// Where the command or the transaction under way has its keys, if traffic of slots is counted.
+    /// The key slots of the current command or transaction, if per-slot traffic statistics are
+    /// enabled.
     pub keys: KeySlots,
     pub reply: Vec<u8>,
-    /// The command with which the primary has named its successor, if nothing has come behind it.
+    /// The command with which the primary named its successor, if it is the last command received.
     pub will: Vec<Bytes>,
 }
 
 impl Incoming {
-    /// Bytes that are not executed.
+    /// Returns the number of unexecuted bytes.
     pub fn len(&self) -> usize {
         self.rest.len()
     }
 
-    /// Takes out the command whose script has ended.
+    /// Removes and returns the command of the suspended script, once the script has finished.
     pub fn take_replayed(&mut self) -> Vec<u8> {
         let len = std::mem::take(&mut self.replaying).min(self.rest.len());
         self.rest.drain(..len).collect()
     }
 
-    /// Takes out what the primary has said of its successor. It counts if the connection ends
-    /// there. A primary that goes on has only passed on what the one before it had said.
+    /// Takes the command with which the primary named its successor. It is valid only if the
+    /// connection ends right after it. If the stream continues, the primary was merely forwarding
+    /// its predecessor's command.
     pub fn take_will(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.will)
     }
 
-    /// Forgets what was not executed: it comes again.
+    /// Discards unexecuted data, which the primary will send again.
     pub fn restart(&mut self) {
         let db = self.db;
         *self = Incoming {
@@ -73,7 +77,8 @@ impl Incoming {
         };
     }
 
-    /// Has `execute` go on with what is left and these bytes. That returns how much it has executed.
+    /// Calls `execute` on the buffered data followed by `bytes`. The closure returns the number of
+    /// bytes it executed, and the rest is buffered.
     pub fn execute(
         &mut self,
         bytes: &[u8],
@@ -103,43 +108,45 @@ impl Incoming {
 
 /// Why a stream cannot be executed any further.
 pub(crate) enum Stop {
-    /// The bytes are no commands.
+    /// The bytes cannot be parsed as commands.
     Garbled(String),
-    /// The next command calls a script that is not here.
+    /// The next command calls an unknown script.
     LacksScript,
-    /// The next command, or its transaction, is one that the shard cannot take. What the log says.
+    /// The shard cannot accept the next command or its transaction. Contains the message to log.
     NotForShard(String),
 }
 
-/// A file of commands, as far as it has been executed.
+/// Execution progress in a file of commands.
 #[derive(Debug, Default)]
 pub(crate) struct FileStream {
     stream: Incoming,
     executed: u64,
     synced: Option<u64>,
-    /// A script that was suspended has ended. What is behind it was not looked at yet.
+    /// Whether a suspended script has finished and the data after it has not been parsed yet.
     goes_on: bool,
 }
 
 impl FileStream {
-    /// One that is executed in turns, as what the node is loading. Scripts may be suspended.
+    /// Creates a stream for a file that the node loads over several turns. Its scripts may be
+    /// suspended.
     pub fn in_turns() -> FileStream {
         let mut file = FileStream::default();
         file.stream.takes_turns = true;
         file
     }
 
-    /// Whether it goes on without further bytes, since a script has ended that was suspended.
+    /// Returns whether execution can resume without new input because a suspended script has
+    /// finished, and clears that flag.
     pub fn take_going_on(&mut self) -> bool {
         std::mem::take(&mut self.goes_on)
     }
 
-    /// Whether a script of it is suspended.
+    /// Whether a script from the file is suspended.
     pub fn is_in_script(&self) -> bool {
         self.stream.replaying > 0
     }
 
-    /// The suspended script has ended. Returns its length, and the selected database.
+    /// Completes the suspended script. Returns the length of its command and the selected database.
     pub fn end_script(&mut self, result: Result<(), String>) -> (usize, u16) {
         let bytes = self.stream.take_replayed().len();
         self.executed += bytes as u64;
@@ -150,27 +157,28 @@ impl FileStream {
         (bytes, self.stream.db)
     }
 
-    /// Whether nothing is left over.
+    /// Whether no unexecuted bytes remain.
     pub fn is_whole(&self) -> bool {
         self.stream.rest.is_empty()
     }
 
-    /// Whether a transaction has no end.
+    /// Whether a `MULTI` is still open.
     pub fn is_in_transaction(&self) -> bool {
         self.stream.in_transaction
     }
 
-    /// Bytes of whole commands, all of which were executed.
+    /// Returns the number of bytes of complete, executed commands.
     pub fn executed(&self) -> u64 {
         self.executed
     }
 
-    /// So many of its bytes were on the disk when the last note of that was written.
+    /// Returns how many bytes of the file were synced when its latest sync annotation was written.
     pub fn synced(&self) -> Option<u64> {
         self.synced
     }
 
-    /// Has `execute` go on with what is left and these bytes. That returns how much it has executed.
+    /// Calls `execute` on the buffered data followed by `bytes`. The closure returns the number of
+    /// bytes it executed, and the rest is buffered.
     pub fn execute(
         &mut self,
         bytes: &[u8],
@@ -195,16 +203,16 @@ impl FileStream {
     }
 }
 
-/// Why a file of commands is of no use.
+/// Why a file of commands cannot be loaded.
 pub(crate) enum FileEnd {
-    /// It has something else in it.
+    /// The file contains bytes that cannot be parsed as commands.
     Garbled,
-    /// It has a command that there is not.
+    /// The file contains an unknown or disallowed command.
     Refused(String),
 }
 
 impl Following {
-    /// The stream cannot be executed any further, and the link is to end.
+    /// Logs and records why the stream cannot be executed further. The link is closed afterwards.
     pub(crate) fn note_stop(&mut self, core: &mut Core, link: u64, stop: Stop) {
         match stop {
             Stop::Garbled(reason) => {
@@ -227,7 +235,8 @@ impl Following {
         }
     }
 
-    /// Lends the stream of a link that has brought something, to be executed.
+    /// Takes the stream state of `link` to execute newly received data. Return it with
+    /// `put_stream`.
     pub(crate) fn take_stream(&mut self, core: &Core, link: u64) -> Option<Incoming> {
         let now_ms = core.now.mono_ms();
         let up = self
@@ -239,23 +248,25 @@ impl Following {
         Some(stream)
     }
 
-    /// Takes it back.
+    /// Restores the stream state taken by `take_stream`.
     pub(crate) fn put_stream(&mut self, link: u64, stream: Incoming) {
         if let Some(up) = self.linked(link) {
             up.stream = stream;
         }
     }
 
-    /// A script of the stream was cut off, since this node leads its shard no more.
+    /// Marks the link as down after a replicated script was aborted because this node lost the
+    /// shard's leadership.
     pub(crate) fn cut_off(&mut self) {
         if let Some(up) = self.upstream.as_deref_mut() {
-            // What the link has asked for meanwhile comes before the news of the leadership. The
-            // script would begin anew, and nobody would end it a second time.
+            // Requests that the link has already queued are handled before the leadership
+            // notification. If they were accepted, the script would restart and nothing would abort
+            // it again.
             up.stage = Stage::Connect;
         }
     }
 
-    /// Takes out the command whose script has ended. Also returns the selected database.
+    /// Removes the command of the finished script. Returns it with the selected database.
     pub(crate) fn take_replayed(&mut self) -> Option<(Vec<u8>, u16)> {
         let up = self.upstream.as_deref_mut()?;
         Some((up.stream.take_replayed(), up.stream.db))

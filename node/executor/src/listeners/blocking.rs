@@ -1,4 +1,5 @@
-//! Clients that wait for a key: first come, first served, for each key. And those that wait for copies (`WAIT`).
+//! Blocked clients: those waiting for a key, served in FIFO order per key, and those waiting for
+//! replica acknowledgements (`WAIT`, `WAITAOF`).
 
 use crate::connection::output::HeldKind;
 use crate::connection::{Blocked, Close, ConnId, Connection, OwnedArgv, ReplyMode, State};
@@ -16,56 +17,58 @@ use std::ops::Bound;
 
 type Key = (u16, Box<[u8]>);
 
-/// How often it is looked at how many copies there are, while somebody waits for some.
+/// Interval at which acknowledgements are polled while a client waits for them.
 const COPIES_POLL_MS: u64 = 2;
-/// With more waiting clients than this it is looked at only so often, else with every turn.
+/// Up to this many waiting clients are checked on every turn. With more, they are checked only at
+/// the poll interval.
 const COPIES_EVERY_TURN_MAX: usize = 64;
-/// And then for so many of them at a time: that takes less than a millisecond.
+/// Maximum number of waiting clients checked per poll, which keeps a poll under a millisecond.
 const COPIES_AT_ONCE: usize = 1024;
 
-/// What `WAIT` and `WAITAOF` wait for: so many copies of everything up to there.
+/// The condition of a `WAIT` or `WAITAOF`: `count` replicas have everything up to `upto`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CopiesWanted {
     pub count: i64,
     pub upto: JournalPos,
-    /// They must be on disks, and the answer says so.
+    /// Whether the replicas must have the data on disk, and the reply has the `WAITAOF` format.
     pub on_disk: bool,
-    /// This node's disk is to have it as well.
+    /// Whether the data must also be on this node's disk.
     pub here: bool,
 }
 
-/// Why `WAITAOF` does not wait for this node's disk.
+/// Error for `WAITAOF` with `numlocal` set on a node that keeps no log on disk.
 pub(crate) const NOT_LOGGED: &str =
     "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.";
 
-/// Who waits for what.
+/// The registry of blocked clients.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
-    /// For each key, the clients in order of their coming.
+    /// The clients blocked on each key, in arrival order.
     keys: BTreeMap<Key, BTreeMap<u64, ConnId>>,
     next_place: u64,
-    /// Keys with something for those that wait, in order.
+    /// Keys that have become ready for their blocked clients, in order.
     ready: VecDeque<Key>,
-    /// The key whose clients are being served: from this place to that.
+    /// The key whose clients are being served, and the range of queue positions left to serve.
     serving: Option<(Key, u64, u64)>,
-    /// One step has not served all. From then on others' commands wait until
-    /// [`Executor::serve_more`] has them go on, whatever serves the last client.
+    /// Set if one step could not serve all clients. Other commands then wait until
+    /// [`Executor::serve_more`] resumes them, even if the last client is served elsewhere.
     holds_others: bool,
-    /// Deadlines, by the monotonic clock in milliseconds.
+    /// Deadlines in monotonic milliseconds.
     deadlines: BTreeSet<(u64, ConnId)>,
     copies: BTreeMap<ConnId, CopiesWanted>,
     next_copies_ms: u64,
-    /// The last one for whom it was looked, if others are left.
+    /// The last client checked by a poll that did not reach all clients.
     copies_seen: Option<ConnId>,
     clients: usize,
-    /// The keys of whose end clients are to hear, and how many.
+    /// Keys whose clients must be woken if the key is deleted or changes type, with the number of
+    /// such clients.
     any_change: BTreeMap<Key, usize>,
-    /// Clients of a primary that has been replaced, who waited for a key there.
+    /// Clients that were blocked on a key at a primary that has since been replaced.
     displaced: Vec<Displaced>,
 }
 
 impl Waiting {
-    /// Whether nobody waits for a key.
+    /// Whether no client is blocked on a key.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
@@ -75,12 +78,12 @@ impl Waiting {
         self.serving.is_some() || !self.ready.is_empty()
     }
 
-    /// Whether nobody else has his turn yet, because of such clients.
+    /// Whether other commands must wait because blocked clients are still being served.
     pub fn is_serving(&self) -> bool {
         self.holds_others || self.has_more()
     }
 
-    /// Whether somebody is to hear that a key has gone or become another type.
+    /// Whether any client must be woken when its key is deleted or changes type.
     pub fn wants_any_change(&self) -> bool {
         !self.any_change.is_empty()
     }
@@ -103,12 +106,12 @@ impl Waiting {
         }
     }
 
-    /// How many clients wait.
+    /// Returns the number of blocked clients.
     pub fn clients(&self) -> usize {
         self.clients
     }
 
-    /// How many keys are waited for.
+    /// Returns the number of keys that clients are blocked on.
     pub fn keys(&self) -> usize {
         self.keys.len()
     }
@@ -125,12 +128,12 @@ impl Waiting {
         core.update_tracking();
     }
 
-    /// What a client waits for in `WAIT` or `WAITAOF`.
+    /// Returns the condition of a client that is blocked in `WAIT` or `WAITAOF`.
     pub fn copies_wanted(&self, id: ConnId) -> Option<CopiesWanted> {
         self.copies.get(&id).copied()
     }
 
-    /// Clients whose copies are to be counted now.
+    /// Returns the clients whose acknowledgement counts are due to be checked.
     pub fn due_copies(&mut self, now_ms: u64) -> Vec<(ConnId, CopiesWanted)> {
         let many = self.copies.len() > COPIES_EVERY_TURN_MAX;
         if self.copies.is_empty() || (many && now_ms < self.next_copies_ms) {
@@ -149,8 +152,8 @@ impl Waiting {
         some
     }
 
-    /// The type that the key being served has now, if its clients are to look at it. What was ready may be gone again, or be of
-    /// another type.
+    /// Returns the current type of the key being served, or `None` if its clients need not be
+    /// woken. The key may have been deleted or changed type since it became ready.
     pub fn served_type(&mut self, core: &Core) -> Option<Option<Type>> {
         let (key, ..) = self.serving.as_ref()?;
         let found = core.engine.key_type(key.0, &key.1, core.now.unix_ms());
@@ -161,20 +164,20 @@ impl Waiting {
         Some(found)
     }
 
-    /// One step has not served all: other commands wait.
+    /// Makes other commands wait, because one step could not serve all clients.
     pub fn hold_others(&mut self) {
         self.holds_others = true;
     }
 
-    /// Lets other commands go on if all are served, and returns whether that is so.
+    /// If all ready clients have been served, lets other commands resume and returns `true`.
     pub fn end_serving(&mut self, core: &Core) -> bool {
-        // The last one of a step may have made another key ready.
+        // The last client of a step may have made another key ready.
         let is_done = !self.has_more() && core.fx.ready().is_empty();
         self.holds_others &= !is_done;
         is_done
     }
 
-    /// The first deadline, if it has passed.
+    /// Returns the earliest deadline if it has passed.
     pub fn first_due(&self, now_ms: u64) -> Option<(u64, ConnId)> {
         self.deadlines
             .first()
@@ -182,18 +185,19 @@ impl Waiting {
             .filter(|(at, _)| *at <= now_ms)
     }
 
-    /// Forgets the deadline of a client that does not wait.
+    /// Removes the deadline of a client that is no longer blocked.
     pub fn drop_deadline(&mut self, at: u64, id: ConnId) {
         self.deadlines.remove(&(at, id));
     }
 
-    /// How many clients wait in blocking commands, for how many keys, and of how many of those they are to hear the end.
+    /// Returns the number of blocked clients, of keys they are blocked on, and of those keys whose
+    /// deletion wakes a client.
     pub(crate) fn counts(&self) -> (usize, usize, usize) {
         let any_change = self.any_change.len();
         (self.clients(), self.keys(), any_change)
     }
 
-    /// Makes a client wait.
+    /// Blocks a client as requested by its command.
     pub(crate) fn block(
         &mut self,
         core: &mut Core,
@@ -210,7 +214,7 @@ impl Waiting {
             waited_ms = c.waited_ms();
         }
         let deadline_ms = block.timeout.map(|t| {
-            // Rounded up: never early.
+            // Round up, so that the timeout never fires early.
             let ms = t.as_micros().div_ceil(1000).min(u128::from(u64::MAX / 2)) as u64;
             (since_ms + ms).saturating_sub(waited_ms)
         });
@@ -238,12 +242,13 @@ impl Waiting {
         );
     }
 
-    /// Makes a client wait for keys (possibly none) or a deadline.
+    /// Blocks a client until one of its keys (possibly none) is ready or its deadline passes.
     pub(crate) fn wait(&mut self, core: &mut Core, id: ConnId, db: u16, mut blocked: Blocked) {
         if let Some(c) = core.conns.get_mut(id)
             && c.input.is_over()
         {
-            // As in `on_input_over`.
+            // The client has closed its side, so close instead of blocking, as `on_input_over`
+            // does.
             c.close_when(Close::AfterReplies);
             return core.mark_dirty(id);
         }
@@ -267,7 +272,8 @@ impl Waiting {
         self.note_interest(core);
     }
 
-    /// Makes a client wait until so many voters have everything up to its last write, or a deadline.
+    /// Blocks a client until enough replicas have acknowledged its last write or the deadline
+    /// passes.
     pub(crate) fn wait_for_copies(
         &mut self,
         core: &mut Core,
@@ -293,14 +299,14 @@ impl Waiting {
             is_silent: false,
         };
         self.wait(core, id, db, blocked);
-        // Not who has hung up.
+        // `wait` does not block a client that has disconnected.
         let state = core.conns.get(id).map(|c| &c.state);
         if matches!(state, Some(State::Blocked(_))) {
             self.copies.insert(id, wanted);
         }
     }
 
-    /// Forgets that a client waits, and returns what for.
+    /// Unregisters a blocked client and returns its blocking state.
     pub(crate) fn stop_waiting(&mut self, core: &mut Core, id: ConnId) -> Option<Box<Blocked>> {
         let c = core.conns.get_mut(id)?;
         if !matches!(c.state, State::Blocked(_)) {
@@ -332,9 +338,8 @@ impl Waiting {
         Some(blocked)
     }
 
-    /// Ends a client's waiting. Returns its command, which is to be executed anew. It waits no
-    /// longer than it would have. If its reply is not wanted (`CLIENT REPLY`), that holds then,
-    /// too.
+    /// Unblocks a client and returns its command for re-execution. The original deadline still
+    /// applies, and a reply suppressed by `CLIENT REPLY` stays suppressed.
     pub(crate) fn take_command(&mut self, core: &mut Core, id: ConnId) -> Option<OwnedArgv> {
         let blocked = self.stop_waiting(core, id)?;
         if let Some(c) = core.conns.get_mut(id) {
@@ -346,12 +351,12 @@ impl Waiting {
         Some(blocked.argv)
     }
 
-    /// The connection goes away.
+    /// Unblocks a client without a reply, because its connection is closing.
     pub(crate) fn unblock_quietly(&mut self, core: &mut Core, id: ConnId) {
         self.stop_waiting(core, id);
     }
 
-    /// Reports the keys that clients wait for and that are in databases which have got another content, or lost it.
+    /// Signals the keys with blocked clients in databases that were swapped or flushed.
     pub(crate) fn signal_exchanged(&self, core: &mut Core, databases: &[Option<u16>]) {
         let now_ms = core.now.unix_ms();
         for place in self.keys.keys() {
@@ -364,11 +369,12 @@ impl Waiting {
         }
     }
 
-    /// The next client whose turn it is.
+    /// Returns the next blocked client to serve.
     pub(crate) fn next_served(&mut self, core: &mut Core) -> Option<ConnId> {
         loop {
             if self.ready.is_empty() && self.serving.is_none() {
-                // Serving one client may make another key ready (BLMOVE): those come behind.
+                // Serving a client may make another key ready (`BLMOVE`). Such keys are served
+                // after the current ones.
                 let mut seen = BTreeSet::new();
                 for (db, key) in core.fx.take_ready().iter() {
                     let key = (db, Box::from(key));
@@ -379,7 +385,7 @@ impl Waiting {
             }
             let (key, from, last) = match self.serving.take() {
                 Some(serving) => serving,
-                // Those that begin to wait while it is served have to wait for the next time.
+                // Clients that block while this key is being served wait for its next signal.
                 None => (self.ready.pop_front()?, 0, self.next_place),
             };
             let queue = self.keys.get(&key);
@@ -391,8 +397,9 @@ impl Waiting {
         }
     }
 
-    /// Lets those go on whose key may be there now, or has gone or become another type, if that is
-    /// what they wait for. Commands say themselves which keys they have made ready.
+    /// Signals keys that may have appeared through a database swap, and keys that were deleted or
+    /// changed type if a client waits for that. Commands signal the keys that they make ready
+    /// themselves.
     pub(crate) fn on_changes(&self, core: &mut Core, changes: &Changes) {
         if !changes.databases().is_empty() {
             self.signal_exchanged(core, changes.databases());
@@ -411,12 +418,12 @@ impl Waiting {
         }
     }
 
-    /// Ends a client's waiting with this reply.
+    /// Unblocks a client with `reply`.
     pub(crate) fn unblock_with(&mut self, core: &mut Core, id: ConnId, reply: &[u8]) -> bool {
         self.end_waiting(core, id, reply, JournalPos(0), HeldKind::Free)
     }
 
-    /// The same with a reply that depends on something.
+    /// Unblocks a client with a reply that is held according to `needs` and `kind`.
     pub(crate) fn end_waiting(
         &mut self,
         core: &mut Core,
@@ -435,10 +442,10 @@ impl Waiting {
                 took_ns: blocked.took_ns,
                 reply_bytes: reply.len(),
             };
-            // It has no effects that followers would be sent.
+            // The command has no effects, so it adds no replication bytes.
             core.observe_unblocked(id, entry, &argv, cost, blocked.request_bytes, 0);
             if reply.first() == Some(&b'-') {
-                // It counts as refused as well, since it did not run to its end.
+                // The command also counts as rejected, since it did not run to completion.
                 core.stats.reject(entry.id);
                 core.stats.note_error(reply);
             }
@@ -448,7 +455,7 @@ impl Waiting {
         true
     }
 
-    /// Ends a client's waiting, since it may not execute its command any more.
+    /// Unblocks a client with an error, because it may no longer execute its command.
     pub(crate) fn refuse(&mut self, core: &mut Core, id: ConnId, entry: &Entry, text: &str) {
         if let Some(blocked) = self.stop_waiting(core, id) {
             let mut reply = Vec::new();
@@ -460,12 +467,11 @@ impl Waiting {
         }
     }
 
-    /// This node leads its shard no longer. Who waits for a key here waits for the next primary instead, but for those who
-    /// only read and may do so on a replica.
+    /// Handles the loss of leadership: clients blocked on a key now wait for the next primary.
+    /// `READONLY` clients blocked in a read stay blocked here.
     pub(crate) fn displace(&mut self, core: &mut Core) {
         let until_ms = core.now.mono_ms() + core.settings.durability_timeout_ms;
-        // Readers that are about to be served would be shown what may never be committed. So they
-        // ask again as well.
+        // Readers that are about to be served could see data that never commits, so they retry too.
         let is_serving = self.is_serving();
         let blocked = core.conns.iter().filter_map(|c| match &c.state {
             State::Blocked(blocked) => {
@@ -496,7 +502,8 @@ impl Waiting {
         }
     }
 
-    /// Under `durability async`: ends the waiting of clients for keys that another node of the cluster serves now, or nobody.
+    /// Under `durability async`, unblocks clients with a cluster error if their slot has moved to
+    /// another node or is no longer served.
     pub(crate) fn redirect(&mut self, core: &mut Core) {
         let Some(routing) = core
             .shard
@@ -538,7 +545,8 @@ impl Waiting {
         }
     }
 
-    /// Parks displaced clients whose next primary is known. Returns whether any were displaced.
+    /// Parks displaced clients for a retry once their next primary is known or their deadline has
+    /// passed. Returns whether there were any displaced clients.
     pub(crate) fn park_displaced(&mut self, core: &mut Core) -> bool {
         if self.displaced.is_empty() {
             return false;
@@ -556,7 +564,8 @@ impl Waiting {
         let ready: Vec<ConnId> = ready.map(|d| d.conn).collect();
         for id in ready {
             match core.conns.get(id).is_some_and(|c| c.input.is_over()) {
-                // As in `on_input_over`: it would take an element for nobody.
+                // Close as `on_input_over` does: a retry would pop an element that no client
+                // receives.
                 true => core.close_client(id, Close::AfterReplies),
                 false => core.postponed.park(id),
             }
@@ -564,7 +573,7 @@ impl Waiting {
         true
     }
 
-    /// Ends with this error the waiting of those who wait for copies of what they have written.
+    /// Unblocks all clients in `WAIT` or `WAITAOF` with `error`.
     pub(crate) fn unblock_writers(&mut self, core: &mut Core, error: &[u8]) {
         let ids: Vec<ConnId> = self.copies.keys().copied().collect();
         for id in ids {
@@ -572,9 +581,11 @@ impl Waiting {
         }
     }
 
-    /// This node does not take writes any more. Who waits for a key of the new primary's and knows what to do with `redirect`
-    /// is sent there; others are told with `error`, and closed. Reads go on waiting where a replica may answer them.
-    /// Nobody waits any longer for copies of what was written here.
+    /// Unblocks clients after this node has become a replica.
+    ///
+    /// Clients blocked on a key get `redirect` if they have the redirect capability. All others,
+    /// including those in `WAIT`, get `error` and are closed. Reads that a replica may answer stay
+    /// blocked.
     pub(crate) fn unblock_by_new_role(&mut self, core: &mut Core, error: &[u8], redirect: &[u8]) {
         let waits = |c: &Connection| {
             let State::Blocked(blocked) = &c.state else {
@@ -597,7 +608,8 @@ impl Waiting {
         }
     }
 
-    /// Nothing is logged any more: nobody waits for that.
+    /// Fails the `WAITAOF` calls that wait for the local disk, after the append-only file has been
+    /// turned off.
     pub(crate) fn unblock_who_wait_for_log(&mut self, core: &mut Core) {
         let copies = self.copies.iter();
         let ids: Vec<ConnId> = copies.filter(|(_, w)| w.here).map(|(id, _)| *id).collect();
@@ -606,7 +618,7 @@ impl Waiting {
         }
     }
 
-    /// Ends everybody's waiting with this error.
+    /// Unblocks all clients that wait for keys or acknowledgements with `error`.
     pub(crate) fn unblock_all(&mut self, core: &mut Core, error: &[u8]) {
         let ids: Vec<ConnId> = core
             .conns
@@ -623,13 +635,13 @@ impl Waiting {
     }
 }
 
-/// A client that waited for a key of a primary that leads its shard no longer. It is sent to the next one, as soon as
-/// that is known.
+/// A client that was blocked on a key when this node lost leadership. It is redirected as soon as
+/// the next primary is known.
 #[derive(Debug)]
 struct Displaced {
     conn: ConnId,
     slot: u16,
-    /// Then it hears that nobody leads.
+    /// Deadline after which the client gets an error if there is still no leader.
     until_ms: u64,
 }
 

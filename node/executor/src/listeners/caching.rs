@@ -1,8 +1,10 @@
-//! Client-side caching (`CLIENT TRACKING`): who is told when a key that he may have read changes.
+//! Client-side caching (`CLIENT TRACKING`): sends invalidations when keys that a client may have
+//! cached change.
 //!
-//! While no client tracks, all of it is one branch a command. Of a write that is not committed yet its invalidations are held as the
-//! write's own reply is; when nobody can say what became of the write they are sent all the same, since to forget a key that has not
-//! changed harms nobody. What a client's own command invalidates for itself is sent behind the command's reply.
+//! With no tracking clients, the cost is one branch per command. Invalidations for an uncommitted
+//! write are held back like the write's reply. If the outcome of the write becomes unknown they are
+//! sent anyway, since a spurious invalidation is harmless. Invalidations caused by a client's own
+//! command follow that command's reply.
 
 use super::caching_table::{KeyTable, PrefixTable};
 use crate::connection::ConnId;
@@ -17,56 +19,59 @@ use holdfast_ids::SlotSet;
 use holdfast_resp::write;
 use std::collections::BTreeMap;
 
-/// Keys given up at once when there are more than `tracking-table-max-keys`; more if that was not enough the last time.
+/// Number of keys evicted per step when the table exceeds `tracking-table-max-keys`. The number
+/// grows after each step that was not enough.
 const GIVEN_UP_AT_ONCE: usize = 100;
-/// But no more than that.
+/// Upper limit on the keys evicted per step.
 const GIVEN_UP_AT_ONCE_MAX: usize = 1000;
-/// Keys that a turn looks at while some of them are to be forgotten with their slots.
+/// Number of tracked keys scanned per turn to find those in slots that moved away.
 const SEARCHED_A_TURN: usize = 500;
-/// Keys whose memory a turn gives back after all were forgotten.
+/// Number of keys freed per turn after the table was cleared.
 const FREED_A_TURN: usize = 1000;
 
-/// Keys of slots that are gone, to be found among those that clients have read.
+/// An incremental scan of the tracking table for keys in slots that moved away.
 #[derive(Debug)]
 struct Leaving {
     slots: SlotSet,
-    /// How far the search has come.
+    /// The last key scanned.
     after: Option<Box<[u8]>>,
 }
 
-/// What is known of clients' caches.
+/// Tracking state for client-side caches.
 #[derive(Debug, Default)]
 pub(crate) struct Caching {
     clients: usize,
     table: KeyTable,
     prefixes: PrefixTable,
     leaving: Option<Leaving>,
-    /// How often in a row there were still too many keys.
+    /// Number of consecutive eviction steps that left the table over its limit.
     still_full: usize,
     freeing: bool,
-    /// This node has lost touch with its shard, and all clients were told to forget everything.
+    /// Whether this node has lost contact with its shard and has already invalidated all caches.
     is_out_of_touch: bool,
 }
 
 impl Caching {
-    /// Whether any client tracks.
+    /// Whether any client has tracking enabled.
     #[inline]
     pub fn is_active(&self) -> bool {
         self.clients > 0
     }
 
-    /// Whether a turn has something to do for it.
+    /// Whether incremental work is left for the next turn.
     pub fn has_work(&self) -> bool {
         self.freeing || self.leaving.is_some() || self.still_full > 0
     }
 
-    /// For `INFO`: clients that track, keys and pairs of key and client in the table, prefixes.
+    /// Returns the `INFO` counts: tracking clients, tracked keys, (key, client) pairs, and
+    /// prefixes.
     pub(crate) fn figures(&self) -> [usize; 4] {
         let c = self;
         [c.clients, c.table.keys(), c.table.items(), c.prefixes.len()]
     }
 
-    /// Sets what a client tracks. The prefixes add up with those that it has.
+    /// Enables tracking for a client or updates its options. New prefixes are added to its existing
+    /// ones.
     pub(crate) fn start(&mut self, core: &mut Core, id: ConnId, mut wanted: ClientTracking) {
         let Some(c) = core.conns.get_mut(id) else {
             return;
@@ -77,7 +82,7 @@ impl Caching {
             for prefix in prefixes.iter() {
                 self.prefixes.add(prefix, id);
             }
-            // The fewer to the many.
+            // Merge into the existing set, which is usually the larger one.
             if let Some(mut earlier) = before.and_then(|t| t.prefixes) {
                 earlier.extend(std::mem::take(prefixes));
                 *prefixes = earlier;
@@ -88,7 +93,7 @@ impl Caching {
         core.update_tracking();
     }
 
-    /// A client tracks nothing any more.
+    /// Disables tracking for a client.
     pub(crate) fn stop(&mut self, core: &mut Core, id: ConnId) {
         let Some(tracking) = core.conns.get_mut(id).and_then(|c| c.tracking.take()) else {
             return;
@@ -98,7 +103,7 @@ impl Caching {
         }
         self.clients -= 1;
         if self.clients == 0 {
-            // Whatever is still in the table is nobody's.
+            // All remaining table entries are stale.
             self.table.clear();
             self.freeing = true;
             self.leaving = None;
@@ -108,7 +113,8 @@ impl Caching {
         }
     }
 
-    /// A client has read what this command reads: it is told when these keys change. What has changed before was told.
+    /// Tracks the keys of a read-only command for the client. Earlier changes must already have
+    /// been reported.
     pub(crate) fn cache_read(
         &mut self,
         core: &Core,
@@ -122,7 +128,7 @@ impl Caching {
         }
     }
 
-    /// A client that keeps what it reads is about to know the keys that a command names.
+    /// Tracks the keys that a command names, if the client's tracking mode calls for it.
     pub(crate) fn cache_keys(
         &mut self,
         core: &Core,
@@ -140,7 +146,7 @@ impl Caching {
             let client = conns.get(other).and_then(|c| c.tracking.as_ref());
             client.is_some_and(|t| !t.is_bcast())
         };
-        // Keys that fit no rule were refused by the command itself.
+        // The error can be ignored: a command whose arguments match no key spec was refused.
         let _ = spec.each_key(argv, &mut |i, flags| {
             if let Some(key) = argv.get(i)
                 && !flags.has(Key::NOT_KEY)
@@ -150,7 +156,7 @@ impl Caching {
         });
     }
 
-    /// Tells clients what has changed, by that client.
+    /// Sends invalidations for `changes`. `by` is the client that made them, if any.
     pub(crate) fn invalidate_changed(
         &mut self,
         core: &mut Core,
@@ -166,11 +172,11 @@ impl Caching {
         } else if let Some(slots) = changes.slots() {
             self.invalidate_slots(core, slots.iter());
         }
-        // Nobody has read a key that has just been loaded: it was not there, or was not shown.
+        // Loaded keys are skipped: they were absent or hidden before, so no client has read them.
         for (_, key) in changes.keys() {
             self.invalidate(core, key, by, behind);
         }
-        // In broadcasting mode what time has done is no client's own change, as in Valkey.
+        // As in Valkey, broadcast mode does not attribute an expiry to any client.
         for (db, key) in changes.expired() {
             if self.prefixes.len() > 0 && !core.key_exists(db, key) {
                 self.prefixes.on_change(key, None);
@@ -201,7 +207,7 @@ impl Caching {
         }
     }
 
-    /// Tells all clients to forget everything.
+    /// Tells all tracking clients to flush their caches.
     pub(crate) fn invalidate_all(&mut self, core: &mut Core, behind: (JournalPos, HeldKind)) {
         if !self.is_active() {
             return;
@@ -217,13 +223,13 @@ impl Caching {
         self.leaving = None;
     }
 
-    /// Others may have changed any key, and this node has not heard of it.
+    /// Flushes all client caches, because any key may have changed without this node seeing it.
     pub(crate) fn invalidate_replaced(&mut self, core: &mut Core) {
         self.invalidate_all(core, (JournalPos(0), HeldKind::Free));
     }
 
-    /// Once a node of a durable shard reads for nobody because it hears nothing of the others, it
-    /// does not hear of changes either. So clients are to forget what they have read here.
+    /// Flushes all client caches when this node loses contact with its durable shard, because it no
+    /// longer learns of changes.
     pub(crate) fn watch_contact(&mut self, core: &mut Core) {
         let is_out_of_touch = core.has_quorum_stopped(false) || core.is_cut_off();
         let before = std::mem::replace(&mut self.is_out_of_touch, is_out_of_touch);
@@ -232,8 +238,8 @@ impl Caching {
         }
     }
 
-    /// Slots have gone to another node, with their keys. Who hears of all keys of a prefix is told to forget everything; the keys
-    /// that others have read are looked for in the turns that follow.
+    /// Invalidates the keys of slots that moved to another node. Broadcast clients flush their
+    /// whole cache. For other clients, the table is scanned over the following turns.
     pub(crate) fn invalidate_slots(&mut self, core: &mut Core, slots: impl Iterator<Item = u16>) {
         if !self.is_active() {
             return;
@@ -274,7 +280,7 @@ impl Caching {
         }
     }
 
-    /// Has the clients of a key forget it, though it has not changed.
+    /// Stops tracking an unchanged key and invalidates it for its clients.
     fn forget_key(&mut self, core: &mut Core, key: &[u8]) {
         let Some(readers) = self.table.take(key) else {
             return;
@@ -289,13 +295,14 @@ impl Caching {
         }
     }
 
-    /// Whether there are more keys in the table than there may be.
+    /// Whether the table exceeds `tracking-table-max-keys`.
     pub(crate) fn tracks_too_much(&self, core: &Core) -> bool {
         let max = core.settings.tracked_keys_max;
         max > 0 && self.table.keys() > max
     }
 
-    /// Gives keys up while there are too many; the effort grows until it is enough.
+    /// Evicts tracked keys while the table is over its limit. The effort grows with each call that
+    /// is not enough.
     #[cold]
     pub(crate) fn bound(&mut self, core: &mut Core) {
         let effort = GIVEN_UP_AT_ONCE * (self.still_full + 1);
@@ -316,7 +323,7 @@ impl Caching {
         }
     }
 
-    /// What a turn does at its end.
+    /// Runs incremental cleanup and sends pending broadcasts at the end of a turn.
     pub(crate) fn end_turn(&mut self, core: &mut Core) {
         if self.freeing {
             self.freeing = self.table.free_step(FREED_A_TURN);
@@ -331,7 +338,7 @@ impl Caching {
         self.broadcast(core);
     }
 
-    /// Tells clients in broadcasting mode of what has changed since they were told.
+    /// Sends the accumulated invalidations to clients in broadcast mode.
     pub(crate) fn broadcast(&mut self, core: &mut Core) {
         if !self.prefixes.is_pending() {
             return;
@@ -353,7 +360,8 @@ impl Caching {
     }
 }
 
-/// Keys that have changed, without those that a client itself has changed. `None`: there are no others.
+/// Encodes the changed keys, except those changed by the client `not`. Returns `None` if no key
+/// remains.
 fn changed_by_others(
     keys: &BTreeMap<Box<[u8]>, Option<ConnId>>,
     not: Option<ConnId>,

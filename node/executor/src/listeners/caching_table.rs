@@ -1,7 +1,8 @@
-//! Which clients may have which keys in a cache of their own: the tables behind `CLIENT TRACKING`.
+//! The tables behind `CLIENT TRACKING`, which record which clients may have cached which keys.
 //!
-//! Both are ordered by key, so that whatever goes through them does so in the same order on every run. A client is its [`ConnId`],
-//! which no later client has: those that are gone are left in the table until their key changes or its list grows.
+//! Both tables are ordered by key, so iteration is deterministic. Clients are identified by
+//! [`ConnId`], which is never reused. Entries of disconnected clients can therefore stay until
+//! their key changes or its client list grows.
 
 use crate::connection::ConnId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,14 +10,14 @@ use std::ops::Bound;
 
 type Key = Box<[u8]>;
 
-/// From this length on a key's list is cleared of clients that are gone whenever it has doubled.
+/// From this length on, a key's client list is pruned of disconnected clients at each power of two.
 const PRUNED_FROM: usize = 8;
 
-/// Clients of one key. Most keys have one.
+/// The clients that track one key. Most keys have only one.
 #[derive(Debug)]
 enum Holders {
     One(ConnId),
-    /// In order. The box keeps the table's entries small.
+    /// Sorted. Boxed to keep table entries small.
     #[expect(clippy::box_collection)]
     Many(Box<Vec<ConnId>>),
 }
@@ -33,29 +34,30 @@ impl Holders {
     }
 }
 
-/// Keys that clients have read, and who has.
+/// Maps each tracked key to the clients that have read it.
 #[derive(Debug, Default)]
 pub(crate) struct KeyTable {
     keys: BTreeMap<Key, Holders>,
     items: usize,
-    /// Where the search for a key to be given up goes on.
+    /// The eviction cursor: the key evicted last.
     hand: Key,
-    /// Tables that were emptied as a whole, and are freed in steps.
+    /// Cleared tables that are being freed incrementally.
     discarded: Vec<BTreeMap<Key, Holders>>,
 }
 
 impl KeyTable {
-    /// How many keys there are.
+    /// Returns the number of tracked keys.
     pub fn keys(&self) -> usize {
         self.keys.len()
     }
 
-    /// How many pairs of key and client.
+    /// Returns the number of (key, client) pairs.
     pub fn items(&self) -> usize {
         self.items
     }
 
-    /// A client has read a key. `is_alive` says of others whether they still count.
+    /// Records that client `id` read `key`. When the list is pruned, `is_alive` decides which
+    /// clients to keep.
     pub fn remember(&mut self, key: &[u8], id: ConnId, is_alive: impl Fn(ConnId) -> bool) {
         let Some(holders) = self.keys.get_mut(key) else {
             self.keys.insert(key.into(), Holders::One(id));
@@ -84,7 +86,7 @@ impl KeyTable {
         }
     }
 
-    /// Forgets a key, and returns whose it was.
+    /// Removes a key and returns its clients.
     pub fn take(&mut self, key: &[u8]) -> Option<Vec<ConnId>> {
         let holders = self.keys.remove(key)?;
         let ids = match holders {
@@ -95,7 +97,7 @@ impl KeyTable {
         Some(ids)
     }
 
-    /// A key to be given up so that there is room: each has its turn.
+    /// Returns the next key to evict, in round-robin order.
     pub fn next_victim(&mut self) -> Option<Key> {
         let behind = (Bound::Excluded(&self.hand[..]), Bound::Unbounded);
         let key = match self.keys.range::<[u8], _>(behind).next() {
@@ -106,8 +108,8 @@ impl KeyTable {
         Some(key)
     }
 
-    /// The first of so many keys behind `after` for which `wanted` holds, those for which it does being listed; and the last one
-    /// looked at, unless there are no more.
+    /// Scans up to `count` keys following `after`. Returns those that match `wanted`, and the last
+    /// key scanned, or `None` at the end of the table.
     pub fn search(
         &self,
         after: Option<&[u8]>,
@@ -130,7 +132,7 @@ impl KeyTable {
         (found, last.cloned())
     }
 
-    /// Forgets all keys. Their memory is given back by [`KeyTable::free_step`].
+    /// Removes all keys. [`KeyTable::free_step`] frees their memory later.
     pub fn clear(&mut self) {
         if !self.keys.is_empty() {
             self.discarded.push(std::mem::take(&mut self.keys));
@@ -138,7 +140,7 @@ impl KeyTable {
         self.items = 0;
     }
 
-    /// Frees so many keys of what was forgotten as a whole. Whether there is more.
+    /// Frees up to `count` keys of cleared tables. Returns whether any remain.
     pub fn free_step(&mut self, count: usize) -> bool {
         for _ in 0..count {
             let Some(table) = self.discarded.last_mut() else {
@@ -151,7 +153,7 @@ impl KeyTable {
         !self.discarded.is_empty()
     }
 
-    /// Whether it agrees with itself.
+    /// Asserts the table's invariants.
     #[cfg(test)]
     fn check(&self) {
         let items: usize = self.keys.values().map(|h| h.as_slice().len()).sum();
@@ -162,43 +164,42 @@ impl KeyTable {
     }
 }
 
-/// Keys, each with the client that was the last to change it, if it was one.
+/// Changed keys, each with the client that changed it last, if any.
 pub(crate) type Changed = BTreeMap<Key, Option<ConnId>>;
 
-/// A prefix, who wants to hear of its keys, and which of them have changed since it was told.
+/// The clients that track a prefix, and its keys that changed since the last broadcast.
 #[derive(Debug, Default)]
 pub(crate) struct Prefix {
-    /// Who is to be told.
+    /// The clients to notify.
     pub clients: BTreeSet<ConnId>,
     pub changed: Changed,
 }
 
-/// The prefixes of clients in broadcasting mode.
+/// The prefixes tracked by clients in broadcast mode.
 #[derive(Debug, Default)]
 pub(crate) struct PrefixTable {
     prefixes: BTreeMap<Key, Prefix>,
-    /// Those with changed keys.
+    /// Prefixes that have changed keys.
     pending: BTreeSet<Key>,
 }
 
 impl PrefixTable {
-    /// How many prefixes there are.
     pub fn len(&self) -> usize {
         self.prefixes.len()
     }
 
-    /// Whether a message is to be sent.
+    /// Whether any prefix has changes to broadcast.
     pub fn is_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// A client wants to hear of a prefix.
+    /// Registers a client for a prefix.
     pub fn add(&mut self, prefix: &[u8], id: ConnId) {
         let entry = self.prefixes.entry(prefix.into()).or_default();
         entry.clients.insert(id);
     }
 
-    /// It does not any more.
+    /// Unregisters a client from a prefix.
     pub fn remove(&mut self, prefix: &[u8], id: ConnId) {
         if let Some(entry) = self.prefixes.get_mut(prefix) {
             entry.clients.remove(&id);
@@ -209,7 +210,8 @@ impl PrefixTable {
         }
     }
 
-    /// A key has changed. Only those prefixes are looked at that the search for the key comes by.
+    /// Records a change of `key` under every matching prefix. Uses ordered lookups instead of
+    /// scanning all prefixes.
     pub fn on_change(&mut self, key: &[u8], by: Option<ConnId>) {
         let mut upto = key;
         loop {
@@ -222,20 +224,21 @@ impl PrefixTable {
                 if entry.changed.insert(key.into(), by).is_none() && entry.changed.len() == 1 {
                     self.pending.insert(prefix.clone());
                 }
-                // The next one is shorter.
+                // Any other matching prefix is shorter.
                 match prefix.len().checked_sub(1) {
                     Some(len) => upto = &key[..len],
                     None => return,
                 }
             } else {
-                // What is a prefix of the key and lies before this one is one of what both have in common.
+                // Any match that sorts before this entry is also a prefix of the part that the
+                // entry shares with the key.
                 let common = prefix.iter().zip(upto).take_while(|(a, b)| a == b).count();
                 upto = &key[..common];
             }
         }
     }
 
-    /// Takes what has changed: for each prefix, who is to be told of which keys.
+    /// Takes the pending changes: for each prefix, the clients to notify and the changed keys.
     pub fn take_changes(&mut self) -> Vec<(Vec<ConnId>, Changed)> {
         let mut changes = Vec::new();
         for prefix in std::mem::take(&mut self.pending) {
@@ -316,7 +319,7 @@ mod tests {
         assert_eq!(all, even);
     }
 
-    /// Beside looking at every prefix.
+    /// Compares the lookup with a linear scan of all prefixes.
     #[test]
     fn a_changed_key_finds_all_its_prefixes() {
         let mut rng = Rng::new(5);

@@ -1,7 +1,8 @@
-//! Who is told when keys change, whatever the cause: see [`holdfast_engine::changes`].
+//! Listeners that are notified of every key change, whatever its cause. See
+//! [`holdfast_engine::changes`].
 //!
-//! A new listener is a field of [`Listeners`], a line in [`Listeners::tell_changes`], and a flag in
-//! [`Interest`](crate::core::Interest).
+//! To add a listener, add a field to [`Listeners`], a call in [`Listeners::tell_changes`], and a
+//! flag to [`Interest`](crate::core::Interest).
 
 pub(crate) mod blocking;
 pub(crate) mod caching;
@@ -17,23 +18,24 @@ use holdfast_engine::Command;
 use pubsub::Channels;
 use watchers::Watchers;
 
-/// The parts that follow changes of keys, or send messages. Each keeps its state to itself.
+/// The components that react to key changes or send messages. Each owns its state.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
-    /// Who listens to what.
+    /// Pub/sub subscriptions.
     pub(crate) channels: Channels,
     pub(crate) watchers: Watchers,
-    /// What clients have in caches of their own.
+    /// Client-side cache tracking.
     pub(crate) caching: Caching,
     pub(crate) waiting: Waiting,
 }
 
 impl Listeners {
-    /// Tells all listeners what has changed since they were told last. `by` is the client whose
-    /// command was executed, if it was one.
+    /// Notifies all listeners of the changes since the last call. `by` is the client whose command
+    /// caused them, if any.
     ///
-    /// To be called after each command, also within transactions and scripts, so that each change
-    /// is told as its client's. After other steps at the end of the turn at the latest.
+    /// Must be called after each command, including within transactions and scripts, so that each
+    /// change is attributed to the right client. For other sources of changes, call it by the end
+    /// of the turn.
     #[inline]
     pub(crate) fn tell_changes(&mut self, core: &mut Core, by: Option<ConnId>) {
         if core.engine.has_changes() {
@@ -52,8 +54,8 @@ impl Listeners {
         core.engine.reuse_changes(changes);
     }
 
-    /// A client has executed a data command while changed keys are listed. What it has changed is
-    /// told before it counts as read.
+    /// Called after a client's data command while change tracking is on. Reports the command's
+    /// changes first, so that they do not invalidate its own reads.
     #[cold]
     pub(crate) fn after_listened(
         &mut self,

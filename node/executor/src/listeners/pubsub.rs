@@ -1,4 +1,4 @@
-//! Who listens to which channel, and delivering messages to them.
+//! Pub/sub subscriptions and message delivery.
 
 use crate::connection::output::{FREE, HeldKind, UNIT_END};
 use crate::connection::text::Text;
@@ -15,14 +15,14 @@ use holdfast_resp::write;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-/// Bytes of messages for other nodes that wait for a commit. What is published beyond that is not
-/// sent there, unless nothing else waits. So much waits only while the quorum does not answer, or
-/// if one script publishes all of it. And messages need not come.
+/// Limit on the bytes of messages for other nodes that wait for a commit. Messages beyond it are
+/// not sent to other nodes, unless the queue is empty. The limit is reached only if the quorum does
+/// not respond or one script publishes that much, and pub/sub delivery is best-effort.
 const OUTGOING_BYTES_MAX: usize = 64 << 20;
-/// The same for keyspace events. The rest is for what clients publish.
+/// The lower limit for keyspace events, which reserves the remaining capacity for client messages.
 const EVENT_BYTES_MAX: usize = OUTGOING_BYTES_MAX / 4;
 
-/// Which of a client's three sets of subscriptions.
+/// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Channel,
@@ -48,27 +48,27 @@ impl Kind {
     }
 }
 
-/// Subscriptions by channel. The connections' own side is [`crate::connection::Subscriptions`].
+/// Subscribers by channel. The per-connection view is [`crate::connection::Subscriptions`].
 #[derive(Debug, Default)]
 pub struct Channels {
-    /// `SUBSCRIBE`
+    /// Subscribers by channel (`SUBSCRIBE`).
     channels: BTreeMap<Box<[u8]>, BTreeSet<ConnId>>,
-    /// `PSUBSCRIBE`
+    /// Subscribers by pattern (`PSUBSCRIBE`).
     patterns: BTreeMap<Box<[u8]>, BTreeSet<ConnId>>,
-    /// `SSUBSCRIBE`
+    /// Subscribers by shard channel (`SSUBSCRIBE`).
     shard_channels: BTreeMap<Box<[u8]>, BTreeSet<ConnId>>,
-    /// For subscribers at other nodes.
+    /// Messages queued for subscribers on other nodes.
     outgoing: Outgoing,
-    /// There are messages that wait for the end of the transaction or script under way.
+    /// Whether any messages wait for the end of the current transaction or script.
     is_open: bool,
-    /// What waits to be sent to other nodes of the cluster.
+    /// Bytes queued for other nodes of the cluster.
     link_bytes: LinkBytes,
-    /// Names whose number of subscribers has changed, while other nodes keep a copy of the numbers.
+    /// Names whose subscriber count has changed. `Some` only while other nodes cache the counts.
     changed: Option<Vec<(Kind, Box<[u8]>)>>,
 }
 
 impl Channels {
-    /// Whether somebody may be subscribed to keyspace events. A pattern may match any channel.
+    /// Whether any subscription could match a keyspace event. Every pattern is assumed to match.
     pub(crate) fn may_match_events(&self) -> bool {
         let events: &[u8] = b"__key";
         let from = (Bound::Included(events), Bound::Unbounded);
@@ -76,7 +76,7 @@ impl Channels {
         !self.patterns.is_empty() || next.is_some_and(|(name, _)| name.starts_with(events))
     }
 
-    /// The subscribers of each channel or pattern of a kind.
+    /// Returns the subscribers of each channel or pattern of the given kind.
     pub(crate) fn of(&self, kind: Kind) -> &BTreeMap<Box<[u8]>, BTreeSet<ConnId>> {
         match kind {
             Kind::Channel => &self.channels,
@@ -93,7 +93,7 @@ impl Channels {
         }
     }
 
-    /// [`Channels::note_interest`] has to follow.
+    /// Adds a subscription. The caller must then call [`Channels::note_interest`].
     pub(crate) fn subscribe(&mut self, c: &mut Connection, kind: Kind, name: &[u8]) {
         if kind.of(c.subs.get_or_insert_default()).insert(name.into()) {
             let subscribers = self.of_mut(kind).entry(name.into()).or_default();
@@ -102,7 +102,7 @@ impl Channels {
         }
     }
 
-    /// [`Channels::note_interest`] has to follow.
+    /// Removes a subscription. The caller must then call [`Channels::note_interest`].
     pub(crate) fn unsubscribe(&mut self, c: &mut Connection, kind: Kind, name: &[u8]) {
         if c.subs.as_mut().is_some_and(|s| kind.of(s).remove(name)) {
             self.remove_subscriber(c.conn, kind, name);
@@ -126,44 +126,46 @@ impl Channels {
         }
     }
 
-    /// The names whose number of subscribers has changed since the last call. `records`: whether to
-    /// record them until the next call.
+    /// Returns the names whose subscriber count has changed since the last call. `records` says
+    /// whether to keep recording until the next call.
     pub(crate) fn take_changed(&mut self, records: bool) -> Vec<(Kind, Box<[u8]>)> {
         std::mem::replace(&mut self.changed, records.then(Vec::new)).unwrap_or_default()
     }
 
-    /// Has keyspace events listed while there are subscribers.
+    /// Enables the collection of keyspace events while there are subscribers.
     pub(crate) fn note_interest(&self, core: &mut Core) {
         core.interest.subscribers = !self.channels.is_empty() || !self.patterns.is_empty();
         core.update_tracking();
     }
 
-    /// Whether messages wait for the end of the transaction or script under way.
+    /// Whether any messages wait for the end of the current transaction or script.
     #[inline]
     pub(crate) fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// Drops the messages for other nodes for which `is_lost` holds, given what they need and since when they wait.
+    /// Drops queued messages for other nodes that match `is_lost`, which gets the required position
+    /// and the enqueue time.
     pub(crate) fn drop_lost(&mut self, is_lost: impl Fn(JournalPos, u64) -> bool) {
         self.outgoing.drop_lost(is_lost);
     }
 
-    /// Bytes that wait to be sent to other nodes of the cluster.
+    /// Returns the bytes queued for other nodes of the cluster.
     pub(crate) fn link_bytes(&self) -> u64 {
         self.link_bytes.get()
     }
 
-    /// They are counted together with those of the bus.
+    /// Shares the counter of queued bytes with the cluster bus.
     pub(crate) fn count_with(&mut self, bytes: LinkBytes) {
         self.link_bytes = bytes;
     }
 
-    /// Publishes a client's message, here and at the other nodes of a cluster. Returns how many
-    /// subscribers this node has.
+    /// Publishes a client's message locally and to the other nodes of a cluster. Returns the number
+    /// of local receivers.
     ///
-    /// A transaction or a script may tell of what it has read or written, or is about to write.
-    /// Its message leaves once all of that is committed. If it is lost, so is the message.
+    /// A message from a transaction or script may reveal data that it read, wrote or is about to
+    /// write. The message is therefore held until all of that is committed, and dropped if the
+    /// commit fails.
     pub(crate) fn publish(
         &mut self,
         core: &mut Core,
@@ -180,20 +182,21 @@ impl Channels {
         receivers
     }
 
-    /// What a message depends on that comes from a client's transaction or script: the end of that.
-    /// `None` if it comes from something else, or waits for nothing.
+    /// Returns the dependency of a message published by a client's transaction or script, which is
+    /// the end of that transaction or script. Returns `None` for other messages, or if replies are
+    /// not gated.
     fn behind_unit(&mut self, core: &Core) -> Option<(JournalPos, HeldKind)> {
         let is_open = core.shard.gated
             && core.fx.is_in_unit()
-            // What a primary sends is committed there.
+            // Commands from a primary are already committed there.
             && core.current.client().is_some_and(|id| id != ConnId::SCRIPT)
             && !core.follows_log();
         self.is_open |= is_open;
         is_open.then_some((UNIT_END, HeldKind::Message))
     }
 
-    /// A client's command has ended, and with it the transaction or script. The messages of that
-    /// depend on the same as the command's reply.
+    /// Called when a client's transaction or script has ended. Gives its messages the same
+    /// dependency as the command's reply.
     #[cold]
     pub(crate) fn settle_messages(&mut self, core: &mut Core, passing: &mut Passing) {
         self.is_open = false;
@@ -248,8 +251,7 @@ impl Channels {
         self.send_behind(core, passing, Message::Event(event), bytes, needs);
     }
 
-    /// Sends a message to other nodes, behind those that wait, and once all is committed that it
-    /// depends on.
+    /// Sends a message to other nodes, after those already queued and once `needs` is committed.
     fn send_behind(
         &mut self,
         core: &mut Core,
@@ -271,7 +273,7 @@ impl Channels {
         });
     }
 
-    /// Tells other nodes of the messages that depend on nothing any more.
+    /// Sends the queued messages whose dependencies are now committed.
     pub(crate) fn release_published(&mut self, core: &mut Core, passing: &mut Passing) {
         if self.outgoing.waiting.is_empty() {
             return;
@@ -282,7 +284,7 @@ impl Channels {
         }
     }
 
-    /// Sends a message of another node to this node's subscribers.
+    /// Delivers a message from another node to local subscribers.
     pub fn deliver_published(
         &self,
         core: &mut Core,
@@ -338,8 +340,8 @@ impl Channels {
         receivers
     }
 
-    /// Sends the keyspace events that have gathered to this node's subscribers, and to those of all nodes of a
-    /// durable server. What they say of writes that are not committed leaves no sooner than the writes' replies.
+    /// Delivers the accumulated keyspace events to local subscribers and, on a durable server, to
+    /// those of all nodes. Events of uncommitted writes are held as long as the writes' replies.
     pub(crate) fn deliver_events(&mut self, core: &mut Core, passing: &mut Passing) {
         if !core.fx.has_events() {
             return;
@@ -348,7 +350,8 @@ impl Channels {
         if let Some(unit) = self.behind_unit(core) {
             behind = unit;
         } else if core.shard.gated && !core.follows_log() {
-            // A primary's transaction is one entry: any position in it is committed with all of it.
+            // A transaction is a single entry, so any position within it commits with the whole
+            // transaction.
             let last = JournalPos(core.shard.journal.position().0 + core.fx.len() as u64);
             if last > core.shard.journal.durable() {
                 behind = (last, HeldKind::Message);
@@ -358,7 +361,7 @@ impl Channels {
         self.deliver_list(core, passing, &events, behind);
     }
 
-    /// Sends the keyspace events of a committed entry that another node has executed.
+    /// Delivers the keyspace events of a committed entry that another node executed.
     pub(crate) fn deliver_applied(
         &mut self,
         core: &mut Core,
@@ -396,8 +399,8 @@ impl Channels {
         }
     }
 
-    /// Ends the subscriptions to shard channels whose slots belong to another shard now, or to
-    /// nobody, and tells the subscribers.
+    /// Ends subscriptions to shard channels whose slots are now unassigned or owned by another
+    /// shard, and notifies the subscribers.
     pub(crate) fn drop_moved_channels(&mut self, core: &mut Core) {
         // The channels of a durable server never move, even while no primary is known.
         let Some(routing) = core
@@ -408,7 +411,8 @@ impl Channels {
         else {
             return;
         };
-        // While a durable shard changes its leader, the table may name nobody for its slots.
+        // During a leader change in a durable shard, the routing table may have no owner for its
+        // slots.
         let is_owned = |slot| core.standing_to(slot).is_some_and(|it| it.owned);
         let is_gone = |slot| {
             let is_free = routing.owner(slot).is_none() && !is_owned(slot);
@@ -444,7 +448,7 @@ impl Channels {
         }
     }
 
-    /// Removes every subscription of a connection that goes away.
+    /// Removes all subscriptions of a closing connection.
     pub(crate) fn drop_subscriptions(&mut self, core: &mut Core, id: ConnId) {
         let Some(subs) = core.conns.get_mut(id).and_then(|c| c.subs.take()) else {
             return;
@@ -462,7 +466,7 @@ impl Channels {
     }
 }
 
-/// Messages for other nodes that wait for a commit, and those that were published behind them.
+/// Messages for other nodes that wait for a commit, and those queued after them.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     waiting: VecDeque<Waiting>,
@@ -471,9 +475,9 @@ pub(crate) struct Outgoing {
 
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// A client's, for all nodes.
+    /// A message published by a client, for all nodes.
     Published(ToControl),
-    /// For nodes with subscribers to keyspace events.
+    /// A keyspace event, for nodes that have subscribers to such events.
     Event(Event),
 }
 
@@ -486,14 +490,15 @@ struct Waiting {
 }
 
 impl Outgoing {
-    /// Drops the messages for which `is_lost` holds, given what they need and since when they wait.
+    /// Drops the messages that match `is_lost`, which gets the required position and the enqueue
+    /// time.
     pub fn drop_lost(&mut self, is_lost: impl Fn(JournalPos, u64) -> bool) {
         self.waiting.retain(|it| !is_lost(it.needs, it.since_ms));
         self.bytes = self.waiting.iter().map(|it| it.bytes).sum();
     }
 
-    /// The transaction or script has ended: its messages depend on this from now on. Nobody else
-    /// has published anything since it began.
+    /// Sets the dependency of the messages of the transaction or script that just ended. They are
+    /// at the back of the queue, since no other client can publish while it runs.
     fn settle(&mut self, needs: JournalPos, now_ms: u64) {
         let last = self.waiting.iter_mut().rev();
         for it in last.take_while(|it| it.needs == UNIT_END) {
@@ -501,7 +506,7 @@ impl Outgoing {
         }
     }
 
-    /// The next message, unless it depends on something beyond `durable`.
+    /// Removes and returns the next message, unless it depends on a position beyond `durable`.
     fn next(&mut self, durable: JournalPos) -> Option<Message> {
         self.waiting.front().filter(|it| it.needs <= durable)?;
         let first = self.waiting.pop_front()?;
@@ -539,7 +544,7 @@ mod tests {
     use super::*;
     use crate::tests::Test;
 
-    /// Clients go on to publish while the quorum does not answer.
+    /// Clients keep publishing while the quorum does not respond.
     #[test]
     fn only_so_much_waits_to_be_told_to_other_nodes() {
         let mut t = Test::new(true);
@@ -555,7 +560,7 @@ mod tests {
             t.ex.listeners.channels.outgoing.bytes = OUTGOING_BYTES_MAX;
         }
         assert_eq!(t.ex.listeners.channels.outgoing.waiting.len(), 1);
-        // Keyspace events leave room for others.
+        // Keyspace events leave capacity for client messages.
         t.ex.listeners.channels.outgoing.bytes = EVENT_BYTES_MAX;
         t.ex.listeners.channels.tell_event(
             &mut t.ex.core,

@@ -1,14 +1,14 @@
-//! Keys that clients watch (`WATCH`): a change of one breaks the watch, and `EXEC` executes nothing.
+//! Watched keys (`WATCH`). A change to a watched key breaks the watch, which makes `EXEC` abort.
 
 use crate::connection::{ConnId, Connections, Watched};
 use crate::core::Core;
 use holdfast_engine::{Changes, Engine, Mode, key_slot};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A database, and a key there.
+/// A database number and a key.
 type Key = (u16, Box<[u8]>);
 
-/// Who watches which keys. What has become of a key is noted with each client.
+/// Maps watched keys to their clients. Each connection stores the state of its own watches.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers(BTreeMap<Key, BTreeSet<ConnId>>);
 
@@ -30,7 +30,7 @@ impl Watchers {
         self.0.is_empty()
     }
 
-    /// How many keys are watched.
+    /// Returns the number of watched keys.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -56,7 +56,8 @@ impl Watchers {
                 let Some(c) = conns.get_mut(*id) else {
                     continue;
                 };
-                // A key that is absent before and after may have been there in between.
+                // Even a key that is absent before and after may have existed in between. Only the
+                // deletion of an already expired key is not a change.
                 match c.transaction.watched_mut(&key) {
                     Some(was) if absent && *was == Watched::Expired => *was = Watched::Absent,
                     _ => c.transaction.break_watch(),
@@ -68,14 +69,14 @@ impl Watchers {
                 if database.is_some_and(|db| db != key.0) {
                     continue;
                 }
-                // After an exchange of databases it may be there now.
+                // After `SWAPDB` the key may exist.
                 let absent = engine.key_type(key.0, &key.1, now_ms).is_none();
                 for id in ids {
                     let Some(c) = conns.get_mut(*id) else {
                         continue;
                     };
-                    // A key that was absent before and is now is no other. One whose time has
-                    // passed may have come in its place.
+                    // A key that was absent and still is counts as unchanged. It is marked expired
+                    // because an expired key may have been swapped in.
                     match c.transaction.watched_mut(key) {
                         Some(was) if absent && *was != Watched::Present => *was = Watched::Expired,
                         _ => c.transaction.break_watch(),
@@ -91,9 +92,9 @@ impl Watchers {
         }
     }
 
-    /// Breaks the watches of keys in slots that begin to come from another node, or have gone to
-    /// one. Clients may change the keys there, and nothing here says which. And a client that is
-    /// sent on would begin its transaction anew without the watch.
+    /// Breaks the watches of keys in slots that are starting to be imported or have moved away.
+    /// Clients may change these keys on the other node without this node knowing. A redirected
+    /// client would also retry its transaction without the watch.
     pub fn break_in(&self, conns: &mut Connections, moves: impl Fn(u16) -> bool) {
         for ((_, key), ids) in &self.0 {
             if !moves(key_slot(key)) {
@@ -130,7 +131,7 @@ impl Watchers {
         core.update_tracking();
     }
 
-    /// Watches nothing any more.
+    /// Removes all watches of a client.
     pub(crate) fn unwatch(&mut self, core: &mut Core, id: ConnId) {
         let Some(c) = core.conns.get_mut(id) else {
             return;
@@ -147,7 +148,8 @@ impl Watchers {
     }
 }
 
-/// Whether a key that was there when it was watched has expired since, noticed by nobody.
+/// Returns whether a key that existed when it was watched has since expired without being deleted
+/// yet.
 pub(crate) fn watched_key_expired(core: &mut Core, id: ConnId) -> bool {
     let Some(c) = core.conns.get(id) else {
         return false;

@@ -1,4 +1,5 @@
-//! `MIGRATE`: its arguments, and what happens to the keys here. The server carries them to the other side.
+//! `MIGRATE`: argument parsing and the local handling of the keys. The server crate transfers them
+//! to the target.
 
 use super::exec::{ExecMigrations, PauseId};
 use crate::core::Core;
@@ -9,46 +10,47 @@ use holdfast_resp::reply::Reply;
 use holdfast_resp::{Proto, parse_i64, reply};
 use std::time::Duration;
 
-/// What the arguments ask for.
+/// The parsed arguments of `MIGRATE`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Migrate {
     pub host: String,
     pub port: u16,
-    /// What is to be sent.
+    /// The keys to send.
     pub keys: Vec<Vec<u8>>,
-    /// The database that it goes to.
+    /// The database on the target.
     pub db: u16,
-    /// How long the other server may take to answer.
+    /// Timeout for each reply from the target.
     pub timeout: Duration,
-    /// Nothing is deleted here.
+    /// `COPY`: keep the local keys.
     pub copy: bool,
-    /// What is there is overwritten.
+    /// `REPLACE`: overwrite existing keys on the target.
     pub replace: bool,
-    /// Who to log in as, if not the default user.
+    /// The user to authenticate as, if not the default user.
     pub user: Option<String>,
-    /// The password; `None` for not logging in.
+    /// The password, or `None` to skip authentication.
     pub password: Option<String>,
 }
 
-/// Without the password: this may end up in a log.
+/// Omits the password, because the output may be logged.
 impl std::fmt::Debug for Migrate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Migrate({}:{})", self.host, self.port)
     }
 }
 
-/// The other server may take no longer for an answer, whatever the client says. Writes to the keys'
-/// slots wait meanwhile, and nothing expires or is evicted, even when the client has gone.
+/// Upper limit on the timeout that a client requests. While `MIGRATE` waits, writes to the keys'
+/// slots are paused and nothing expires or is evicted, even if the client has disconnected.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 const SYNTAX: &str = "ERR syntax error";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
 impl Migrate {
-    /// Reads `MIGRATE host port key|"" db timeout [COPY] [REPLACE] [AUTH password | AUTH2 user password] [KEYS key …]`.
+    /// Parses `MIGRATE host port key|"" db timeout [COPY] [REPLACE] [AUTH password | AUTH2 user
+    /// password] [KEYS key …]`.
     ///
     /// # Errors
-    /// Valkey's texts.
+    /// Returns the same error texts as Valkey.
     pub fn parse<A: AsRef<[u8]>>(argv: &[A]) -> Result<Migrate, String> {
         let arg = |i: usize| argv.get(i).map(AsRef::as_ref).unwrap_or_default();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -92,7 +94,7 @@ impl Migrate {
         }
         let timeout_ms = parse_i64(arg(5)).ok_or(NOT_AN_INTEGER)?;
         let db = parse_i64(arg(4)).ok_or(NOT_AN_INTEGER)?;
-        // A port or database that cannot be is one that the other side does not have.
+        // An invalid port becomes 0, which fails when connecting.
         it.port = parse_i64(arg(2))
             .and_then(|n| u16::try_from(n).ok())
             .unwrap_or(0);
@@ -104,29 +106,29 @@ impl Migrate {
     }
 }
 
-/// A key as it is sent: its remaining time in milliseconds (0 for none) and its payload.
+/// A key serialized for sending, with its TTL in milliseconds (0 for none).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dumped {
     pub key: Vec<u8>,
     pub ttl_ms: i64,
-    /// As `DUMP` gives it.
+    /// The value in `DUMP` format.
     pub payload: Vec<u8>,
 }
 
-/// Why `MIGRATE` does not send keys now.
+/// Why `MIGRATE` cannot send keys now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hindrance {
-    /// This node has lost its leadership, or another one may lead by now.
+    /// This node has lost its leadership, or its lease has expired.
     NotLeading,
-    /// Writes to the keys wait. Another `MIGRATE` may be sending them.
+    /// Writes to the keys are paused. Another `MIGRATE` may be sending them.
     Paused,
-    /// Another shard has their slots by now.
+    /// The keys' slots now belong to another shard.
     Moved,
 }
 
 impl ExecMigrations {
-    /// Whether this node surely leads, so that collected keys may still be sent. `None`: it has lost
-    /// its leadership since they were collected.
+    /// Returns whether this node's lease is valid, so that the collected keys may still be sent.
+    /// Returns `None` if it has lost its leadership since they were collected.
     pub(crate) fn sends_keys(
         &self,
         core: &Core,
@@ -138,7 +140,7 @@ impl ExecMigrations {
     }
 }
 
-/// Executes a command of our own on the engine.
+/// Executes an internal command on the engine.
 pub(crate) fn execute_own(core: &mut Core, db: u16, mode: Mode, argv: &[&[u8]]) -> Option<Reply> {
     let command = Engine::command(argv.first()?)?;
     let mut out = Vec::new();
@@ -162,7 +164,7 @@ pub(crate) fn execute_own(core: &mut Core, db: u16, mode: Mode, argv: &[&[u8]]) 
     reply::parse(&out).ok()?.map(|(reply, _)| reply)
 }
 
-/// Those of the keys that are here, and their slots.
+/// Serializes those of `keys` that exist, and returns them with their slots.
 pub(crate) fn dump_keys(
     core: &mut Core,
     db: u16,

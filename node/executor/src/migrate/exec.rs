@@ -1,6 +1,8 @@
-//! The state of migrations on the executor. Its part of a job is small and passive: streams that it feeds at the end of
-//! each turn, links whose commands it executes, slots whose writes wait. What happens is told to the control thread
-//! in the order in which it happened.
+//! The executor's side of slot migrations.
+//!
+//! The executor's role in a job is passive: it feeds the outgoing streams at the end of each turn,
+//! executes commands from incoming links, and pauses writes to slots. It reports events to the
+//! control thread in the order in which they occur.
 
 use super::imports::Import;
 use super::plain::{PlainImports, moves_plainly};
@@ -21,38 +23,37 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::mpsc;
 
-/// What the executor tells the control thread.
+/// A migration event that the executor reports to the control thread.
 #[derive(Debug)]
 pub enum ExecEvent {
-    /// This node serves its shard from now on, in the leadership of this number and with these slots
-    /// applied; or it no longer does.
+    /// This node has started serving its shard, with this leadership number and these applied
+    /// slots. `None` means that it has stopped.
     Leadership(Option<(u64, Box<ShardSlots>)>),
-    /// A slot record was applied while this node serves.
+    /// A slot record was applied while this node is serving.
     Record(SlotRecord),
-    /// A source said something on its link, behind so many executed bytes of data.
+    /// The source sent a message on its link, after the given number of executed data bytes.
     Message(JobId, LinkMessage, u64),
-    /// So many bytes of the link's data are executed, and committed. Told once a second at least
-    /// while more of it comes.
+    /// The given number of the link's data bytes are executed and committed. Reported at least once
+    /// per second while data arrives.
     Executed(JobId, u64),
-    /// A command of the link's data could not be executed.
+    /// A data command from the link failed.
     DataError(JobId, String),
-    /// A link to this node is gone.
+    /// An incoming link was closed.
     LinkClosed(JobId),
-    /// The snapshot of a job from this node was given up, for this reason.
+    /// The snapshot of an export was aborted for the given reason.
     ExportEnded(JobId, &'static str),
-    /// A database was emptied.
+    /// A database was flushed.
     Flushed,
-    /// Under `durability async`: the primary of this node, or a file, tells of an import.
+    /// Under `durability async`: this node's primary or a loaded file reported an import.
     Notice(ImportNotice),
-    /// Under `durability async`: the data are replaced by the primary's, and what was known of imports is
-    /// old.
+    /// Under `durability async`: a full sync replaces the data, so all known imports are obsolete.
     Resynced,
 }
 
-/// Takes events to the control thread.
+/// Sends events to the control thread.
 pub type Events = Box<dyn Fn(ExecEvent) + Send>;
 
-/// Reads `CLUSTER SYNCSLOTS …`.
+/// Parses `CLUSTER SYNCSLOTS …`.
 pub fn message(argv: &[&[u8]]) -> Option<LinkMessage> {
     match argv {
         [cluster, syncslots, rest @ ..]
@@ -65,40 +66,41 @@ pub fn message(argv: &[&[u8]]) -> Option<LinkMessage> {
     }
 }
 
-/// Figures that the executor and the control thread share about one job of a source.
+/// Progress of one export, shared between the executor and the control thread.
 #[derive(Debug, Default)]
 pub struct Flow {
-    /// Bytes put into the stream.
+    /// Bytes written to the stream.
     pub streamed: AtomicU64,
     /// Bytes that the target has executed.
     pub executed: AtomicU64,
-    /// The stream is over.
+    /// Whether the stream has ended.
     pub ended: AtomicBool,
 }
 
 struct Export {
-    /// Its link, as `CLIENT LIST` has it.
+    /// The link's entry in `CLIENT LIST`.
     link: Box<Connection>,
     slots: SlotSet,
     stream: Stream,
     form: KeyForm,
-    /// The count of the catalog's changes when definitions were put into the stream.
+    /// The catalog's change count when definitions were last written to the stream.
     offered: Option<u64>,
     snapshot: Option<SnapshotId>,
-    /// When it began, by the monotonic clock.
+    /// Monotonic start time.
     begun_us: u64,
-    /// Commands of clients that had been executed at the last step.
+    /// The number of client commands executed as of the last step.
     commands_seen: u64,
     out: mpsc::UnboundedSender<Vec<u8>>,
     flow: Arc<Flow>,
-    /// Writes wait: nothing more belongs into the stream.
+    /// Whether writes are paused and the stream is closed to further data.
     ended: bool,
-    /// A database was emptied since it began: what the target has is not what is here.
+    /// Whether a database was flushed since the export began, so that the target's data differs
+    /// from ours.
     flushed: bool,
 }
 
 impl Export {
-    /// Puts the definitions into the stream, unless it has them as they are.
+    /// Writes the definitions to the stream, unless it already has the current ones.
     fn offer_definitions(&mut self, engine: &Engine) {
         let changes = Some(engine.catalog.changes());
         if self.form == KeyForm::Chunks && !self.ended && self.offered != changes {
@@ -107,7 +109,7 @@ impl Export {
         }
     }
 
-    /// Sends what has gathered. Returns its length.
+    /// Sends the buffered data and returns its length.
     fn send(&self) -> u64 {
         let mut bytes = self.stream.take();
         let len = bytes.len() as u64;
@@ -115,71 +117,72 @@ impl Export {
             .streamed
             .store(self.stream.position(), Ordering::Relaxed);
         if !bytes.is_empty() {
-            // Much may wait, and it is counted by its length.
+            // Many buffers may be queued and only their length is accounted for, so drop spare
+            // capacity.
             bytes.shrink_to_fit();
-            // A link that is gone has been told of by its own task.
+            // If the link is closed, its own task has already reported that.
             let _ = self.out.send(bytes);
         }
         len
     }
 }
 
-/// Slots that are handed off, while their new owner is not known to serve them.
+/// Slots that were handed off, but that their new owner is not yet known to serve.
 struct Leaving {
     slots: SlotRanges,
     since_ms: u64,
-    /// It has taken too long: clients are told that nobody serves the slots.
+    /// Whether the wait has timed out. Clients are then told that the slots are not served.
     late: bool,
 }
 
-/// Why writes to slots wait.
+/// Why writes to slots are paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PauseId {
-    /// A job is about to be decided.
+    /// A migration job is about to hand off its slots.
     Job(JobId),
     /// `MIGRATE` is sending keys.
     Command(DeferredToken),
-    /// The shard ends with this node.
+    /// The shard is being dissolved together with this node.
     End,
-    /// Another node is about to lead the shard.
+    /// A leadership transfer is in progress.
     HandOver,
 }
 
-/// Why a shard does not end with its last data node.
+/// Why a shard cannot be dissolved together with its last data node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lasts {
     HasKeys,
     HasSlots,
-    /// Slots are on their way to it, or away from it.
+    /// Slots are being migrated to or from the shard.
     Moves,
-    /// It has given these slots to a shard that has yet to take them.
+    /// The shard has handed off these slots, and their target has not adopted them yet.
     HandsOff(SlotRanges),
 }
 
-/// How far a snapshot is.
+/// The progress of an export's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportStep {
     pub keys: u64,
     pub done: bool,
-    /// The next key is not to be sent yet: too much waits for a disk or a link, or
-    /// `rdb-key-save-delay` says so (for tests).
+    /// Whether the next key must wait, because too much data is queued for a disk or a link, or
+    /// because of `rdb-key-save-delay` (for tests).
     pub waits: bool,
 }
 
-/// What [`ExecMigrations`] is doing, for those who watch.
+/// Statistics of [`ExecMigrations`] for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MigrationFigures {
-    /// Jobs whose slots are streamed away.
+    /// Number of jobs that are exporting slots.
     pub exports: usize,
-    /// Links on which slots come in.
+    /// Number of links that are importing slots.
     pub imports: usize,
-    /// Slots whose writes wait.
+    /// Number of slots whose writes are paused.
     pub paused_slots: usize,
-    /// Slots that are handed off, while their new owner is not known to serve them.
+    /// Number of slots that were handed off, but that their new owner is not yet known to serve.
     pub leaving_slots: usize,
-    /// Bytes of streams that targets have not executed yet.
+    /// Exported bytes that targets have not executed yet.
     pub bytes_underway: u64,
-    /// Bytes of streams that were executed here.
+    /// Imported bytes that this node has executed.
     pub bytes_executed: u64,
 }
 
@@ -187,27 +190,28 @@ pub struct MigrationFigures {
 #[derive(Default)]
 pub struct ExecMigrations {
     events: Option<Events>,
-    /// The term in which this node serves.
+    /// Returns the term in which this node serves.
     pub(super) leadership: Option<u64>,
-    /// How many leaderships the control thread was told of. One term may have several: a hand-over may
-    /// come to nothing.
+    /// Number of leaderships reported to the control thread. A term may have several, because a
+    /// leadership transfer can fail.
     leaderships: u64,
-    /// Jobs from this shard that have begun in this leadership, and are not decided.
+    /// Export jobs that began in this leadership and are still undecided.
     begun: BTreeSet<JobId>,
     exports: BTreeMap<JobId, Export>,
     pub(super) imports: BTreeMap<ConnId, Import>,
     paused: BTreeMap<PauseId, SlotRanges>,
-    /// Connections that `MIGRATE` keeps for the next time.
+    /// Number of connections that `MIGRATE` has cached.
     sockets: usize,
-    /// Handed off, not yet known to be adopted: whoever asks for them waits for a while.
+    /// Slots that were handed off but are not yet known to be adopted. Commands for them wait for a
+    /// limited time.
     leaving: BTreeMap<JobId, Leaving>,
-    /// Handed off and adopted, while the bus may not know it yet. The newest last.
+    /// Adopted hand-offs that the cluster bus may not know of yet, oldest first.
     gone: VecDeque<(SlotRanges, NodeId)>,
-    /// The database that the effects of earlier turns have selected, while there are exports.
+    /// The database selected by the effects of earlier turns. Maintained while there are exports.
     tapped_db: u16,
-    /// So many bytes of the effects that are not journaled yet are data of imports.
+    /// Number of bytes of the unjournaled effects that are imported data.
     pub(super) moved_bytes: usize,
-    /// Under `durability async`: slots that come in.
+    /// Imports under `durability async`.
     pub(super) plain: PlainImports,
 }
 
@@ -215,27 +219,28 @@ const STAGING: &str = "TRYAGAIN Slots that are on their way to this shard would 
 const ASIDE: &str =
     "ERR Keys that are put aside would be deleted with the others. See CLUSTER GETHELDSLOTS";
 
-/// Hand-offs that are remembered until the bus has spread them.
+/// Maximum number of hand-offs remembered until the cluster bus has propagated them.
 const GONE_MAX: usize = 64;
-/// Keys that the engine passes before the figures below are looked at.
+/// Number of keys that the engine visits between checks of the limits below.
 const STEP_KEYS: usize = 64;
-/// A step of a snapshot ends when the stream has grown by so many bytes,
+/// A snapshot step ends once it has buffered this many bytes.
 const STEP_BYTES: usize = 256 * 1024;
-/// or when it has taken so many microseconds of processor time. Each step costs a message to this
-/// thread and back, for which two threads have to wake up.
+/// CPU time limit of a snapshot step. Steps should not be too short, because each costs a message
+/// round trip that wakes two threads.
 const STEP_US: u64 = 300;
-/// The same while clients are served.
+/// CPU time limit of a snapshot step while clients are active.
 const STEP_US_BUSY: u64 = 75;
 
 impl ExecMigrations {
-    /// Events go here from now on. They are bounded by what causes them: committed records, changes of leadership, and for
-    /// each link one figure a turn and what its source, which waits for answers, says.
+    /// Sets the destination of events. Their number is bounded by their causes: committed records,
+    /// leadership changes, and for each link one progress report per turn plus the messages of its
+    /// source, which waits for replies.
     pub fn connect(&mut self, events: Events) {
         self.events = Some(events);
         self.leadership = None;
     }
 
-    /// What is under way.
+    /// Returns the current migration statistics.
     pub fn figures(&self) -> MigrationFigures {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let flows = || self.exports.values().map(|e| &e.flow);
@@ -251,7 +256,7 @@ impl ExecMigrations {
         }
     }
 
-    /// The links to targets, as they are shown among the clients.
+    /// Returns the links to targets as entries for the client list.
     pub(crate) fn links(&self) -> impl Iterator<Item = &Connection> {
         self.exports.values().map(|export| &*export.link)
     }
@@ -262,13 +267,14 @@ impl ExecMigrations {
         }
     }
 
-    /// Whether a command for this slot, which the shard's log has given away, must wait for the new owner to be ready.
+    /// Whether a command for this handed-off slot must wait until the new owner is ready.
     pub fn is_leaving(&self, slot: u16) -> bool {
         let waits = |it: &Leaving| !it.late && it.slots.contains(slot);
         self.leaving.values().any(waits)
     }
 
-    /// No command waits for a new owner for longer than `limit_ms`. Returns whether one may have.
+    /// Times out hand-offs that have waited `limit_ms` for their new owner. Returns whether any
+    /// timed out.
     pub(crate) fn expire_leaving(&mut self, now_ms: u64, limit_ms: u64) -> bool {
         let mut any = false;
         for it in self.leaving.values_mut().filter(|it| !it.late) {
@@ -278,7 +284,7 @@ impl ExecMigrations {
         any
     }
 
-    /// Who has this slot now, if this node's shard has handed it off.
+    /// Returns the slot's new owner, if this shard has recently handed it off.
     pub fn gone_to(&self, slot: u16) -> Option<NodeId> {
         self.gone
             .iter()
@@ -287,22 +293,22 @@ impl ExecMigrations {
             .map(|(_, node)| *node)
     }
 
-    /// Whether events go anywhere.
+    /// Whether a destination for events is set.
     pub(crate) fn is_connected(&self) -> bool {
         self.events.is_some()
     }
 
-    /// The term in which this node serves.
+    /// Returns the term in which this node serves.
     pub(crate) fn leadership(&self) -> Option<u64> {
         self.leadership
     }
 
-    /// Under `durability async`: slots that come in.
+    /// Returns the imports under `durability async`.
     pub(crate) fn plain(&self) -> &PlainImports {
         &self.plain
     }
 
-    /// Connections that `MIGRATE` keeps for the next time.
+    /// Returns the number of connections that `MIGRATE` has cached.
     pub(crate) fn sockets(&self) -> usize {
         self.sockets
     }
@@ -311,7 +317,8 @@ impl ExecMigrations {
         self.sockets = sockets;
     }
 
-    /// A shard that ends moves no slots any more, nor does one whose keys another server changes.
+    /// Returns the term and slots if this node serves and may migrate slots. A shard that is being
+    /// dissolved or replicates from a primary may not.
     pub(crate) fn serving_slots(
         &self,
         core: &Core,
@@ -326,7 +333,7 @@ impl ExecMigrations {
         ))
     }
 
-    /// This node serves in this term and with these slots from now on, or in none.
+    /// Records the term and slots with which this node now serves, or `None` if it does not.
     pub(crate) fn begin_leadership(&mut self, core: &Core, now: Option<(u64, ShardSlots)>) {
         self.leadership = now.as_ref().map(|(leadership, _)| *leadership);
         if let Some((_, slots)) = now {
@@ -339,19 +346,20 @@ impl ExecMigrations {
         }
     }
 
-    /// Whether what the control thread knows of the shard's slots is all that was decided. `leadership`
-    /// is the number of the one of which it has heard last.
+    /// Whether the control thread's view of the shard's slots is complete. `leadership` is the
+    /// latest leadership number that it has seen.
     ///
-    /// It may have yet to hear of a later one. Another node has led the shard in between then.
+    /// If it has yet to see a later leadership, another node may have led the shard in between.
     pub(crate) fn speaks_for(&self, core: &Core, leadership: Option<u64>) -> bool {
         self.serves_in(leadership) && core.shard.journal.lease_valid()
     }
 
-    /// Whether the leadership of which the control thread has heard last is the present one.
+    /// Whether `leadership`, the latest that the control thread has seen, is the current one.
     ///
-    /// It proposes nothing in another one. When it hears of that, it gives its jobs up, and goes on
-    /// with those that were in the log then. Nobody would end one that has begun in between. Its
-    /// slots could not move until another node leads.
+    /// The control thread must not propose records in any other. When it learns of a new
+    /// leadership, it drops its jobs and resumes those that were in the log at that point. A job
+    /// begun in between would never be ended, and its slots could not move until the next leader
+    /// change.
     pub(crate) fn serves_in(&self, leadership: Option<u64>) -> bool {
         self.leadership.is_some() && leadership == Some(self.leaderships)
     }
@@ -367,13 +375,13 @@ impl ExecMigrations {
         for conn in links {
             core.close_client(conn, Close::Now);
         }
-        // A shard that ends does so whatever becomes of this node's leadership meanwhile.
+        // The dissolution of a shard continues across leadership changes.
         self.paused.retain(|id, _| *id == PauseId::End);
         self.leaving.clear();
         self.begun.clear();
     }
 
-    /// A slot record was applied. Returns whether an export has ended with it.
+    /// Handles an applied slot record. Returns whether it ended an export.
     pub(crate) fn note_record(
         &mut self,
         core: &mut Core,
@@ -419,7 +427,8 @@ impl ExecMigrations {
         self.leadership.is_some() || moves_plainly(core)
     }
 
-    /// Begins a job's snapshot and its tap. Returns the number of keys.
+    /// Starts a job's snapshot and the forwarding of effects to its stream. Returns the number of
+    /// keys to export.
     #[allow(clippy::too_many_arguments, reason = "the parts of a job")]
     pub(crate) fn begin_export(
         &mut self,
@@ -456,11 +465,13 @@ impl ExecMigrations {
         keys as u64
     }
 
-    /// One step of a job's snapshot. `None` if there is none, or it is given up.
+    /// Runs one step of a job's snapshot. Returns `None` if the job is unknown or its snapshot was
+    /// aborted.
     pub(crate) fn export_step(&mut self, core: &mut Core, job: JobId) -> Option<ExportStep> {
         let begun_us = self.exports.get(&job)?.begun_us;
         let allowed = keys_allowed_since(core, begun_us);
-        // A step gives keys to all snapshots that have not got them.
+        // A step also feeds its keys to all other snapshots that need them, so check all their
+        // buffers.
         let is_behind = is_full(&core.engine);
         let export = self.exports.get_mut(&job)?;
         let mut done = export.snapshot.is_none();
@@ -486,7 +497,7 @@ impl ExecMigrations {
                         return None;
                     }
                 }
-                // Steps without keys cost little, but not nothing: the executor has clients.
+                // Steps without keys are cheap but not free, so yield to clients after one.
                 let has_keys = export.stream.keys() > before;
                 if done || step_keys == 1 || !has_keys {
                     break;
@@ -509,7 +520,7 @@ impl ExecMigrations {
         self.exports.contains_key(&job)
     }
 
-    /// Ends a job's snapshot and tap. Returns whether there was one.
+    /// Ends a job's snapshot and stream. Returns whether the export existed.
     pub(crate) fn end_export(&mut self, core: &mut Core, job: JobId) -> bool {
         let Some(export) = self.exports.remove(&job) else {
             return false;
@@ -521,7 +532,7 @@ impl ExecMigrations {
         true
     }
 
-    /// Gives up the snapshots that have yet to get keys. Returns whether there were any.
+    /// Aborts the exports whose snapshots are unfinished. Returns whether there were any.
     pub(crate) fn give_up_exports(&mut self, core: &mut Core, why: &'static str) -> bool {
         let exports = self.exports.iter();
         let unfinished = exports.filter(|(_, export)| export.snapshot.is_some());
@@ -533,18 +544,18 @@ impl ExecMigrations {
         !jobs.is_empty()
     }
 
-    /// Whether slots are on their way to or from this node.
+    /// Whether slots are being migrated to or from this node.
     pub(crate) fn migrates(&self) -> bool {
         !self.exports.is_empty() || !self.imports.is_empty()
     }
 
-    /// Whether slots are on their way from this node: their targets are sent each turn's effects at
-    /// its end.
+    /// Whether this node is exporting slots. If so, each turn's effects are sent to the targets at
+    /// the end of the turn.
     pub(crate) fn exports_slots(&self) -> bool {
         !self.exports.is_empty()
     }
 
-    /// Whether the effects that are not journaled yet are data of imports and nothing else.
+    /// Whether the unjournaled effects consist only of imported data.
     pub(crate) fn has_only_moved_data(&self, core: &Core) -> bool {
         self.moved_bytes > 0 && self.moved_bytes == core.fx.len()
     }
@@ -553,27 +564,28 @@ impl ExecMigrations {
         self.paused.insert(id, slots.clone());
     }
 
-    /// Nothing more belongs into a job's stream. Returns the position at which it ends.
+    /// Closes a job's stream to further data and returns its final position.
     pub(crate) fn seal(&mut self, core: &mut Core, job: JobId) -> u64 {
         let Some(export) = self.exports.get_mut(&job) else {
             return 0;
         };
-        // Changes of definitions wait from now on, as all writes without a slot do.
+        // From now on changes to definitions are paused, like all writes without a slot.
         export.offer_definitions(&core.engine);
         export.ended = true;
         core.stats.slots_out += export.send();
         export.stream.position()
     }
 
-    /// Whether any of the keys is in a slot whose new owner has been sent all that it gets from here: what is done to the
-    /// key here is not done to it there.
+    /// Whether any of the keys is in a slot whose export stream is closed, so that a local change
+    /// would not reach the new owner.
     pub(crate) fn are_sealed(&self, core: &Core, keys: &[Vec<u8>]) -> bool {
         keys.iter().any(|key| {
             let slot = key_slot(key);
             let mut exports = self.exports.values().filter(|export| export.ended);
             exports.any(|export| export.slots.contains(slot))
                 || self.leaving.values().any(|left| left.slots.contains(slot))
-                // It may have come back while another node led, or be on its way back by hand.
+                // The slot may have come back under another leader, or be coming back by manual
+                // migration.
                 || self.gone_to(slot).is_some()
                     && !core.shard.journal.slots().is_some_and(|slots| {
                         slots.owns(slot) || slots.importing(slot).is_some()
@@ -581,7 +593,7 @@ impl ExecMigrations {
         })
     }
 
-    /// Whether writes to any of these keys wait, and not for this command alone.
+    /// Whether writes to any of the keys are paused for a reason other than this command.
     pub(crate) fn are_paused_by_others(&self, token: DeferredToken, keys: &[Vec<u8>]) -> bool {
         let pauses = |(id, slots): (&PauseId, &SlotRanges)| {
             *id != PauseId::Command(token) && keys.iter().any(|key| slots.contains(key_slot(key)))
@@ -589,18 +601,18 @@ impl ExecMigrations {
         self.paused.iter().any(pauses)
     }
 
-    /// Whether writes wait for this reason.
+    /// Whether writes are paused for this reason.
     pub(crate) fn is_paused_for(&self, id: PauseId) -> bool {
         self.paused.contains_key(&id)
     }
 
-    /// Whether writes wait since a job is about to be decided.
+    /// Whether writes are paused for the hand-off of a job.
     pub(super) fn is_paused_for_jobs(&self) -> bool {
         let mut reasons = self.paused.keys();
         reasons.any(|id| matches!(id, PauseId::Job(_)))
     }
 
-    /// Returns whether writes have waited for this reason.
+    /// Removes a pause and returns whether it existed.
     pub(crate) fn remove_pause(&mut self, id: PauseId) -> bool {
         self.paused.remove(&id).is_some()
     }
@@ -613,14 +625,16 @@ impl ExecMigrations {
         core.shard.served.pause(all);
     }
 
-    /// Proposes a record that is about this shard alone. The effects so far are in the journal.
+    /// Proposes a slot record that concerns only this shard. All earlier effects must already be in
+    /// the journal.
     pub(crate) fn propose_slots(
         &mut self,
         core: &mut Core,
         following: &Following,
         record: SlotRecord,
     ) -> bool {
-        // A shard that follows a primary takes no slots: staging deletes keys, and may do so again.
+        // A shard that replicates from a primary must not import slots, because staging deletes
+        // keys, possibly more than once.
         if self.is_paused_for(PauseId::End) || following.has_primary() {
             return false;
         }
@@ -629,20 +643,21 @@ impl ExecMigrations {
             imports.any(|import| import.job == *job && import.flushed)
         };
         let record = match record {
-            // The control thread has not heard of it yet.
+            // The control thread has not yet learned of the flush.
             SlotRecord::Staged { job, .. } if flushed(&job) => SlotRecord::Abort { job },
             record => record,
         };
         match record {
-            // Behind these nothing of the link's data may come; see the crate's rules.
+            // No data from the link may follow these records. See the rules of the `slot-migration`
+            // crate.
             SlotRecord::Abort { job } | SlotRecord::Staged { job, .. } => {
                 for import in self.imports.values_mut().filter(|i| i.job == job) {
                     import.closed = true;
                 }
             }
-            // The decision is for paused writes only, and for what the target has. A job of an
-            // earlier leadership is given up: once the control thread hears that the leadership is over, it
-            // lets the writes go on. Behind the decision they would be lost.
+            // A hand-off requires that writes are paused and that the target's data matches ours. A
+            // job from an earlier leadership is refused: the control thread resumes writes when it
+            // learns that the leadership ended, and writes after the hand-off would be lost.
             SlotRecord::HandOff { job } => {
                 let paused = self.is_paused_for(PauseId::Job(job));
                 if !paused
@@ -657,8 +672,8 @@ impl ExecMigrations {
         core.shard.journal.propose_slots(record)
     }
 
-    /// Why databases cannot be emptied now, as the text of the error: that would take hidden keys, which may be the only
-    /// copies of acknowledged writes.
+    /// Returns the error text if flushing is refused because it would delete hidden keys, which may
+    /// be the only copies of acknowledged writes.
     pub(crate) fn kept_from_flushes(&self, core: &Core) -> Option<&'static str> {
         let aside = |slots: &ShardSlots| !slots.aside().is_empty();
         if core.shard.served.is_outranked() || core.shard.journal.slots().is_some_and(aside) {
@@ -668,7 +683,7 @@ impl ExecMigrations {
         in_doubt.then_some(STAGING)
     }
 
-    /// Whether a staging is complete and its outcome not known.
+    /// Whether an import is fully staged and its outcome is still unknown.
     fn has_staging_in_doubt(&self, core: &Core) -> bool {
         let closed = |job: &JobId| self.imports.values().any(|i| i.job == *job && i.closed);
         core.shard.journal.slots().is_some_and(|slots| {
@@ -677,7 +692,8 @@ impl ExecMigrations {
         })
     }
 
-    /// A handed-off job's target is ready. Returns whether its slots were leaving.
+    /// Records that the target of a handed-off job is ready. Returns whether the slots were waiting
+    /// for it.
     pub(crate) fn release(&mut self, job: JobId, target: NodeId) -> bool {
         let Some(left) = self.leaving.remove(&job) else {
             return false;
@@ -693,16 +709,16 @@ impl ExecMigrations {
     /// Whether all keys of this node are in these slots.
     pub(crate) fn has_no_other_keys(&self, core: &Core, slots: &[u16]) -> bool {
         let in_slots: u64 = slots.iter().map(|slot| core.keys_in_slot(*slot)).sum();
-        // Also those in databases that only a primary of this node had.
+        // Include databases that only this node's primary had configured.
         let databases = (0..=u16::MAX).take(core.engine.databases_len());
         let all = databases.map(|db| core.engine.dbsize(db) as u64);
-        // Those that a migration brings are not counted.
+        // `keys_in_slot` does not count keys that are being imported.
         !self.migrates() && self.plain.iter().next().is_none() && in_slots == all.sum::<u64>()
     }
 }
 
 impl Sink for ExecMigrations {
-    /// An export ends with its own job, which the log decides.
+    /// Does nothing: an export ends only with its job, as decided by the log.
     fn on_break(&mut self, _: &mut Around<'_>) {}
 
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
@@ -733,13 +749,15 @@ impl Sink for ExecMigrations {
     }
 }
 
+/// Checks whether the shard may be dissolved.
+///
 /// # Errors
-/// Why the shard must go on.
+/// Returns the reason why the shard is still needed.
 pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> {
     if !core.is_known_empty() {
         return Err(Lasts::HasKeys);
     }
-    // What is being logged may be that the shard gets slots.
+    // A pending record may be about to give the shard slots.
     let records = core
         .shard
         .journal
@@ -752,7 +770,7 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> 
         if !with_slots && !slots.owned().is_empty() {
             return Err(Lasts::HasSlots);
         }
-        // Whoever sends slots deletes them as soon as they are here.
+        // A source deletes its keys as soon as this shard has the slots.
         let moves = [
             slots.stagings().is_empty(),
             slots.claims().is_empty(),
@@ -761,7 +779,7 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> 
         if moves.contains(&false) {
             return Err(Lasts::Moves);
         }
-        // Only this shard's log can tell another one that slots were handed to it.
+        // Only this shard's log can confirm the hand-off to the target.
         let mut given = slots.handed_off().values().map(|job| &job.slots);
         if let Some(slots) = given.find(|slots| !slots.is_empty()) {
             return Err(Lasts::HandsOff(slots.clone()));
@@ -778,7 +796,8 @@ fn leaving_now(core: &Core, slots: &SlotRanges) -> Leaving {
     }
 }
 
-/// Whether any of these keys is in a slot of another shard, and not on its way here by hand.
+/// Returns whether any of the keys is in a slot that belongs to another shard and is not being
+/// imported manually.
 pub(crate) fn have_moved(core: &Core, keys: &[Vec<u8>]) -> bool {
     let Some(routing) = &core.shard.routing else {
         return false;
@@ -790,7 +809,8 @@ pub(crate) fn have_moved(core: &Core, keys: &[Vec<u8>]) -> bool {
     keys.iter().any(|key| has_moved(key_slot(key)))
 }
 
-/// Whether the keys of a slot are not this shard's to delete: it is importing them, has put them aside, or is about to.
+/// Returns whether this shard must not delete a slot's keys, because they are being imported, are
+/// quarantined, or are about to be quarantined.
 pub(crate) fn keeps_aside(core: &Core, slot: u16) -> bool {
     let is_hidden = |slots: &ShardSlots| slots.hidden().contains(slot);
     core.shard.journal.slots().is_some_and(is_hidden) || core.shard.served.may_be_outranked(slot)

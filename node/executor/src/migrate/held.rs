@@ -1,5 +1,5 @@
-//! Keys that are here and hidden: of slots that were given to others, that are in doubt, or that
-//! this shard does not own for another reason.
+//! Held keys: keys that this node stores but hides from clients, because their slots were given to
+//! another shard, are in doubt, or are not owned by this shard for some other reason.
 
 use crate::core::Core;
 use crate::following::Following;
@@ -9,56 +9,57 @@ use holdfast_ids::{JobId, ShardId, SlotRanges, SlotSet};
 use holdfast_rdb::RdbSink;
 use holdfast_shard::replica::RecordId;
 
-/// Keys that one step of an export passes at most.
+/// Maximum number of keys visited per export step.
 const STEP_KEYS: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 /// Why keys are hidden.
 pub enum Reason {
-    /// Their slots were given to others.
+    /// The keys are quarantined because their slots were given to another shard.
     PutAside,
-    /// It is not known whose their slots are.
+    /// The owner of the slots is not known.
     InDoubt,
-    /// The same, and the shard was rebuilt since they began to come. They may be the only copies,
-    /// and some may be missing.
+    /// The owner is not known, and the shard was rebuilt after the import began. The keys may be
+    /// the only copies, and some may be missing.
     Rebuilt,
-    /// This shard does not own their slots, and its log does not say why it has them. A restore or
-    /// a `DELSLOTS` leaves such keys, and so does a move by hand that was given up.
+    /// This shard does not own the slots, and its log has no record that explains the keys. Such
+    /// keys are left by a restore, `DELSLOTS`, or an abandoned manual migration.
     Foreign,
 }
 
 #[derive(Debug)]
 pub struct Held {
-    /// Of what they came by. With [`Reason::Foreign`] it is made of the slots: it means no others.
+    /// The ID of the job or record that caused the keys to be held. With [`Reason::Foreign`] it is
+    /// a hash of the slots, so that it identifies exactly this set.
     pub name: JobId,
     pub reason: Reason,
     pub slots: SlotRanges,
-    /// The shard that has the slots, or that decides about them. With [`Reason::Foreign`] it is
-    /// this one.
+    /// The shard that owns the slots or decides their owner. With [`Reason::Foreign`] it is this
+    /// shard.
     pub shard: ShardId,
     pub keys: usize,
 }
 
-/// What a step of `Executor::drop_foreign` has come to.
+/// The result of one step of `Executor::drop_foreign`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropStep {
-    /// Keys were deleted. That is committed once this record has an outcome.
+    /// Keys were deleted. The deletions are committed once `record` has an outcome.
     Dropped {
-        /// The record behind the deletions.
+        /// The record proposed after the deletions.
         record: RecordId,
-        /// The slots before this one are empty.
+        /// The first slot that may still have keys.
         next: u16,
     },
-    /// Nothing may be deleted just now.
+    /// Deletion is not possible at the moment.
     Later,
-    /// There are no more.
+    /// No foreign keys remain.
     Done,
     /// This node does not lead its shard, or the shard follows a primary.
     NotLeading,
 }
 
-/// All hidden keys. `None` while memory is loaded or rebuilt: it may be empty then, and nobody
-/// is to believe that there are none.
+/// Returns all groups of held keys. Returns `None` while the keyspace is being loaded or rebuilt,
+/// so that an empty keyspace is not mistaken for having no held keys.
 pub(crate) fn held_slots(core: &Core, following: &Following) -> Option<Vec<Held>> {
     if !core.shard.journal.is_whole() {
         return None;
@@ -93,10 +94,10 @@ pub(crate) fn held_slots(core: &Core, following: &Following) -> Option<Vec<Held>
     Some(all.map(held).collect())
 }
 
-/// Slots of which there are keys here for no reason that the log gives.
+/// Returns the slots that have keys here although the log has no record that explains them.
 pub(crate) fn foreign_slots(core: &Core, following: &Following) -> SlotSet {
-    // A shard that follows a primary has the keys of that one's slots. Without a cluster no key
-    // is in a slot.
+    // A shard that replicates from a primary has that primary's keys. Without cluster mode, keys
+    // have no slots.
     let is_copy = following.has_primary() || core.shard.journal.origin().is_some();
     let slots = core.shard.journal.slots();
     let slots = slots.filter(|_| core.settings.mode.is_cluster() && !is_copy);
@@ -105,8 +106,8 @@ pub(crate) fn foreign_slots(core: &Core, following: &Following) -> SlotSet {
     foreign.iter().filter(has_keys).collect()
 }
 
-/// Begins an export of the keys of these slots. `None` while memory is loaded or rebuilt: the
-/// file would lack keys that may have no other copy.
+/// Starts exporting the keys of these slots. Returns `None` while the keyspace is being loaded or
+/// rebuilt, because the file would lack keys that may have no other copy.
 pub(crate) fn begin_held_export(
     core: &mut Core,
     slots: &SlotRanges,
@@ -117,7 +118,8 @@ pub(crate) fn begin_held_export(
     is_whole.then(|| core.engine.snapshot_begin(slots, Box::new(sink)))
 }
 
-/// The next bytes of an export; with the last ones whether all keys are in it. `None` if it is gone.
+/// Returns the next bytes of an export and, with the last bytes, whether all keys were written.
+/// Returns `None` if the snapshot no longer exists.
 pub(crate) fn export_held_step(core: &mut Core, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
     let done = match core.engine.snapshot_step(id, STEP_KEYS) {
         SnapshotProgress::More => false,

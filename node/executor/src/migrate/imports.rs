@@ -1,5 +1,5 @@
-//! Links on which slots come in: what they send is executed, and how much of that is committed is
-//! told to the control thread.
+//! Incoming slot migration links. Executes the data that they carry, and reports to the control
+//! thread how much of it is committed.
 
 use super::exec::{ExecEvent, ExecMigrations, message};
 use super::plain::moves_plainly;
@@ -13,15 +13,15 @@ use holdfast_ids::{JobId, ShardRole, SlotRanges, SlotSet};
 use holdfast_slot_migration::LinkMessage;
 use std::collections::VecDeque;
 
-/// So long a replica that is slow keeps slots from coming.
+/// Maximum time that an import waits for a slow replica.
 const REPLICA_WAIT_MS: u64 = 5000;
 /// Bounds of [`Window`].
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
-/// It grows while data is committed sooner than this, and shrinks if that takes longer.
+/// The window grows if commit latency is below the minimum, and shrinks if it is above the maximum.
 const WINDOW_MS_MIN: u64 = 500;
 const WINDOW_MS_MAX: u64 = 1000;
-/// How often the control thread is told of a link whose data comes.
+/// Interval of progress reports to the control thread while a link receives data.
 const TOLD_MS: u64 = 1000;
 
 pub(super) struct Import {
@@ -29,27 +29,29 @@ pub(super) struct Import {
     slots: SlotSet,
     pub(super) executed: u64,
     reported: u64,
-    /// Executed, and committed once the journal is durable up to the position.
+    /// Executed byte counts, each with the journal position at which it is committed.
     unconfirmed: VecDeque<(JournalPos, u64)>,
-    /// No more data is executed.
+    /// Whether further data is ignored.
     pub(super) closed: bool,
-    /// A database was emptied since it began: what has come is not all here.
+    /// Whether a database was flushed since the import began, so that some imported data is
+    /// missing.
     pub(super) flushed: bool,
-    /// The source is to pause writes once a replica has this much of the stream, or then.
+    /// A deferred pause request. It is sent to the source once a replica reaches this position, or
+    /// at this deadline.
     asks_at: Option<(JournalPos, u64)>,
-    /// When the control thread was last told how far it is, by the monotonic clock.
+    /// Monotonic time of the last progress report to the control thread.
     told_ms: u64,
     window: Window,
-    /// What has come waits until the quorum has more.
+    /// Whether the link is stalled until more of its data is committed.
     waits: bool,
 }
 
-/// How much of a link's data may wait for the quorum: what that takes in about a second. What
-/// clients write waits behind it.
+/// Adaptive limit on a link's uncommitted data, sized to what the quorum commits in about a second.
+/// Client writes queue up after this data.
 #[derive(Debug)]
 struct Window {
     bytes: u64,
-    /// Data that is timed on its way to the quorum: where it ends, and since when.
+    /// The current commit latency sample: the end offset of the data and the start time.
     timed: Option<(u64, u64)>,
 }
 
@@ -61,7 +63,7 @@ impl Window {
         }
     }
 
-    /// So much is executed, and so much of it committed.
+    /// Adapts the window, given the executed and committed byte counts.
     fn learn(&mut self, executed: u64, committed: u64, now_ms: u64) {
         match self.timed {
             None if executed > committed => self.timed = Some((executed, now_ms)),
@@ -80,14 +82,15 @@ impl Window {
 }
 
 impl Import {
-    /// Whether no more is to be executed before more is committed.
+    /// Whether the window is full, so that execution must wait for a commit.
     fn is_ahead(&self) -> bool {
         self.executed - self.reported >= self.window.bytes
     }
 }
 
 impl ExecMigrations {
-    /// Makes a connection a job's link, if slots may come.
+    /// Turns a connection into a job's import link. Returns `false` if this node cannot import
+    /// slots now.
     pub(crate) fn begin_import(
         &mut self,
         core: &mut Core,
@@ -119,7 +122,7 @@ impl ExecMigrations {
         true
     }
 
-    /// Executes no more data of a job.
+    /// Stops executing a job's data.
     pub(crate) fn end_import_data(&mut self, job: JobId) {
         let imports = self.imports.values_mut();
         for import in imports.filter(|import| import.job == job) {
@@ -129,8 +132,9 @@ impl ExecMigrations {
 
     /// Sends a message to a job's source.
     ///
-    /// The source and its replicas delete the keys as soon as the slots are claimed here. Where no
-    /// log has them, a replica is to have them before the source lets writes wait for that.
+    /// The source and its replicas delete the keys as soon as this node claims the slots. Without a
+    /// log, the pause request that leads to the claim is therefore deferred until a replica has the
+    /// keys.
     pub(crate) fn send_on_import(
         &mut self,
         core: &mut Core,
@@ -154,7 +158,7 @@ impl ExecMigrations {
         append_message(core, conn, message);
     }
 
-    /// Sends what has waited for replicas.
+    /// Sends the deferred pause requests that are due.
     fn ask_for_pauses(&mut self, core: &mut Core, followers: &Followers) {
         let now_ms = core.now.mono_ms();
         let may_ask = |import: &Import| {
@@ -189,7 +193,7 @@ impl ExecMigrations {
         true
     }
 
-    /// A connection has gone. Returns whether it was a job's link.
+    /// Handles a closed connection. Returns whether it was an import link.
     pub(crate) fn forget_link(&mut self, conn: ConnId) -> bool {
         let Some(import) = self.imports.remove(&conn) else {
             return false;
@@ -198,7 +202,7 @@ impl ExecMigrations {
         true
     }
 
-    /// Whether a job's link has to wait, since much of its data is not committed yet.
+    /// Returns whether an import link must wait because too much of its data is uncommitted.
     pub(crate) fn holds_import(&mut self, core: &Core, conn: ConnId) -> bool {
         if !core.shard.gated {
             return false;
@@ -210,7 +214,7 @@ impl ExecMigrations {
         })
     }
 
-    /// Takes a command on a job's link. Returns the job if the command is data to be executed.
+    /// Handles a command from an import link. Returns the job if the command is data to execute.
     pub(crate) fn data_of(
         &mut self,
         core: &mut Core,
@@ -218,8 +222,8 @@ impl ExecMigrations {
         argv: &[&[u8]],
     ) -> Option<JobId> {
         if core.shard.leadership.role() == ShardRole::Replica {
-            // It has waited until the leadership was over. Nobody would log it, and the link is about
-            // to be closed.
+            // The command was delayed until after the leadership ended. It could not be logged, and
+            // the link is about to be closed.
             return None;
         }
         let Some(import) = self.imports.get_mut(&conn) else {
@@ -229,7 +233,7 @@ impl ExecMigrations {
         let job = import.job;
         if let Some(message) = message(argv) {
             let executed = import.executed;
-            // Where a log decides, a proposal says so.
+            // With a log, the proposal of a slot record closes the import instead.
             if matches!(message, LinkMessage::Paused(..)) && core.shard.journal.slots().is_none() {
                 import.closed = true;
                 self.plain.complete(job);
@@ -240,8 +244,8 @@ impl ExecMigrations {
         (!import.closed).then_some(job)
     }
 
-    /// Executes a command of a link's data. `told`: in which form the effects have many keys.
-    /// `has_slots`: this shard has some already.
+    /// Executes a data command from an import link. `told` is the form in which chunks of keys are
+    /// propagated as effects. `has_slots` says whether this shard already owns slots.
     pub(crate) fn import_data(
         &mut self,
         core: &mut Core,
@@ -256,7 +260,7 @@ impl ExecMigrations {
         result
     }
 
-    /// A command of a link's data was executed, or has failed.
+    /// Records the result of a data command from an import link.
     pub(crate) fn note_imported(
         &mut self,
         core: &mut Core,
@@ -322,8 +326,9 @@ impl ExecMigrations {
         }
     }
 
-    /// The turn's effects are journaled, or wait for those of the next one: notes how far each
-    /// link's data is committed, and tells it.
+    /// Updates how much of each link's data is committed and reports it to the control thread.
+    /// Called at the end of a turn, whose effects are either journaled or batched with the next
+    /// turn's.
     pub(crate) fn migrate_end_turn(&mut self, core: &mut Core, followers: &Followers) {
         if self.imports.is_empty() {
             return;
@@ -350,14 +355,14 @@ impl ExecMigrations {
             }
             let (executed, committed) = (import.executed, import.reported);
             import.window.learn(executed, committed, now_ms);
-            // The job would end if nothing were heard of it for long.
+            // Also report without progress while data arrives, or the job would time out.
             let seen_ms = core
                 .conns
                 .get(*conn)
                 .map_or(0, |c| c.activity.last_seen_ms());
             let is_coming = import.waits || seen_ms > import.told_ms;
             if import.waits && !import.is_ahead() {
-                // Tried again once. It may have to wait for something else now.
+                // Retry the link once. It may now have to wait for something else.
                 import.waits = false;
                 goes_on = true;
             }

@@ -1,10 +1,11 @@
-//! What the executor does for slot migrations.
+//! The executor's part in slot migrations.
 //!
-//! - [`exec`]: streams, pauses, proposals. [`imports`]: links on which slots come in.
-//! - [`plain`]: slots that come to a node without a log.
-//! - [`stream`]: the data of a job on its way out.
-//! - [`held`]: keys of slots that were given to others, or that are in doubt.
-//! - [`command`] has `MIGRATE`.
+//! - [`exec`]: outgoing streams, write pauses and proposals.
+//! - [`imports`]: incoming links.
+//! - [`plain`]: imports on a node without a replicated log.
+//! - [`stream`]: the format of a job's data stream.
+//! - [`held`]: hidden keys of slots that were given away or are in doubt.
+//! - [`command`]: `MIGRATE`.
 
 pub mod command;
 pub mod exec;

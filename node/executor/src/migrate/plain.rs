@@ -1,9 +1,9 @@
-//! Slots that come to a node without a log (`durability async`), as in Valkey.
+//! Slot imports on a node without a replicated log (`durability async`), which work as in Valkey.
 //!
-//! Clients do not see the keys of a slot before it is this shard's. Replicas and the append-only file learn
-//! from notices in the stream ([`ImportNotice`]) between which effects a slot is hidden, RDB files have a
-//! record of it. So whoever takes this node's place knows which keys nobody has acknowledged, and deletes
-//! them.
+//! A slot's keys are hidden from clients until this shard owns the slot. Notices in the replication
+//! stream ([`ImportNotice`]) tell replicas and the append-only file when a slot is hidden, and RDB
+//! files have an equivalent record. A node that takes over therefore knows which keys belong to an
+//! unfinished import, and deletes them.
 
 use super::exec::{ExecEvent, ExecMigrations};
 use crate::core::Core;
@@ -12,38 +12,39 @@ use holdfast_ids::{JobId, SlotRanges};
 use holdfast_slot_migration::ImportNotice;
 use std::collections::BTreeMap;
 
-/// Slots that come in: here, or at this node's primary.
+/// Imports in progress on this node or on its primary.
 #[derive(Debug, Default)]
 pub(crate) struct PlainImports(BTreeMap<JobId, Import>);
 
 #[derive(Debug)]
 struct Import {
     slots: SlotRanges,
-    /// The slots before this one have been emptied.
+    /// Cleanup cursor: the slots below this one have been emptied.
     emptied: u16,
-    /// All data have come here. The source may give the slots away at any moment, and has no other copy then.
+    /// Whether all data has arrived. The source may then hand off the slots at any moment and
+    /// delete its copy.
     is_complete: bool,
 }
 
 impl PlainImports {
-    /// The jobs and their slots.
+    /// Iterates over the jobs and their slots.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (JobId, &SlotRanges)> {
         self.0.iter().map(|(job, it)| (*job, &it.slots))
     }
 
-    /// The last of a job's data has come.
+    /// Records that all of a job's data has arrived.
     pub(super) fn complete(&mut self, job: JobId) {
         if let Some(import) = self.0.get_mut(&job) {
             import.is_complete = true;
         }
     }
 
-    /// Whether keys are here that may be the only copies soon.
+    /// Whether any import is complete, so that its keys may soon be the only copies.
     pub(super) fn has_complete(&self) -> bool {
         self.0.values().any(|import| import.is_complete)
     }
 
-    /// Whether a job brings the slot in.
+    /// Whether any job is importing `slot`.
     pub(crate) fn contains(&self, slot: u16) -> bool {
         self.0.values().any(|import| import.slots.contains(slot))
     }
@@ -53,31 +54,31 @@ impl PlainImports {
     }
 }
 
-/// How far the keys of a job are deleted.
+/// Progress in deleting the keys of a failed import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dropping {
     More,
-    /// Nothing may be written just now.
+    /// Writes are not possible at the moment.
     Later,
-    /// All are gone, and the replicas know it.
+    /// All keys are deleted, and the replicas have been notified.
     Done,
-    /// This node has a primary, which says what becomes of them.
+    /// This node is a replica, so its primary decides what happens to the keys.
     NotOurs,
 }
 
 impl ExecMigrations {
-    /// Whether writes wait since their slots are about to be another node's, and no log decides that.
+    /// Whether writes are paused for a hand-off on a node without a log.
     pub(crate) fn pauses_plainly(&self, core: &Core) -> bool {
         moves_plainly(core) && self.is_paused_for_jobs()
     }
 
-    /// Whether slots may change their owner at any moment, away from this node or to it. A replica
-    /// that takes over just then would claim the former, and delete the keys of the latter.
+    /// Whether slots may change owner at any moment, from or to this node. A replica that took over
+    /// now would claim the exported slots and delete the keys of the imported ones.
     pub(crate) fn awaits_claim(&self, core: &Core) -> bool {
         self.pauses_plainly(core) || moves_plainly(core) && self.plain.has_complete()
     }
 
-    /// Imports under way, as somebody would be told of them.
+    /// Returns the imports in progress as notices.
     pub(crate) fn known_imports(&self) -> Vec<ImportNotice> {
         let known = self.plain.iter();
         known
@@ -89,7 +90,7 @@ impl ExecMigrations {
             .collect()
     }
 
-    /// Hides the slots of a job no longer. Returns whether they were hidden.
+    /// Unhides the slots of a job. Returns whether they were hidden.
     pub(crate) fn show_import(&mut self, core: &mut Core, job: JobId) -> bool {
         let was_hidden = self.plain.0.remove(&job).is_some();
         if was_hidden {
@@ -98,7 +99,7 @@ impl ExecMigrations {
         was_hidden
     }
 
-    /// The next slot of a failed job that has keys to be deleted.
+    /// Returns the next slot of a failed job that has keys to delete.
     pub(crate) fn next_to_drop(&mut self, core: &Core, job: JobId) -> Option<u16> {
         let routing = core.shard.routing.clone();
         let is_ours = |slot: u16| {
@@ -107,7 +108,7 @@ impl ExecMigrations {
         };
         let import = self.plain.0.get_mut(&job)?;
         let has_keys = |slot: &u16| core.engine.slot_count(*slot) > 0 && !is_ours(*slot);
-        // Nobody will claim them: databases may be emptied again.
+        // The slots will never be claimed, so flushing is allowed again.
         import.is_complete = false;
         let from = import.emptied;
         let next = import
@@ -118,9 +119,9 @@ impl ExecMigrations {
         next
     }
 
-    /// A `CLUSTER SYNCSLOTS` of this node's primary, or of a file.
+    /// Handles a `CLUSTER SYNCSLOTS` notice from this node's primary or from a file.
     pub(crate) fn on_import_notice(&mut self, core: &mut Core, argv: &[&[u8]]) {
-        // Where a log decides, it also says which slots are hidden.
+        // In a durable shard the log determines which slots are hidden.
         if core.settings.mode != NodeMode::Cluster {
             return;
         }
@@ -137,7 +138,7 @@ impl ExecMigrations {
         self.tell(ExecEvent::Notice(notice));
     }
 
-    /// A file says that slots were coming in when it was written.
+    /// Handles an RDB record of an import that was in progress when the file was written.
     pub(crate) fn on_import_in_file(&mut self, core: &mut Core, job: &[u8], ranges: &[(u16, u16)]) {
         let (Some(job), Ok(slots)) = (JobId::parse(job), SlotRanges::new(ranges)) else {
             return;
@@ -151,7 +152,7 @@ impl ExecMigrations {
         self.tell(ExecEvent::Notice(notice));
     }
 
-    /// The data are about to be replaced by the primary's.
+    /// Drops all imports before a full sync replaces the data.
     pub(crate) fn forget_imports(&mut self, core: &mut Core) {
         if !self.plain.0.is_empty() {
             self.plain.0.clear();
@@ -160,7 +161,7 @@ impl ExecMigrations {
         self.tell(ExecEvent::Resynced);
     }
 
-    /// The keys are in another engine from now on.
+    /// Hides the importing slots again after the engine has been replaced.
     pub(crate) fn hide_imports_again(&self, core: &mut Core) {
         if !self.plain.0.is_empty() {
             self.show_hidden(core);
@@ -183,7 +184,8 @@ impl ExecMigrations {
     }
 }
 
-/// Whether this node, as a primary without a log, may give slots away and take some.
+/// Returns whether this node is a cluster primary without a log, and so migrates slots as Valkey
+/// does.
 pub(crate) fn moves_plainly(core: &Core) -> bool {
     core.shard.routing.is_some()
         && !core.settings.mode.is_durable()

@@ -1,25 +1,27 @@
-//! The data of a job on its way out: the snapshot's keys and the effects since, in one order.
+//! The data stream of a migration job: the snapshot's keys and the subsequent effects, in a single
+//! order.
 //!
-//! Both come from the executor's thread: keys through [`KeySink`], which the engine calls at a snapshot's step or
-//! before a command reads or changes a key that is still due, and effects at the end of each turn. So whatever the
-//! stream says about a key begins with the key as it was, and an effect finds all keys that its command found.
+//! Both are written on the executor thread. Keys arrive through [`KeySink`], which the engine calls
+//! in a snapshot step, or before a command reads or changes a key that has not been sent yet.
+//! Effects are written at the end of each turn. A key's original value therefore precedes all
+//! effects on it, and each effect finds the same keys as its command did.
 //!
-//! The stream is commands: `SELECT`, keys, and effects as they are. Its position counts their bytes
-//! and nothing else, so that the target, adding up the commands that it has executed
-//! ([`command_len`]), arrives at the same figure.
+//! The stream consists of commands: `SELECT`, keys, and unchanged effects. Its position counts only
+//! their bytes, so the target arrives at the same number by summing the commands it has executed
+//! ([`command_len`]).
 //!
-//! Keys come in one of two forms:
+//! Keys are sent in one of two forms:
 //!
 //! ```text
-//! RESTORE key ttl payload REPLACE ABSTTL    one key: what every server reads
-//! LOADKEYS chunk                            many keys, for a target that says so
+//! RESTORE key ttl payload REPLACE ABSTTL    one key, understood by every server
+//! LOADKEYS chunk                            many keys, if the target announces support
 //! ```
 //!
-//! A chunk goes through the target's log as it is. All members put its keys in many at a time. An
-//! effect ends the chunk before it, so it finds the keys that came first.
+//! A chunk goes into the target's log unchanged, and all members load its keys in bulk. Writing an
+//! effect first ends the current chunk, so that the effect follows the earlier keys.
 //!
-//! A target that takes chunks also gets the definitions of each database that has some, behind the
-//! keys: `PING DEFINITIONS database piece...`. Versions without search pass over any `PING`.
+//! A target that accepts chunks also gets each database's definitions, after the keys:
+//! `PING DEFINITIONS database piece...`. Versions without search support ignore any `PING`.
 
 use super::exec::Flow;
 use crate::durable::modules;
@@ -36,7 +38,7 @@ use std::any::Any;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Bytes of a command in RESP.
+/// Returns the length of a command encoded in RESP.
 pub fn command_len(argv: &[&[u8]]) -> u64 {
     let number = |n: usize| format_i64(n as i64).as_bytes().len() as u64;
     let args: u64 = argv
@@ -46,26 +48,27 @@ pub fn command_len(argv: &[&[u8]]) -> u64 {
     3 + number(argv.len()) + args
 }
 
-/// A chunk of so many bytes is complete. With the key that makes it so it is mostly shorter than an
-/// argument for which a connection takes memory of its own.
+/// Size at which a chunk is ended. Including its last key, a chunk then usually stays below the
+/// size at which a connection allocates a separate buffer for an argument.
 const CHUNK_BYTES: usize = 24 * 1024;
 
 /// The form of the keys in a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyForm {
-    /// Each is a `RESTORE`.
+    /// One `RESTORE` per key.
     Single,
-    /// Many are one [`KEYS_EFFECT`].
+    /// One [`KEYS_EFFECT`] for many keys.
     Chunks,
 }
 
-/// What a target answers `ESTABLISH` if it reads [`KeyForm::Chunks`], as every one of this version
-/// does. Others say `OK`. A source takes any status for that, a Valkey, too.
+/// The reply to `ESTABLISH` of a target that accepts [`KeyForm::Chunks`], as this version always
+/// does. Other targets reply `OK`. Sources, including Valkey, treat any status reply as success.
 pub const TAKES_CHUNKS: &str = "OK LOADKEYS";
 
 const OFFER: [&[u8]; 2] = [b"PING", b"DEFINITIONS"];
 
-/// The database and the [offer](holdfast_engine::fanout::Spread::offer) that a command of a stream carries.
+/// Extracts the database and the [offer](holdfast_engine::fanout::Spread::offer) from a
+/// `PING DEFINITIONS` command.
 pub(crate) fn offer_in(argv: &[&[u8]]) -> Option<Offer> {
     let (db, pieces) = argv.strip_prefix(&OFFER)?.split_first()?;
     let db = u16::try_from(holdfast_resp::parse_i64(db)?).ok()?;
@@ -79,7 +82,7 @@ struct Inner {
     keys: u64,
     /// The database that the stream has selected.
     db: Option<u16>,
-    /// Keys that are not among the bytes yet, all of one database.
+    /// Keys not yet written to `bytes`. All belong to `chunk_db`.
     chunk: KeyChunk,
     chunk_db: u16,
 }
@@ -99,7 +102,8 @@ impl Inner {
         self.chunk.push(key, expire_at_ms, value);
         let len = self.chunk.len();
         if len - before >= CHUNK_BYTES {
-            // By itself: the target bounds the length of an argument (`proto-max-bulk-len`).
+            // A large key gets its own chunk, because the target limits argument length
+            // (`proto-max-bulk-len`).
             self.write_chunk(before);
         } else if len >= CHUNK_BYTES {
             self.end_chunk();
@@ -110,7 +114,7 @@ impl Inner {
         self.write_chunk(0);
     }
 
-    /// Writes the keys that have gathered. Those behind so many bytes are a chunk of their own.
+    /// Writes the buffered keys. Those after the first `first` bytes form a separate chunk.
     fn write_chunk(&mut self, first: usize) {
         let mut chunk = std::mem::take(&mut self.chunk);
         let (first, rest) = chunk.as_bytes().split_at(first);
@@ -135,7 +139,8 @@ impl Inner {
     }
 }
 
-/// A job's stream. Clones are the same stream; the lock is never contended, as only the executor's thread uses it.
+/// A job's data stream. Clones share the same stream. Only the executor thread uses it, so the lock
+/// is never contended.
 #[derive(Clone, Debug, Default)]
 pub struct Stream(Arc<Mutex<Inner>>);
 
@@ -144,49 +149,49 @@ impl Stream {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes what has gathered.
+    /// Takes the buffered bytes.
     pub fn take(&self) -> Vec<u8> {
         let mut inner = self.lock();
         inner.end_chunk();
         std::mem::take(&mut inner.bytes)
     }
 
-    /// Bytes put into the stream since it began.
+    /// Returns the total number of bytes written to the stream.
     pub fn position(&self) -> u64 {
         let mut inner = self.lock();
         inner.end_chunk();
         inner.position
     }
 
-    /// About the bytes that [`Stream::take`] would take.
+    /// Returns approximately how many bytes [`Stream::take`] would return.
     pub fn gathered(&self) -> usize {
         let inner = self.lock();
         inner.bytes.len() + inner.chunk.len()
     }
 
-    /// Keys of the snapshot put into the stream.
+    /// Returns the number of snapshot keys written to the stream.
     pub fn keys(&self) -> u64 {
         self.lock().keys
     }
 
-    /// Puts one effect into the stream.
+    /// Writes one effect to the stream.
     pub fn effect(&self, db: u16, argv: &[&[u8]]) {
         self.lock().put(db, argv);
     }
 
-    /// Puts the engine's definitions into the stream.
+    /// Writes the engine's definitions to the stream.
     pub(crate) fn definitions(&self, engine: &Engine) {
         for (db, offer) in SPREAD.iter().flat_map(|it| (it.offer)(engine)) {
             let db = format_i64(db.into());
             let mut argv = vec![OFFER[0], OFFER[1], db.as_bytes()];
-            // The target bounds the length of an argument (`proto-max-bulk-len`).
+            // Split the offer, because the target limits argument length (`proto-max-bulk-len`).
             argv.extend(offer.chunks(CHUNK_BYTES));
             self.effect(0, &argv);
         }
     }
 }
 
-/// Where the engine gives the keys of a job's snapshot.
+/// The snapshot sink that writes a job's keys to its stream.
 #[derive(Debug)]
 pub struct KeySink {
     stream: Stream,
@@ -196,7 +201,7 @@ pub struct KeySink {
 }
 
 impl KeySink {
-    /// A sink into the stream. `flow` says how much of the stream is on its way.
+    /// Creates a sink for `stream`. `flow` tracks how much of the stream is in flight.
     pub fn new(stream: Stream, form: KeyForm, flow: Arc<Flow>) -> KeySink {
         KeySink {
             stream,
@@ -207,7 +212,7 @@ impl KeySink {
     }
 }
 
-/// Has `put` take the `RESTORE` of a key.
+/// Builds the `RESTORE` command for a key and passes it to `put`.
 fn restore(
     codec: &DumpCodec,
     (key, expire_at_ms, value): (&[u8], Option<u64>, ValueRef<'_>),
@@ -243,8 +248,8 @@ impl SnapshotSink for KeySink {
         true
     }
 
-    /// With what the target has not executed. Other snapshots give their keys to this one, too, and
-    /// they are faster than a link.
+    /// Includes the bytes that the target has not executed yet. This throttles other snapshots,
+    /// whose steps also feed this sink and are faster than a link.
     fn pending_bytes(&self) -> usize {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let underway = load(&self.flow.streamed).saturating_sub(load(&self.flow.executed));
@@ -260,21 +265,21 @@ impl SnapshotSink for KeySink {
     }
 }
 
-/// What was seen among a turn's effects beside those of slots.
+/// Effects seen in a turn that are not specific to a slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// A database, or all of them, was emptied.
+    /// Whether one or all databases were flushed.
     pub flushed: bool,
 }
 
-/// Gives each effect of a turn to the streams that cover its slot. `MULTI` and `EXEC` are left out: nobody sees the
-/// keys before all of them are adopted at once.
+/// Copies each effect of a turn to the streams that cover its slot. `MULTI` and `EXEC` are omitted,
+/// because the target hides the keys until it adopts all of them at once.
 pub fn tap(effects: &[u8], streams: &[(&SlotSet, &Stream)]) -> Seen {
     tap_from(&mut 0, effects, streams, Table::shared())
 }
 
-/// [`tap`] for effects that go on where earlier ones have selected `db`. Commands may have other
-/// names there, as `table` says. In the streams they have their own.
+/// Like [`tap`], for effects that continue with `db` selected. The effects may use renamed
+/// commands, which `table` resolves. The streams always get the original names.
 pub fn tap_from(
     db: &mut u16,
     effects: &[u8],
@@ -300,7 +305,7 @@ pub fn tap_from(
             continue;
         }
         if streams.is_empty() {
-            // Nobody needs the other words.
+            // Without streams only flushes matter, so the command name is enough.
             seen.flushed |= table.find_logged(&[name]).is_some_and(is_flush);
             continue;
         }
@@ -327,24 +332,24 @@ pub(crate) fn is_flush(entry: &Entry) -> bool {
     matches!(entry.spec.name, "flushall" | "flushdb")
 }
 
-/// What a target executes a stream with.
+/// The context in which a target executes a stream.
 pub struct Target<'a> {
-    /// Where the keys go.
+    /// The engine that receives the keys.
     pub engine: &'a mut Engine,
     pub rng: &'a mut Rng,
     pub fx: &'a mut Effects,
-    /// The time by the wall clock.
+    /// Wall-clock time.
     pub now_ms: u64,
-    /// Whether all who get the effects know values of modules' types.
+    /// Whether all consumers of the effects support values of module types.
     pub takes_modules: bool,
 }
 
 impl Target<'_> {
-    /// Puts in a chunk of keys. Others hear of them in this form, or need not if it is `None`.
+    /// Loads a chunk of keys and propagates them in the form `told`, or not at all if it is `None`.
     ///
     /// # Errors
-    /// It is malformed, has keys of other slots than the job's, or a value that cannot be taken yet.
-    /// Nothing was put in.
+    /// Fails without loading anything if the chunk is malformed, has keys outside the job's slots,
+    /// or has a value that is not supported yet.
     pub fn load(
         &mut self,
         db: u16,
@@ -378,10 +383,10 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Executes any other command of a stream, but for `SELECT`.
+    /// Executes a stream command other than `SELECT`, a chunk or definitions.
     ///
     /// # Errors
-    /// It failed, or it is not about the slots of the job.
+    /// Fails if the command fails or is not a write to the job's slots.
     pub fn execute(&mut self, db: u16, slots: &SlotSet, argv: &[&[u8]]) -> Result<(), String> {
         let name = argv.first().copied().unwrap_or_default();
         let shown = || String::from_utf8_lossy(name);
@@ -391,7 +396,8 @@ impl Target<'_> {
         if !self.takes_modules && modules::brings_any(spec, argv) {
             return Err(modules::NOT_YET.into());
         }
-        // It would be made. But nobody can select it here, and no file with it can be loaded.
+        // Refuse a database beyond `databases`. The engine would create it, but no client could
+        // select it, and a file containing it could not be loaded.
         let databases = i64::from(self.engine.config().databases.max(1));
         let mut is_there = true;
         if let Some(find) = spec.databases {
@@ -400,12 +406,12 @@ impl Target<'_> {
         if !is_there {
             return Err("no such database".into());
         }
-        // `PFCOUNT` keeps its estimate with the key.
+        // Accept `MAY_REPLICATE` too, because `PFCOUNT` caches its estimate in the key.
         let changes = Flags::WRITE.and(Flags::MAY_REPLICATE);
         let mut is_outside = !spec.flags.has_any(changes);
         let mut keys = 0;
-        // Arguments that fit no rule are refused by the command itself, but for those of `PFMERGE`
-        // without sources.
+        // The error can be ignored: the command itself refuses arguments that match no key spec,
+        // except for `PFMERGE` without sources, which is valid.
         let _ = spec.each_key(argv, &mut |i, _| {
             keys += 1;
             is_outside |= argv.get(i).is_none_or(|key| !slots.contains(key_slot(key)));
@@ -416,11 +422,11 @@ impl Target<'_> {
         self.run(command, db, argv)
     }
 
-    /// Takes the definitions of a database, unless this shard cannot have any there. `has_slots`: it
-    /// has some slots already.
+    /// Applies the definitions of a database, unless this shard cannot have any in that database.
+    /// `has_slots` says whether the shard already owns slots.
     ///
     /// # Errors
-    /// They are malformed.
+    /// Fails if the definitions are malformed.
     pub fn define(&mut self, (db, offer): Offer, has_slots: bool) -> Result<(), String> {
         let can_have = self.takes_modules && db < self.engine.config().databases;
         match SPREAD.first().filter(|_| can_have) {
@@ -431,7 +437,7 @@ impl Target<'_> {
 
     fn run(&mut self, command: &'static Command, db: u16, argv: &[&[u8]]) -> Result<(), String> {
         let mut reply = Vec::new();
-        // Whether a key has expired is the source's to say.
+        // Execute as a foreign command, because the source decides whether a key has expired.
         let foreign = Foreign {
             argv,
             db,
@@ -546,7 +552,7 @@ mod tests {
         "KEEPTTL",
     ];
 
-    /// Commands for which random words rarely make sense.
+    /// Returns a valid form of a command that random arguments would rarely produce.
     fn sensible(rng: &mut Rng) -> String {
         let mut key = |kind| format!("{{t}}{kind}{}", rng.below(12));
         let (a, b, c) = (key('z'), key('z'), key('z'));
@@ -613,8 +619,9 @@ mod tests {
         argv
     }
 
-    /// How far the stream's group is, of which a digest says nothing: entries that are pending, and
-    /// the last one read. Not its consumers: one that has never got an entry is not propagated.
+    /// Returns the consumer group's pending entry count and last delivered ID, which digests do not
+    /// cover. Consumers are left out, because a consumer that never received an entry is not
+    /// propagated.
     fn progress_of_group(engine: &mut Engine) -> Option<String> {
         let command = Engine::command(b"xinfo")?;
         let mut reply = Vec::new();
@@ -636,7 +643,8 @@ mod tests {
         text.split_once("pending").map(|(_, rest)| rest.to_owned())
     }
 
-    /// Effects come between the keys. Commands read keys that have not been sent yet.
+    /// Effects are interleaved with the snapshot's keys, and commands read keys that have not been
+    /// sent yet.
     #[test]
     fn the_target_has_the_same_keys_whatever_is_executed_meanwhile() {
         let forms = [
@@ -659,7 +667,7 @@ mod tests {
                 }
                 let command = Engine::command(&name).expect("a command of the engine");
                 let spec = &command.resolve(&argv).spec;
-                // Others are refused before they come here.
+                // A real node refuses cross-slot commands before they reach the engine.
                 let mut at_home = true;
                 let found = spec.each_key(&argv, &mut |i, _| {
                     at_home &= argv.get(i).is_some_and(|key| key.starts_with(b"{t}"));
@@ -736,7 +744,7 @@ mod tests {
         }
     }
 
-    /// So it finds the keys that came before it.
+    /// Ending the chunk orders the effect after the keys that preceded it.
     #[test]
     fn an_effect_ends_a_chunk_and_so_does_another_database() {
         let stream = Stream::default();
@@ -797,7 +805,8 @@ mod tests {
         assert_eq!((it.engine.dbsize(0), it.fx.len()), (0, 0));
     }
 
-    /// What a target refuses ends the migration.
+    /// Any refused command aborts the migration, so a target must accept every valid client
+    /// command.
     #[test]
     fn a_target_refuses_databases_that_it_lacks_and_nothing_that_clients_may_say() {
         let mut it = node(1);
@@ -827,7 +836,7 @@ mod tests {
         assert_eq!(it.engine.dbsize(16), 0);
     }
 
-    /// Without a log the stream goes on from turn to turn.
+    /// Without a log, the selected database carries over from one turn to the next.
     #[test]
     fn effects_are_in_the_database_that_an_earlier_turn_has_selected() {
         let slots = SlotSet::from_iter([key_slot(b"foo")]);
@@ -848,7 +857,7 @@ mod tests {
         assert_eq!(text.collect::<Vec<_>>(), expect);
     }
 
-    /// The other side may have other names for them, or none.
+    /// The target may have renamed or disabled the commands differently.
     #[test]
     fn renamed_commands_are_sent_by_their_own_names() {
         let renames = [
@@ -865,7 +874,7 @@ mod tests {
             &["bump", "foo"][..],
             &["readers", "CREATE", "{foo}x", "g", "0", "MKSTREAM"],
             &["bump", "bar"],
-            // What this node does by itself.
+            // A command that the node generates itself.
             &["UNLINK", "foo"],
         ] {
             write::command(&mut effects, argv);

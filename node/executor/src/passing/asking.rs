@@ -1,7 +1,8 @@
-//! Questions of a [fan-out](holdfast_engine::fanout) on their way to other nodes, and to this one.
+//! Sends the questions (per-shard subrequests) of a [fan-out](holdfast_engine::fanout) to other
+//! nodes and to this one.
 //!
-//! Each is a session with one command, for which the other node has a [guest](super::guests). They
-//! have links of their own, which every node of a cluster takes.
+//! Each question is a session with a single command, which the other node runs as a [forwarded
+//! client](super::guests). Questions use their own links, which every cluster node accepts.
 
 use super::frames::{self, Choices, Frame, Kind};
 use super::lines::{Passing, Port};
@@ -13,27 +14,27 @@ use holdfast_resp::skip::Skip;
 use holdfast_resp::write;
 use std::collections::BTreeMap;
 
-/// The link over which this node asks itself.
+/// The loopback link over which this node sends questions to itself.
 pub(super) const OWN: u64 = u64::MAX;
-/// After so long a link is made again that was lost, or could not be made.
+/// Delay before redialling a link that was lost or failed to connect.
 const REDIAL_MS: u64 = 50;
-/// The same if the node has refused it.
+/// Delay before redialling a node that refused the link.
 const REFUSED_MS: u64 = 1000;
 
-/// The answers to all fan-outs that are under way may take so much.
+/// Limit on the total size of the answers to all running fan-outs.
 const GATHERED_BYTES_MAX: usize = 1 << 30;
 
 const TOO_MUCH: &[u8] = b"-OOM The answers of the shards take more than 1 GiB at this node\r\n";
 const UNREACHABLE: &str = "cannot be reached";
 const REFUSES: &str = "does not let this node in: see 'primaryauth', or it is of an older version";
 
-/// How a node is reached.
+/// The state of the link to a node.
 #[derive(Debug)]
 enum Line {
-    /// With what is to be sent once the link is there.
+    /// Connecting, with the data to send once the link is open.
     Dialling(u64, Vec<u8>),
     Open(u64),
-    /// Not until this time, for this reason.
+    /// Not dialled again until the given time, for the given reason.
     Barred(u64, &'static str),
 }
 
@@ -46,7 +47,7 @@ impl Line {
     }
 }
 
-/// Whose question it is: the number of a fan-out, and the position among its questions.
+/// Identifies a question: the number of its fan-out and its index within the fan-out.
 pub(crate) type Asker = (u64, usize);
 
 #[derive(Debug)]
@@ -55,11 +56,11 @@ struct Asked {
     asker: Asker,
     reply: Vec<u8>,
     skip: Skip,
-    /// So many bytes of the reply have been confirmed.
+    /// Number of reply bytes acknowledged to the sender.
     confirmed: usize,
 }
 
-/// How many bytes of answers the fan-outs hold.
+/// Memory accounting for the answers that fan-outs hold.
 #[derive(Debug, Default)]
 struct Gathered {
     by_fan_out: BTreeMap<u64, usize>,
@@ -67,7 +68,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    /// Counts more, if there is room.
+    /// Adds `bytes` to a fan-out's total. Returns `false` if that would exceed the limit.
     fn add(&mut self, fan_out: u64, bytes: usize) -> bool {
         let has_room = self.total + bytes <= GATHERED_BYTES_MAX;
         if has_room {
@@ -82,7 +83,7 @@ impl Gathered {
     }
 }
 
-/// See the module's description.
+/// The links, outstanding questions and received answers of all fan-outs.
 #[derive(Debug, Default)]
 pub(crate) struct Asking {
     gathered: Gathered,
@@ -94,7 +95,7 @@ pub(crate) struct Asking {
 }
 
 impl Asking {
-    /// What has come since the last call.
+    /// Takes the answers received since the last call.
     pub fn take_answers(&mut self) -> Vec<(Asker, Answer)> {
         std::mem::take(&mut self.answers)
     }
@@ -111,7 +112,7 @@ impl Asking {
 }
 
 impl Passing {
-    /// The link to a node. It is made if there is none.
+    /// Returns the link to a node, dialling it if necessary.
     fn asking_link(&mut self, to: NodeId, me: NodeId, now_ms: u64) -> Result<u64, &'static str> {
         if to == me {
             self.ports.entry(LinkId::Accepted(OWN)).or_default();
@@ -131,7 +132,8 @@ impl Passing {
         Ok(link)
     }
 
-    /// Sends a question with the end of the turn. `choices` are those of the client.
+    /// Queues a question to be sent at the end of the turn. `choices` are the client's session
+    /// settings.
     pub(crate) fn ask(
         &mut self,
         asker: Asker,
@@ -171,7 +173,7 @@ impl Passing {
         Ok(session)
     }
 
-    /// A fan-out no longer waits for the answers to these questions, nor holds earlier ones.
+    /// Cancels a fan-out's outstanding questions and releases the memory accounted to its answers.
     pub(crate) fn give_up(&mut self, fan_out: u64, sessions: impl Iterator<Item = Session>) {
         sessions.for_each(|it| drop(self.end_question(it)));
         self.asking.gathered.release(fan_out);
@@ -191,7 +193,7 @@ impl Passing {
         Some(asked)
     }
 
-    /// A link for questions is there.
+    /// Handles a question link that has opened.
     pub(crate) fn open_asking(&mut self, link: LinkId) {
         let node = self.asking.node_of(link);
         let Some(line) = node.and_then(|node| self.asking.lines.get_mut(&node)) else {
@@ -204,7 +206,7 @@ impl Passing {
         }
     }
 
-    /// A link is gone. If it was one for questions, none of them is answered.
+    /// Handles a lost link. If it was a question link, its outstanding questions fail.
     pub(crate) fn lose_asking(&mut self, link: LinkId, has_refused: bool, now_ms: u64) {
         let Some(node) = self.asking.node_of(link) else {
             return;
@@ -219,7 +221,7 @@ impl Passing {
         (asking.answers).extend(lost.map(|(_, it)| (it.asker, Answer::Lost(why))));
     }
 
-    /// Closes the links to nodes that are gone, or have failed.
+    /// Closes the links to nodes that were removed or have failed.
     pub(crate) fn stop_asking(&mut self, is_gone: impl Fn(&NodeId) -> bool, now_ms: u64) {
         let gone = self.asking.lines.iter().filter(|(node, _)| is_gone(node));
         let links: Vec<u64> = gone.filter_map(|(_, line)| line.link()).collect();
@@ -230,7 +232,7 @@ impl Passing {
         self.asking.lines.retain(|node, _| !is_gone(node));
     }
 
-    /// A node says something of a question.
+    /// Handles a frame received in response to a question.
     pub(crate) fn on_asked_answer(&mut self, link: LinkId, frame: &Frame, rest: &[u8]) {
         let asked = self.asking.asked.get_mut(&frame.session);
         let Some(asked) = asked.filter(|it| LinkId::Dialled(it.link) == link) else {

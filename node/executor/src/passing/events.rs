@@ -1,5 +1,7 @@
-//! Keyspace events for subscribers at other nodes of a durable server. The primary sends them over the links, to nodes that have asked
-//! for them. So they take no room from published messages, which go over the bus.
+//! Keyspace events for subscribers on other nodes of a durable server.
+//!
+//! The primary sends events over the forwarding links to the nodes that requested them. They
+//! therefore do not compete with published messages, which use the cluster bus.
 
 use super::frames;
 use super::frames::{Kind, NO_CLIENT};
@@ -7,12 +9,13 @@ use super::lines::{Dropped, LINK_BYTES_MAX, Passing, Port};
 use crate::connection::guest::LinkId;
 use crate::core::Core;
 
-/// With so much in flight over a link its events are dropped. Clients' commands and replies need the rest.
+/// Events are dropped when a link has this many bytes in flight. The remaining capacity is for
+/// client commands and replies.
 const IN_FLIGHT_MAX: u64 = LINK_BYTES_MAX / 2;
-/// The log says at most this often that events were dropped.
+/// Minimum interval between warnings about dropped events.
 const WARN_MS: u64 = 60_000;
 
-/// An event, as it is sent.
+/// A keyspace event in wire format.
 #[derive(Debug)]
 pub(crate) struct Event(Vec<u8>);
 
@@ -27,18 +30,18 @@ impl Event {
     }
 }
 
-/// Whether the other end of a link has asked for events.
+/// Whether the other end of a link has requested events.
 fn is_wanted((link, port): (&LinkId, &Port)) -> bool {
     port.has_asked && matches!(link, LinkId::Accepted(_))
 }
 
 impl Passing {
-    /// Whether another node has asked for events.
+    /// Whether any other node has requested events.
     pub fn sends_events(&self) -> bool {
         self.ports.iter().any(is_wanted)
     }
 
-    /// Sends an event to all nodes that have asked for them.
+    /// Sends an event to all nodes that have requested events.
     pub fn send_event(&mut self, event: &Event, now_ms: u64) {
         let mut is_dropped = false;
         for (link, port) in &mut self.ports {
@@ -58,7 +61,7 @@ impl Passing {
         }
     }
 
-    /// There is no room for an event.
+    /// Counts an event that was dropped for lack of capacity, and logs a rate-limited warning.
     pub fn drop_event(&mut self, now_ms: u64) {
         let dropped = &mut self.dropped;
         dropped.count += 1;
@@ -74,7 +77,7 @@ impl Passing {
         }
     }
 
-    /// Has the core know whether other nodes want events.
+    /// Records in the core whether other nodes want events.
     pub(super) fn note_interest(&self, core: &mut Core) {
         core.interest.remote_subscribers = self.sends_events();
     }

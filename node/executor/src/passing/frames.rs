@@ -1,10 +1,12 @@
-//! What two nodes say to each other over a link that carries clients' commands.
+//! The wire format of the links that carry forwarded commands.
 //!
 //! ```text
-//! length of the rest and kind (8 bytes) | session (8 bytes) | the rest
+//! payload length and kind (8 bytes) | session (8 bytes) | payload
 //! ```
-//! Numbers are little endian. A frame of an unknown kind is skipped, and so is what stands behind the known fields: a later version
-//! can say more.
+//!
+//! Numbers are little-endian. Frames of unknown kind and bytes after the known fields are skipped,
+//! so later versions can extend the protocol. "Up" is from the dialling node to the accepting node,
+//! and "down" is the reverse.
 
 use crate::connection::DurabilityChoice;
 use crate::connection::guest::{End, Session};
@@ -13,59 +15,64 @@ use holdfast_resp::Proto;
 use std::ops::Range;
 
 const HEAD: usize = 16;
-/// Where the kind stands in the first number.
+/// Bit offset of the kind in the first header field.
 const KIND_SHIFT: u32 = 56;
-/// A single frame is no longer: commands and replies are cut into several.
+/// Maximum payload of a frame that carries commands or replies. Longer data is split into several
+/// frames.
 pub const PIECE_BYTES: usize = 1 << 20;
-/// The session of frames that concern no client.
+/// The session number of frames that belong to no client.
 pub const NO_CLIENT: Session = Session(0);
-/// A longer one is no frame of this protocol. Transactions are sent in one.
+/// Maximum valid payload length. It is large because a transaction is sent in a single frame.
 const REST_BYTES_MAX: u64 = 1 << 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// Up: a client begins, or what it has chosen is something else. The rest is a [`Choices`].
+    /// Up: opens a session or changes its settings. The payload is a [`Choices`].
     Open = 1,
-    /// Up: bytes of commands as clients send them, cut anywhere.
+    /// Up: commands in RESP, split at arbitrary points.
     Commands = 2,
-    /// Up: the commands of a transaction, `EXEC` being the last.
+    /// Up: the commands of a transaction, ending with `EXEC`.
     Transaction = 3,
-    /// Up: the client sends nothing more.
+    /// Up: the client has closed its sending side.
     InputOver = 4,
-    /// Up: it is to wait no longer. The rest: 1 if it is told an error.
+    /// Up: unblocks the client. The payload is 1 if it gets an error reply.
     Unblock = 5,
-    /// Up: the client is gone, or begins anew.
+    /// Up: closes the session, because the client has disconnected or starts a new one.
     Close = 6,
-    /// Up: so many bytes of replies have reached it.
+    /// Up: flow control. The payload is the number of reply bytes delivered to the client.
     Room = 7,
-    /// Down: bytes of replies.
+    /// Down: reply bytes.
     Replies = 8,
-    /// Down: this node does nothing more for the client. The rest is an [`End`]. Commands that are not answered never will be.
+    /// Down: the sender has ended the session. The payload is an [`End`]. Unanswered commands will
+    /// never be answered.
     Ended = 9,
-    /// Down: the connection to the client is to be closed, behind the replies so far.
+    /// Down: close the client's connection after the replies sent so far.
     Closed = 10,
-    /// Up, about no client: 1 if keyspace events are wanted, 0 if not.
+    /// Up, no session: 1 if keyspace events are wanted, otherwise 0.
     WantEvents = 11,
-    /// Down, about no client: a keyspace event. Length of the channel's name (4 bytes), the name, and the message.
+    /// Down, no session: a keyspace event. The payload is the channel name's length (4 bytes), the
+    /// name, and the message.
     Event = 12,
-    /// Both directions: the sender shares its [scripts](super::scripts). All of them follow.
+    /// Both directions: the sender shares its [scripts](super::scripts). Its whole cache follows.
     ShareScripts = 13,
     /// Both directions: one script.
     Script = 14,
     /// Down: `SCRIPT FLUSH` was executed.
     FlushScripts = 15,
-    /// Up: this is a [peer link](super::peers). 1 if `MONITOR` lines are wanted. Down: confirmed.
+    /// Up: marks a [peer link](super::peers), with payload 1 if `MONITOR` lines are wanted. Down:
+    /// the confirmation.
     Watch = 16,
     /// Down: the number of [subscribers](super::subscribers) of one channel or pattern.
     Subscribers = 17,
-    /// Down: the primary's lines of `INFO keyspace`.
+    /// Down: the primary's `INFO keyspace` lines.
     Keyspace = 18,
     /// Down: one line of `MONITOR`.
     Monitored = 19,
-    /// Up: a [request](super::gather) about the node's clients. The session is its number.
+    /// Up: a [request](super::gather) about the node's clients. The session field is the request
+    /// number.
     Request = 20,
-    /// Down: the response.
+    /// Down: the response to a request.
     Response = 21,
 }
 
@@ -99,7 +106,7 @@ impl Kind {
     }
 }
 
-/// Appends a frame whose rest `write` appends.
+/// Appends a frame whose payload is written by `write`.
 pub fn put(out: &mut Vec<u8>, kind: Kind, session: Session, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; 8]);
@@ -110,43 +117,43 @@ pub fn put(out: &mut Vec<u8>, kind: Kind, session: Session, write: impl FnOnce(&
     out[start..start + 8].copy_from_slice(&head.to_le_bytes());
 }
 
-/// Appends a frame with a number, or without anything.
+/// Appends a frame whose payload is a number. Frames without a value use 0.
 pub fn put_number(out: &mut Vec<u8>, kind: Kind, session: Session, number: u64) {
     put(out, kind, session, |out| {
         out.extend_from_slice(&number.to_le_bytes());
     });
 }
 
-/// Appends bytes of a stream, in as many frames as they need.
+/// Appends a byte stream, split into as many frames as needed.
 pub fn put_stream(out: &mut Vec<u8>, kind: Kind, session: Session, bytes: &[u8]) {
     for piece in bytes.chunks(PIECE_BYTES) {
         put(out, kind, session, |out| out.extend_from_slice(piece));
     }
 }
 
-/// The number that is the rest of a frame. 0 if there is none.
+/// Decodes a numeric payload. Returns 0 if the payload is too short.
 pub fn number(rest: &[u8]) -> u64 {
     rest.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// The other node does not keep to the protocol.
+/// The other node violated the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invalid;
 
-/// A frame among the bytes that have come.
+/// A frame located in a receive buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// `None`: one that this version does not know.
+    /// `None` if this version does not know the kind.
     pub kind: Option<Kind>,
     pub session: Session,
-    /// Where the rest lies.
+    /// The range of the payload in the buffer.
     pub rest: Range<usize>,
 }
 
-/// The frame that begins at `at`, if all of it is there.
+/// Returns the frame that starts at `at`, or `None` if it is incomplete.
 ///
 /// # Errors
-/// It is none.
+/// Fails if the payload length is invalid.
 pub fn next(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
     let Some((head, session)) = bytes.get(at..at + HEAD).map(|head| head.split_at(8)) else {
         return Ok(None);
@@ -166,11 +173,11 @@ pub fn next(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
     Ok((end <= bytes.len()).then_some(frame))
 }
 
-/// What an [`End`] says beside its numbers.
+/// Wire codes for how a session ended, used in an [`End`].
 const REFUSED: u64 = 1;
 const COMMITTED: u64 = 2;
 
-/// What a client has chosen, as far as its commands depend on it.
+/// The session settings of a client that affect how its commands execute.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Choices {
     pub db: u16,
@@ -179,26 +186,28 @@ pub struct Choices {
     pub no_touch: bool,
     pub wants_flat_search: bool,
     pub import_source: bool,
-    /// It has written before. A `WAIT` is about that, too.
+    /// Whether the client has written before, so that `WAIT` must cover those writes too.
     pub has_written: bool,
-    /// The last write was lost, or may have been. `WAIT` counts no copies of it.
+    /// Whether the last write was or may have been lost. If so, `WAIT` counts no replicas for it.
     pub has_lost: bool,
-    /// The session begins. Otherwise it has to be there, or all of this is too late.
+    /// Whether this opens the session. Otherwise the frame is ignored if the session has already
+    /// ended.
     pub is_new: bool,
-    /// Its user needs no password at its own node.
+    /// Whether the user needs no password on the client's own node.
     pub is_free: bool,
-    /// The slot of the next command is moving to the node that gets this, as after `ASKING`.
+    /// Whether the next command runs as if after `ASKING`, because its slot is migrating to the
+    /// receiver.
     pub is_asking: bool,
-    /// For how long the first command has waited elsewhere, in milliseconds.
+    /// Time that the first command has already been blocked elsewhere.
     pub waited_ms: u64,
     pub user: Box<[u8]>,
-    /// `CLIENT SETNAME`
+    /// The name set by `CLIENT SETNAME`.
     pub name: Box<[u8]>,
-    /// Where it comes from, as text. Empty for a Unix socket.
+    /// The client's address as text. Empty for a Unix socket.
     pub peer: Box<[u8]>,
-    /// If it is not empty, the command is a [part](holdfast_engine::fanout::Part) with this note.
+    /// If not empty, the command is a fan-out [part](holdfast_engine::fanout::Part) with this note.
     pub note: Vec<u8>,
-    /// The user's rights do not apply to that part.
+    /// Whether the fan-out part is exempt from the user's ACL rules.
     pub is_internal: bool,
 }
 
@@ -237,8 +246,10 @@ impl Choices {
         }
     }
 
+    /// Decodes the payload of an `Open` frame.
+    ///
     /// # Errors
-    /// A part of it is missing.
+    /// Fails if the payload is truncated.
     pub fn decode(mut rest: &[u8]) -> Result<Choices, Invalid> {
         let fixed: [u8; 8] = *rest
             .split_off(..8)
@@ -277,7 +288,7 @@ impl Choices {
             user: text()?,
             name: text()?,
             peer: text()?,
-            // Earlier versions send none.
+            // Earlier versions send no note.
             note: text().map(Vec::from).unwrap_or_default(),
             is_internal: flags & 128 != 0,
         })

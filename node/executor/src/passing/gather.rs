@@ -16,7 +16,8 @@ use crate::core::Core;
 use holdfast_resp::write;
 use std::collections::BTreeMap;
 
-/// How long a command waits for peers. A peer that misses it is not asked until it responds again.
+/// How long a command waits for peers. A peer that misses the deadline is skipped until it responds
+/// again.
 const TIMEOUT_MS: u64 = 1000;
 
 /// The result of a command at one node, or the sum over several.
@@ -34,7 +35,7 @@ struct Gather {
     sum: Response,
 }
 
-/// The commands that involve peers, by client.
+/// Commands that are waiting for peers or have their responses, by client.
 #[derive(Debug, Default)]
 pub(super) struct Gathers {
     begun: u64,
@@ -125,7 +126,8 @@ impl Passing {
         self.peers.gathers.finished.contains_key(&id)
     }
 
-    /// The sum of the peers' responses, if they were asked for the client's current command.
+    /// Takes the combined responses of the peers, if any were requested for the client's current
+    /// command.
     pub(crate) fn take_gathered(&mut self, id: ConnId) -> Option<Response> {
         self.peers.gathers.finished.remove(&id)
     }

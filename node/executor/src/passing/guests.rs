@@ -1,8 +1,10 @@
-//! Clients of other nodes, whose commands this primary executes.
+//! The primary's side of forwarding: executes the commands of other nodes' clients.
 //!
-//! A guest is a connection without a socket. Its replies leave over the link at the end of a turn, as others' are written. When this
-//! node cannot go on as the primary, it says how many commands of each guest it has begun, and forgets it: the other node knows what
-//! the next primary may be sent.
+//! A forwarded client (`Guest`) is a connection without a socket. Its replies are sent over the
+//! link at the end of a turn, when other clients' replies are written. When this node stops being
+//! the primary, it reports how many commands of each forwarded client it has started, and drops the
+//! client. From that count the forwarding node knows which commands it may resend to the next
+//! primary.
 
 use super::frames;
 use super::frames::{Choices, Invalid, Kind};
@@ -16,7 +18,7 @@ use crate::sessions::access::Access;
 use holdfast_acl::UserId;
 
 impl Passing {
-    /// The connection that stands for a client of another node.
+    /// Returns the connection that represents a forwarded client.
     pub fn guest(&self, link: LinkId, session: Session) -> Option<ConnId> {
         self.guests.get(&(link, session)).copied()
     }
@@ -30,7 +32,8 @@ impl Passing {
         self.guests.range(of_link).map(|(_, id)| *id).collect()
     }
 
-    /// Forgets a guest. Returns whether it was one: its connection is to be closed then.
+    /// Unregisters a forwarded client. Returns whether `id` was one, in which case the caller must
+    /// close its connection.
     pub fn forget_guest(&mut self, core: &mut Core, id: ConnId) -> bool {
         let side = core.conns.get_mut(id).and_then(|c| c.passing.take());
         let Some(Side::Guest(guest)) = side.as_deref() else {
@@ -40,7 +43,7 @@ impl Passing {
         true
     }
 
-    /// A client of another node begins, or has chosen something else.
+    /// Handles an `Open` frame, which creates a forwarded client or updates its settings.
     pub(crate) fn open_guest(
         &mut self,
         core: &mut Core,
@@ -58,10 +61,10 @@ impl Passing {
         let id = match known {
             Some(id) => id,
             None if choices.is_new => self.new_guest(core, link, session, &choices.peer),
-            // This node has ended the session. The commands behind this are not executed either.
+            // This node has ended the session. The commands that follow are ignored too.
             None => return Ok(()),
         };
-        // The two nodes may differ in that.
+        // The two nodes may have different `databases` settings.
         core.engine.make_database(choices.db);
         let position = core.shard.journal.position();
         let Some(c) = core.conns.get_mut(id) else {
@@ -110,7 +113,7 @@ impl Passing {
         let id = core.conns.insert(|id| {
             let mut c = Connection::new(id, client, info, unix_ms, mono_ms);
             c.auth.log_in(UserId::DEFAULT);
-            // Its own node limits what it takes.
+            // The client's own node enforces its memory limits.
             c.options.set_no_evict(true);
             c.passing = Some(Box::new(Side::Guest(Guest {
                 link,
@@ -129,7 +132,8 @@ impl Passing {
         id
     }
 
-    /// Hands what a guest may be told to its link, and returns whether that was all.
+    /// Moves a forwarded client's sendable replies to its link. Returns whether the session is
+    /// over.
     pub(crate) fn send_guest(&mut self, core: &mut Core, id: ConnId) -> bool {
         let Some(c) = core.conns.get_mut(id) else {
             return false;
@@ -157,13 +161,15 @@ impl Passing {
         guest.unread += sent;
         c.out.on_written(sent);
         c.activity.on_sent(sent);
-        // Replies may have been replaced by short errors since the guest had to stop.
+        // Resume based on what is pending now: held replies may have been replaced by short errors
+        // since the client was throttled.
         let may_go_on = sent > 0 && !c.input.is_empty() && c.out.pending_bytes() < WINDOW_BYTES;
-        // Not because its client sends nothing more: its own node may have more commands of it.
+        // End of input alone does not close the session, because the forwarding node may have more
+        // commands from the client.
         let is_closed = c.close == Close::Now || c.close == Close::AfterReplies && c.out.is_empty();
         let mut is_over = false;
         if end.is_some() && c.out.held_len() > 0 {
-            // It is told once these replies have left.
+            // The end is reported once the held replies have been sent.
         } else if let Some(end) = end {
             frames::put(&mut port.out, Kind::Ended, session, |out| end.encode(out));
             is_over = true;
@@ -180,7 +186,8 @@ impl Passing {
     }
 }
 
-/// Before commands of a guest are executed: its user may have reached this node after the session began.
+/// Retries the user lookup before a forwarded client's commands run, since the user may have
+/// reached this node after the session began.
 pub(crate) fn admit_again(core: &mut Core, access: &Access, id: ConnId) {
     let guest = core.conns.get_mut(id).and_then(Connection::guest_mut);
     if guest.is_some_and(|guest| guest.has_unknown_user) {
@@ -188,7 +195,8 @@ pub(crate) fn admit_again(core: &mut Core, access: &Access, id: ConnId) {
     }
 }
 
-/// Gives a guest the rules of its user, if there is one here, and if that may come without a password where its client has.
+/// Assigns a forwarded client its ACL user. The user must exist and be enabled here, and must not
+/// require a password if it required none on the client's own node.
 fn admit_guest(core: &mut Core, access: &Access, id: ConnId) {
     let Some(c) = core.conns.get_mut(id) else {
         return;
@@ -205,7 +213,7 @@ fn admit_guest(core: &mut Core, access: &Access, id: ConnId) {
     c.auth.act_as(user.unwrap_or(UserId::DEFAULT));
 }
 
-/// So many bytes have reached the client of a guest.
+/// Handles a flow control frame: `bytes` of replies were delivered to the forwarded client.
 pub(crate) fn on_room(core: &mut Core, id: ConnId, bytes: u64) {
     if let Some(guest) = core.conns.get_mut(id).and_then(Connection::guest_mut) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);

@@ -1,4 +1,5 @@
-//! The links between nodes: which node clients' commands go to, and what comes over a link.
+//! Forwarding links between nodes: their lifecycle and buffers, and the choice of the node that
+//! gets a client's commands.
 
 use super::asking::{self, Asking};
 use super::messages::{Links, ToLinks};
@@ -17,80 +18,82 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// This node's link to itself: a client whose commands are on their way when it is elected goes on as before, until all are answered.
+/// The loopback link. If this node is elected while a client has forwarded commands outstanding,
+/// the client uses this link until all are answered.
 const OWN: u64 = 0;
-/// Its two ends.
+/// The two ends of the loopback link.
 pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];
-/// With so much on its way over a link, no more commands and replies are sent there.
+/// Limit on a link's queued bytes. At the limit, no more commands or replies are sent over it.
 pub(super) const LINK_BYTES_MAX: u64 = 64 << 20;
 
-/// After so long a link to a node is made again that was lost, or could not be made.
+/// Delay before redialling a link that was lost or failed to connect.
 const REDIAL_MS: u64 = 50;
-/// The same if the node has refused it.
+/// Delay before redialling a node that refused the link.
 const REFUSED_MS: u64 = 1000;
-/// How often it is looked whether there is room, or time has come.
+/// Poll interval while waiting for link capacity or a timeout.
 const POLL_MS: u64 = 2;
-/// How often it is looked whether clients have read what they were sent.
+/// Poll interval while waiting for clients to read their replies.
 const READ_POLL_MS: u64 = 20;
-/// Once another node is known in its place, a primary has so much time to say what it has begun.
+/// Grace period in which a replaced primary can report which commands it has started.
 const FAREWELL_MS: u64 = 100;
 
-/// Events that were dropped since the log last said so.
+/// Events dropped since the last warning.
 #[derive(Debug, Default)]
 pub(super) struct Dropped {
     pub count: u64,
     pub said_ms: Option<u64>,
 }
 
-/// A link to a node that clients' commands may go to.
+/// An outgoing link over which client commands can be forwarded.
 #[derive(Debug)]
 pub(super) struct Line {
     link: LinkId,
     is_open: bool,
-    /// The routing table that was looked at last for its node's slots.
+    /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
-    /// Whether it had any since the link was made, and has some now.
+    /// Whether the node has owned slots since the link was made. `has_slots` says whether it does
+    /// now.
     had_slots: bool,
     has_slots: bool,
-    /// Since when another node is known in its place.
+    /// When this node learned that the other node has been replaced.
     replaced_since_ms: Option<u64>,
 }
 
-/// A node that no link is made to for a while.
+/// A node that is temporarily not dialled.
 #[derive(Debug)]
 struct Barred {
     until_ms: u64,
-    /// It takes no commands of this node's clients.
+    /// Whether the node refused to accept forwarded commands.
     has_refused: bool,
 }
 
 /// The buffers of a link.
 #[derive(Debug, Default)]
 pub(super) struct Port {
-    /// The beginning of a frame whose end has not come.
+    /// The start of an incomplete frame.
     input: Vec<u8>,
     pub out: Vec<u8>,
-    /// The end that has dialled wants keyspace events.
+    /// Whether the dialling end has requested keyspace events.
     pub has_asked: bool,
-    /// Any command may come over it, and not only parts of those for all shards.
+    /// Whether the link accepts any command, rather than only fan-out parts.
     pub takes_clients: bool,
-    /// What its driver has yet to send.
+    /// Bytes that the driver has yet to send.
     pub queued: LinkBytes,
-    /// Guests whose replies wait for room.
+    /// Forwarded clients whose replies wait for link capacity.
     pub held_up: Vec<ConnId>,
     pub scripts: Sharing,
-    /// The other end watches this node.
+    /// Set if the other end watches this node as a peer.
     pub watcher: Option<Watcher>,
 }
 
 impl Port {
-    /// Whether more may be handed to the link.
+    /// Whether the link has capacity for more data.
     pub fn has_room(&self) -> bool {
         self.queued.get() < LINK_BYTES_MAX
     }
 }
 
-/// Asks the log of this node's shard how that is.
+/// A callback that returns the status of this node's shard from its log.
 pub struct ShardView(Box<dyn Fn() -> Option<GroupStatus> + Send>);
 
 impl ShardView {
@@ -105,43 +108,44 @@ impl fmt::Debug for ShardView {
     }
 }
 
-/// What the executor knows of links and of clients whose commands go over them.
+/// The executor's forwarding state: links, and the clients whose commands travel over them.
 #[derive(Debug, Default)]
 pub(crate) struct Passing {
-    /// This is a node of a durable server.
+    /// Whether this node belongs to a durable server.
     is_on: bool,
     pub(super) links: Option<Links>,
     pub asking: Asking,
     pub peers: Peers,
-    /// The primary has announced on the current link that it sends its scripts.
+    /// Whether the primary has announced on the current link that it shares its scripts.
     pub(super) primary_shares_scripts: bool,
-    /// A witness has its shard's log, too, though the executor has nothing of it.
+    /// Access to the shard's status. A witness needs this, because its executor has no journal for
+    /// the shard's log.
     shard: Option<ShardView>,
     dialled: u64,
-    /// By the nodes that they go to. `None`: this node itself.
+    /// Forwarding links by destination. `None` is this node.
     lines: BTreeMap<Option<NodeId>, Line>,
     barred: BTreeMap<NodeId, Barred>,
-    /// Some primary has been known since the start.
+    /// Whether any primary has been known since startup.
     has_known_primary: bool,
-    /// The error for clients while the server lacks something before it can serve them.
+    /// The error returned to clients while the server is not ready to serve them.
     pub(super) awaited: Option<Arc<str>>,
-    /// Clients with something to be sent.
+    /// Clients that have something to send.
     pub(super) listed: Vec<ConnId>,
-    /// Those that nodes know to which there are lines.
+    /// Local clients with an open session, by destination and session number.
     pub(super) sessions: BTreeMap<(Option<NodeId>, Session), ConnId>,
-    /// How many there have been.
+    /// Number of sessions opened so far.
     pub(super) sessions_begun: u64,
-    /// Those that have yet to read replies.
+    /// Clients that must read their replies before the primary gets an acknowledgement.
     pub(super) owing: Vec<ConnId>,
     pub(super) guests: BTreeMap<(LinkId, Session), ConnId>,
     pub(super) ports: BTreeMap<LinkId, Port>,
-    /// What this node has said to itself.
+    /// Data sent over the loopback links and not yet processed.
     own: Vec<(LinkId, Vec<u8>)>,
     pub(super) dropped: Dropped,
 }
 
 impl Passing {
-    /// Without any link.
+    /// Creates the state without any links.
     pub fn new(is_on: bool) -> Passing {
         Passing {
             is_on,
@@ -149,39 +153,40 @@ impl Passing {
         }
     }
 
-    /// Whether there is anything to be done for clients or guests.
+    /// Whether there may be forwarding work to do.
     #[inline]
     pub fn is_active(&self) -> bool {
         self.is_on || !self.ports.is_empty() || !self.lines.is_empty() || !self.listed.is_empty()
     }
 
-    /// Whether any primary has been known since the start.
+    /// Whether any primary has been known since startup.
     pub fn knows_primary(&self) -> bool {
         self.has_known_primary
     }
 
-    /// How the shard of this node is, if it is one of a durable server.
+    /// Returns the status of this node's shard, if it belongs to a durable server.
     pub fn shard(&self) -> Option<GroupStatus> {
         self.shard.as_ref().and_then(|shard| (shard.0)())
     }
 
-    /// How many clients of other nodes there are.
+    /// Returns the number of forwarded clients.
     pub fn guests(&self) -> usize {
         self.guests.len()
     }
 
-    /// Where to write what a node is to hear.
+    /// Returns the output buffer of the open link to a node.
     pub(super) fn line_out(&mut self, to: Option<NodeId>) -> Option<&mut Vec<u8>> {
         let line = self.lines.get(&to).filter(|line| line.is_open)?;
         Some(&mut self.ports.get_mut(&line.link)?.out)
     }
 
-    /// Whether a node has said that it takes no commands of this node's clients.
+    /// Whether a node has refused to accept forwarded commands.
     pub(crate) fn is_refused_by(&self, node: &NodeId) -> bool {
         self.barred.get(node).is_some_and(|it| it.has_refused)
     }
 
-    /// Whether there is a link to a node, with room for more. If there is none, it is made, now or soon.
+    /// Returns whether there is an open link to a node with capacity for more data. If there is no
+    /// link, dials one unless a redial delay is pending.
     pub(super) fn reaches(&mut self, to: Option<NodeId>) -> bool {
         if !self.lines.contains_key(&to)
             && to.is_none_or(|node| !self.barred.contains_key(&node))
@@ -215,7 +220,7 @@ impl Passing {
         Some(line(LinkId::Dialled(link), false))
     }
 
-    /// Where the link of this name goes to, if clients' commands go over it.
+    /// Returns the destination of `link`, if it is a forwarding link.
     pub(super) fn end_of(&self, link: LinkId) -> Option<Option<NodeId>> {
         let mut lines = self.lines.iter();
         lines.find_map(|(to, line)| (line.link == link).then_some(*to))
@@ -229,12 +234,12 @@ impl Passing {
     pub(crate) fn hang_up(&mut self, link: LinkId) {
         self.ports.remove(&link);
         if let Some(links) = &self.links {
-            // If there are no links any more, this one is closed.
+            // If the link driver has stopped, the link is closed anyway.
             let _ = links.send(ToLinks::Close { link });
         }
     }
 
-    /// Hands over what is to be sent.
+    /// Passes all buffered output to the link driver or the loopback queue.
     pub(crate) fn send(&mut self) {
         for (link, port) in &mut self.ports {
             if port.out.is_empty() {
@@ -250,7 +255,8 @@ impl Passing {
                 self.own.push((link, bytes));
             } else if let Some(links) = &self.links {
                 let counted = port.queued.count(bytes.len());
-                // If there are no links any more, this one is lost, and its clients hear of it.
+                // If the link driver has stopped, the link is lost and its clients are notified of
+                // that.
                 let _ = links.send(ToLinks::Send {
                     link: *link,
                     bytes,
@@ -260,22 +266,23 @@ impl Passing {
         }
     }
 
-    /// The error for clients while the server lacks something before it can serve them.
+    /// Returns the error for clients while the server is not ready to serve them.
     pub fn awaited(&self) -> Option<Arc<str>> {
         self.awaited.clone()
     }
 
-    /// What this node has said to itself.
+    /// Takes the data sent over the loopback links.
     pub fn take_own(&mut self) -> Vec<(LinkId, Vec<u8>)> {
         std::mem::take(&mut self.own)
     }
 
-    /// Clients with something to be sent.
+    /// Takes the list of clients that have something to send.
     pub fn take_listed(&mut self) -> Vec<ConnId> {
         std::mem::take(&mut self.listed)
     }
 
-    /// Marks the guests whose replies have waited for room that is there now.
+    /// Marks forwarded clients as dirty if their replies waited for link capacity that is now
+    /// available.
     pub fn wake_held_up(&mut self, core: &mut Core) {
         for port in self.ports.values_mut() {
             if !port.held_up.is_empty() && port.has_room() {
@@ -284,7 +291,7 @@ impl Passing {
         }
     }
 
-    /// Makes the link to the primary of a durable server before it is needed.
+    /// Dials the primary of a durable server before the link is needed.
     pub fn reach_primary(&mut self, primary: Option<Option<NodeId>>, now_ms: u64) {
         self.barred.retain(|_, it| now_ms < it.until_ms);
         if let Some(to) = primary.filter(|_| self.is_on) {
@@ -308,7 +315,7 @@ impl Passing {
         true
     }
 
-    /// A link is there.
+    /// Handles a link that has opened.
     pub fn open(&mut self, link: LinkId, takes_clients: bool) {
         if link.is_for_asking() {
             return self.open_asking(link);
@@ -327,7 +334,8 @@ impl Passing {
         }
     }
 
-    /// Bytes that have come, behind the beginning of a frame that was kept. `None`: the link is gone.
+    /// Returns `bytes` appended to the link's buffered partial frame, or `None` if the link is
+    /// closed.
     pub fn behind_kept(&mut self, link: LinkId, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let port = self.ports.get_mut(&link)?;
         if port.input.is_empty() {
@@ -338,7 +346,7 @@ impl Passing {
         Some(begun)
     }
 
-    /// Keeps what is behind the whole frames, which end at `read`.
+    /// Buffers the partial frame that follows the complete frames, which end at `read`.
     pub fn keep_rest(&mut self, link: LinkId, mut bytes: Vec<u8>, read: usize) {
         if read < bytes.len()
             && let Some(port) = self.ports.get_mut(&link)
@@ -348,22 +356,23 @@ impl Passing {
         }
     }
 
-    /// Where links are asked for from now on.
+    /// Sets the channel to the link driver.
     pub fn use_links(&mut self, links: Links) {
         self.links = Some(links);
     }
 
-    /// How to ask what has become of the shard.
+    /// Sets the callback that returns the shard's status.
     pub(crate) fn set_shard_view(&mut self, view: ShardView) {
         self.shard = Some(view);
     }
 
-    /// What clients wait for, while they get the error `LOADING`; `None`: for data to be loaded.
+    /// Sets the explanation in the `LOADING` error. `None` restores the default, which says that
+    /// data is being loaded.
     pub fn await_server(&mut self, what: Option<&str>) {
         self.awaited = what.map(|what| format!("LOADING {what}").into());
     }
 
-    /// When a turn is to begin for what is passed on, by the monotonic clock.
+    /// Returns the monotonic time at which forwarding needs the next turn.
     pub(crate) fn deadline_ms(&self, core: &Core) -> Option<u64> {
         let passing = self;
         let now_ms = core.now.mono_ms();
@@ -385,13 +394,14 @@ impl Passing {
         poll_ms.into_iter().chain(peers_ms).min()
     }
 
-    /// Whether this node has yet to hear something that it has said to itself.
+    /// Whether the loopback links have unprocessed data.
     #[cfg(test)]
     pub(crate) fn says_to_itself(&self) -> bool {
         !self.own.is_empty()
     }
 
-    /// The lines to nodes in whose place another one is known, and whether their time to answer is over.
+    /// Returns the destinations that have been replaced by another node, each with whether its
+    /// grace period is over.
     pub(crate) fn replaced_lines(
         &mut self,
         core: &Core,
@@ -425,7 +435,7 @@ impl Passing {
         ended
     }
 
-    /// Forgets a link. Returns where it went, if clients' commands went over it.
+    /// Removes a lost link. Returns its destination if it was a forwarding link.
     pub(crate) fn lose_link(
         &mut self,
         core: &mut Core,
@@ -455,13 +465,13 @@ impl Passing {
     }
 }
 
-/// The node that clients' commands go to, if one is known: `Some(None)` is this one.
+/// Returns the primary that gets forwarded commands, if known. `Some(None)` is this node.
 pub(crate) fn known_primary(core: &Core) -> Option<Option<NodeId>> {
     if core.leads() {
         return Some(None);
     }
     let routing = core.shard.routing.as_deref()?;
-    // A witness hears of it from the bus alone.
+    // A witness learns of the primary only from the cluster bus.
     let listed = || {
         routing
             .owner(0)
@@ -475,15 +485,15 @@ pub(crate) fn known_primary(core: &Core) -> Option<Option<NodeId>> {
     node.filter(|node| *node != routing.me).map(Some)
 }
 
-/// Where clients find the primary, if that is another node.
+/// Returns the primary's client endpoint, if the primary is another node.
 pub(super) fn primary_of_clients(core: &Core) -> Option<&Endpoint> {
     let node = known_primary(core)??;
     let endpoint = core.shard.routing.as_deref()?.endpoint(&node)?;
     Some(endpoint).filter(|endpoint| !endpoint.is_nowhere())
 }
 
-/// The node that executes commands about the keys of a slot, if one is known: `Some(None)` is this one. Without a slot it is the
-/// primary of this node's shard.
+/// Returns the node that serves `slot`, if known. `Some(None)` is this node. Without a slot,
+/// returns the primary of this node's shard.
 pub(crate) fn primary_of(
     core: &Core,
     migrate: &ExecMigrations,
@@ -492,7 +502,7 @@ pub(crate) fn primary_of(
     let Some(slot) = slot else {
         return known_primary(core);
     };
-    // The log of this node's shard hears of elections and of moved slots before the table does.
+    // The shard's log learns of elections and slot moves before the routing table does.
     if core.standing_to(slot).is_some_and(|it| it.owned) {
         return known_primary(core);
     }
@@ -503,7 +513,7 @@ pub(crate) fn primary_of(
     Some((node != routing.me).then_some(node))
 }
 
-/// The node that a client's next command goes to, if it is known.
+/// Returns the destination of a client's next command, if known.
 pub(crate) fn next_stop(
     core: &Core,
     migrate: &ExecMigrations,

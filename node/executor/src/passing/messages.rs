@@ -1,4 +1,4 @@
-//! What the executor and the driver of the links say to each other.
+//! Messages between the executor and the link driver.
 
 use crate::connection::guest::LinkId;
 use crate::core::control::CountedBytes;
@@ -11,50 +11,51 @@ pub(super) const FIRST_PEER_LINK: u64 = 1 << 47;
 pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
 
 impl LinkId {
-    /// Whether this node forwards its clients' commands over it.
+    /// Whether this node forwards its clients' commands over this link.
     pub fn is_for_forwarding(self) -> bool {
         matches!(self, LinkId::Dialled(..FIRST_PEER_LINK))
     }
 
-    /// Whether this node watches a peer over it.
+    /// Whether this node watches a peer over this link.
     pub fn is_for_watching(self) -> bool {
         matches!(self, LinkId::Dialled(FIRST_PEER_LINK..FIRST_ASKING_LINK))
     }
 
-    /// Whether this node asks over it for parts of commands, which any node of a cluster takes.
+    /// Whether this node sends fan-out questions over this link. Every cluster node accepts such
+    /// links.
     pub fn is_for_asking(self) -> bool {
         matches!(self, LinkId::Dialled(number) if number >= FIRST_ASKING_LINK)
     }
 }
 
-/// What the executor asks of the driver of the links.
+/// A request from the executor to the link driver.
 #[derive(Debug)]
 pub enum ToLinks {
-    /// Connect to this node. [`FromLinks::Open`] or [`FromLinks::Lost`] follows.
+    /// Connects to a node. Followed by [`FromLinks::Open`] or [`FromLinks::Lost`].
     Dial { link: u64, node: NodeId },
-    /// Send this, in the order of the messages. Nobody answers if the link is gone.
+    /// Sends bytes, in request order. They are silently dropped if the link is closed.
     Send {
         link: LinkId,
         bytes: Vec<u8>,
-        /// To be dropped once they are written to the socket.
+        /// Must be dropped once the bytes are written to the socket.
         counted: CountedBytes,
     },
-    /// Close it, once what was sent before is written. No answer follows.
+    /// Closes the link after flushing earlier data. There is no response.
     Close { link: LinkId },
 }
 
-/// What the executor is told of links.
+/// An event from the link driver to the executor.
 #[derive(Debug)]
 pub enum FromLinks {
-    /// It is there: a dialled one, or one that another node has made.
+    /// A dialled or accepted link has opened.
     Open { link: LinkId },
-    /// Bytes have come. They may end in the midst of a frame.
+    /// Bytes were received. They may end in the middle of a frame.
     Bytes { link: LinkId, bytes: Vec<u8> },
-    /// It is closed, or could not be made. Nothing else follows.
+    /// The link was closed or failed to connect. No further events follow for it.
     Lost { link: LinkId },
-    /// The node takes no commands of this node's clients. Nothing else follows.
+    /// The node refused to accept forwarded commands. No further events follow for the link.
     Refused { link: LinkId },
 }
 
-/// The queue to the driver of the links. The executor bounds what is in it by itself.
+/// The channel to the link driver. The executor itself limits how much it queues.
 pub type Links = mpsc::UnboundedSender<ToLinks>;

@@ -1,24 +1,30 @@
-//! A node of a durable server passes clients' commands on to the primary, and its replies back. With `cluster-pass-on` a node of a
-//! cluster does so with commands whose keys another one has.
+//! Command forwarding. A node of a durable server forwards client commands to the primary and
+//! relays the replies. With `cluster-pass-on`, a cluster node does the same for commands whose keys
+//! are on another node.
 //!
 //! ```text
-//! client ─► this node: its connection ═══ one link for all clients ═══► a primary: a guest, which is a connection without a socket
+//! client ─► connection on this node ═══ one link for all clients ═══► forwarded client on the primary
 //! ```
-//! - [`places`]: which commands the primary executes.
-//! - [`relay`]: what is sent, what waits for an answer, and what becomes of it when the primary changes.
-//! - [`guests`]: clients of other nodes, at the primary.
-//! - [`lines`]: the links, and which node they go to.
-//! - [`events`]: keyspace events for subscribers at other nodes.
-//! - [`scripts`]: the script cache, which all nodes of a durable server share.
-//! - [`peers`]: links between all its nodes, for [`subscribers`] and for commands that [`gather`] from each node.
-//! - [`asking`]: the parts of commands that concern all shards of a cluster.
-//! - [`frames`]: what is said there.
 //!
-//! What a client has chosen stays at its own node, which tells the primary. So do transactions until `EXEC`. Only what a client watches
-//! and waits for is at the primary. A command that is executed here waits until all are answered that were passed on before it: the
+//! - [`places`]: which commands the primary executes.
+//! - [`relay`]: unanswered commands, their replies, and what happens to them when the primary
+//!   changes.
+//! - [`guests`]: forwarded clients on the primary, which are connections without a socket.
+//! - [`lines`]: the links and their destinations.
+//! - [`events`]: keyspace events for subscribers on other nodes.
+//! - [`scripts`]: the script cache, which all nodes of a durable server share.
+//! - [`peers`]: links between all nodes of a durable server, for [`subscribers`] and for commands
+//!   that [`gather`] results from each node.
+//! - [`asking`]: the per-shard parts of commands that span all shards of a cluster.
+//! - [`frames`]: the wire format.
+//!
+//! A client's session settings stay on its own node, which sends them to the primary. Transactions
+//! are also queued there until `EXEC`. Only watches and blocking state live on the primary. A
+//! command that executes locally waits until all earlier forwarded commands are answered, so the
 //! two nodes never have to agree on an order.
 //!
-//! The driver of the links knows nothing of what they carry: it moves bytes, which may come in other pieces than they were sent in.
+//! The link driver treats the data as an opaque byte stream and does not preserve message
+//! boundaries.
 
 pub(crate) mod asking;
 pub(crate) mod events;

@@ -1,9 +1,10 @@
-//! Peer links: what the nodes of a durable server know of each other's clients.
+//! Peer links, over which the nodes of a durable server share information about their clients.
 //!
 //! Each node dials every other node and sends [`Kind::Watch`]. The other node then streams its
 //! subscriber counts, its `INFO keyspace` lines if it is the primary, and on request its `MONITOR`
-//! lines. Commands read this copy and never wait for a peer. It is discarded with the link, so the
-//! subscribers of a lost node are not counted. Nodes of earlier versions ignore these frames.
+//! lines. Commands read the local copy of this data and never wait for a peer. The copy is
+//! discarded with the link, so the subscribers of a lost node are not counted. Nodes of earlier
+//! versions ignore these frames.
 //!
 //! A node writes to its links before it writes to its clients. A new count is therefore in flight
 //! before the subscriber receives its confirmation.
@@ -23,7 +24,8 @@ use std::collections::BTreeMap;
 /// Delay before a lost link is dialled again. It doubles with each failure, up to the maximum.
 const REDIAL_MS_MIN: u64 = 50;
 const REDIAL_MS_MAX: u64 = 500;
-/// With this backlog `MONITOR` lines are dropped, so that they cannot displace subscriber counts.
+/// Link backlog at which `MONITOR` lines are dropped, so that they cannot crowd out subscriber
+/// counts.
 const MONITOR_BYTES_MAX: u64 = LINK_BYTES_MAX / 2;
 
 /// Another node of this server, seen from the dialling end of a link.
@@ -33,11 +35,11 @@ pub(super) struct Peer {
     /// Earliest time of the next dial, by the monotonic clock.
     dial_at_ms: u64,
     redial_ms: u64,
-    /// The routing table lists it as failed.
+    /// Whether the routing table lists the peer as failed.
     has_failed: bool,
-    /// What the last [`Kind::Watch`] requested: whether `MONITOR` lines are wanted.
+    /// Whether the last [`Kind::Watch`] requested `MONITOR` lines. `None` if none was sent yet.
     requested: Option<bool>,
-    /// It has confirmed the watch, and has not missed the deadline of a request since.
+    /// Whether the peer has confirmed the watch and has not missed a request deadline since.
     pub is_responsive: bool,
     pub counts: Counts,
     keyspace: Option<String>,
@@ -48,7 +50,7 @@ pub(super) struct Peer {
 pub(super) struct Watcher {
     feed: Feed,
     wants_monitor: bool,
-    /// The `INFO keyspace` lines that it was sent last.
+    /// The `INFO keyspace` lines last sent to the watcher.
     keyspace: Option<String>,
 }
 
@@ -87,7 +89,7 @@ impl Peers {
         self.nodes.values_mut().find(|peer| peer.link == Some(link))
     }
 
-    /// Whether `link` is one that this node still waits for or uses.
+    /// Whether `link` is a peer link that is connecting or open.
     pub(super) fn has_link(&self, link: LinkId) -> bool {
         self.nodes.values().any(|peer| peer.link == Some(link))
     }
@@ -129,7 +131,8 @@ impl Peers {
     }
 }
 
-/// The other nodes of the server. The routing table lists a witness in a shard of its own.
+/// Returns the other nodes of the server. Witnesses are added explicitly, because the routing table
+/// lists them in a separate shard.
 fn members(routing: &Routing) -> impl Iterator<Item = NodeId> {
     let all = routing.endpoints().iter().chain(&routing.witnesses);
     all.map(|it| it.node).filter(|node| *node != routing.me)
@@ -148,7 +151,8 @@ impl Passing {
         let mut stale = Vec::new();
         self.peers.nodes.retain(|node, peer| {
             let is_member = members(routing).any(|it| it == *node);
-            // A frozen process keeps its connection open. A new link opens only once it runs again.
+            // Close the link to a peer that has just failed, because a frozen process keeps its
+            // connection open. A new link opens only once the process runs again.
             let had_failed = std::mem::replace(&mut peer.has_failed, routing.failed.contains(node));
             if !is_member || peer.has_failed && !had_failed {
                 stale.extend(peer.link);
@@ -181,7 +185,8 @@ impl Passing {
         }
     }
 
-    /// Another node starts to watch this one, or changes its request for `MONITOR` lines.
+    /// Handles a `Watch` frame: another node starts watching this one, or changes its request for
+    /// `MONITOR` lines.
     pub(crate) fn on_watch(&mut self, link: LinkId, wants_monitor: bool) {
         let Some(port) = self.ports.get_mut(&link) else {
             return;
@@ -193,7 +198,7 @@ impl Passing {
         port.watcher.get_or_insert_default().wants_monitor = wants_monitor;
     }
 
-    /// Sends watchers what has changed in this turn. `keyspace`: current `INFO keyspace` lines.
+    /// Sends this turn's changes to the watchers. `keyspace` is the current `INFO keyspace` text.
     pub(crate) fn feed_watchers(
         &mut self,
         core: &mut Core,
@@ -216,7 +221,7 @@ impl Passing {
                 continue;
             };
             if !has_room {
-                // It receives all counts again when it reconnects.
+                // Disconnect the watcher. It receives all counts again when it reconnects.
                 overrun.push(*link);
                 continue;
             }
@@ -244,7 +249,7 @@ impl Passing {
         watchers.any(|watcher| !watcher.feed.is_complete())
     }
 
-    /// When the next dial or the deadline of a request is due, by the monotonic clock.
+    /// Returns the monotonic time of the next redial or request deadline.
     pub(super) fn peers_deadline_ms(&self) -> Option<u64> {
         let unlinked = self.peers.nodes.values().filter(|it| it.link.is_none());
         let dials = unlinked.map(|peer| peer.dial_at_ms);

@@ -1,4 +1,4 @@
-//! Which of a client's commands another node executes, and which this one.
+//! Decides which client commands are forwarded and which are executed locally.
 
 use super::lines::primary_of_clients;
 use crate::connection::passed::Passed;
@@ -10,28 +10,28 @@ use crate::table::{Entry, Run, Special, Table};
 use holdfast_engine::{Flags, Group, Key, key_slot};
 use smallvec::SmallVec;
 
-/// What is to be done with a command.
+/// What to do next with a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It is executed here, if this node may.
+    /// Execute it locally, if this node is allowed to.
     Here,
-    /// It becomes part of a transaction, whoever will execute that.
+    /// Queue it in the open transaction, wherever that will be executed.
     Queue,
-    /// Nothing more: it has been passed on, waits, or was refused.
+    /// Nothing: it was forwarded, parked or refused.
     Done,
 }
 
-/// Who is to execute a command that has come to a node of a cluster.
+/// Where a command received by a cluster node is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
     Here,
-    /// The primary of this slot, or without one that of this node's shard.
+    /// On the primary of this slot or, without a slot, on the primary of this node's shard.
     Primary(Option<u16>),
-    /// It is refused, or has to wait.
+    /// The command is refused or has to wait.
     Nowhere,
 }
 
-/// Whether it needs the data, or what else only the primary has.
+/// Returns whether a command needs the data or other state that only the primary has.
 fn needs_primary(table: &Table, entry: &Entry) -> bool {
     let spec = entry.spec;
     if spec.group == Group::Cluster {
@@ -50,13 +50,13 @@ fn needs_primary(table: &Table, entry: &Entry) -> bool {
         )
 }
 
-/// Whether it may change the data. Then it is never sent twice.
+/// Returns whether a command may change data. Such a command is never sent twice.
 pub(crate) fn may_write(entry: &Entry, flags: Flags) -> bool {
     flags.has(Flags::WRITE) || entry.runs_scripts && flags.has(Flags::MAY_REPLICATE)
 }
 
-/// Whether the primary executes a command as part of a transaction for another node's client.
-/// `is_server`: in a durable server it also executes those that report on the data or on all nodes.
+/// Returns whether a command may be forwarded as part of a transaction. With `is_server` (a durable
+/// server), this includes commands that report on the data or on all nodes.
 pub(crate) fn may_go_along(table: &Table, entry: &Entry, is_server: bool) -> bool {
     let plain = [
         "select", "ping", "echo", "time", "publish", "spublish", "unwatch",
@@ -67,14 +67,15 @@ pub(crate) fn may_go_along(table: &Table, entry: &Entry, is_server: bool) -> boo
         || is_server && ["info", "memory", "pubsub"].contains(&name)
 }
 
-/// Whether a queued command has the same effect if the client's own node executes it after the
-/// primary's part of the transaction. `is_last`: no command for the primary follows it.
+/// Returns whether a queued command has the same effect if the client's own node executes it after
+/// the primary's part of the transaction. `is_last` means that no command for the primary follows
+/// it.
 pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bool {
     match &entry.full_name[..] {
-        // Messages and invalidations would be missed in between.
+        // Messages and invalidations would be missed during the delay.
         "subscribe" | "psubscribe" | "ssubscribe" => false,
         "client|tracking" | "client|caching" => false,
-        // It applies to the reply of the whole transaction.
+        // This setting applies to the reply of the whole transaction.
         "client|durability" => false,
         "hello" if argv.len() == 1 => true,
         // These change how later commands are executed.
@@ -98,8 +99,8 @@ pub(crate) fn is_queued(entry: &Entry) -> bool {
     matches!(entry.special, Special::None | Special::Subscriber)
 }
 
-/// Whether this node of a cluster passes on what clients of clusters would be sent elsewhere with: not for a client that has shown
-/// that it is one.
+/// Returns whether this cluster node forwards the client's commands instead of redirecting them.
+/// Clients that have shown themselves to be cluster-aware are redirected.
 pub(crate) fn passes_for(core: &Core, c: &Connection) -> bool {
     core.settings.passes_on
         && !c.options.readonly()
@@ -108,7 +109,8 @@ pub(crate) fn passes_for(core: &Core, c: &Connection) -> bool {
         && !c.is_guest()
 }
 
-/// The slot that a client watches keys in. All its commands have to be about that one, since one node has to judge the transaction.
+/// Returns the slot in which a client watches keys. All its commands must use that slot, since a
+/// single node has to validate the transaction.
 pub(crate) fn watched_slot(core: &Core, id: ConnId) -> Option<u16> {
     let c = core.conns.get(id).filter(|c| passes_for(core, c))?;
     let is_over = c.transaction.is_doomed();
@@ -123,7 +125,7 @@ pub(crate) fn watched_slot(core: &Core, id: ConnId) -> Option<u16> {
     here().or_else(elsewhere).filter(|_| !is_over)
 }
 
-/// Where a client finds the primary that can be sent there (`CLIENT CAPA redirect`).
+/// Returns the primary's address if the client can be redirected there (`CLIENT CAPA redirect`).
 pub(crate) fn redirection_of(core: &Core, id: ConnId) -> Option<(String, u16)> {
     let c = core.conns.get(id)?;
     let may_go = c.options.capa_redirect() && !c.awaits_primary();
@@ -162,7 +164,8 @@ fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> boo
     })
 }
 
-/// Whether the primary alone can execute a command for this client. Who has said `READONLY` reads here, if there are data.
+/// Returns whether only the primary can execute a command for this client. A `READONLY` client
+/// reads locally if this node has data.
 pub(crate) fn must_go(
     core: &Core,
     scripts: &Scripts,
@@ -176,7 +179,7 @@ pub(crate) fn must_go(
         has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
     };
     let is_reader = core.conns.get(id).is_some_and(|c| c.options.readonly());
-    // `SCRIPT KILL` and the like are meant for the script that runs here, if there is one.
+    // `SCRIPT KILL` and similar commands refer to the locally running script, if there is one.
     let controls_script = || {
         let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);
         scripts.is_paused() && entry.spec.group == Group::Scripting && is_control

@@ -1,7 +1,9 @@
-//! Clients of this node whose commands another one executes.
+//! The client's side of forwarding: tracks the commands that another node executes, and relays
+//! their replies.
 //!
-//! Each keeps what it has sent until that is answered. When the primary changes, nobody can say what has become of writes that the last
-//! one may have begun: they are answered so, and never sent again. Whatever else is unanswered goes to the next primary.
+//! Each command is kept until it is answered. When the primary changes, the outcome of writes that
+//! the old primary may have started is unknown. They are reported as such and never resent. All
+//! other unanswered commands go to the next primary.
 
 use super::frames;
 use super::frames::{Invalid, Kind};
@@ -20,19 +22,20 @@ use holdfast_ids::NodeId;
 use holdfast_raft_log::planted::planted;
 use holdfast_resp::write;
 
-/// After so long commands that a node has sent back are sent there again.
+/// Delay before commands are resent to a node that rejected them.
 const AGAIN_MS: u64 = 20;
 
-/// The primary is told of so many bytes of replies at a time that they have reached the client.
+/// Delivered reply bytes are acknowledged to the primary in steps of this size.
 const ROOM_STEP_BYTES: u64 = crate::connection::guest::WINDOW_BYTES as u64 / 4;
 
-/// A read is not sent again after so many links were lost meanwhile.
+/// A read is not resent after it was in flight on this many lost links.
 const LOSSES_MAX: u8 = 2;
-/// The reply to a command that no primary has taken in time. Clients know the word: they try again.
+/// The reply to a command that no primary accepted in time. Client libraries know `LOADING` and
+/// retry.
 const NO_PRIMARY: &[u8] =
     b"-LOADING No primary answers at present. The command was not executed\r\n";
 
-/// Has a command wait until all are answered that were passed on before it.
+/// Parks a command until all of the client's earlier forwarded commands are answered.
 pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
     let Some(c) = core.conns.get_mut(id) else {
         return;
@@ -43,8 +46,9 @@ pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// A node has sent a client's next command back, or ends. `asked` has the keys. If there is none, the node gets nothing before the
-/// time in `again`.
+/// Chooses the destination of a client's next command after a node rejected it or ended the
+/// session. `asked` is the node that has the keys. Without one, `again` names the node to back off
+/// from and until when.
 pub(super) fn choose_next(
     core: &mut Core,
     id: ConnId,
@@ -56,13 +60,14 @@ pub(super) fn choose_next(
         let asked = asked.filter(|_| passed.awaits_answers());
         passed.asked = asked.map(|node| (Some(node) != me).then_some(node));
         if asked.is_none() {
-            // Otherwise two nodes that each have some of its keys would send it to and fro without a pause.
+            // Without the backoff, two nodes that each have some of the keys would bounce the
+            // command in a tight loop.
             passed.again = Some(again);
         }
     }
 }
 
-/// The connection of a client is about to be closed: nothing that is unanswered matters.
+/// Drops the unanswered commands of a client whose connection is about to be closed.
 pub(super) fn forget_answers(core: &mut Core, id: ConnId) {
     if let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) {
         *passed = Passed::default();
@@ -70,7 +75,7 @@ pub(super) fn forget_answers(core: &mut Core, id: ConnId) {
 }
 
 impl Passing {
-    /// Has the primary forget what the client watches, unless that one has yet to answer.
+    /// Clears the client's watches on the primary, unless replies are still outstanding.
     pub(crate) fn end_watches(&mut self, core: &mut Core, id: ConnId) {
         let passed = core.conns.get_mut(id).and_then(Connection::passed_mut);
         let passed = passed.filter(|passed| !passed.awaits_answers());
@@ -79,7 +84,8 @@ impl Passing {
         }
     }
 
-    /// Ends a client's session, with all that is at the other node. Nothing of it may wait for an answer.
+    /// Closes a client's session, which drops its state on the other node. No reply may be
+    /// outstanding.
     pub(super) fn leave_primary(&mut self, core: &mut Core, id: ConnId) {
         let passed = core.conns.get_mut(id).and_then(Connection::passed_mut);
         if let Some((to, session)) = passed.and_then(Passed::leave)
@@ -90,8 +96,8 @@ impl Passing {
         }
     }
 
-    /// The next commands of a client are for this node: ends its session at any other one. Nobody can say what becomes of keys that are
-    /// watched there.
+    /// Closes the client's session with any node other than `to`, the destination of its next
+    /// commands. Watches on that node break, since their keys can no longer be monitored.
     pub(crate) fn leave_others(&mut self, core: &mut Core, id: ConnId, to: Option<NodeId>) {
         let Some(c) = core.conns.get_mut(id) else {
             return;
@@ -107,14 +113,15 @@ impl Passing {
         }
     }
 
-    /// A client of this node is gone.
+    /// Closes the session of a local client that has disconnected.
     pub(crate) fn forget_client(&mut self, core: &mut Core, id: ConnId) {
         if core.conns.get(id).is_some_and(|c| c.passed().is_some()) {
             self.leave_primary(core, id);
         }
     }
 
-    /// A client of this node sends nothing more. The primary is to know if it waits for a key.
+    /// Notifies the primary that a local client has closed its sending side, which matters if the
+    /// client is blocked there.
     pub(crate) fn tell_input_over(&mut self, core: &mut Core, id: ConnId) {
         if core.conns.get(id).is_some_and(Connection::awaits_primary) {
             self.list_sender(core, id);
@@ -129,7 +136,7 @@ impl Passing {
         }
     }
 
-    /// Bytes of replies have come for a client.
+    /// Handles reply bytes received for a client.
     pub(super) fn on_passed_replies(&mut self, core: &mut Core, id: ConnId, bytes: &[u8]) {
         if self.take_passed_replies(core, id, bytes).is_err() {
             tracing::warn!("The primary has sent a client something that is no answer");
@@ -170,7 +177,7 @@ impl Passing {
             }
             passed.answered += 1;
             let command = passed.pop();
-            // It has begun to wait only now.
+            // The next command's blocking timeout starts only now.
             if let Some(next) = passed.queue.front_mut().filter(|next| next.blocks) {
                 next.since_ms = now_ms;
             }
@@ -185,7 +192,7 @@ impl Passing {
                 && db < core.settings.databases
             {
                 c.db = db;
-                // So has the primary.
+                // The primary has executed the same `SELECT`.
                 if let Some(opened) = &mut passed.session {
                     opened.chosen.db = db;
                 }
@@ -198,7 +205,7 @@ impl Passing {
         }
         c.out.buf.extend_from_slice(&bytes[from..]);
         if passed.sent == 0 && passed.awaits_answers() {
-            // The others have waited for this one.
+            // The remaining commands were held back until this reply.
             passed.unsent_since_ms = now_ms;
             self.list_sender(core, id);
         }
@@ -206,7 +213,7 @@ impl Passing {
         Ok(())
     }
 
-    /// What was said to a client since `start` may leave, and it may go on.
+    /// Releases the output written for a client since `start`, and resumes the client if possible.
     fn end_passed_replies(&mut self, core: &mut Core, id: ConnId, start: usize, was_full: bool) {
         core.hold_reply(
             id,
@@ -231,7 +238,7 @@ impl Passing {
             forget_stale(core, id, &keys);
         }
         if !is_bound && is_here {
-            // This node executes the next ones without a detour.
+            // This node is the primary, so later commands need no loopback link.
             self.leave_primary(core, id);
         }
         if is_waiting {
@@ -241,7 +248,7 @@ impl Passing {
         }
     }
 
-    /// Tells the primary of replies that have reached the client, if they are worth it.
+    /// Acknowledges delivered reply bytes to the primary, once enough have accumulated.
     fn confirm_replies(&mut self, core: &mut Core, id: ConnId) {
         let Some(c) = core.conns.get_mut(id) else {
             return;
@@ -267,7 +274,7 @@ impl Passing {
         }
     }
 
-    /// Looks again at the clients that had replies to read.
+    /// Retries the acknowledgement for clients that had unread replies.
     pub(crate) fn confirm_owed(&mut self, core: &mut Core) {
         for id in std::mem::take(&mut self.owing) {
             if let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) {
@@ -277,8 +284,9 @@ impl Passing {
         }
     }
 
-    /// The primary does nothing more for a client. If the link is lost, it may have begun `u64::MAX` commands. One that it has sent back
-    /// goes on waiting for a primary that takes it.
+    /// Handles the end of a client's session on the primary. After a lost link `end.begun` is
+    /// `u64::MAX`, since any command may have started. A rejected command keeps waiting for a
+    /// primary that accepts it.
     pub(super) fn on_session_over(&mut self, core: &mut Core, id: ConnId, end: End) {
         let now_ms = core.now.mono_ms();
         let Some(c) = core.conns.get_mut(id) else {
@@ -289,7 +297,7 @@ impl Passing {
             return;
         };
         let was_full = passed.is_full();
-        // Whoever has been told that a key is watched hears from EXEC that it has changed.
+        // Watches that were already confirmed are lost, so `EXEC` must abort.
         if passed.has_watched() {
             c.transaction.break_watch();
         }
@@ -312,19 +320,22 @@ impl Passing {
                 }
             }
         }
-        // A read may be what ends one primary after the other.
+        // Limit the retries, because a read could be what crashes one primary after another.
         let is_last_try = |it: &Command| it.losses >= LOSSES_MAX && !it.blocks;
         let last = (passed.queue.iter().take(begun)).rposition(|it| it.is_once || is_last_try(it));
         let lost = match planted("passed_twice") {
             true => 0,
             false => last.map_or(0, |last| last + 1),
         };
-        // Libraries know what a lost connection means: nobody can say what has become of the last commands. Workers end with an error
-        // that they do not know. Whoever has chosen a durability knows it, but no command takes an element for somebody who is told so.
+        // Report an unknown outcome by closing the connection. Client libraries understand that,
+        // whereas an unfamiliar error can terminate a worker. A client that explicitly chose quorum
+        // durability knows the error and gets it, except for blocking commands: these must never
+        // pop an element for a client that sees an error.
         let knows = c.options.durability() == DurabilityChoice::Quorum;
         let closes = |command: &Command| command.is_once && (command.blocks || !knows);
         if is_cut || passed.queue.iter().take(lost).any(closes) {
-            // The connection is still there at the end of the turn, when waiting commands are sent.
+            // The connection still exists at the end of the turn, so drop its commands before they
+            // are resent.
             forget_answers(core, id);
             return core.close_client(id, Close::Now);
         }
@@ -341,7 +352,7 @@ impl Passing {
                 match command.is_once {
                     _ if at >= lost => write::null_array(&mut c.out.buf, c.proto),
                     true => c.out.buf.extend_from_slice(WRITE_LOST),
-                    // To read anew would show what the write has done.
+                    // Retrying this read would reveal the result of a later write.
                     false => c.out.buf.extend_from_slice(Unserved::IN_SERVER.read_lost),
                 }
             }
@@ -352,12 +363,12 @@ impl Passing {
         if !end.is_refused {
             passed.unsent_since_ms = now_ms;
         } else if passed.queue.front().is_some_and(|it| it.blocks) {
-            // It may have waited there for a key.
+            // Do not count time spent blocked on the other node against the timeout.
             let sent_ms = now_ms.saturating_sub(passed.sent_since_ms);
             passed.unsent_since_ms = now_ms.min(passed.unsent_since_ms + sent_ms);
         }
         if is_lost_silently {
-            // `CLIENT REPLY ON` tells of it.
+            // The next `CLIENT REPLY ON` reports the loss.
             c.last_write = LOST;
         }
         if passed.awaits_answers() {
@@ -366,8 +377,8 @@ impl Passing {
         self.end_passed_replies(core, id, start, was_full);
     }
 
-    /// In a cluster: the node that a client's next command is for, if it takes none of this node's clients. It may be of an earlier
-    /// version.
+    /// In a cluster, returns the destination of a client's next command if that node refuses
+    /// forwarded commands, for example because it runs an earlier version.
     fn refusing_node(
         &self,
         core: &Core,
@@ -382,13 +393,14 @@ impl Passing {
         Some(endpoint.clone()).filter(|_| self.is_refused_by(&node))
     }
 
-    /// Answers the commands of clients that no primary has taken in time.
+    /// Fails the commands that no primary has accepted in time.
     pub(crate) fn expire_unsent(&mut self, core: &mut Core, migrate: &ExecMigrations) {
         let (now_ms, limit_ms) = (core.now.mono_ms(), core.settings.durability_timeout_ms);
         let awaited = self.awaited.as_ref();
         let awaited = awaited.map(|what| format!("-{what}\r\n").into_bytes());
         let refusal = awaited.as_deref().unwrap_or(NO_PRIMARY);
-        // While a node loads its data for long it finds no primary. Not each command is to wait for that.
+        // A node that is loading a large data set finds no primary for a long time. Fail at once
+        // instead of letting each command time out.
         let since_start_ms = now_ms.saturating_sub(core.started().mono_ms());
         let is_starting = core.settings.mode.is_durable_server() && !self.knows_primary();
         let limit_ms = match is_starting && since_start_ms >= limit_ms {
@@ -417,7 +429,7 @@ impl Passing {
                 continue;
             };
             let was_full = passed.is_full();
-            // The other commands are not for that node.
+            // An `ASK` redirection applies only to the first command.
             let asks = refusing.is_some() && passed.asked.is_some();
             while let Some(command) = passed.pop() {
                 let route = refusing.as_ref().zip(command.slot);
@@ -445,7 +457,8 @@ impl Passing {
         }
     }
 
-    /// `CLIENT UNBLOCK` for a client that waits at the primary. Returns whether it does.
+    /// Forwards `CLIENT UNBLOCK` for a client that is blocked on the primary. Returns whether it
+    /// was.
     pub(crate) fn unblock(&mut self, core: &Core, id: ConnId, with_error: bool) -> bool {
         let waiting = core.conns.get(id).filter(|c| c.waits_elsewhere());
         let session = waiting.and_then(|c| c.passed()?.session);
@@ -459,7 +472,7 @@ impl Passing {
         true
     }
 
-    /// A node says nothing more.
+    /// Ends all sessions with a node that will send no more replies.
     pub(crate) fn end_sessions(&mut self, core: &mut Core, to: Option<NodeId>) {
         let sessions = self.sessions.iter();
         let clients = sessions.filter(|((at, _), _)| *at == to);
@@ -472,7 +485,7 @@ impl Passing {
         }
     }
 
-    /// Another node says something of a client of this one.
+    /// Handles a frame from another node about a local client.
     pub(crate) fn on_answer(
         &mut self,
         core: &mut Core,
@@ -486,7 +499,8 @@ impl Passing {
         let sessions = &self.sessions;
         let mut client = sessions.get(&(to, frame.session)).copied();
         if client.is_none() && planted("reply_to_neighbour") {
-            // Its client has gone, and another one waits.
+            // Injected bug: the session's client is gone, so the reply goes to another waiting
+            // client.
             let waits = |id: &ConnId| core.conns.get(*id).is_some_and(|c| c.awaits_primary());
             client = sessions.values().copied().find(waits);
         }
@@ -497,7 +511,8 @@ impl Passing {
             Some(Kind::Replies) => self.on_passed_replies(core, id, rest),
             Some(Kind::Ended) => {
                 let end = End::decode(rest);
-                // Others may have been begun before, and will be sent again.
+                // `end.asked` applies only if the rejected command is the next one. Earlier
+                // commands may have started and will be resent.
                 let passed = core.conns.get(id).and_then(Connection::passed);
                 let is_next = passed.is_some_and(|it| it.answered() == end.begun);
                 self.on_session_over(core, id, end);

@@ -1,13 +1,16 @@
-//! Keeps the script caches of a durable server's nodes alike.
+//! Keeps the script caches of a durable server's nodes in sync.
 //!
 //! Some clients, such as ioredis, send a script once per connection and use its hash from then on.
 //! Connections stay open during a failover, so the next primary has to know the script.
 //!
 //! Scripts travel over the link that carries commands, which gives two ordering guarantees:
+//!
 //! 1. The primary sends a new script before any reply. A client's own node thus has every script
 //!    that the client has seen accepted.
 //! 2. On a new link, a node sends all its scripts before any command. The new primary thus has them
 //!    before the next `EVALSHA`, even if it has just started.
+//!
+//! The payload of a script frame:
 //!
 //! ```text
 //! 1 if it came with SCRIPT LOAD (1 byte) | SHA-1 (20 bytes) | text
@@ -26,13 +29,13 @@ pub(super) enum Sharing {
     /// The link carries no scripts.
     #[default]
     Off,
-    /// It needs all of them: the link is new, or had no room for a change.
+    /// The other end needs all scripts, because the link is new or had no capacity for an update.
     Behind,
     Current,
 }
 
 fn put_script(out: &mut Vec<u8>, cache: &Cache, sha: &[u8; 20]) {
-    // It may have been evicted or flushed in the same turn.
+    // The script may have been evicted or flushed in the same turn.
     if let Some(body) = cache.body(sha) {
         frames::put(out, Kind::Script, NO_CLIENT, |out| {
             out.push(cache.is_pinned(sha).into());
@@ -74,7 +77,7 @@ impl Passing {
         }
     }
 
-    /// The other end of a link shares its scripts.
+    /// Handles the announcement that the other end of a link shares its scripts.
     pub(crate) fn on_share_scripts(&mut self, link: LinkId) {
         if let LinkId::Dialled(_) = link {
             self.primary_shares_scripts = true;
@@ -85,8 +88,8 @@ impl Passing {
         }
     }
 
-    /// Keeps the script of a forwarded command if the primary is of a version that shares none. The
-    /// failover that ends a rolling upgrade depends on this.
+    /// Caches the script of a forwarded command if the primary's version does not share scripts.
+    /// The failover that ends a rolling upgrade depends on this.
     pub(crate) fn keep_forwarded_script(&self, cache: &mut Cache, entry: &Entry, argv: &[&[u8]]) {
         if self.primary_shares_scripts {
             return;

@@ -1,4 +1,4 @@
-//! What other nodes are sent of clients' commands.
+//! Encodes client commands and sends them to the node that executes them.
 
 use super::frames;
 use super::frames::{Choices, Kind};
@@ -19,7 +19,8 @@ use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
-/// Writes a command as another node is to get it. `scripts`: those that this node knows, and the other one may not.
+/// Encodes a command for forwarding. `EVALSHA` becomes `EVAL` if the script is in `scripts`, since
+/// the other node may not have it.
 fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
     let is_named = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
     let name = match argv {
@@ -55,7 +56,8 @@ fn write_commands(
         if command.writes {
             let is_async = durability == DurabilityChoice::Async;
             passed.async_write_at = is_async.then_some(to);
-            // `CLIENT REPLY ON` has yet to tell of a loss among writes without replies.
+            // Writes without replies keep the loss pending, so that `CLIENT REPLY ON` can report
+            // it.
             if *last_write == LOST && !command.is_silent {
                 *last_write = JournalPos(0);
             }
@@ -90,8 +92,8 @@ impl Chosen {
 }
 
 impl Passing {
-    /// Keeps a command until it is answered. It is sent with the end of the turn, to the primary of `slot`.
-    /// `read`: keys that its client is to forget behind the answer.
+    /// Queues a command for the primary of `slot`. It is sent at the end of the turn and kept until
+    /// it is answered. `read` lists keys to invalidate in the client's cache after the reply.
     pub(crate) fn keep_command(
         &mut self,
         core: &mut Core,
@@ -105,7 +107,7 @@ impl Passing {
         let is_exec = entry.special == Special::Exec;
         let is_watch = entry.spec.name == "watch";
         let mut writes = may_write_there(core, scripts, entry, argv, slot);
-        // To say something twice would be as bad as to write it.
+        // Like a write, a published message must not be sent twice.
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
         let mut runs_script = entry.runs_scripts;
         let queue = match is_exec {
@@ -138,7 +140,8 @@ impl Passing {
         };
         passed.publishes_at_primary |= says || runs_script;
         let before = passed.bytes.len();
-        // A durable server has the scripts that clients load at the primary. Each node of a cluster has its own.
+        // A durable server's primary has all loaded scripts, whereas each cluster node has its own
+        // cache.
         let scripts = (!core.settings.mode.is_durable_server()).then_some(&scripts.cache);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
@@ -176,7 +179,7 @@ impl Passing {
         self.list_sender(core, id);
     }
 
-    /// Sends a node what a client has for it, unless that has to wait.
+    /// Sends a client's queued commands to their destination, unless they have to wait.
     pub(crate) fn send_passed(
         &mut self,
         core: &mut Core,
@@ -204,7 +207,7 @@ impl Passing {
         if opened.is_none_or(|it| it.to != to) {
             self.leave_others(core, id, to);
             if has_watches {
-                // Its keys were watched at another node.
+                // The transaction's keys were watched on another node, so it must abort.
                 return self.on_session_over(core, id, End::default());
             }
         }
@@ -238,7 +241,7 @@ impl Passing {
         if passed.sent < upto && known.is_none_or(|it| it.chosen != chosen) {
             let user = access.users.get(chosen.user);
             let is_written_elsewhere = passed.async_write_at.is_some_and(|at| at != to);
-            // What a primary has yet to commit is lost when it is deposed.
+            // A primary's uncommitted writes are lost when it is deposed.
             let is_lost =
                 c.last_write == LOST || !leads && c.last_write > core.shard.journal.durable();
             let first = passed
@@ -266,7 +269,7 @@ impl Passing {
                 ..Choices::default()
             };
             frames::put(out, Kind::Open, session, |out| choices.encode(out));
-            // It asks for one command only.
+            // `ASKING` applies to only one command.
             let chosen = Chosen {
                 asks: false,
                 ..chosen
@@ -294,8 +297,8 @@ impl Passing {
     }
 }
 
-/// Whether a command may change the data of the shard that has this slot. Other shards have functions of their own: what this node
-/// knows of one says nothing of theirs.
+/// Returns whether a command may change data on the shard that owns `slot`. Each shard has its own
+/// functions, so the flags of a local function say nothing about another shard's.
 fn may_write_there(
     core: &Core,
     scripts: &Scripts,
@@ -311,7 +314,7 @@ fn may_write_there(
     may_write(entry, flags)
 }
 
-/// Whether a slot is this node's shard's. Commands without one are about that shard, too.
+/// Returns whether this node's shard owns `slot`. Commands without a slot belong to this shard too.
 pub(crate) fn is_of_shard(core: &Core, slot: Option<u16>) -> bool {
     slot.is_none_or(|slot| core.standing_to(slot).is_some_and(|it| it.owned))
 }

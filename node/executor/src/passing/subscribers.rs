@@ -1,9 +1,10 @@
-//! Subscriber counts, as one node of a durable server copies them to a [peer](super::peers).
+//! Subscriber counts, which each node of a durable server replicates to its [peers](super::peers).
 //!
 //! ```text
 //! kind of subscription (1 byte) | subscribers (8 bytes) | channel or pattern
 //! ```
-//! A frame carries the current count, not a difference. The initial copy can therefore be spread
+//!
+//! A frame carries the current count, not a delta. The initial transfer can therefore be spread
 //! over many turns and interleaved with updates.
 
 use super::frames::{self, Invalid, NO_CLIENT};
@@ -14,7 +15,8 @@ use std::ops::Bound;
 
 /// The kinds of subscription. The index is the code on the wire.
 const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
-/// The initial copy continues while the backlog of the link is smaller. This bounds a turn's work.
+/// The initial transfer pauses when the link's backlog reaches this size, which bounds the work per
+/// turn.
 const COPY_BYTES_MAX: u64 = 64 << 10;
 
 fn code_of(kind: Kind) -> usize {
@@ -38,7 +40,7 @@ impl Counts {
         self.of(kind).get(name).copied().unwrap_or(0)
     }
 
-    /// How many copies of a message that node delivers.
+    /// Returns how many times the other node delivers a message on `channel`.
     pub fn receivers(&self, channel: &[u8], sharded: bool) -> usize {
         if sharded {
             return self.subscribers(Kind::Shard, channel);
@@ -53,7 +55,7 @@ impl Counts {
         let (code, rest) = rest.split_first().ok_or(Invalid)?;
         let (count, name) = rest.split_first_chunk().ok_or(Invalid)?;
         let count = usize::try_from(u64::from_le_bytes(*count)).map_err(|_| Invalid)?;
-        // A later version may know more kinds.
+        // Ignore subscription kinds added by later versions.
         if let Some(counts) = self.0.get_mut(usize::from(*code)) {
             match count {
                 0 => counts.remove(name),
@@ -64,7 +66,7 @@ impl Counts {
     }
 }
 
-/// The sending side: how far the initial copy has come.
+/// The sender's cursor in the initial transfer of counts.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
     /// Index into [`KINDS`].
@@ -77,8 +79,8 @@ impl Feed {
         self.kind == KINDS.len()
     }
 
-    /// Appends the counts of `changed`, and the next part of the initial copy. `queued`: bytes that
-    /// the link has yet to send.
+    /// Appends the counts of `changed` and the next part of the initial transfer. `queued` is the
+    /// link's current backlog in bytes.
     pub fn send(
         &mut self,
         out: &mut Vec<u8>,

@@ -1,4 +1,5 @@
-//! The commands of waiting clients are executed anew, or answered when their time is over.
+//! Re-executes the commands of blocked clients when their keys become ready, and answers them when
+//! they time out.
 
 use super::checks::Caller;
 use crate::connection::output::HeldKind;
@@ -12,17 +13,17 @@ use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes, key_slot};
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
-/// Waiting clients that are served in one step: far below a millisecond.
+/// Number of blocked clients served per step, which keeps a step well below a millisecond.
 const SERVED_A_STEP: usize = 128;
 
 impl Executor {
-    /// Whether there are as many copies as wanted, and the answer that says how many.
+    /// Returns whether a `WAIT` or `WAITAOF` is satisfied, and the reply with the current counts.
     pub(crate) fn copies_there(&self, wanted: CopiesWanted) -> (bool, Vec<u8>) {
         let mut copies = self.core.shard.journal.copies(wanted.upto) as i64;
         let mut here = 0;
         let mut answer = Vec::new();
         if wanted.on_disk {
-            // Members of a shard speak of their disks anyhow.
+            // In a durable shard, an acknowledgement already means that the data is on disk.
             (here, copies) = match self.core.shard.gated {
                 true => (
                     i64::from(self.core.shard.journal.is_on_disk(wanted.upto)),
@@ -40,7 +41,7 @@ impl Executor {
         )
     }
 
-    /// Answers those that have waited for copies which are there now.
+    /// Answers the clients whose `WAIT` or `WAITAOF` is now satisfied.
     pub(crate) fn serve_copies(&mut self) {
         for (id, wanted) in self.listeners.waiting.due_copies(self.core.now.mono_ms()) {
             let (is_there, reply) = self.copies_there(wanted);
@@ -52,7 +53,7 @@ impl Executor {
         }
     }
 
-    /// Starts a waiting client's command over: its slot is served elsewhere now.
+    /// Dispatches a blocked client's command again, because its slot has moved to another node.
     pub(crate) fn rerun_blocked_command(&mut self, id: ConnId) {
         if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {
             self.execute_owned(id, &argv);
@@ -61,10 +62,10 @@ impl Executor {
         }
     }
 
-    /// Serves clients that wait for keys that have become ready, until there are none or enough for one step; the rest
-    /// comes before anything else ([`Waiting::is_serving`]).
+    /// Serves one step's worth of clients whose keys have become ready. Any remaining clients take
+    /// priority over other commands ([`Waiting::is_serving`]).
     pub(crate) fn serve_ready(&mut self) {
-        // Nobody looks at the data before a script has ended.
+        // No command may see the data while a script is suspended.
         if self.scripts.is_paused() || !self.core.may_go_on() {
             return;
         }
@@ -79,20 +80,21 @@ impl Executor {
         self.listeners.waiting.hold_others();
     }
 
-    /// Goes on serving. When that is done, everybody may go on.
+    /// Continues serving blocked clients, and resumes all other clients when done.
     pub(crate) fn serve_more(&mut self) {
         self.serve_ready();
         if self.listeners.waiting.end_serving(&self.core) {
-            // They come before what others have sent since. Among that may be a long script, and
-            // the words would have to be logged once more behind it.
+            // Logged large writes go before newer commands. One of those could be a long script,
+            // after which the arguments would have to be logged again.
             self.execute_logged_writes();
             self.resume_all();
         }
     }
 
-    /// Executes a waiting client's command anew, if a key with a value of this type, or without a value, is what it waits for.
+    /// Re-executes a blocked client's command if it waits for a key in this state. `ready` is the
+    /// key's type, or `None` if the key is absent.
     fn try_serve(&mut self, id: ConnId, ready: Option<Type>) {
-        // Who is about to be closed would take something and never get it.
+        // Skip a closing client, which would pop an element and never receive it.
         let Some(c) = self.core.conns.get(id).filter(|c| c.close == Close::Open) else {
             return;
         };
@@ -125,14 +127,14 @@ impl Executor {
         if self.core.pause.is_some() && self.is_paused(id, entry, &argv)
             || writes && (self.aof.awaits_base(&self.core) || self.core.are_leaving(&blocked.keys))
         {
-            // What has come during a pause is taken when it is over.
+            // The command is retried when writes resume.
             if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {
                 self.park(id, argv);
             }
             return;
         }
         self.core.settle_group();
-        // A copy deletes no expired keys.
+        // A replica does not delete expired keys.
         let keeps =
             self.following.is_copy(&self.core) || !writes && self.keeps_still(command, &argv);
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -208,7 +210,7 @@ impl Executor {
         self.core.postponed.unblock(id);
     }
 
-    /// Ends a client's waiting as if its time were over.
+    /// Unblocks a client as if it had timed out.
     pub(crate) fn unblock_as_timeout(&mut self, id: ConnId) -> bool {
         let Some(State::Blocked(b)) = self.core.conns.get(id).map(|c| &c.state) else {
             return false;
@@ -225,7 +227,8 @@ impl Executor {
             && waits_for_key
             && durability != Some(DurabilityChoice::Async)
         {
-            // That nothing is there is what a read says: it may depend on what is not committed, or on another leader's writes.
+            // A timeout reply is a read of "no element". It may depend on uncommitted writes, or be
+            // stale if there is a new leader.
             let last = JournalPos(self.core.shard.journal.position().0 + self.core.fx.len() as u64);
             let needs = if self.core.shard.gate.is_empty() {
                 JournalPos(0)
@@ -245,14 +248,14 @@ impl Executor {
             .unblock_with(&mut self.core, id, &reply)
     }
 
-    /// Sends displaced clients on whose next primary is known.
+    /// Retries the commands of displaced clients whose next primary is known.
     pub(crate) fn redirect_displaced(&mut self) {
         if self.listeners.waiting.park_displaced(&mut self.core) {
             self.retry_parked();
         }
     }
 
-    /// Ends the waiting of those whose time is over.
+    /// Unblocks the clients that have timed out.
     pub(crate) fn expire_waiting(&mut self) {
         let now = self.core.now.mono_ms();
         while let Some((at, id)) = self.listeners.waiting.first_due(now) {
@@ -263,7 +266,8 @@ impl Executor {
         self.resume_unblocked();
     }
 
-    /// Goes on with the commands that served clients had sent meanwhile. Not from within a command.
+    /// Resumes the commands that unblocked clients sent while they were blocked. Must not be called
+    /// from within a command.
     pub(crate) fn resume_unblocked(&mut self) {
         if self.listeners.waiting.is_serving() {
             return;

@@ -1,5 +1,7 @@
-//! The checks that a command passes, whoever calls it. They change nothing, except that the log of users notes what was refused.
-//! What a refusal leads to is the caller's matter. Who executes the command is decided in [`crate::path::route`].
+//! The checks that every command must pass, whatever its caller.
+//!
+//! The checks have no side effects, except that refusals are recorded in the ACL log. The caller
+//! decides how to handle a refusal. [`crate::path::route`] decides which node executes the command.
 
 use super::route::Elsewhere;
 use crate::connection::ConnId;
@@ -12,15 +14,15 @@ use crate::texts::{MASTER_DOWN, NO_REPLICAS, OUT_OF_MEMORY, READ_ONLY};
 use holdfast_acl::{Context, Denied};
 use holdfast_engine::Flags;
 
-/// Who calls a command.
+/// The caller of a command.
 #[derive(Clone, Copy)]
 pub(crate) enum Caller<'a> {
     Client,
-    /// A client that has begun a transaction: the command is to be queued.
+    /// A client inside `MULTI`, whose command is about to be queued.
     Transaction,
-    /// `EXEC`, for what was queued.
+    /// `EXEC`, running a queued command.
     Exec,
-    /// A client that has waited for a key.
+    /// A blocked client that is being served.
     Woken,
     Script(&'a Run),
 }
@@ -28,28 +30,29 @@ pub(crate) enum Caller<'a> {
 /// Why a command is not executed.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The command of this full name is not called with so many arguments.
+    /// Wrong number of arguments. Contains the command's full name.
     Arity(&'static str),
-    /// The configuration does not let this client execute it. The name is that of the command or of its container.
+    /// The configuration does not allow this client to run the protected command. Contains the name
+    /// of the command or its container.
     Protected(&'static str),
-    /// The command of this full name cannot be part of a transaction.
+    /// The command is not allowed in a transaction. Contains its full name.
     NotInTransaction(&'static str),
-    /// Scripts may not call it.
+    /// The command is not allowed in scripts.
     NotFromScript,
-    /// This script may not write.
+    /// A read-only script attempted a write.
     ReadOnlyScript,
-    /// The script has keys of another slot already.
+    /// The script has already accessed keys in another slot.
     OtherSlot,
-    /// The user may not.
+    /// The user's ACL rules deny the command.
     Forbidden(Forbidden),
-    /// The server does not take it in its present state. The text has its code word.
+    /// The server cannot accept the command in its current state. The text includes the error code.
     State(&'static str),
-    /// What a script is told of keys that this node does not serve.
+    /// A script accessed keys that this node does not serve. Contains the error text.
     NotServed(String),
 }
 
 impl Executor {
-    /// Whether the caller may execute a command at all, whatever state the server is in.
+    /// Checks whether the caller may execute a command, regardless of the server's state.
     #[inline(always)]
     pub(crate) fn permits(
         &mut self,
@@ -58,7 +61,7 @@ impl Executor {
         entry: &'static Entry,
         argv: &[&[u8]],
     ) -> Result<(), Box<Refusal>> {
-        // Most commands that clients send are of this kind.
+        // Fast path for most client commands.
         let special = Flags::PROTECTED.and(Flags::NO_MULTI);
         let is_plain = !entry.spec.flags.has_any(special)
             && self.access.users.is_plain()
@@ -110,7 +113,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Why a queued command may not be executed any more: the rules may have changed since.
+    /// Returns the error if a queued command is no longer permitted, since the ACL rules may have
+    /// changed.
     pub(crate) fn forbids_queued(
         &mut self,
         id: ConnId,
@@ -133,7 +137,8 @@ impl Executor {
         }
     }
 
-    /// Why the server does not take a command in its present state. `has`: whether the command, or one that it executes, has a flag.
+    /// Returns the error if the server cannot accept a command in its current state. `has` tests
+    /// whether the command, or one that it executes, has a flag.
     #[inline(always)]
     pub(crate) fn cannot_take(
         &self,
@@ -159,7 +164,7 @@ impl Executor {
 }
 
 impl Caller<'_> {
-    /// How the log of users calls it.
+    /// Returns the context to record in the ACL log.
     fn context(self) -> Context {
         match self {
             Caller::Client | Caller::Woken => Context::TopLevel,
@@ -170,7 +175,7 @@ impl Caller<'_> {
 }
 
 impl Refusal {
-    /// What a client is told, with the code word.
+    /// Returns the error text for a client, including the error code.
     pub(crate) fn for_client(&self) -> String {
         match self {
             Refusal::Arity(name) => {
@@ -194,7 +199,7 @@ impl Refusal {
         }
     }
 
-    /// What a client is told whose command could be queued, but may not be executed any more.
+    /// Returns the error text for a queued command that `EXEC` may no longer execute.
     pub(crate) fn for_exec(&self) -> String {
         let denied = match self {
             Refusal::Forbidden(forbidden) => forbidden.denied,
@@ -214,7 +219,7 @@ impl Refusal {
         )
     }
 
-    /// What a script is told. With a code word only if it begins with `-`.
+    /// Returns the error text for a script. It includes an error code only if it starts with `-`.
     pub(crate) fn for_script(&self) -> String {
         match self {
             Refusal::Arity(_) => "Wrong number of args calling command from script".into(),
@@ -236,7 +241,7 @@ impl Refusal {
         }
     }
 
-    /// Why a script cannot call a command here. `name` is the command's.
+    /// Returns the refusal for a script's call of the command `name`, which this node cannot serve.
     pub(crate) fn of_script(elsewhere: Elsewhere<'_>, name: &str) -> Refusal {
         let text = match elsewhere {
             Elsewhere::Refused(MASTER_DOWN) => {
@@ -261,7 +266,7 @@ impl Refusal {
     }
 }
 
-/// Whether `CONFIG SET` names a directive on which a file depends that is being read.
+/// Returns whether a `CONFIG SET` names a directive that must not change while a file is loading.
 pub(crate) fn names_fixed(argv: &[&[u8]]) -> bool {
     let fixed = ["dir", "appendonly", "repl-diskless-load"];
     let mut names = argv.iter().skip(2).step_by(2);
@@ -272,7 +277,7 @@ pub(crate) fn names_fixed(argv: &[&[u8]]) -> bool {
     })
 }
 
-/// Whether a command would change how a file is read that is being loaded.
+/// Returns whether a command would change a directive that must not change while a file is loading.
 pub(crate) fn is_fixed_while_loading(entry: &Entry, argv: &[&[u8]]) -> bool {
     entry.full_name == "config|set" && names_fixed(argv)
 }

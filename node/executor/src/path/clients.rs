@@ -1,11 +1,12 @@
-//! Clients that are closed: idle ones, and those that take too much memory.
+//! Closes clients that are idle or use too much memory.
 
 use crate::connection::{Close, ConnId, Connection, State};
 use crate::core::answers::limit_of;
 use crate::executor::Executor;
 
 impl Executor {
-    /// Notes what the clients take that were looked at in this turn, and closes the largest ones if it is too much.
+    /// Updates the memory usage of the clients active in this turn, and closes the largest clients
+    /// if the total exceeds the limit.
     pub(crate) fn evict_clients(&mut self) {
         if self.core.settings.client_bytes_max == 0 {
             return;
@@ -14,14 +15,15 @@ impl Executor {
             let Some(id) = self.core.dirty.get(at) else {
                 break;
             };
-            // What is above its output limit goes first, and makes room.
+            // Close clients over their output limit first, which frees memory.
             self.check_output_limit(id);
             self.client_memory.note(&mut self.core, id);
         }
         self.client_memory.bound(&mut self.core);
     }
 
-    /// Looks at some of the clients: at each once a second, or more often where there are few.
+    /// Runs the periodic checks on a batch of clients. Each client is checked once per second, or
+    /// more often if there are few.
     pub(crate) fn check_clients(&mut self) {
         let now = self.core.now.mono_ms();
         let timeout_ms = self.core.settings.timeout_s * 1000;
@@ -39,8 +41,8 @@ impl Executor {
             .some_mut(from, at_once.max(CLIENTS_AT_ONCE_MIN));
         self.upkeep.set_next_client(next);
         for c in some {
-            // A long command takes a slow network minutes, and so does a long reply. An I/O thread
-            // says nothing of either before it is whole.
+            // Count transfer progress as activity. A large command or reply can take minutes on a
+            // slow network, and an I/O thread reports it only when it is complete.
             let unsent = if c.role.is_replica() {
                 0
             } else {
@@ -80,15 +82,16 @@ impl Executor {
             } else if timeout_ms > 0
                 && !c.is_subscriber()
                 && !c.role.is_replica()
-                // Another node, which says something once a second.
+                // A link from another node, which sends a message every second.
                 && !c.role.is_import_link()
                 && matches!(c.state, State::Ready)
-                // It waits for a commit.
+                // A client that waits for a commit is not idle.
                 && c.out.held_len() == 0
                 && !c.awaits_primary()
-                // Its own node looks at that.
+                // A forwarded client's own node applies the timeout.
                 && !c.is_guest()
-                // As in Valkey, an answer counts as much as a command. It may have come late.
+                // As in Valkey, a reply counts as activity too. It may have been sent long after
+                // the command.
                 && c.activity.inactive_ms(now) > timeout_ms
             {
                 doomed.push((c.conn, false));
@@ -105,7 +108,8 @@ impl Executor {
         }
     }
 
-    /// Whether a connection's output is above its hard limit; it is closed at once then.
+    /// Closes a connection immediately if its output exceeds the hard limit. Returns whether it is
+    /// being closed.
     pub fn check_output_limit(&mut self, id: ConnId) -> bool {
         let Some(c) = self.core.conns.get_mut(id) else {
             return false;
@@ -114,7 +118,7 @@ impl Executor {
             return true;
         }
         let limit = limit_of(&self.core.settings, c);
-        // Unauthenticated clients are not worth much memory.
+        // Unauthenticated clients get a much lower limit.
         let pending = c.out.pending_bytes();
         let unauthenticated = !c.auth.was_authenticated()
             && (pending > UNAUTHENTICATED_OUTPUT_BYTES_MAX
@@ -132,16 +136,16 @@ impl Executor {
     }
 }
 
-/// Clients looked at in one go, at least.
+/// Minimum number of clients checked per batch.
 pub(crate) const CLIENTS_AT_ONCE_MIN: usize = 64;
 
-/// How long a client has sent nothing when its buffers are given back altogether.
+/// Idle time after which a client's buffers are freed entirely.
 const SILENT_MS: u64 = 5000;
 
-/// Unsent replies of a client that has not authenticated.
+/// Limit on the unsent replies of an unauthenticated client.
 const UNAUTHENTICATED_OUTPUT_BYTES_MAX: usize = 1024;
 
-/// What counts for a client's limit.
+/// Returns the bytes that count towards a client's output limit.
 fn counted_bytes(c: &Connection) -> usize {
     match c.role.is_replica() {
         true => c.out.pending_bytes(),

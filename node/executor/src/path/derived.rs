@@ -1,5 +1,7 @@
-//! Commands that find keys which they do not name, such as queries. One that needs an index waits
-//! until that is complete, and other clients go on. See [`crate::upkeep::deriving`].
+//! Commands that access keys without naming them, such as search queries.
+//!
+//! A command that needs an index waits until the index is complete, while other clients continue.
+//! See [`crate::upkeep::deriving`].
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
@@ -7,17 +9,19 @@ use crate::table::{Entry, Special};
 use holdfast_engine::{CommandSpec, Group, Key};
 use smallvec::SmallVec;
 
-/// After so long a command is executed anyway, and tells its client how far the work is.
+/// Maximum wait for an index. The command then runs anyway and reports the indexing progress to its
+/// client.
 const WAIT_MS: u64 = 30_000;
 
-/// Whether a command of a module finds keys that it does not name.
+/// Returns whether this is a module command that accesses keys without naming them.
 #[inline]
 pub(crate) fn finds_keys(spec: &CommandSpec) -> bool {
     spec.group == Group::Module && spec.has_unknown_keys()
 }
 
 impl Executor {
-    /// Tells the engine which keys such a command may find.
+    /// Restricts the keys that the next such command may find to those permitted for the client's
+    /// user.
     #[cold]
     pub(crate) fn prepare_finding(&mut self, id: ConnId, spec: &CommandSpec) {
         let (Some(c), Some(keys)) = (self.core.conns.get(id), spec.keys.first()) else {
@@ -36,7 +40,8 @@ impl Executor {
         name.clone_into(&mut finding.user);
     }
 
-    /// Has a command wait if it, or one in the transaction that it ends, needs state that is far behind.
+    /// Parks a command if it, or a command in the transaction that it ends, needs derived state
+    /// that lags far behind. Returns whether it was parked.
     pub(crate) fn waits_for_derived(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let (unix_ms, mono_ms) = (self.core.now.unix_ms(), self.core.now.mono_ms());
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -60,7 +65,7 @@ impl Executor {
             }),
             None => is_early(entry, argv),
         };
-        // A write whose arguments are in the log must follow them.
+        // A large write whose arguments are already logged must execute now.
         if !waits
             || self.large_writes.executing().is_some()
             || mono_ms >= *c.waits_since_ms.get_or_insert(mono_ms) + WAIT_MS

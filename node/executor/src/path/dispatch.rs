@@ -1,4 +1,5 @@
-//! One command of a client: found, checked, routed, executed, its reply held if it depends on something.
+//! Dispatches one client command: looks it up, checks, routes and executes it, and holds its reply
+//! if that depends on a commit.
 
 use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
 use crate::core::observer::bytes_on_wire;
@@ -15,23 +16,23 @@ use smallvec::SmallVec;
 
 pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
-/// How the engine answers when a reply would be longer than it makes any.
+/// The engine's error for a reply that exceeds its size limit.
 const REPLY_TOO_LONG: &[u8] = b"-ERR reply exceeds the output buffer limit";
-/// With more effects than this a turn becomes several entries.
+/// A turn's effects are split into several entries beyond this size.
 const TURN_BYTES_MAX: usize = crate::durable::MIB;
-/// Fields of a hash that are looked at before a command that names none, as their time may have passed.
+/// Maximum number of hash fields checked for expiry before a command that names no field.
 const EXPIRED_FIELDS_MAX: usize = 1000;
-/// A client with more bytes of replies may be above its limit before the turn ends: it may have sent
-/// thousands of commands at once.
+/// Reply size above which the output limit is checked after each command, not only at the end of
+/// the turn. A client may pipeline thousands of commands.
 const REPLIES_UNWATCHED: usize = 1 << 20;
 
 impl Executor {
-    /// Executes a command of a client.
+    /// Executes a client's command.
     pub(crate) fn dispatch(&mut self, id: ConnId, argv: &[&[u8]]) {
         self.dispatch_found(id, self.core.table.find(argv), argv);
     }
 
-    /// [`Executor::dispatch`] with the command's row at hand.
+    /// Like [`Executor::dispatch`], with the command's table entry already looked up.
     pub(crate) fn dispatch_found(
         &mut self,
         id: ConnId,
@@ -43,7 +44,7 @@ impl Executor {
         };
         if c.role.is_import_link() {
             let waits = self.aof.awaits_base(&self.core) && !self.aof.base_has_failed();
-            // Another node is about to lead: what is executed now would not be logged.
+            // During a leadership transfer, commands executed now would not be logged.
             let waits = waits || self.migrate.is_paused_for(PauseId::HandOver);
             let waits = waits || self.migrate.holds_import(&self.core, id);
             if waits || self.scripts.is_paused() {
@@ -69,7 +70,8 @@ impl Executor {
         if let Some(c) = self.core.conns.get_mut(id)
             && matches!(c.state, State::Parked(_))
         {
-            // What was said for it (`CLIENT REPLY SKIP`, `CLIENT CACHING`, `ASKING`) holds when it is executed.
+            // Keep the one-shot flags (`CLIENT REPLY SKIP`, `CLIENT CACHING`, `ASKING`) for when
+            // the command is executed.
             if c.reply == ReplyMode::Skip {
                 c.reply = ReplyMode::SkipNext;
             }
@@ -77,7 +79,7 @@ impl Executor {
             return;
         }
         if self.scripts.is_paused() && self.core.is_scripting(id) {
-            // What follows a command follows when its script has ended.
+            // The post-command steps run when the script has finished.
             self.core.current.end();
             return;
         }
@@ -95,7 +97,8 @@ impl Executor {
         self.bound_turn();
     }
 
-    /// What many commands of one turn have written does not become one huge entry.
+    /// Flushes the effects early if needed, so that a turn with many writes does not become one
+    /// huge entry.
     fn bound_turn(&mut self) {
         if self.core.shard.gated
             && self.core.fx.len() > TURN_BYTES_MAX
@@ -107,13 +110,13 @@ impl Executor {
         }
     }
 
-    /// [`Executor::dispatch`] for a command that was kept.
+    /// Like [`Executor::dispatch`], for a stored command that is being retried.
     pub(crate) fn execute_owned(&mut self, id: ConnId, argv: &[Box<[u8]>]) {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         self.execute_kept(id, &argv);
     }
 
-    /// The same where the arguments have been collected.
+    /// Like `execute_owned`, with borrowed arguments.
     pub(crate) fn execute_kept(&mut self, id: ConnId, argv: &[&[u8]]) {
         self.core.observer.start();
         self.core.observer.request_bytes = bytes_on_wire(argv);
@@ -124,34 +127,34 @@ impl Executor {
         if let Some(c) = self.core.conns.get_mut(id)
             && !matches!(c.state, State::Parked(_))
         {
-            // The next command has a time of its own.
+            // The next command starts its own timeout.
             c.waits_since_ms = None;
         }
     }
 
-    /// Ends a command, whose reply begins at `start`.
-    // Part of every command.
+    /// Finishes a command whose reply starts at `start` in the output buffer.
+    // Inlined because it runs for every command.
     #[inline(always)]
     pub(crate) fn after_command(&mut self, id: ConnId, start: usize, was_asking: bool) {
         let Some(c) = self.core.conns.get_mut(id) else {
             self.core.current.end();
             return;
         };
-        // A client that is closed for its memory has been stripped of all replies.
+        // The buffer is cleared if the client was closed for its memory usage.
         let start = start.min(c.out.buf.len());
         let has_much = c.out.buf.len() > REPLIES_UNWATCHED;
-        // It holds for a whole transaction.
+        // `ASKING` applies to a whole transaction.
         if was_asking && !c.transaction.is_open() {
             c.options.set_asking(false);
         }
         let is_passing = c.passing.is_some();
         if let Some(whole) = &mut c.in_turn {
-            // The rest of it is still to come.
+            // Accumulate this part, since the rest of the reply is still to come.
             whole.add(c.out.take_since(start), self.core.current.take_depends());
         } else if c.reply != ReplyMode::On {
             match c.reply {
                 ReplyMode::Skip => {
-                    // The control thread's answer is still to come.
+                    // A deferred command keeps skipping until the control thread's reply arrives.
                     if !matches!(c.state, State::Deferred(_)) {
                         c.reply = ReplyMode::On;
                     }
@@ -182,8 +185,8 @@ impl Executor {
         } else {
             self.note_position(id);
         }
-        // Not before: what the client is told until here comes behind its reply. In front of that
-        // mark it would let the reply leave.
+        // End the command only now, so that pushes to this client are queued after its reply. A
+        // push written before the reply was gated would release the reply early.
         self.core.current.end();
         self.core.wake();
         if self.core.current.keeps_pushes() {
@@ -195,15 +198,15 @@ impl Executor {
         self.after_effects();
     }
 
-    /// Under `durability async`: a client has executed a command. Its `WAIT` is about all that was
-    /// executed up to now, as in Valkey.
+    /// Under `durability async`, records the position that the client's next `WAIT` covers. As in
+    /// Valkey, that is everything executed so far.
     #[inline]
     pub(crate) fn note_position(&mut self, id: ConnId) {
         if !self.followers.is_active() && !self.aof.wants_effects() {
             return;
         }
         let written = match self.core.follows() {
-            // It is no part of the stream.
+            // Local writes on a replica are not part of the replication stream.
             true => 0,
             false => self.core.fx.len() as u64,
         };
@@ -213,7 +216,8 @@ impl Executor {
         }
     }
 
-    /// What must follow a command's effects: keyspace events, news for listeners, and clients that may go on.
+    /// Runs the steps that follow a command's effects: delivers keyspace events, notifies listeners
+    /// and serves blocked clients.
     #[inline]
     pub(crate) fn after_effects(&mut self) {
         if self.core.tracking {
@@ -226,7 +230,8 @@ impl Executor {
         }
     }
 
-    /// Whether a command, or one in the transaction that it ends, has any of these flags.
+    /// Returns whether a command, or any command in the transaction that it ends, has any of
+    /// `flags`.
     pub(crate) fn has_flags(
         &self,
         id: ConnId,
@@ -253,7 +258,7 @@ impl Executor {
             })
     }
 
-    /// Whether a command, and all in the transaction that it ends, have a flag.
+    /// Returns whether a command and all commands in the transaction that it ends have `flag`.
     pub(crate) fn have_all_flag(
         &self,
         id: ConnId,
@@ -313,8 +318,8 @@ impl Executor {
         }
     }
 
-    /// How a command is executed while data are imported (`import-mode`): nothing expires, but only the client from which the data
-    /// come sees what should have. What others overwrite is deleted first.
+    /// Returns the execution mode under `import-mode`. Nothing expires, but only the import source
+    /// sees expired keys. If another client writes to an expired key, the key is deleted first.
     #[cold]
     fn import_mode_of(&mut self, id: ConnId, command: &'static Command, argv: &[&[u8]]) -> Mode {
         let Some(c) = self.core.conns.get(id) else {
@@ -329,7 +334,7 @@ impl Executor {
             return Mode::Replica;
         }
         let mut keys = Vec::new();
-        // Arguments that fit no rule are refused by the command itself.
+        // The error can be ignored: the command itself refuses arguments that match no key spec.
         let _ = spec.each_key(argv, &mut |i, _| keys.extend(argv.get(i)));
         let mut reply = Vec::new();
         for key in keys {
@@ -351,7 +356,8 @@ impl Executor {
         Mode::Import
     }
 
-    /// `command` is that of `entry`, or what its module executes in its place.
+    /// Executes a data command. `command` is the one in `entry`, or a substitute chosen by its
+    /// module.
     #[inline(never)]
     pub(super) fn run_data(
         &mut self,
@@ -364,7 +370,7 @@ impl Executor {
         self.run_data_here(id, entry, command, argv, may_block);
     }
 
-    // Part of most commands.
+    // Inlined because it runs for most commands.
     #[inline(always)]
     fn run_data_here(
         &mut self,
@@ -376,7 +382,7 @@ impl Executor {
     ) {
         let before = self.core.fx.len();
         let keeps = !command.spec.flags.has(Flags::WRITE) && self.keeps_still(command, argv);
-        // A replica that takes writes of its own executes them as a primary would.
+        // A writable replica executes its clients' writes as a primary would.
         let writes = self.core.follows() && command.spec.flags.has(Flags::WRITE);
         let mode = if self.following.is_copy(&self.core) && !writes || keeps {
             Mode::Replica
@@ -398,9 +404,11 @@ impl Executor {
             && command.spec.group == Group::Hash
             && let Some(key) = argv.get(1)
         {
-            // Another primary's clock may be behind this one. What a client does not see any more is gone there, too.
+            // Delete expired fields explicitly. The next primary's clock may be behind ours, and a
+            // field that a client saw as expired must not reappear there.
             let shows_any = matches!(command.spec.name, "hrandfield" | "hscan");
-            // Among the words are values. If one is a field that has expired, no harm is done.
+            // The arguments include values. A value that happens to name an expired field is
+            // harmless.
             let named = argv
                 .get(2..)
                 .filter(|words| !words.is_empty() && !shows_any);
@@ -408,7 +416,8 @@ impl Executor {
             let fx = &mut self.core.fx;
             self.core.engine.expire_fields_of(c.db, key, named, due, fx);
         }
-        // The other members of the shard know no names of `rename-command`.
+        // Use the original command name, because other members do not know this node's
+        // `rename-command` aliases.
         let own_words = match self.core.shard.gated {
             true => self.core.table.own_words(entry.id, argv),
             false => None,
@@ -423,7 +432,7 @@ impl Executor {
             may_block,
             rng: &mut self.core.rng,
             reply: &mut c.out.buf,
-            // Scripts are given the reply in one piece.
+            // Scripts need the reply in one contiguous buffer.
             blobs: (id != ConnId::SCRIPT).then_some(&mut c.out.blobs),
             fx: &mut self.core.fx,
         };
@@ -431,7 +440,8 @@ impl Executor {
         match self.core.engine.execute(command, &mut call) {
             Outcome::Done => {
                 if self.persist.is_flushall(command) {
-                    // A file holds no part of a transaction that others are sent as a whole.
+                    // Defer the save, because a file must not contain part of a transaction that
+                    // replicas receive as a whole.
                     match self.core.fx.is_in_unit() && !self.core.fx.is_empty() {
                         true => self.persist.note_flushed(),
                         false => self.persistence_on_flushall(),
@@ -470,7 +480,8 @@ impl Executor {
         }
     }
 
-    /// A reply was given up on the way because of its length: it is above the client's limit as well, if there is one.
+    /// Handles a reply that the engine aborted as too long. Closes the client if the reply would
+    /// also have exceeded its hard output limit.
     #[cold]
     fn close_for_long_reply(&mut self, id: ConnId) {
         let Some(limit) = self.core.output_limit_of(id).map(|l| l.hard_bytes) else {
@@ -490,7 +501,7 @@ impl Executor {
         self.core.mark_transaction_failed(id);
         self.core.stats.reject(entry.id);
         if entry.special == Special::Exec {
-            // The reason replaces the transaction, which is over.
+            // A rejected `EXEC` discards the transaction and reports the reason.
             let reason = text.strip_prefix("ERR ").unwrap_or(text);
             let text = format!("EXECABORT Transaction discarded because of: {reason}");
             self.discard(id);
@@ -537,8 +548,8 @@ impl Executor {
         );
     }
 
-    /// A client's command was executed. `CLIENT CACHING` was for this one, unless a transaction has
-    /// begun. While the client waits for a key it has yet to read.
+    /// Updates client-side caching after a command. `CLIENT CACHING` applies only to this command,
+    /// unless a transaction is open or the client is blocked and has not read yet.
     #[cold]
     pub(crate) fn after_tracked_command(&mut self, id: ConnId, entry: Option<&'static Entry>) {
         self.listeners.tell_changes(&mut self.core, Some(id));
@@ -554,7 +565,7 @@ impl Executor {
     }
 }
 
-/// The error for a container's unknown subcommand.
+/// Replies with the error for an unknown subcommand.
 pub(crate) fn unknown_subcommand(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
     let sub: String = sub.chars().take(128).collect();

@@ -4,14 +4,15 @@ use crate::core::Ending;
 use crate::executor::Executor;
 use crate::upkeep::gathering::GATHER_MS;
 
-/// How long effects gather at most where they are nothing but data of slots that come in: no client waits for these.
+/// Maximum batching delay if the effects are only imported slot data, which no client waits for.
 const GATHER_MOVED_MS: u64 = 10;
 
-/// Effects that have gathered to this length become an entry at once.
+/// Batched effects of this size become an entry immediately.
 const GATHERED_BYTES_MAX: usize = 256 * 1024;
 
 impl Executor {
-    /// Releases what waits for a commit, and notes who may write again in a moment.
+    /// Releases committed replies, and records how many clients were answered and may write again
+    /// shortly.
     pub(crate) fn release_committed(&mut self) {
         let waited = self.core.holding.len();
         let guests = self.holding_guests();
@@ -22,11 +23,11 @@ impl Executor {
             .on_commit(waited, answered, has_guests, self.core.now.mono_ms());
     }
 
-    /// Under `durability async`: answers those for whom the append-only file is on the disk now, and
-    /// has it take what was logged since.
+    /// Under `durability async`, releases the replies that the last sync of the append-only file
+    /// covers, and requests the next sync.
     ///
-    /// Most clients write again at once when they are answered. Those of one sync are to share the
-    /// next one, too: it waits as long as each turn brings more of them.
+    /// Most clients write again as soon as they are answered. So that the clients of one sync share
+    /// the next one too, the sync is delayed as long as each turn brings more of them.
     pub(crate) fn sync_log(&mut self) {
         if self.core.shard.gated {
             return;
@@ -36,13 +37,13 @@ impl Executor {
         let waiting = self.core.holding.len();
         self.release_held();
         let answered = waiting.saturating_sub(self.core.holding.len());
-        // One client alone waits for nobody.
+        // A single client is never delayed.
         let more_comes = waiting > before.max(1) || answered > 1;
         self.aof
             .commit_log(&self.core, more_comes && !self.scripts.is_paused());
     }
 
-    /// How many clients of other nodes wait for a commit.
+    /// Returns the number of forwarded clients that wait for a commit.
     fn holding_guests(&self) -> usize {
         if self.passing.guests() == 0 {
             return 0;
@@ -51,11 +52,13 @@ impl Executor {
         clients.filter(|c| c.is_guest()).count()
     }
 
-    /// Whether the effects so far wait for those of the next turns, to become one entry with them,
-    /// as long as an entry is on its way to a quorum. Each costs every member a write to its disk
-    /// and the leader two messages, however little is in it; and behind another one it would
-    /// hardly be committed sooner. With the commit of that one they go on, together with what the
-    /// clients write next that it answers. Any task of the control thread flushes them.
+    /// Whether the pending effects should be batched with those of later turns into one entry.
+    ///
+    /// Effects are batched while another entry is in flight. Every entry, however small, costs each
+    /// member a disk write and the leader two messages, and an entry queued after another would
+    /// hardly commit sooner. When the in-flight entry commits, the batch is appended together with
+    /// the next writes of the clients just answered. Any request from the control thread flushes
+    /// the batch.
     pub(crate) fn gathers_effects(&self) -> bool {
         let (waiting, effects) = (self.core.holding.len(), self.core.fx.len());
         let now_ms = self.core.now.mono_ms();
@@ -76,7 +79,8 @@ impl Executor {
         }
     }
 
-    /// Effects that no client asked for: watches break and later reads depend on them.
+    /// Handles effects that no client command caused. They break watches, and later reads depend on
+    /// them.
     pub(crate) fn note_background_writes(&mut self) {
         if self.core.shard.gated {
             self.core.gate_touched();

@@ -1,25 +1,27 @@
-//! `maxmemory`: making room before commands, in bounded steps.
+//! `maxmemory`: evicts keys before commands, in bounded steps.
 
 use crate::executor::Executor;
 use crate::upkeep::memory::bytes_for_quorum;
 
-/// Keys evicted in one go at `maxmemory-eviction-tenacity 10`, the default: about half a millisecond, as in Valkey.
+/// Keys evicted per step at the default `maxmemory-eviction-tenacity` of 10. Takes about half a
+/// millisecond, as in Valkey.
 pub(crate) const EVICT_KEYS: u32 = 128;
 
-/// Steps, and flushed keys or elements in each, that are freed before anything is evicted: some 100 µs.
+/// Budget for freeing flushed data before anything is evicted, as (steps, keys or elements per
+/// step). Takes about 100 µs.
 const FREE_FIRST: (usize, usize) = (16, 64);
 
-/// The same when there is nothing left to evict.
+/// Budget for freeing flushed data when nothing is left to evict.
 const FREE_LAST: (usize, usize) = (64, 1000);
 
 impl Executor {
-    /// Bytes of the replication backlog.
+    /// Returns the size of the replication backlog in bytes.
     pub(crate) fn backlog_bytes(&self) -> u64 {
         self.followers.backlog().map_or(0, |(_, len)| len as u64)
     }
 
-    /// Bytes of memory that are there since replicas have not taken all of the stream: their outputs,
-    /// and what the backlog takes beyond its size.
+    /// Returns the memory used because replicas lag: their output buffers, and the backlog's excess
+    /// over its configured size.
     fn bytes_for_replicas(&self) -> u64 {
         let outputs = self.followers.iter().filter_map(|(id, _)| {
             let c = self.core.conns.get(id)?;
@@ -31,9 +33,9 @@ impl Executor {
         (outputs.sum::<usize>() + backlog) as u64
     }
 
-    /// Bytes of memory that replicas, disks and the quorum are to take. They are no reason to evict
-    /// a key: that would add its deletion to them, and its value if a snapshot has yet to give that
-    /// to a file.
+    /// Returns the memory used by data queued for replicas, disks and the quorum. It must not cause
+    /// eviction, which would only queue more: the deletion, and the value if a snapshot has not
+    /// written it yet.
     pub(crate) fn bytes_for_others(&self) -> u64 {
         let snapshots = self.core.engine.snapshot_file_bytes() as u64;
         self.bytes_for_replicas()
@@ -42,8 +44,9 @@ impl Executor {
             + snapshots
     }
 
-    /// Evicts keys while memory is above `maxmemory`. `false` if it is and stays above because nothing may go: what would need more
-    /// memory must be refused then. When many keys have to go, the rest goes at the end of the turns that follow.
+    /// Evicts keys while memory exceeds `maxmemory`. Returns `false` if memory stays over the limit
+    /// because nothing can be evicted, in which case commands that need memory must be refused. A
+    /// large eviction continues at the end of later turns.
     pub(crate) fn make_room(&mut self) -> bool {
         let max = self.core.settings.memory_bytes_max;
         if max == 0 || self.core.used_memory() <= max || self.has_room() {
@@ -59,8 +62,8 @@ impl Executor {
         room
     }
 
-    /// How much memory may be in use. What waits for others does not count, nor what waits for the
-    /// targets of migrations, nor what clients are about to hear of evicted keys.
+    /// Returns the effective memory limit: `maxmemory` plus the data queued for replicas, disks,
+    /// the quorum and migration targets, and the pending notifications about evicted keys.
     fn memory_limit(&self) -> u64 {
         let waiting = self.migrate.figures().bytes_underway + self.bytes_for_others();
         let notes = self.memory.eviction_bytes(self.core.now.mono_ms());
@@ -74,17 +77,18 @@ impl Executor {
 
     #[cold]
     fn evict_some(&mut self) -> bool {
-        // During an import nothing is evicted.
+        // Nothing is evicted in `import-mode`.
         if self.core.settings.import_mode {
             return false;
         }
-        // Copies do as their primary does, and nothing changes during a pause or behind a script's back.
+        // Replicas evict only when their primary does, and the data must not change during a pause
+        // or a suspended script.
         if self.following.may_be_copy(&self.core)
             || self.is_loading()
             || self.core.pause().is_some()
             || self.core.shard.served.is_paused()
             || self.scripts.is_paused()
-            // As with keys that expire: a leader that was removed is to be silent.
+            // As with expiry, a leader that was removed must not write.
             || self.core.shard.journal.refusal(false).is_some()
         {
             return true;
@@ -94,7 +98,7 @@ impl Executor {
             tenacity @ 11..100 => EVICT_KEYS << ((tenacity - 10) / 8).min(12),
             _ => u32::MAX,
         };
-        // What is gone already is freed before anything else has to go.
+        // Free already deleted data before evicting anything.
         self.free_down_to(self.memory_limit(), FREE_FIRST);
         let begun = self.core.used_memory();
         let excess = begun.saturating_sub(self.memory_limit());
@@ -102,8 +106,9 @@ impl Executor {
         let mut room = false;
         let mut found = true;
         for _ in 0..keys.max(1) {
-            // Each key that has gone may have added to what does not count. What was noted of them
-            // counts nowhere: where clients track long keys, it is as much as they have freed.
+            // Check the limit again, because each eviction may add to the exempt memory. Also stop
+            // on bytes freed, because notifications are not accounted for yet: for long tracked
+            // keys they use as much as the eviction freed.
             if freed >= excess || self.has_room() {
                 room = true;
                 break;
@@ -132,7 +137,7 @@ impl Executor {
         room || found
     }
 
-    /// Frees what was flushed or set aside while memory is above this.
+    /// Frees flushed or lazily deleted data while memory usage exceeds `max`.
     fn free_down_to(&mut self, max: u64, (steps, keys): (usize, usize)) {
         for _ in 0..steps {
             if self.core.used_memory() <= max || !self.core.engine.free_step(keys) {
@@ -141,7 +146,7 @@ impl Executor {
         }
     }
 
-    /// Goes on with an eviction that was too long for one turn.
+    /// Continues an eviction that did not finish in an earlier turn.
     pub(crate) fn evict_keys(&mut self) {
         if self.memory.evicts_more() {
             self.make_room();

@@ -1,5 +1,5 @@
-//! Commands of modules in a cluster: those that concern all shards, and the parts that this node
-//! executes of them. See [`crate::fanout`].
+//! Module commands in a cluster: those that fan out to all shards, and the parts of them that this
+//! node executes. See [`crate::fanout`].
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
@@ -12,8 +12,8 @@ use holdfast_engine::{Command, Flags, Group};
 use holdfast_ids::ShardRole;
 
 impl Executor {
-    /// Whether a client's command needs other nodes of the cluster. `may_wait`: it is in no
-    /// transaction or script.
+    /// Returns whether a client's command needs other nodes of the cluster. `may_wait` is false in
+    /// a transaction or script.
     #[inline(always)]
     pub(crate) fn fans_out(
         &mut self,
@@ -37,11 +37,12 @@ impl Executor {
         let Some(routing) = &self.core.shard.routing else {
             return false;
         };
-        // It sends the client to a shard with slots. Without one, nothing is known of definitions.
+        // A witness redirects the client to a shard with slots. If there is none it fans out, since
+        // it knows no definitions itself.
         if routing.role == ShardRole::Witness {
             return routing.from_witness().is_none();
         }
-        // It may have got all slots a moment ago, from a shard that has the definitions.
+        // This shard may have just received all slots from a shard that has the definitions.
         let is_new = self.core.engine.catalog.of(Kind::Search).is_empty();
         if may_wait && is_new && self.fan_outs.layout.shards(routing).len() > 1 {
             return true;
@@ -53,7 +54,7 @@ impl Executor {
         !is_served || !self.fan_outs.layout.has_all(&self.core)
     }
 
-    /// Has a client wait while the shards are asked.
+    /// Starts a fan-out and blocks the client until the shards have answered.
     pub(crate) fn fan_out(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
         let (Run::Data(command), Some(spread)) = (entry.run, SPREAD.first()) else {
             return;
@@ -77,14 +78,14 @@ impl Executor {
         (self.fan_outs).begin(fan_out, waiter, choices, reads_replicas);
     }
 
-    /// Gives clients the replies that are complete.
+    /// Advances the fan-outs and delivers the replies of those that are complete.
     pub(crate) fn advance_fan_outs(&mut self) {
         for ((id, seq), reply) in self.fan_outs.advance(&mut self.core, &mut self.passing) {
             self.on_deferred_reply(id, seq, &reply);
         }
     }
 
-    /// Executes a command of a module on a node of a cluster.
+    /// Executes a module command on a cluster node.
     pub(crate) fn run_in_cluster(
         &mut self,
         id: ConnId,
@@ -121,8 +122,8 @@ impl Executor {
         self.run_data(id, entry, executed, argv, may_block);
     }
 
-    /// Executes `FLUSHALL` or `FLUSHDB` on a node of a cluster. A shard without slots has no say in
-    /// the cluster's definitions.
+    /// Executes `FLUSHALL` or `FLUSHDB` on a cluster node. A flush on a shard without slots does
+    /// not affect the cluster's definitions.
     #[cold]
     pub(crate) fn flush_in_cluster(
         &mut self,

@@ -1,4 +1,5 @@
-//! Commands wait until snapshots have the huge values that they change. See [`crate::upkeep::huge_values`].
+//! Delays writes to huge values until running snapshots have serialized those values. See
+//! [`crate::upkeep::huge_values`].
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
@@ -6,14 +7,15 @@ use crate::persist::save::Saving;
 use crate::table::{Entry, Special};
 use holdfast_engine::Flags;
 
-/// A command with longer arguments does not wait. They would have to be copied.
+/// A command with larger arguments is not delayed, because parking it would copy them.
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;
 
-/// No more is given while so much waits for a disk.
+/// Serialization pauses while more than this is queued for a disk.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 
 impl Executor {
-    /// Has a command wait if it may change a huge value that a snapshot has yet to get.
+    /// Parks a command if it may change a huge value that a snapshot still needs. Returns whether
+    /// it was parked.
     pub(crate) fn waits_for_snapshot(
         &mut self,
         id: ConnId,
@@ -22,9 +24,9 @@ impl Executor {
     ) -> bool {
         let writes = Flags::WRITE.and(Flags::MAY_REPLICATE);
         if !self.has_flags(id, entry, argv, writes)
-            // On a replica a script that may write does not.
+            // On a replica, even a script flagged as writing cannot write.
             || self.refuses_writes_as_copy()
-            // It has waited until its words were logged.
+            // A large write whose arguments are already logged must execute now.
             || self.large_writes.executing().is_some()
             || argv.iter().map(|arg| arg.len()).sum::<usize>() > ARGUMENT_BYTES_MAX
         {
@@ -36,7 +38,8 @@ impl Executor {
                 waits |= self.core.engine.snapshot_lacks_huge(db, &key);
             }
         } else if let Some(db) = self.core.conns.get(id).map(|c| c.db) {
-            // Arguments that fit no rule are refused by the command itself.
+            // The error can be ignored: the command itself refuses arguments that match no key
+            // spec.
             let _ = entry.spec.each_key(argv, &mut |i, _| {
                 let key = argv.get(i);
                 waits |= key.is_some_and(|key| self.core.engine.snapshot_lacks_huge(db, key));
@@ -49,13 +52,14 @@ impl Executor {
         waits
     }
 
-    /// Whether a turn that begins now gives snapshots more of what commands wait for.
+    /// Whether the next turn would serialize more of the huge values that commands wait for.
     pub(crate) fn gives_huge_values(&self) -> bool {
         self.huge_values
             .is_due(&self.core, || self.has_room_for_huge_values())
     }
 
-    /// Links of replicas do not count. Some are so slow that the commands would wait for minutes.
+    /// Whether the disk queues have capacity. Replica links are ignored, because a slow one would
+    /// delay the commands for minutes.
     fn has_room_for_huge_values(&self) -> bool {
         let savings = [self.persist.saving(), self.aof.rewriting()];
         let savings = savings.into_iter().flatten().map(Saving::waiting_bytes);
@@ -64,8 +68,8 @@ impl Executor {
         waiting.all(|bytes| bytes <= WAITING_BYTES_MAX)
     }
 
-    /// Gives snapshots more of what commands wait for. With each value that they have, the commands
-    /// are looked at again: none waits for the values of others.
+    /// Serializes more of the huge values that commands wait for. The commands are retried after
+    /// each completed value, so that none waits for values that it does not touch.
     pub(crate) fn give_huge_values(&mut self) {
         if self.gives_huge_values() {
             let has_room = self.has_room_for_huge_values();

@@ -1,4 +1,4 @@
-//! Connections come, send bytes and go.
+//! Connection input: accepting and closing connections, and parsing and executing their commands.
 
 use crate::connection::batch::Batch;
 use crate::connection::large_argument::LargeArgument;
@@ -17,10 +17,10 @@ use smallvec::SmallVec;
 use std::ops::Range;
 
 impl Executor {
-    /// Takes a new connection.
+    /// Accepts a new connection.
     ///
     /// # Errors
-    /// It is refused; these bytes are to be written to it before it is closed.
+    /// If the connection is refused, returns the bytes to write before closing it.
     pub fn on_accept(&mut self, info: AcceptInfo) -> Result<ConnId, &'static [u8]> {
         let is_full =
             self.core.conns.len() - self.passing.guests() >= self.core.settings.maxclients;
@@ -45,7 +45,7 @@ impl Executor {
         }))
     }
 
-    /// How a slot migration's link to a target is shown among the clients.
+    /// Creates the client list entry for a slot migration's link to a target.
     pub(crate) fn shown_export(&mut self) -> Box<Connection> {
         let client = self.core.new_client_id();
         let mut c = Connection::link(
@@ -61,7 +61,7 @@ impl Executor {
         Box::new(c)
     }
 
-    /// The connection is gone: the peer or the driver has closed it.
+    /// Cleans up after the peer or the driver has closed a connection.
     pub fn on_closed(&mut self, id: ConnId) {
         if self.core.conns.get(id).is_none() || self.scripts.outlives(id) {
             return;
@@ -84,10 +84,11 @@ impl Executor {
         self.core.conns.remove(id);
     }
 
-    /// The client has closed its sending side, or all of the connection: nothing tells which. It
-    /// gets the replies to what it has sent, unless it waits for a key, for the end of a pause, or
-    /// for a quorum that is behind. Returns whether there are none, and the connection can be closed
-    /// at once.
+    /// Handles the end of a client's input. A half-close cannot be distinguished from a full close,
+    /// so the client still gets its replies, unless it is waiting for a key, for the end of a
+    /// pause, or for a lagging quorum.
+    ///
+    /// Returns whether no replies are pending, so that the connection can be closed immediately.
     pub fn on_input_over(&mut self, id: ConnId) -> bool {
         let writes_wait = self.writes_wait();
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -96,13 +97,13 @@ impl Executor {
         c.input.end();
         let gives_up = match c.state {
             State::Blocked(_) => true,
-            // The link of a slot migration has no client who could try again.
+            // A slot migration link keeps waiting, because it has no client that could retry.
             State::Parked(_) => writes_wait && !c.role.is_import_link(),
             _ => false,
         };
         if gives_up {
-            // An element must not be taken out of a list for somebody who is gone. And clients try
-            // again during a pause: their old connections must not take the place of new ones.
+            // A list element must not be popped for a client that is gone. Also, clients reconnect
+            // during a pause, and their old connections must not use up the connection limit.
             c.close_when(Close::AfterReplies);
             self.listeners.waiting.unblock_quietly(&mut self.core, id);
         }
@@ -110,11 +111,13 @@ impl Executor {
         self.is_over(id)
     }
 
-    /// Whether a connection can be closed: it is to be, or its client sends nothing more, and it has all its replies.
+    /// Whether a connection can be closed: it has all its replies, and it is marked for closing or
+    /// its input has ended.
     pub fn is_over(&self, id: ConnId) -> bool {
         self.core.conns.get(id).is_some_and(|c| {
-            // What is left of its bytes, although it may be executed, is no whole command. But
-            // nobody has looked at it yet if the client goes on with the next turn.
+            // If the client may execute but has input left, that input is an incomplete command.
+            // The exception is a just-unblocked client, whose input is not parsed until the next
+            // turn.
             let has_only_part = || self.may_execute(id) && !self.core.postponed.is_unblocked(id);
             let done = c.input.is_over() && (c.input.is_empty() && c.is_ready() || has_only_part());
             let is_answered = c.out.is_empty() && !c.awaits_primary();
@@ -122,7 +125,7 @@ impl Executor {
         })
     }
 
-    /// Bytes have come on a connection.
+    /// Handles bytes received on a connection.
     pub fn on_bytes(&mut self, id: ConnId, data: &[u8]) {
         let read = Read {
             conn: id,
@@ -132,12 +135,16 @@ impl Executor {
         self.on_reads(&[read], data);
     }
 
-    /// Bytes have come on several connections, of each in one piece. Their first commands are parsed before any is executed, so that the memory of all their
-    /// keys can be fetched at once: for one group of connections the first step of that is made, for the one before it the second, and
-    /// the one before that, whose memory has come meanwhile, is executed.
+    /// Handles bytes received on several connections, one contiguous range of `buffer` for each.
+    ///
+    /// Commands are parsed ahead of execution so that their keys can be prefetched. Connections
+    /// pass through a three-stage pipeline in groups: while one group is parsed and starts
+    /// prefetching, the previous group does the second prefetch step, and the group before that is
+    /// executed.
     pub fn on_reads(&mut self, reads: &[Read], buffer: &[u8]) {
         if let [_] = reads {
-            // Groups are large, and room for several of them costs more than a short command.
+            // Fast path for one read: `Group` is large, and initializing several costs more than a
+            // short command.
             let mut group = Group::default();
             self.begin_group(&mut group, &mut reads.iter(), buffer);
             self.core.engine.prefetch_entries(&mut group.keys);
@@ -193,10 +200,11 @@ impl Executor {
         }
     }
 
-    /// Notes what has come, and parses the first commands if they are next.
+    /// Accounts for a read, and parses its first commands if no earlier input is pending.
     fn begin<'a>(&mut self, read: Read, buffer: &'a [u8], ahead: &mut Ahead<'a>) -> Begun {
         if self.core.settings.certificates_name_users {
-            // Before its first command is parsed, which may be longer than an unauthenticated client's.
+            // Authenticate before parsing, because the first command may exceed the limits for
+            // unauthenticated clients.
             self.access.log_in_by_certificate(&mut self.core, read.conn);
         }
         let Some(c) = self.core.conns.get_mut(read.conn) else {
@@ -219,7 +227,8 @@ impl Executor {
         Begun { read, parsed }
     }
 
-    /// Begins to have the memory of the keys fetched of those connections that look at the database of the first.
+    /// Starts prefetching a group's keys, for the connections that use the same database as the
+    /// first.
     fn prefetch_group(&mut self, ahead: &Ahead<'_>, begun: &[Begun]) -> Prefetch {
         let mut keys = Keys::new();
         let mut first_db = None;
@@ -237,7 +246,7 @@ impl Executor {
         self.fetch(&keys, first_db)
     }
 
-    /// Begins to have the memory of keys fetched, if there are several.
+    /// Starts prefetching `keys`, if there is more than one.
     fn fetch(&self, keys: &Keys<'_>, db: Option<u16>) -> Prefetch {
         match db {
             Some(db)
@@ -249,7 +258,7 @@ impl Executor {
         }
     }
 
-    /// Has the memory fetched of all keys that some commands name.
+    /// Prefetches all keys named by the given commands.
     #[inline(always)]
     fn fetch_parsed(&self, ahead: &Ahead<'_>, commands: Range<usize>, db: Option<u16>) {
         let mut keys = Keys::new();
@@ -262,7 +271,8 @@ impl Executor {
         self.core.engine.prefetch_values(&keys);
     }
 
-    /// The same for the next commands of a stream. Returns how many bytes these have.
+    /// Prefetches the keys of the next commands in a stream. Returns the length of those commands
+    /// in bytes.
     pub(crate) fn fetch_ahead(&self, db: u16, data: &[u8], limits: &Limits) -> usize {
         let mut ahead = Ahead::default();
         let mut parser = RequestParser::new();
@@ -271,7 +281,7 @@ impl Executor {
         ahead.commands.last().map_or(0, |last| last.end)
     }
 
-    /// Executes what has come on a connection, as far as it may be.
+    /// Executes as much of a connection's new input as possible, and buffers the rest.
     fn on_read<'a>(
         &mut self,
         id: ConnId,
@@ -298,13 +308,13 @@ impl Executor {
         self.check_query_limit(id);
     }
 
-    /// Commands have come that another thread has found in the bytes of a connection.
+    /// Handles a batch of commands that an I/O thread has parsed.
     pub fn on_requests(&mut self, id: ConnId, batch: &mut Batch) {
         let mono_ms = self.core.now.mono_ms();
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        // Unauthenticated clients' limits are the parser's.
+        // Reparse the input of unauthenticated clients, so that the parser enforces their limits.
         if batch.commands.is_empty()
             || !c.input.is_empty()
             || !c.is_ready()
@@ -335,7 +345,7 @@ impl Executor {
         }
     }
 
-    /// Executes the commands of a batch and returns how many of its bytes they took.
+    /// Executes the commands of a batch and returns the number of bytes consumed.
     fn process_found(&mut self, id: ConnId, batch: &Batch) -> usize {
         let mut at = 0;
         let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
@@ -381,7 +391,8 @@ impl Executor {
         at
     }
 
-    /// [`Executor::on_requests`] for several connections, in steps as [`Executor::on_reads`] makes them.
+    /// Like [`Executor::on_requests`] for several connections, pipelined as in
+    /// [`Executor::on_reads`].
     pub fn on_batches(&mut self, arrived: &mut [(ConnId, Box<Batch>)]) {
         let mut groups: [(Range<usize>, Prefetch); STEPS] = Default::default();
         let (mut from, mut count) = (0, 0);
@@ -407,7 +418,7 @@ impl Executor {
         }
     }
 
-    /// The next group of batches, and the keys of its first commands, whose memory is being fetched.
+    /// Selects the next group of batches and starts prefetching the keys of their first commands.
     fn begin_batches(
         &mut self,
         arrived: &[(ConnId, Box<Batch>)],
@@ -439,7 +450,7 @@ impl Executor {
         self.fetch(keys, db)
     }
 
-    /// Goes on with the commands that a connection has sent, if it may.
+    /// Executes a connection's buffered commands, if it is ready.
     pub fn resume(&mut self, id: ConnId) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -453,7 +464,7 @@ impl Executor {
             return;
         };
         if c.input.is_over() {
-            // It may be over without a further reply.
+            // The connection may become closable without producing another reply.
             self.core.mark_dirty(id);
         }
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -462,7 +473,8 @@ impl Executor {
         c.input.put_back(taken, used);
     }
 
-    /// Goes on with everybody whose commands had to wait because the queue to the control thread was full.
+    /// Resumes all connections with buffered commands, such as after the queue to the control
+    /// thread was full.
     pub fn resume_all(&mut self) {
         let ids: Vec<ConnId> = self
             .core
@@ -495,12 +507,13 @@ impl Executor {
         }
     }
 
-    /// Executes the commands at the start of `data` and returns how many bytes they took.
+    /// Executes the commands at the start of `data` and returns the number of bytes consumed.
     ///
-    /// Several are parsed before the first is executed, so that the memory of all their keys can be fetched at once. What was parsed
-    /// and may not be executed now is parsed again later.
+    /// Several commands are parsed before the first is executed, so that their keys can be
+    /// prefetched together. Commands that were parsed but cannot run now are parsed again later.
     ///
-    /// `large` are arguments of the first that lie elsewhere. `parsed` are the first of them, if they have been parsed already.
+    /// `large` holds the first command's arguments that are stored separately. `parsed` holds the
+    /// first commands if they were already parsed.
     fn process<'a>(
         &mut self,
         id: ConnId,
@@ -587,7 +600,7 @@ impl Executor {
                     c.close_when(Close::AfterReplies);
                     let mut text = Vec::new();
                     write::error(&mut text, format!("ERR {e}").as_bytes());
-                    // Behind replies that are held still.
+                    // The error is queued after any held replies.
                     self.core.append_free(id, &text);
                     self.core.stats.count_error("ERR");
                     break;
@@ -596,7 +609,7 @@ impl Executor {
         }
         self.core.end_batch();
         if parsed.is_some() {
-            // They may not be executed any more.
+            // The pre-parsed commands were not executed and must be parsed again.
             parser.restart();
         }
         if let Some(c) = self.core.conns.get_mut(id) {
@@ -617,7 +630,8 @@ impl Executor {
             && self.core.conns.get(id).is_some_and(Connection::is_ready)
     }
 
-    /// Whether the driver should read more of a connection: not while its unexecuted commands pile up.
+    /// Whether the driver should read more from a connection. Returns `false` while unexecuted
+    /// commands pile up.
     pub fn wants_bytes(&self, id: ConnId) -> bool {
         self.core.conns.get(id).is_some_and(|c| {
             c.close == Close::Open
@@ -626,14 +640,14 @@ impl Executor {
         })
     }
 
-    /// Where to read the next bytes of a connection to, behind what is there, if much of an argument is still to come. Report them by
-    /// [`Executor::on_argument`] then.
+    /// If much of a large argument is still to come, returns the buffer to which the driver should
+    /// append the next bytes. The driver then calls [`Executor::on_argument`].
     pub fn argument_room(&mut self, id: ConnId) -> Option<&mut Vec<u8>> {
         let c = self.core.conns.get_mut(id).filter(|c| c.is_ready())?;
         c.input.intake().room()
     }
 
-    /// So many bytes have come of a large argument.
+    /// Handles `n` more received bytes of a large argument.
     pub fn on_argument(&mut self, id: ConnId, n: usize) {
         let mono_ms = self.core.now.mono_ms();
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -649,7 +663,8 @@ impl Executor {
         self.check_query_limit(id);
     }
 
-    /// Offers the engine the large arguments of the command that comes.
+    /// Offers the next command's large arguments to the engine, which can store them without
+    /// copying.
     pub(crate) fn offer(&mut self, large: &[LargeArgument]) {
         self.core
             .engine
@@ -676,7 +691,7 @@ impl Executor {
         if let Some(whole) = &mut c.in_turn {
             whole.add_answer(bytes);
         } else if c.close != Close::Now {
-            // Behind replies that are held still.
+            // The reply is queued after any held replies.
             self.core.append_answer(id, bytes, FREE);
         }
         if is_last {
@@ -686,7 +701,7 @@ impl Executor {
     }
 }
 
-/// What the log shows of bytes that are no command.
+/// Formats an excerpt of unparsable input for the log.
 fn sample(bytes: &[u8]) -> String {
     const SHOWN: usize = 128;
     let show = |bytes: &[u8]| -> String {

@@ -1,4 +1,4 @@
-//! Large writes wait until their words are logged, and are executed then. See [`LargeWrites`].
+//! Large writes are executed only after their arguments have been logged. See [`LargeWrites`].
 
 use crate::connection::held::Argument;
 use crate::connection::output::FREE;
@@ -10,17 +10,18 @@ use holdfast_shard::unit::{long_words, refer_around};
 use smallvec::SmallVec;
 
 impl Executor {
-    /// Has a command wait until its words are logged, if it is a large write. To be asked when nothing else keeps it from being executed.
+    /// If the command is a large write, starts logging its arguments and returns `true`. Must be
+    /// the last check before execution.
     pub(crate) fn logs_first(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-        // What a script writes is not what it was sent. And what is executed in one go could
-        // not be suspended: nobody could end a script that does not end by itself.
+        // Scripts are excluded, because their effects differ from their arguments. A logged write
+        // also cannot be suspended, so an endless script could not be killed.
         let logs = self.large_writes.is_large(&self.core, id, entry, argv)
             && !self.runs_scripts(id, entry)
             && self.has_flags(id, entry, argv, Flags::WRITE);
         logs && self.large_writes.begin(&mut self.core, id, entry, argv)
     }
 
-    /// Whether a command, or one in the transaction that it ends, runs a script.
+    /// Returns whether a command, or any command in the transaction that it ends, runs a script.
     fn runs_scripts(&self, id: ConnId, entry: &Entry) -> bool {
         let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
         let is_script = |argv: &OwnedArgv| {
@@ -35,7 +36,7 @@ impl Executor {
                 && queue.is_some_and(|multi| multi.queue.iter().any(is_script))
     }
 
-    /// Parts are committed: these many bytes of these units.
+    /// Handles committed parts of large writes, given as (unit, bytes).
     pub(crate) fn on_parts_logged(&mut self, parts: &[(u64, usize)]) {
         self.large_writes.on_logged(parts, self.core.now.mono_ms());
         self.core.shard.leadership.hear_quorum();
@@ -43,8 +44,8 @@ impl Executor {
         self.execute_logged_writes();
     }
 
-    /// Executes what is logged, unless clients are being served that have waited for an earlier
-    /// write: they come first.
+    /// Executes the large writes that are fully logged. Blocked clients that an earlier write has
+    /// woken are served first.
     pub(crate) fn execute_logged_writes(&mut self) {
         while !self.listeners.waiting.is_serving()
             && let Some((id, unit)) = self.large_writes.take_logged()
@@ -56,7 +57,7 @@ impl Executor {
         self.large_writes.log_more(&mut self.core);
     }
 
-    /// Executes a command whose words are logged.
+    /// Executes a command whose arguments are logged.
     fn execute_logged(&mut self, id: ConnId, unit: u64) {
         let held = self.core.conns.get_mut(id).and_then(|c| {
             let state = std::mem::replace(&mut c.state, State::Ready);
@@ -74,7 +75,7 @@ impl Executor {
         let Some(held) = held else {
             return self.core.shard.journal.abort_unit(unit);
         };
-        // The entry is to hold the effects of this command alone.
+        // The entry must contain only this command's effects.
         self.flush_effects();
         self.large_writes.begin_executing();
         let [argv] = &held.commands;
@@ -83,7 +84,8 @@ impl Executor {
             Argument::Own(_) => None,
         };
         self.core.engine.offer(argv.iter().filter_map(shared));
-        // Others want the effects as they are: targets of slots, and followers.
+        // Refer to the logged arguments only if no migration target or replica needs the complete
+        // effects.
         if !self.migrate.migrates() && !self.followers.is_active() {
             let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
             let logged = |(word, from)| LoggedArgument::new(word, from);
@@ -118,8 +120,8 @@ impl Executor {
         self.resume(id);
     }
 
-    /// The term, or the state, is another one. Nothing has been executed: the commands begin anew, here or elsewhere
-    /// ([`Executor::retry_parked`]).
+    /// Parks all pending large writes after the term or the node's state has changed. None has been
+    /// executed, so they start over, here or on another node ([`Executor::retry_parked`]).
     pub(crate) fn restart_large_writes(&mut self) {
         for id in self.large_writes.take_all() {
             let Some(c) = self.core.conns.get_mut(id) else {
@@ -138,7 +140,7 @@ impl Executor {
         }
     }
 
-    /// Gives up writes of which the quorum has taken nothing for `limit_ms`.
+    /// Fails the large writes for which the quorum has made no progress in `limit_ms`.
     pub(crate) fn expire_large_writes(&mut self, limit_ms: u64) {
         while let Some(id) = self.large_writes.abort_late(&mut self.core, limit_ms) {
             let Some(c) = self.core.conns.get_mut(id) else {

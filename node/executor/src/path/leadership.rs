@@ -1,4 +1,7 @@
-//! The reply gate at work: holding, releasing, and what becomes of held replies when leadership is lost.
+//! Releases held replies as the journal commits, and handles them when leadership is lost.
+//!
+//! A held reply is one that waits in the client's output buffer until the writes that it depends on
+//! are committed.
 
 use crate::connection::guest::Parting;
 use crate::connection::output::{HeldKind, UNIT_END};
@@ -8,20 +11,20 @@ use crate::journal::JournalPos;
 use crate::texts::WRITE_LOST;
 use holdfast_ids::ShardRole;
 
-/// A write of unknown outcome.
+/// The reply to a write whose outcome is still unknown at the timeout.
 const WRITE_LATE: &[u8] =
     b"-UNCERTAIN The write was not confirmed by the quorum in time and may still take effect\r\n";
 
-/// Parked commands executed at once, when they may go on.
+/// Maximum number of parked commands retried per turn.
 const RETRIES_A_TURN: usize = 256;
-/// If they take longer than this, the others go on with the next turn. The control thread's messages
-/// wait meanwhile, and a node that says nothing for long loses leadership.
+/// Time limit for retrying parked commands in one turn. Messages from the control thread wait in
+/// the meantime, and a node that is unresponsive for long loses its leadership.
 const RETRYING_NS_MAX: u64 = 100_000_000;
-/// In place of a message about a write of unknown outcome.
+/// Replaces a held message about a write whose outcome is unknown.
 const NO_MESSAGE: &[u8] = b"";
 
 impl Executor {
-    /// All up to `upto` is durable: what waited for it leaves.
+    /// Releases everything that waited for positions up to `upto`, which are now durable.
     pub fn on_durable(&mut self, upto: JournalPos) {
         self.core.shard.journal.on_durable(upto);
         self.core.shard.leadership.hear_quorum();
@@ -33,8 +36,8 @@ impl Executor {
         self.release_committed();
     }
 
-    /// The shard's log has been read. Only now this node can hear who leads, so clients wait for
-    /// that as from the begin of an election.
+    /// Called when the shard's log has been loaded. Only now can this node learn who leads, so the
+    /// wait for a leader starts as it would for a new election.
     pub fn end_log_read(&mut self) {
         if let Some(journal) = self.core.shard.journal.quorum_mut() {
             journal.loaded();
@@ -47,8 +50,9 @@ impl Executor {
         self.retry_parked();
     }
 
-    /// A replica notes whether it hears a leader. To ask with each read would take too long. Once
-    /// it refuses reads, those who wait for a key are told, too. Nothing may come here any more.
+    /// On a replica, caches whether a leader is in contact, which would be too slow to check on
+    /// every read. Once the replica refuses reads, blocked clients are failed too, since no more
+    /// writes may arrive.
     pub(crate) fn watch_leader(&mut self) {
         let (now_ms, timeout_ms) = (self.core.now.mono_ms(), self.core.settings.node_timeout_ms);
         self.core
@@ -60,7 +64,7 @@ impl Executor {
         }
     }
 
-    /// Who has waited for a leader in vain is answered.
+    /// Retries parked commands once the wait for a leader has timed out, so that they get an error.
     pub(crate) fn watch_election(&mut self) {
         let is_unled = !self.core.leads()
             && !self
@@ -76,14 +80,15 @@ impl Executor {
     pub(crate) fn show_role(&self) {
         let replica = role_name(self) == "slave";
         self.core.host.show_as_replica(replica);
-        // The log says what is wrong.
+        // The host has already logged any failure.
         let _refused = self.core.host.set_oom_score(&self.core.config, replica);
     }
 
-    /// Answers every held write that is not durable: the memory that it changed is given up.
+    /// Fails every held write that is not durable, because the state that it changed is being
+    /// discarded.
     pub fn fail_held_writes(&mut self) {
         let durable = self.core.shard.journal.durable();
-        // `WAIT` must not take what others write there later for what was lost.
+        // Keep `WAIT` from mistaking later writes at the same positions for the lost ones.
         self.core.conns.iter_mut().for_each(|c| {
             if c.last_write > durable {
                 c.last_write = JournalPos(u64::MAX);
@@ -109,9 +114,9 @@ impl Executor {
             return;
         };
         if !self.core.shard.gated || self.core.current.client().is_some() {
-            // This turn has been logged, and its replies are held. What these clients do now would
-            // be answered before it is on the disk: they go on with the next turn. Nor does anybody
-            // go on within another one's command.
+            // Resume these clients in the next turn. This turn is already logged and its replies
+            // are held, so a new write would be answered before it is on disk. Clients also must
+            // not resume within another client's command.
             return self.core.postponed.unblock_all(resumable);
         }
         for id in resumable {
@@ -119,8 +124,8 @@ impl Executor {
         }
     }
 
-    /// Answers what has waited longer than `durability-timeout`: held replies, large writes, and
-    /// commands for slots whose new owner does not take them.
+    /// Fails whatever has waited longer than `durability-timeout`: held replies, large writes, and
+    /// commands for slots whose new owner is not ready.
     pub(crate) fn expire_held(&mut self) {
         let now = self.core.now.mono_ms();
         let limit = self.core.settings.durability_timeout_ms;
@@ -128,11 +133,13 @@ impl Executor {
         if self.migrate.expire_leaving(now, limit) {
             self.retry_parked();
         }
-        // While parts of a large write are committed the quorum answers, and what stands behind them will be, too.
+        // While parts of a large write keep committing, the quorum is responsive and later entries
+        // will commit too.
         let progress_ms = self.large_writes.progress_ms();
         let late = |since: u64| now.saturating_sub(since.max(progress_ms)) >= limit;
         let durable = self.core.shard.journal.durable();
-        // The quorum is asked about a script once that has ended.
+        // A running script's messages cannot time out, because its entry is proposed only when it
+        // ends.
         let is_lost = |needs: JournalPos, since: u64| needs != UNIT_END && late(since);
         self.listeners
             .channels
@@ -158,8 +165,9 @@ impl Executor {
         }
     }
 
-    /// A primary that is cut off from its quorum keeps leadership. Who waits there for a key, or for a slot to be
-    /// served again, is told after `durability-timeout`: another node may serve the key by now.
+    /// Checks for a lost quorum. A primary that is cut off keeps its leadership, so after
+    /// `durability-timeout` it fails the clients that wait for a key or a slot. Another node may
+    /// serve the key by then.
     pub(crate) fn watch_quorum(&mut self) {
         self.core.let_writes_go_on();
         let now_ms = self.core.now.mono_ms();
@@ -171,7 +179,7 @@ impl Executor {
         {
             return;
         }
-        // What is in flight will be committed when the others are back.
+        // In-flight entries will commit when the quorum returns.
         self.core.shard.commits.rest(now_ms);
         if self.core.quorum_is_silent() {
             let error = self.core.unserved().no_quorum_read;
@@ -180,7 +188,8 @@ impl Executor {
         }
     }
 
-    /// Has a command wait until its slot is served again, unless only the quorum could end that and does not answer.
+    /// Parks a command until its slot is served again. Fails it instead if that depends on a quorum
+    /// that is not responding.
     pub(crate) fn wait_for_slot(&mut self, id: ConnId, argv: &[&[u8]]) {
         if !self.core.quorum_is_silent() {
             return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
@@ -196,7 +205,8 @@ impl Executor {
         }
     }
 
-    /// Keeps a command until its slot is served again, here or elsewhere ([`Executor::retry_parked`]).
+    /// Parks a command until it can be retried ([`Executor::retry_parked`]), here or on another
+    /// node.
     pub(crate) fn park(&mut self, id: ConnId, argv: OwnedArgv) {
         let writes_wait = self.writes_wait();
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -205,24 +215,27 @@ impl Executor {
         c.state = State::Parked(argv);
         self.core.postponed.park(id);
         if c.input.is_over() && writes_wait && !c.role.is_import_link() {
-            // As in `on_input_over`, which may have come while this was being tried again.
+            // Close as `on_input_over` does. The input may have ended while the command was being
+            // retried.
             c.close_when(Close::AfterReplies);
             self.core.mark_dirty(id);
         }
     }
 
-    /// Has such commands looked at again with the next turn, if it is time to.
+    /// Schedules a retry of the commands that wait for a short load, once the load has finished or
+    /// is taking too long.
     pub(crate) fn end_wait_for_load(&mut self) {
         if self.core.postponed.awaits_load() && !self.persist.is_loading_briefly(&self.core) {
             self.core.postponed.end_load();
         }
     }
 
-    /// Executes the commands that were parked; those that still have to wait are parked again.
+    /// Retries the parked commands. Those that still have to wait are parked again.
     ///
-    /// Not within another command: they go on with the end of the turn then. A transaction would
-    /// see what they write. What its client is told of them would part its reply. And if one of
-    /// them is a script that is suspended, that one's client would get the rest of the reply.
+    /// Within another command, the retry is deferred to the end of the turn. Otherwise a
+    /// transaction would see their writes, and pushes that they cause would split its reply. If one
+    /// of them were a script that gets suspended, its client would also receive the rest of that
+    /// reply.
     pub fn retry_parked(&mut self) {
         self.core.retry_parked_later();
         if self.core.current.client().is_none() && !self.core.is_executing_transaction() {
@@ -230,14 +243,15 @@ impl Executor {
         }
     }
 
-    /// Executes some of the parked commands that may be tried again; the others have their turn later.
+    /// Retries a bounded number of parked commands. The rest are retried in later turns.
     pub(crate) fn retry_some(&mut self) {
         if !self.core.may_go_on() {
             return;
         }
         let mut end_ns = None;
         for _ in 0..RETRIES_A_TURN {
-            // Those who wait for keys come first, and no input is read before they are served: not even `SCRIPT KILL`.
+            // Blocked clients go first. No input is read until they are served, not even
+            // `SCRIPT KILL`.
             if self.listeners.waiting.is_serving() {
                 return;
             }
@@ -247,7 +261,8 @@ impl Executor {
             let c = self.core.conns.get(id);
             if c.is_some_and(|c| c.held_back && !c.input.is_over()) && self.core.holds_writes_back()
             {
-                // Its words may be long, and need not be copied once more.
+                // Still throttled. Park it again directly, to avoid copying its possibly large
+                // arguments.
                 self.core.postponed.park(id);
                 continue;
             }
@@ -266,10 +281,10 @@ impl Executor {
             }
             self.execute_owned(id, &argv);
             self.go_on_in_turn(id);
-            // A reply that was not held must leave, too: nobody reads from this connection just now.
+            // Mark the connection so that an unheld reply is sent, since no read will trigger that.
             self.core.mark_dirty(id);
             self.resume(id);
-            // Mostly there is one, and no need to know the time.
+            // Avoid reading the clock in the common case of a single retry.
             if self.core.postponed.has_retries() {
                 let now_ns = self.core.observer.now_ns();
                 if now_ns >= *end_ns.get_or_insert(now_ns + RETRYING_NS_MAX) {
@@ -279,7 +294,7 @@ impl Executor {
         }
     }
 
-    /// Has a client's write wait for that.
+    /// Parks a write until the quorum has caught up.
     pub(crate) fn hold_back(&mut self, id: ConnId, argv: &[&[u8]]) {
         self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         if let Some(c) = self.core.conns.get_mut(id) {
@@ -287,10 +302,10 @@ impl Executor {
         }
     }
 
-    /// The quorum has taken something.
+    /// Records that the quorum has committed something.
     pub(crate) fn note_progress(&mut self) {
         self.core.shard.commits.rest(self.core.now.mono_ms());
-        // Keys that have expired may have waited for that.
+        // Active expiry may have been throttled until this commit.
         if self.core.shard.commits.has_many_expired() {
             self.upkeep.go_on_expiring();
         }
@@ -298,11 +313,12 @@ impl Executor {
     }
 }
 
-/// What a node calls itself: `master` or `slave`. Proxies and clients look for a `master` to write
-/// to, so a witness is none, nor is a node of a durable shard that does not lead.
+/// Returns the role that a node reports: `master` or `slave`. Proxies and clients look for a
+/// `master` to write to, so witnesses and non-leaders of a durable shard report `slave`.
 pub fn role_name(ex: &Executor) -> &'static str {
     let is_copy = ex.core.shard.routing.as_ref().is_some_and(|routing| {
-        // The table hears of lost leadership later, and at the start it says nothing yet.
+        // Check the log too: the routing table learns of lost leadership late, and has no role at
+        // startup.
         routing.role != ShardRole::Primary || ex.core.follows_log()
     });
     match ex.following.has_primary() || is_copy {

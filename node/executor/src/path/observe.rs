@@ -1,4 +1,4 @@
-//! Measuring commands as they are executed: see [`crate::core::observer`].
+//! Measures commands as they are executed. See [`crate::core::observer`].
 
 use crate::connection::{ConnId, State};
 use crate::core::observer::Cost;
@@ -8,7 +8,7 @@ use crate::table::Entry;
 use holdfast_engine::Flags;
 
 impl Executor {
-    /// A command has been executed that may be measured together with others.
+    /// Records an executed command that may be timed as part of a group.
     #[inline]
     pub(crate) fn observe_grouped(
         &mut self,
@@ -28,7 +28,7 @@ impl Executor {
             .note_command(id, entry, argv, cost, self.online_followers());
     }
 
-    /// So many followers are sent each effect at once.
+    /// Returns the number of online replicas, which receive each effect immediately.
     pub(crate) fn online_followers(&self) -> usize {
         let followers = self.followers.iter();
         followers
@@ -36,7 +36,7 @@ impl Executor {
             .count()
     }
 
-    /// A command has been executed, or has made its client wait.
+    /// Records a command that has completed or has blocked its client.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -51,7 +51,7 @@ impl Executor {
             return;
         };
         if let State::Blocked(blocked) = &mut c.state {
-            // It is counted when it has its answer.
+            // A blocked command is counted when it is answered.
             blocked.took_ns = took_ns;
             blocked.request_bytes = self.core.observer.request_bytes;
             return self.core.feed_monitors(id, entry, argv);
@@ -71,14 +71,14 @@ impl Executor {
         }
     }
 
-    /// Does something of the server's own. Returns how many nanoseconds it took.
+    /// Runs internal work and returns its duration in nanoseconds.
     pub(crate) fn timed(&mut self, f: impl FnOnce(&mut Self)) -> u64 {
         let begin_ns = self.core.observer.now_ns();
         f(self);
         self.core.observer.now_ns().saturating_sub(begin_ns)
     }
 
-    /// Shows a command of the primary's stream to those who monitor.
+    /// Sends a command from the primary's stream to `MONITOR` clients.
     #[inline]
     pub(crate) fn feed_streamed(&mut self, db: u16, argv: &[&[u8]]) {
         if self.core.observer.is_monitored() {

@@ -1,4 +1,5 @@
-//! A command is passed on to another node, or executed here. See [`crate::passing`].
+//! Decides whether a command is forwarded to another node or executed locally. See
+//! [`crate::passing`].
 
 use crate::connection::guest::{End, Parting};
 use crate::connection::passed::Passed;
@@ -21,8 +22,8 @@ use smallvec::SmallVec;
 use std::borrow::Cow;
 
 impl Executor {
-    /// Before anything else is asked about a command that its client may use. What a client of a cluster's node has sent is passed on
-    /// later, by [`Executor::pass_in_cluster`].
+    /// Forwards a command if necessary. Runs right after the permission checks. On a cluster node,
+    /// forwarding is decided later by [`Executor::pass_in_cluster`].
     pub(crate) fn pass(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
         if planted("passed_read_from_memory") {
             self.core.set_readonly(id, true);
@@ -99,8 +100,8 @@ impl Executor {
         }
     }
 
-    /// For a command that is not forwarded: asks the other nodes of a durable server first, if it
-    /// concerns their clients too.
+    /// For a command that is not forwarded, first queries the other nodes of a durable server if it
+    /// also concerns their clients.
     #[inline]
     fn here_or_everywhere(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
         let is_for_all = entry.spec.group == Group::Connection
@@ -117,7 +118,7 @@ impl Executor {
     #[cold]
     fn ask_peers(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
         if self.passing.has_gathered(id) {
-            // The peers have executed it, so it is no longer refused or delayed here.
+            // The peers have executed the command, so it must not be refused or delayed here.
             self.run(id, entry, argv, true);
             return Step::Done;
         }
@@ -139,8 +140,9 @@ impl Executor {
         Step::Done
     }
 
-    /// On a node of a cluster, once it is known who is to execute a command: passes it on, has it wait until all are answered that were
-    /// passed on before, or has this node execute or refuse it.
+    /// On a cluster node, acts on the routing decision `place`. Forwards the command, parks it
+    /// until earlier forwarded commands are answered, or leaves it to this node to execute or
+    /// refuse.
     pub(crate) fn pass_in_cluster(
         &mut self,
         id: ConnId,
@@ -163,9 +165,9 @@ impl Executor {
             return Step::Here;
         }
         let is_exec = entry.special == Special::Exec;
-        // The transaction ends here, and its client is to hear why.
+        // A failed transaction is ended locally, so that its client gets the right error.
         let is_over = is_exec && (!c.transaction.is_open() || c.transaction.is_doomed());
-        // Messages of a shard reach its own nodes only.
+        // Subscriptions are not forwarded, because shard messages reach only the shard's own nodes.
         let may_go = passes
             && !is_over
             && entry.special != Special::Subscriber
@@ -173,7 +175,7 @@ impl Executor {
         let passed = c.passed();
         let slot = match place {
             Place::Primary(slot) if may_go => Some(slot),
-            // It is about the last write.
+            // `WAIT` goes to the node that executed the last write.
             Place::Here if ["wait", "waitaof"].contains(&&*entry.full_name) => {
                 passed.and_then(Passed::wrote)
             }
@@ -195,7 +197,8 @@ impl Executor {
             return Step::Here;
         };
         if is_exec && !c.transaction.watched().is_empty() {
-            // This node watches the keys, and does not hear what becomes of them where the transaction would be executed.
+            // Abort the transaction: its keys are watched on this node, which does not see changes
+            // on the executing node.
             let proto = c.proto;
             write::null_array(self.core.out(id), proto);
             self.discard(id);
@@ -221,7 +224,8 @@ impl Executor {
         Step::Done
     }
 
-    /// This node is about to execute a command of a client that others have executed commands for, or to refuse its transaction.
+    /// Updates the forwarding state before this node executes a command, or refuses a transaction,
+    /// for a client whose earlier commands were forwarded.
     fn end_passing(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]], ends_watches: bool) {
         let writes = may_write(entry, self.scripts.flags_of(&self.core, entry, argv));
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -233,7 +237,7 @@ impl Executor {
         if writes {
             passed.forget_write();
         }
-        // The slot of the watched keys has come here, and nobody can say whether they have changed.
+        // The slot of the watched keys has moved here, so it is unknown whether they have changed.
         if entry.special == Special::Exec && passed.watches() {
             c.transaction.break_watch();
         }
@@ -242,13 +246,14 @@ impl Executor {
         }
     }
 
-    /// Why a command that the primary would execute is not passed on.
+    /// Returns the error if a command for the primary cannot be forwarded.
     fn refuses_to_pass(&mut self, id: ConnId, entry: &Entry) -> Option<Cow<'static, str>> {
         if let Some(text) = self.core.refuses_subscriber(id, entry) {
             return Some(text.into());
         }
         if entry.parent.is_some() && entry.spec.name == "debug" {
-            // What a debugger says is no command, and all clients wait for it.
+            // The debugger protocol does not consist of commands, and a debugging session blocks
+            // all clients.
             return Some("ERR Scripts can only be debugged at the primary".into());
         }
         if entry.special != Special::Exec {
@@ -256,7 +261,8 @@ impl Executor {
         }
         let (table, is_server) = (self.core.table, self.core.settings.mode.is_durable_server());
         let c = self.core.conns.get_mut(id)?;
-        // An invalidation could overtake the reply while that waits for this node's part.
+        // With tracking, an invalidation could overtake the reply while the reply waits for the
+        // local part.
         let may_split = is_server && c.tracking.is_none();
         let multi = c.transaction.take()?;
         let is_forwarded = |argv: &OwnedArgv| {
@@ -281,8 +287,9 @@ impl Executor {
         refusal.map(Cow::from)
     }
 
-    /// With `CLIENT TRACKING`: the client is about to know these keys. Those in `stale` it is to forget behind the answer: this node does
-    /// not hear when another shard changes its keys.
+    /// Tracks the keys of a forwarded command for `CLIENT TRACKING`. Keys of other shards are added
+    /// to `stale` and invalidated right after the reply, because this node does not see their
+    /// changes.
     fn note_passed_read(
         &mut self,
         id: ConnId,
@@ -294,21 +301,22 @@ impl Executor {
         if !self.listeners.caching.is_active()
             || !matches!(entry.run, Run::Data(_)) && !entry.runs_scripts
         {
-            // Nobody keeps anything.
+            // Nothing to track.
         } else if is_of_shard(&self.core, slot) {
             match entry.run {
                 Run::Data(command) => self
                     .listeners
                     .caching
                     .cache_read(&self.core, id, command, argv),
-                // It may read any key that it names.
+                // A script may read any key that it declares.
                 _ => self
                     .listeners
                     .caching
                     .cache_keys(&self.core, id, entry.spec, argv),
             }
         } else {
-            // Keys that fit no rule are refused by the command itself.
+            // The error can be ignored: the command itself refuses arguments that match no key
+            // spec.
             let _ = entry.spec.each_key(argv, &mut |i, _| {
                 stale.extend(argv.get(i).map(|key| Box::from(*key)));
             });
@@ -321,7 +329,7 @@ impl Executor {
         }
     }
 
-    /// Passes a command on to the primary of `slot`.
+    /// Forwards a command to the primary of `slot`.
     fn pass_on(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]], slot: Option<u16>) {
         let mut read = Vec::new();
         if entry.special == Special::Exec
@@ -352,8 +360,8 @@ impl Executor {
         );
     }
 
-    /// This node can do nothing more for a guest. What it has executed and nobody has confirmed stays without an answer, unless it is to
-    /// be the primary of other slots still.
+    /// Ends a forwarded client's session. Its held replies are dropped, unless this node remains
+    /// the primary of other slots and can still commit them.
     pub(crate) fn end_guest(&mut self, id: ConnId, why: Parting) {
         let (is_refused, asked) = match why {
             Parting::Deposed => (false, None),
@@ -393,17 +401,17 @@ impl Executor {
         }
     }
 
-    /// This node is the primary no longer.
+    /// Ends the sessions of all forwarded clients, because this node is no longer the primary.
     pub(crate) fn end_guests(&mut self) {
         for id in self.passing.all_guests() {
             self.end_guest(id, Parting::Deposed);
         }
     }
 
-    /// A guest is gone.
+    /// Closes a forwarded client.
     pub(crate) fn drop_guest(&mut self, id: ConnId) {
         if self.passing.forget_guest(&mut self.core, id) {
-            // Its script may run on. Nobody hears what that says.
+            // A script that the client started may keep running. Its reply is discarded.
             self.on_closed(id);
         }
     }

@@ -1,4 +1,4 @@
-//! `CLIENT PAUSE`: commands that wait until it is over. And writes to slots whose keys are on their way to another node.
+//! Pauses: `CLIENT PAUSE`, and the write pause on slots that are being migrated.
 
 use crate::connection::ConnId;
 use crate::core::Pause;
@@ -8,7 +8,7 @@ use crate::upkeep::shutdown::Pending;
 use holdfast_engine::{Command, Flags, key_slot};
 
 impl Executor {
-    /// Begins a pause, or makes the one under way longer or stricter.
+    /// Starts a pause, or makes the current one longer or stricter.
     pub(crate) fn begin_pause(&mut self, until_ms: u64, all: bool) {
         let longer = |before: Option<Pause>| {
             Some(Pause {
@@ -22,7 +22,7 @@ impl Executor {
         self.core.pause = longer(self.core.pause());
     }
 
-    /// `CLIENT UNPAUSE`
+    /// Ends the pause requested by clients (`CLIENT UNPAUSE`).
     pub(crate) fn end_pause_of_clients(&mut self) {
         match self.pause_of_clients() {
             Some(asked) => *asked = None,
@@ -30,7 +30,8 @@ impl Executor {
         }
     }
 
-    /// What `CLIENT PAUSE` has asked for, while writes wait anyhow: until leadership is handed over, or the process ends.
+    /// While a failover or shutdown pauses writes, returns the slot that stores the pause requested
+    /// by `CLIENT PAUSE`.
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         if let Some(asked) = self.shutdown.as_mut().and_then(Pending::pause_of_clients) {
             return Some(asked);
@@ -38,8 +39,8 @@ impl Executor {
         self.following.pause_of_clients()
     }
 
-    /// Whether clients have this node pause. Then the stream of its primary waits as well, as in
-    /// Valkey: it is a client that writes.
+    /// Whether `CLIENT PAUSE` is in effect. As in Valkey, it also pauses the primary's stream,
+    /// which counts as a writing client.
     pub(crate) fn is_paused_by_clients(&mut self) -> bool {
         let asked = match self.pause_of_clients() {
             Some(asked) => *asked,
@@ -48,8 +49,8 @@ impl Executor {
         asked.is_some_and(|asked| asked.until_ms > self.core.now.mono_ms())
     }
 
-    /// Whether a command has to wait for the end of the pause. Those of replicas never do: they say
-    /// how far a replica is. The end of the process waits for that, and so may writes.
+    /// Whether a command must wait for the end of the pause. Commands from replicas never wait,
+    /// because they carry the acknowledgements that a shutdown or a write may be waiting for.
     pub(crate) fn is_paused(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let Some(pause) = self.core.pause() else {
             return false;
@@ -59,7 +60,7 @@ impl Executor {
         !follows && (pause.all || self.has_flags(id, entry, argv, writes))
     }
 
-    /// Whether there are writes that wait, maybe for longer than their clients do.
+    /// Whether writes are being delayed, possibly for longer than their clients will wait.
     pub(crate) fn writes_wait(&self) -> bool {
         self.core.pause().is_some()
             || self.core.shard.served.is_paused()
@@ -67,26 +68,26 @@ impl Executor {
             || self.core.shard.commits.holds_back()
     }
 
-    /// Whether a command has to wait since it may write, and a start would not find that: see
-    /// [`Executor::resume_log`].
+    /// Whether a possible write must wait for the append-only file's base, because a restart would
+    /// lose it. See [`Executor::resume_log`].
     #[inline]
     pub(crate) fn waits_for_base(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         self.aof.awaits_base(&self.core)
-            // On a replica a script that may write does not.
+            // On a replica, even a script flagged as writing cannot write.
             && !self.refuses_writes_as_copy()
-            // Messages are in no file. A Sentinel sends some, and hears of nothing behind them
-            // before they are answered.
+            // Published messages are not persisted. Sentinel publishes regularly, and delaying that
+            // would stall its later commands.
             && !entry.spec.flags.has(Flags::PUBSUB)
             && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
     }
 
-    /// Whether a read is to change nothing because of a pause, not even by expiry, or by what
-    /// `PFCOUNT` keeps. Where only other slots are paused, it deletes expired keys as ever: what a
-    /// client hears to be gone has to be gone in the log.
+    /// Whether a pause forbids a read from changing anything, even by lazy expiry or the `PFCOUNT`
+    /// cache.
     ///
-    /// The same holds in a durable shard that clients have paused: the next leader's clock may be
-    /// behind. But if a server outside of the shard follows, somebody may wait until that has the
-    /// end of the stream.
+    /// If only other slots are paused, the read deletes expired keys as usual, because a key
+    /// reported as gone must also be gone in the log. The same holds in a durable shard under
+    /// `CLIENT PAUSE`, since the next leader's clock may be behind. The exception is a shard with
+    /// an external replica: someone may be waiting for that replica to reach the end of the stream.
     #[inline(always)]
     pub(crate) fn keeps_still(&self, command: &'static Command, argv: &[&[u8]]) -> bool {
         let is_still =

@@ -1,4 +1,4 @@
-//! The journal, the engine or the settings are replaced, with all that follows from that.
+//! Replaces the journal, the engine or the settings, and updates the state that depends on them.
 
 use crate::executor::Executor;
 use crate::journal::Journal;
@@ -6,7 +6,8 @@ use holdfast_config::Settings;
 use holdfast_engine::Engine;
 
 impl Executor {
-    /// Puts a journal in place, with what it implies for the engine and the replies. Before the first command, or between turns.
+    /// Installs a journal and configures effects and reply gating for it. Must be called before the
+    /// first command or between turns.
     pub fn set_journal(&mut self, journal: Box<dyn Journal>) {
         self.core.shard.journal = journal;
         self.core.shard.gated = self.core.shard.journal.gates_replies();
@@ -18,8 +19,8 @@ impl Executor {
         self.core.update_tracking();
     }
 
-    /// Puts another engine in place: after losing leadership, or from a snapshot. What was known of the old one's keys is forgotten.
-    /// Returns the old one: dropping it may take long.
+    /// Installs another engine, after lost leadership or from a snapshot, and drops the state that
+    /// refers to the old engine's keys. Returns the old engine, which may be slow to drop.
     pub fn replace_engine(&mut self, engine: Engine) -> Engine {
         let old = std::mem::replace(&mut self.core.engine, engine);
         self.core.engine.succeed(&old);
@@ -38,7 +39,7 @@ impl Executor {
         old
     }
 
-    /// Takes over what has changed in the configuration.
+    /// Applies configuration changes.
     pub(crate) fn apply_config(&mut self) {
         self.core.settings = Settings::of(&self.core.config);
         self.persist.configure(&self.core.config);

@@ -1,4 +1,5 @@
-//! Who answers a command: this node, another one, or this one later. For clients, and for the commands of scripts.
+//! Routes the commands of clients and scripts: decides whether this node executes a command now,
+//! later, or leaves it to another node.
 
 use crate::connection::ConnId;
 use crate::connection::guest::Parting;
@@ -13,28 +14,30 @@ use holdfast_engine::{Flags, Group, Key, Mode, key_slot};
 use holdfast_ids::ShardRole;
 use smallvec::SmallVec;
 
-/// A script that has written something may write so much, whatever `durability-max-write-size` says.
+/// Write size allowed to a script that has already written, even if `durability-max-write-size` is
+/// lower.
 const SCRIPT_BYTES_MAX: usize = 1 << 30;
-/// What an argument takes in the log beside its own bytes, at most.
+/// Maximum encoding overhead of one argument in the log.
 const ARGUMENT_OVERHEAD: usize = 16;
 
 /// Why this node does not execute a command now.
 #[derive(Debug)]
 pub(crate) enum Elsewhere<'r> {
-    /// Nobody serves its slot for a moment: it is to wait.
+    /// The slot is briefly unserved, so the command must wait.
     Soon,
-    /// It may write, and the quorum is behind: it is to wait, too.
+    /// The command may write and the quorum is lagging, so it must wait.
     Behind,
-    /// Somebody else serves its keys, or nobody does.
+    /// The keys are served by another node, or by none.
     Route(Route<'r>),
-    /// This node may not. The error has its code word.
+    /// This node refuses the command. The text includes the error code.
     Refused(&'static str),
-    /// The primary of this replica may.
+    /// The client is redirected to this replica's primary.
     Redirect(String, u16),
 }
 
 impl Elsewhere<'_> {
-    /// Whether the primary, which this node is not or not for sure, would execute it.
+    /// Whether the command is refused only because this node is not, or may no longer be, its
+    /// primary.
     fn is_for_primary(&self) -> bool {
         match self {
             Elsewhere::Soon | Elsewhere::Behind | Elsewhere::Route(Route::CrossSlot) => false,
@@ -45,7 +48,7 @@ impl Elsewhere<'_> {
         }
     }
 
-    /// Who is to execute the command, for clients of a cluster's node that do not know of others.
+    /// Returns where to forward the command for a client that is not cluster-aware.
     fn place(&self) -> Place {
         match self {
             Elsewhere::Route(Route::Moved(slot, _) | Route::Ask(slot, _)) => {
@@ -60,7 +63,8 @@ impl Elsewhere<'_> {
 }
 
 impl Executor {
-    /// Sends a client's command where it is executed. `Err`: not here and now; the client has been told, or waits.
+    /// Routes a client's command. `Err` means that it is not executed here now: it was answered,
+    /// forwarded or parked.
     #[inline(always)]
     pub(crate) fn check_route(
         &mut self,
@@ -74,7 +78,7 @@ impl Executor {
         }
     }
 
-    /// Whether a replica that stands alone executes this for anybody: most of what it is asked.
+    /// Fast path: whether this is a read that a standalone replica executes for any client.
     #[inline]
     fn reads_as_replica(&self, id: ConnId, entry: &Entry) -> bool {
         let changes = Flags::WRITE.and(Flags::MAY_REPLICATE);
@@ -90,7 +94,7 @@ impl Executor {
             && (self.core.settings.serves_stale_data || self.is_linked())
     }
 
-    /// Why a node that follows a primary does not execute this.
+    /// Returns why this node, as a replica, does not execute the command.
     fn refuses_as_replica(
         &mut self,
         id: ConnId,
@@ -102,12 +106,12 @@ impl Executor {
         let c = self.core.conns.get(id)?;
         if c.options.capa_redirect() && (wanted.write || wanted.data && !c.options.readonly()) {
             return Some(match self.following.hands_over() {
-                // The next primary is a replica still, and would send the client back.
+                // The next primary is still a replica and would redirect the client back.
                 true => Elsewhere::Soon,
                 false => Elsewhere::Redirect(up.host.clone(), up.port),
             });
         }
-        // A durable shard has one history.
+        // A durable shard never accepts local writes as a replica, because it has a single history.
         if wanted.write
             && (self.core.settings.replica_read_only || self.core.settings.mode.is_durable())
         {
@@ -120,7 +124,7 @@ impl Executor {
         is_refused.then_some(Elsewhere::Refused(MASTER_DOWN))
     }
 
-    /// Whether this node, as a copy, takes no writes of clients.
+    /// Whether this node is a replica that refuses client writes.
     pub(crate) fn refuses_writes_as_copy(&self) -> bool {
         self.following.is_copy(&self.core)
             && (!self.core.follows() || self.core.settings.replica_read_only)
@@ -134,7 +138,7 @@ impl Executor {
     ) -> Result<(), ()> {
         let routing = self.core.shard.routing.clone();
         let placed = self.place(routing.as_deref(), id, entry, argv);
-        // A durable server has passed it on before.
+        // A durable server has already decided on forwarding.
         if !self.core.settings.mode.is_durable_server()
             && (self.core.settings.passes_on || self.passing.is_active())
         {
@@ -144,7 +148,8 @@ impl Executor {
             match self.pass_in_cluster(id, entry, argv, place) {
                 Step::Here => {}
                 Step::Queue => {
-                    // What this node lacks, such as memory, does not matter there.
+                    // Queue it without the local state checks, such as for memory, which do not
+                    // apply to the executing node.
                     self.core.queue(id, entry, argv);
                     return Err(());
                 }
@@ -154,7 +159,7 @@ impl Executor {
         let Err(elsewhere) = placed else {
             return Ok(());
         };
-        // One that leads says itself why it refuses: it may follow another server.
+        // A leader returns its own refusals, for example if it replicates from another server.
         let leads = self.core.leads();
         let is_own = leads && matches!(elsewhere, Elsewhere::Refused(_));
         let is_guest = self.core.conns.get(id).is_some_and(|c| c.is_guest());
@@ -198,7 +203,8 @@ impl Executor {
         Err(())
     }
 
-    /// Sends a client that knows what to do with it (`CLIENT CAPA redirect`) to another node.
+    /// Redirects a client that has the redirect capability (`CLIENT CAPA redirect`) to another
+    /// node.
     pub(crate) fn redirect(&mut self, id: ConnId, entry: &Entry, host: &str, port: u16) {
         self.core
             .reply_error(id, &format!("REDIRECT {host}:{port}"));
@@ -209,7 +215,8 @@ impl Executor {
         }
     }
 
-    /// Whether it is committed that the keys of a command are not here, and no other node can have them again.
+    /// Whether the absence of a command's keys is committed, and the lease rules out that a newer
+    /// leader has them again.
     fn are_gone(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let named = self.named_keys(id, entry, argv);
         let mut keys = named.keys.iter();
@@ -217,8 +224,9 @@ impl Executor {
             && keys.all(|(db, key)| self.core.shard.gate.of_key(*db, key).0 == 0)
     }
 
-    /// Who executes a command, whoever calls it: this node, if there is no error. Returns the slot of its keys, if it has any and
-    /// slots matter. `routing`: the present one.
+    /// Decides where a command is executed, for any caller. `Ok` means on this node, and contains
+    /// the slot of the command's keys if it has keys and slots apply. `routing` is the current
+    /// routing table.
     pub(crate) fn place<'r>(
         &mut self,
         routing: Option<&'r Routing>,
@@ -244,13 +252,13 @@ impl Executor {
         {
             return Err(Elsewhere::Refused(text));
         }
-        // A durable server is a cluster of one shard that clients do not see.
+        // A durable server is a one-shard cluster whose slots are hidden from clients.
         let has_slots = routing.is_some() && !self.core.settings.mode.is_durable_server();
         let slot = wanted.keys.slot.filter(|_| has_slots);
         let may_change_all = wanted.flushes || wanted.may_write && slot.is_none();
         if may_change_all && self.core.shard.served.is_paused() {
-            // Another server has been sent keys of the paused slots: they would outlive a flush. Or
-            // another node is about to lead, and what is executed now would not be logged.
+            // Either keys of the paused slots were sent to another server and would survive a
+            // flush, or leadership is being transferred and the write would not be logged.
             return Err(Elsewhere::Soon);
         }
         let mut served_as_replica = false;
@@ -258,7 +266,8 @@ impl Executor {
             served_as_replica = self.place_slot(routing, slot, id, entry, argv, &wanted)?;
         }
         if self.core.shard.gated {
-            // What a script has written so far is in the same unit, and would be committed without the rest.
+            // A script's earlier writes are in the same unit, so refusing now would commit them
+            // without the rest.
             let begun = match id == ConnId::SCRIPT && self.scripts.has_written {
                 true => self.core.fx.len().max(1),
                 false => 0,
@@ -292,7 +301,7 @@ impl Executor {
             if self.core.is_about_to_lead() {
                 return Err(Elsewhere::Refused(LOADING));
             }
-            // A node of a durable server treats all data as those of one slot.
+            // A durable server treats all data as one slot.
             let has_slot =
                 wanted.keys.slot.is_some() || self.core.settings.mode.is_durable_server();
             let is_reader = self
@@ -309,7 +318,8 @@ impl Executor {
                     .leadership
                     .is_soon_led(self.core.now.mono_ms());
             if wanted.write && !has_slot && is_unled {
-                // As with keys: this node may be the next leader, and be listed as such already.
+                // Wait, as for writes with keys: this node may be the next leader and already be
+                // advertised as such.
                 return Err(Elsewhere::Soon);
             }
             if wanted.write && (!has_slot || served_as_replica) {
@@ -326,8 +336,8 @@ impl Executor {
             let may_write = wanted.may_write;
             return Err(Elsewhere::Route(Route::NoQuorum { may_write }));
         }
-        // A script that has begun goes on. So does a write whose words are logged: they would have
-        // to be logged once more. What is queued waits with its transaction.
+        // Do not throttle a running script, or a large write whose arguments would have to be
+        // logged again. A queued command is throttled later, with its `EXEC`.
         let has_begun = id == ConnId::SCRIPT || self.large_writes.executing().is_some();
         let goes_on = has_begun || self.is_only_queued(id, entry);
         if self.core.shard.gated && wanted.may_write && !goes_on && self.core.holds_writes_back() {
@@ -336,8 +346,8 @@ impl Executor {
         Ok(slot)
     }
 
-    /// Why a replica of a durable shard does not answer a read once it hears no leader. Others may
-    /// have gone on without it, and nothing would ever tell its clients that what they read is old.
+    /// Returns why a replica of a durable shard refuses a read while it has no leader. The shard
+    /// may have moved on without it, and its clients could not tell that the data is stale.
     fn refuses_old_reads(&self, has_slot: bool) -> Option<Elsewhere<'static>> {
         if !self.core.shard.leadership.is_unled() {
             return None;
@@ -348,7 +358,8 @@ impl Executor {
         (has_slot && self.core.is_cut_off()).then_some(Elsewhere::Route(Route::Down))
     }
 
-    /// [`Executor::place`] for the slot of its keys. Returns whether this node answers as a replica.
+    /// The slot-specific part of [`Executor::place`]. Returns whether this node answers as a
+    /// replica.
     fn place_slot<'r>(
         &mut self,
         routing: &'r Routing,
@@ -370,7 +381,7 @@ impl Executor {
             write: wanted.write,
             readonly: c.options.readonly(),
             asking,
-            // Another node has asked there for its client.
+            // The forwarding node sent `ASKING` on behalf of its client.
             asked_there: c.options.asking() && is_guest,
             shard_pubsub: wanted.keys.channels,
             migrate: entry.spec.name == "migrate",
@@ -383,11 +394,11 @@ impl Executor {
         let leads = query.standing.is_some_and(|it| it.leads);
         let given_away = query.standing.is_some() && !owned && !query.crossslot;
         if given_away && self.migrate.is_leaving(slot) {
-            // Its new owner is about to serve it.
+            // The slot's new owner is about to serve it.
             return Err(Elsewhere::Soon);
         }
         if owned && leads && !routing.introduced {
-            // It may have been given to another shard while this node was down.
+            // The slot may have been given to another shard while this node was down.
             return Err(Elsewhere::Soon);
         }
         let gone_to = match given_away && !asking {
@@ -404,18 +415,20 @@ impl Executor {
             && matches!(entry.spec.name, "move" | "copy")
             && self.named_keys(id, entry, argv).leaves_db
         {
-            // Also where the client would be sent elsewhere: nobody can say which database has gone already.
+            // This applies even if the client would be redirected, because it is unknown which
+            // databases have been migrated.
             return Err(Elsewhere::Route(Route::TryAgain));
         }
         let presence = || self.presence(id, entry, argv);
         let mut route = gone_to.unwrap_or_else(|| routing.route(&query, presence));
         let ours = match &route {
             Route::Moved(_, to) => routing.shard.contains(&to.node),
-            // The table may have yet to hear that the slot is this shard's.
+            // The routing table may not know yet that this shard owns the slot.
             route => matches!(route, Route::NotLeading | Route::Unbound),
         };
         if ours && owned {
-            // Until the log and the table name one leader, it may not serve yet, and two nodes could send clients to and fro.
+            // Wait until the log and the routing table agree on the leader. Before that it may not
+            // be serving, and two nodes could redirect clients in a loop.
             let agreed = self.core.shard.leadership.leader().is_some()
                 && self.core.shard.leadership.leader()
                     == routing.owner(slot).map(|owner| owner.node);
@@ -439,13 +452,14 @@ impl Executor {
         }
         if route != Route::Here {
             if matches!(route, Route::Ask(..) | Route::TryAgain) && self.core.shard.gated && leads {
-                // It says that keys are gone. If another node leads by now, its shard may have them
-                // again, and the client would be sent to where they are not.
+                // This reply says that the keys are gone, so gate it like a read. Under a newer
+                // leader the shard may have them again, and the client would be sent to the wrong
+                // node.
                 self.core
                     .current
                     .note_read(match self.core.shard.gate.is_empty() {
                         true => JournalPos(0),
-                        // Or it is not committed that they are gone.
+                        // The removal of the keys may also be uncommitted.
                         false => JournalPos(
                             self.core.shard.journal.position().0 + self.core.fx.len() as u64,
                         ),
@@ -461,14 +475,14 @@ impl Executor {
         Ok(!leads && routing.role == ShardRole::Replica)
     }
 
-    /// [`Executor::place_slot`] while this node reads its log. It serves nothing and hears nobody.
-    /// So clients are sent where the slot was when `nodes.conf` was written.
+    /// Like [`Executor::place_slot`], while this node is loading its log. It serves nothing and has
+    /// no contact with other nodes, so clients are redirected according to `nodes.conf`.
     fn place_unread<'r>(&self, routing: &'r Routing, query: &Query) -> Elsewhere<'r> {
         let route = routing.route(query, KeyPresence::default);
         let is_ours = query.standing.is_some_and(|it| it.owned);
         let is_known = match &route {
-            // The shard may have another leader since. If that is this node, the other one sends
-            // clients back.
+            // Trust the recorded leader only briefly. If this node has become the leader since, the
+            // other node would redirect clients back.
             Route::Moved(_, to) if is_ours || routing.shard.contains(&to.node) => {
                 let timeout_ms = self.core.settings.node_timeout_ms;
                 self.core
@@ -494,7 +508,7 @@ impl Executor {
         }
     }
 
-    /// What a command needs, or the transaction that it ends.
+    /// Collects the requirements of a command, or of the transaction that it ends.
     fn wants(&self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Wanted {
         let mut wanted = Wanted::default();
         wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
@@ -521,9 +535,9 @@ impl Executor {
         wanted
     }
 
-    /// Whether the time of a key that is still there has passed, or that of a field of a hash. A
-    /// read may say so only once the deletion is logged: the clock of the node that serves next may
-    /// be behind this one.
+    /// Whether a command names a key or hash with expired data that is not deleted yet. A read may
+    /// report it as gone only once the deletion is logged, because the clock of the next node to
+    /// serve it may be behind.
     fn names_expired_key(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let now_ms = self.core.now.unix_ms();
         let named = self.named_keys(id, entry, argv);
@@ -534,7 +548,7 @@ impl Executor {
         })
     }
 
-    /// Whether a command becomes part of a transaction, which is executed later.
+    /// Whether a command is only being queued in a transaction.
     fn is_only_queued(&self, id: ConnId, entry: &Entry) -> bool {
         entry.special != Special::Exec && self.is_in_transaction(id)
     }
@@ -546,23 +560,23 @@ impl Executor {
             .is_some_and(|c| c.transaction.is_open())
     }
 
-    /// Which keys of a command, or of the transaction that it ends, are there. Those of a command that is only queued are
-    /// looked for when the transaction ends.
+    /// Counts the existing and missing keys of a command, or of the transaction that it ends. The
+    /// keys of a queued command are checked at `EXEC`.
     fn presence(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> KeyPresence {
         if self.is_only_queued(id, entry) {
             return KeyPresence::default();
         }
         let NamedKeys { keys, leaves_db } = self.named_keys(id, entry, argv);
         if leaves_db {
-            // Nobody can tell whether the other one has been sent already.
+            // It is unknown whether the key in the other database has been migrated.
             return KeyPresence {
                 existing: 1,
                 missing: 1,
                 several: true,
             };
         }
-        // The next leader's clock may be behind this one. So a key is said to be gone once its
-        // deletion is logged. An expired one is there until then, and the command deletes it.
+        // The next leader's clock may be behind, so a key counts as missing only once its deletion
+        // is logged. Until then an expired key counts as present, and the command deletes it.
         let mode = match self.core.leads() {
             true => Mode::Apply,
             false => Mode::Replica,
@@ -576,7 +590,7 @@ impl Executor {
         }
     }
 
-    /// The keys of a command, or of the transaction that it ends.
+    /// Returns the keys of a command, or of the transaction that it ends.
     pub(crate) fn named_keys(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> NamedKeys {
         let mut named = NamedKeys::default();
         let Some(c) = self.core.conns.get(id) else {
@@ -604,7 +618,7 @@ impl Executor {
     }
 }
 
-/// About how many bytes a command's effects have, if it is logged as it was sent.
+/// Estimates the size of a command's effects, assuming that it is logged verbatim.
 fn bytes_of<'a>(argv: impl Iterator<Item = &'a [u8]>) -> usize {
     argv.map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
 }
@@ -613,13 +627,13 @@ fn bytes_of<'a>(argv: impl Iterator<Item = &'a [u8]>) -> usize {
 #[derive(Default)]
 pub(crate) struct NamedKeys {
     pub keys: Vec<(u16, Vec<u8>)>,
-    /// `MOVE`, or `COPY` to another database: there, too, is a key.
+    /// Whether a command also accesses another database (`MOVE`, or `COPY` with `DB`).
     leaves_db: bool,
 }
 
 impl NamedKeys {
     fn add(&mut self, entry: &Entry, argv: &[&[u8]], db: u16) {
-        // Arguments that fit no rule are refused by the command itself.
+        // The error can be ignored: the command itself refuses arguments that match no key spec.
         let _ = entry.spec.each_key(argv, &mut |i, _| {
             self.keys.extend(argv.get(i).map(|k| (db, k.to_vec())))
         });
@@ -635,21 +649,21 @@ impl NamedKeys {
     }
 }
 
-/// What decides who executes a command, or all those of a transaction.
+/// The properties of a command or transaction that determine its routing.
 #[derive(Default)]
 struct Wanted {
     keys: KeyScan,
     write: bool,
-    /// A script may write, although it does not say so.
+    /// Whether it is a write or a script that may write without declaring so.
     may_write: bool,
-    /// It is about keys or functions.
+    /// Whether it accesses keys or functions.
     data: bool,
-    /// Only a node that keeps data can answer it.
+    /// Whether it needs a data node rather than a witness.
     kept: bool,
     flushes: bool,
-    /// It may bring a value of a module's type.
+    /// Whether it may create a value of a module type.
     modules: bool,
-    /// About how long its effects are.
+    /// Estimated size of its effects.
     bytes: usize,
 }
 
@@ -661,7 +675,8 @@ impl Wanted {
         self.data |= matches!(entry.run, Run::Data(_))
             || entry.runs_scripts
             || entry.spec.flags.has(Flags::WRITE);
-        // What a replica answers whatever its data is: help, figures, and the cache of scripts.
+        // Commands that do not depend on the data, such as help, statistics and script cache
+        // commands.
         let of_node = entry
             .spec
             .flags
@@ -677,18 +692,18 @@ impl Wanted {
     }
 }
 
-/// The slots of a command's keys, or of all those of a transaction.
+/// The slot of the keys of a command or transaction, and whether they span several slots.
 #[derive(Default)]
 struct KeyScan {
     slot: Option<u16>,
     crossslot: bool,
-    /// They are shard channels.
+    /// Whether the keys are shard channels.
     channels: bool,
 }
 
 impl KeyScan {
     fn add(&mut self, entry: &Entry, argv: &[&[u8]]) {
-        // Arguments that fit no rule are refused by the command itself.
+        // The error can be ignored: the command itself refuses arguments that match no key spec.
         let _ = entry.spec.each_key(argv, &mut |i, flags| {
             self.channels |= flags.has(Key::NOT_KEY) && entry.spec.group == Group::PubSub;
             if let Some(key) = argv.get(i) {

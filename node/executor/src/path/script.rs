@@ -1,4 +1,5 @@
-//! Scripts at work: how they begin, what they may do, and how they go on in later turns. See [`crate::scripts`].
+//! Starts scripts, checks whether they may run, and suspends and resumes them across turns. See
+//! [`crate::scripts`].
 
 use super::script_calls::Access;
 use crate::connection::replies::Replies;
@@ -15,8 +16,9 @@ use holdfast_resp::Proto;
 use holdfast_script::{Interpreter, Progress};
 
 impl Executor {
-    /// Runs a script or a function for a client, whose command is `argv`: keys from its third argument on. `flags`: those that it
-    /// has, if it says; `is_read_only`: it was asked for by a command that does not write.
+    /// Runs a script or function for a client. `argv` is the client's command, with the keys
+    /// starting at index 3. `flags` are the script's declared flags, if any. `is_read_only` is set
+    /// for the `_RO` commands.
     pub(crate) fn run_script(
         &mut self,
         id: ConnId,
@@ -43,7 +45,7 @@ impl Executor {
             is_read_only: is_read_only || has(NO_WRITES),
             allows_oom: has(ALLOW_OOM),
             crosses_slots: flags.is_none() || has(ALLOW_CROSS_SLOT),
-            // That of the keys which the command names.
+            // The slot of the declared keys.
             slot: match &self.core.shard.routing {
                 Some(_) if keys > 0 && !self.core.settings.mode.is_durable_server() => {
                     argv.get(3).map(|key| key_slot(key))
@@ -78,15 +80,15 @@ impl Executor {
             Progress::Done => {
                 self.scripts.end(&mut self.core, id, interpreter, kind);
                 self.core.fx.end_unit();
-                // The unit's frame is part of what the reply depends on.
+                // The reply also depends on the `MULTI`/`EXEC` that wraps the effects.
                 self.core.settle_unit();
             }
             Progress::Suspended => self.pause_script(id, interpreter, run),
         }
     }
 
-    /// Why a script may not run. `flags`: those that it has, if it says. Without them only old data
-    /// keep it from running: the commands that it calls are judged one by one.
+    /// Returns the error if a script may not run. `flags` are its declared flags, if any. A script
+    /// without flags is refused only on a stale replica, and its commands are checked one by one.
     fn refuses_script(&self, flags: Option<u8>, is_read_only: bool) -> Option<&'static str> {
         let Some(flags) = flags else {
             return self.is_stale().then_some(MASTER_DOWN);
@@ -115,7 +117,7 @@ impl Executor {
         None
     }
 
-    /// Executes a command that is no data command, and that no client has sent. Returns its error, if there was one.
+    /// Executes a server command without a client. Returns its error, if any.
     pub(crate) fn run_for_nobody(
         &mut self,
         db: u16,
@@ -127,7 +129,8 @@ impl Executor {
         Some(String::from_utf8_lossy(error).trim_end().to_owned())
     }
 
-    /// The same, with its reply. As in a transaction, it waits for nothing: nobody would go on.
+    /// Executes a server command without a client and returns its reply. As in a transaction the
+    /// command cannot block, since nothing would resume it.
     pub(crate) fn answer_nobody(
         &mut self,
         db: u16,
@@ -135,7 +138,7 @@ impl Executor {
         run: ServerFn,
         argv: &[&[u8]],
     ) -> Vec<u8> {
-        // No client's script runs now, and nobody else uses it.
+        // The script connection is free, because no client's script is running.
         let c = self.core.conns.script();
         (c.db, c.proto) = (db, proto);
         let start = c.out.buf.len();
@@ -145,12 +148,14 @@ impl Executor {
         self.core.conns.script().out.take_since(start).buf
     }
 
-    /// The script has had its slice. What came before it may go on.
+    /// Suspends a script that has used up its time slice, so that earlier commands can be committed
+    /// and answered.
     #[cold]
     fn pause_script(&mut self, id: ConnId, interpreter: Interpreter, run: Run) {
         let fx = self.core.fx.set_aside();
-        // Clients hear now of what has changed before: that is about to be answered. If the script
-        // has changed something, that may be among it. They hear of it again at the end.
+        // Broadcast pending invalidations now, because the writes that caused them are about to be
+        // answered. They may include the script's own changes, which are broadcast again when it
+        // ends.
         self.listeners.caching.broadcast(&mut self.core);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -170,7 +175,7 @@ impl Executor {
         }));
     }
 
-    /// The same for a script that comes from a primary.
+    /// Like `pause_script`, for a script from the primary's stream.
     pub(crate) fn pause_replay(&mut self, interpreter: Interpreter, run: Run, replayed: Replayed) {
         self.core.conns.script().state = State::Ready;
         let current = self.core.current.set_aside(run.caller);
@@ -186,7 +191,7 @@ impl Executor {
             transaction: None,
             is_late: false,
         }));
-        // Only the script's own effects may be wanted.
+        // Effects may have been enabled only for the script.
         self.core
             .fx
             .set_enabled(self.core.shard.journal.wants_effects());

@@ -1,4 +1,4 @@
-//! What a script may do with the server.
+//! The interface through which scripts call into the server.
 
 use super::checks::{Caller, Refusal};
 use crate::connection::{Close, ConnId, State};
@@ -16,17 +16,17 @@ pub(crate) struct Access<'a> {
     pub(crate) run: &'a mut Run,
 }
 
-/// Of one word for the debugger.
+/// Maximum length of one argument of a debugger command.
 const DEBUG_BYTES_MAX: usize = 1 << 20;
 
 impl Access<'_> {
-    /// Whether the script may execute a command.
+    /// Checks whether the script may execute a command.
     fn judge(&mut self, entry: &'static Entry, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
         let (ex, run) = (&mut *self.ex, &mut *self.run);
         let id = ConnId::SCRIPT;
         ex.permits(Caller::Script(run), id, entry, argv)?;
         let flags = entry.spec.flags;
-        // It cannot be stopped in the middle.
+        // Once a script has written, the server's state must not stop it midway.
         if !run.has_written {
             let denied = match run.allows_oom {
                 true => Flags::WRITE,
@@ -94,7 +94,7 @@ impl Server for Access<'_> {
         };
         std::mem::swap(&mut c.out.buf, reply);
         let outer = ex.core.current.set_within(true);
-        // What a shard's log has applies everywhere: it must have all.
+        // A durable shard ignores `set_repl`, because its log must contain every effect.
         if !ex.core.shard.gated {
             ex.core.fx.set_sinks(Sinks {
                 file: call.to_file,
@@ -132,7 +132,7 @@ impl Server for Access<'_> {
         write_lines(&lines, &mut bytes);
         let id = self.run.caller;
         self.ex.core.append_free(id, &bytes);
-        // They are no part of the script's reply.
+        // Debugger output is not part of the script's reply.
         if let Some(c) = self.ex.core.conns.get(id) {
             self.ex.core.current.set_reply_start(c.out.buf.len());
         }

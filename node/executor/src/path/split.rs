@@ -14,7 +14,8 @@ use holdfast_resp::write;
 use smallvec::SmallVec;
 
 impl Executor {
-    /// Removes the commands for this node from a client's transaction, if there are any.
+    /// Removes the locally executed commands from a client's transaction. Returns `None` if there
+    /// are none.
     pub(super) fn split_transaction(&mut self, id: ConnId) -> Option<Box<Split>> {
         let (table, is_server) = (self.core.table, self.core.settings.mode.is_durable_server());
         let multi = self.core.conns.get_mut(id)?.transaction.multi_mut()?;
@@ -58,8 +59,8 @@ impl Executor {
             return;
         };
         let Some(mut elements) = elements_of(&split.reply) else {
-            // An error, or a watched key has changed. If no primary has answered, this is empty and
-            // the client already has its error.
+            // The reply is an error, or null because a watched key changed. If no primary answered,
+            // it is empty and the client already has its error.
             return self.core.out(id).extend_from_slice(&split.reply);
         };
         write::array(self.core.out(id), split.queue.len());
@@ -77,7 +78,7 @@ impl Executor {
     }
 }
 
-/// The encoded elements of a reply, if it is an array.
+/// Returns the encoded elements of a reply, if it is an array.
 fn elements_of(reply: &[u8]) -> Option<&[u8]> {
     let is_array = matches!(reply, [b'*', b'0'..=b'9', ..]);
     let end = reply.iter().position(|byte| *byte == b'\n')?;

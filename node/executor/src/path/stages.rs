@@ -51,9 +51,9 @@ use holdfast_engine::Flags;
 use std::ops::ControlFlow;
 use std::ops::ControlFlow::{Break, Continue};
 
-/// To a client that gets the stream, or is shown every command.
+/// Error for a keyspace command from a replica or a `MONITOR` client.
 const FOLLOWER: &str = "ERR Replica can't interact with the keyspace";
-/// What it may not send.
+/// Flags of the commands that replicas and `MONITOR` clients may not send.
 const ABOUT_KEYS: Flags = Flags::READONLY.and(Flags::WRITE).and(Flags::MAY_REPLICATE);
 
 /// One attempt to execute a client's command.
@@ -144,7 +144,8 @@ impl Executor {
         if client.is_fed && flags.has_any(ABOUT_KEYS) {
             return self.end_rejected(attempt, FOLLOWER);
         }
-        // Unauthenticated clients learn nothing, not even which commands there are.
+        // Check authentication first, so that unauthenticated clients cannot probe which commands
+        // exist.
         if !client.is_authenticated && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login() {
             return self.end_rejected(attempt, NO_AUTH);
         }
@@ -187,7 +188,8 @@ impl Executor {
             .persist
             .load_forbids(flags.has(Flags::LOADING), |flag| flags.has(flag))
         {
-            // The script may be one of the file. In Valkey, too, the load is named first.
+            // The script may come from the file being loaded. As in Valkey, `LOADING` takes
+            // precedence over `BUSY`.
             if !self.persist.is_loading_briefly(&self.core) {
                 return self.end_rejected(attempt, LOADING);
             }
@@ -218,7 +220,7 @@ impl Executor {
     /// Stage 6. Breaks off if the client itself is evicted.
     #[inline(always)]
     fn free_memory(&mut self, id: ConnId) -> ControlFlow<()> {
-        // Clients before keys: what they are owed may be what memory is full of.
+        // Evict clients before keys, because their pending replies may be what fills the memory.
         if self.core.settings.client_bytes_max > 0
             && self.client_memory.is_evicted(&mut self.core, id)
         {
@@ -239,10 +241,10 @@ impl Executor {
     #[inline(always)]
     fn check_server(&mut self, attempt: Attempt<'_>, flags: Flags) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
-        // Who asks whether a server is well is to hear that it cannot save.
+        // `PING` fails while saving fails, so that health checks notice.
         let asks = self.persist.restricts() && entry.spec.name == "ping";
         let has = |flag| asks && flag == Flags::WRITE || self.has_flags(id, entry, argv, flag);
-        // What a transaction has queued may need the data.
+        // The queued commands of a transaction may need the data.
         let while_loading = flags.has(Flags::LOADING)
             && (!self.persist.restricts() || self.have_all_flag(id, entry, argv, Flags::LOADING));
         if self.persist.restricts()
@@ -308,7 +310,7 @@ impl Executor {
         Break(())
     }
 
-    /// Does something before the command under way: what its client is told of it comes before the reply.
+    /// Runs `f` before the current command, so that any pushes to its client precede the reply.
     fn ahead_of_reply<T>(&mut self, id: ConnId, f: impl FnOnce(&mut Executor) -> T) -> T {
         let client = self.core.current.set_client(None);
         let result = f(self);

@@ -1,4 +1,5 @@
-//! `MULTI`, `EXEC`, `WATCH`: what happens to the state; the commands are in [`crate::commands`].
+//! Transaction execution and state (`MULTI`, `EXEC`, `WATCH`). The command handlers are in
+//! [`crate::commands`].
 
 use super::checks::Caller;
 use crate::connection::in_turn::{Depends, InTurn};
@@ -12,8 +13,8 @@ use holdfast_resp::write;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Commands of `CLUSTER` that say whose slots are whose, and that the control thread of a node
-/// without a log answers at once.
+/// `CLUSTER` subcommands that change slot ownership, and that the control thread of a node without
+/// a log answers immediately.
 const SLOT_CHANGES: [&str; 5] = [
     "addslots",
     "addslotsrange",
@@ -23,20 +24,20 @@ const SLOT_CHANGES: [&str; 5] = [
 ];
 
 impl Executor {
-    /// `EXEC` has come. What it will not execute is forgotten before anything is asked about it, as
-    /// whose its keys are: the client is to hear why the transaction ends.
+    /// Drops the queue of a transaction that `EXEC` will abort. This precedes checks such as
+    /// routing, so that the client gets the real reason for the abort.
     pub(crate) fn forget_doomed(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id)
             && c.transaction.is_doomed()
             && let Some(multi) = c.transaction.multi_mut()
         {
-            // The memory of its words goes.
+            // Drop the references to its logged arguments, which are about to be freed.
             self.core.fx.set_logged(Vec::new());
             (multi.queue, multi.bytes) = (Vec::new(), 0);
         }
     }
 
-    /// Executes what is queued, as one unit of effects.
+    /// Executes the queued commands as one atomic unit of effects.
     pub(crate) fn exec(&mut self, id: ConnId) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -48,7 +49,7 @@ impl Executor {
         let broken = c.transaction.is_watch_broken() || watched_key_expired(&mut self.core, id);
         self.listeners.watchers.unwatch(&mut self.core, id);
         if multi.aborted || broken {
-            // The memory of its words goes.
+            // Drop the references to its logged arguments, which are about to be freed.
             self.core.fx.set_logged(Vec::new());
         }
         if multi.aborted {
@@ -61,7 +62,7 @@ impl Executor {
             return write::null_array(self.core.out(id), proto);
         }
         write::array(self.core.out(id), multi.queue.len());
-        // Without data there is no unit.
+        // Commands that do not touch data need no unit of effects.
         let is_plain = |entry: &Entry| {
             let others = Flags::WRITE.and(Flags::BLOCKING);
             let has_data = entry.runs_scripts || entry.spec.flags.has_any(others);
@@ -85,22 +86,22 @@ impl Executor {
         if self.scripts.is_paused() {
             return;
         }
-        // The unit's frame is part of what the reply depends on.
+        // The reply also depends on the `MULTI`/`EXEC` that wraps the effects.
         self.core.settle_unit();
         if let Some(logged) = self.large_writes.executing() {
             logged.queue = queue;
         }
     }
 
-    /// Executes commands of a transaction, and ends its unit, unless a script among them is set aside: what is behind that waits with
-    /// it. Returns what was executed.
+    /// Executes a transaction's commands and ends its unit of effects. If a script among them is
+    /// suspended, the remaining commands wait with it. Returns the commands that were executed.
     pub(crate) fn go_on_with_transaction(
         &mut self,
         id: ConnId,
         mut queue: Vec<OwnedArgv>,
     ) -> Vec<OwnedArgv> {
         self.core.current.set_within(true);
-        // As in Valkey, what it publishes leaves behind it.
+        // As in Valkey, published messages are sent after the transaction.
         self.core.control.hold();
         let mut at = 0;
         while let Some(argv) = queue.get(at) {
@@ -125,7 +126,7 @@ impl Executor {
     fn execute_queued(&mut self, id: ConnId, argv: &OwnedArgv) {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
         match self.core.table.find(&argv) {
-            // The rules may have changed since it was queued.
+            // The ACL rules may have changed since the command was queued.
             Some(entry) => match self.permits(Caller::Exec, id, entry, &argv) {
                 Ok(()) => self.run(id, entry, &argv, false),
                 Err(refusal) => self.core.reply_error(id, &refusal.for_exec()),
@@ -134,13 +135,13 @@ impl Executor {
         }
     }
 
-    /// Executes a transaction with `CLUSTER` commands and without any for data, as tools send them. They have no effects,
-    /// and most of them are answered by the control thread. So each waits for the one before it.
-    /// Other clients' commands may come between.
+    /// Executes a transaction that has `CLUSTER` commands and no data commands, as sent by admin
+    /// tools. These commands have no effects and are mostly answered by the control thread, so they
+    /// run one after another. Other clients' commands may run in between.
     ///
-    /// Changes of slots at the beginning are sent together. `valkey-cli --cluster fix` gives a slot up
-    /// that it adds again with the next command. If others heard of the first one alone, a node to
-    /// which the slot's keys come by hand would take it, and the keys here would be deleted.
+    /// Slot changes at the start are sent together. `valkey-cli --cluster fix` deletes a slot and
+    /// adds it again with the next command. If other nodes saw only the deletion, a node that is
+    /// importing the slot manually would claim it, and the keys here would be deleted.
     fn exec_in_turn(&mut self, id: ConnId, mut queue: VecDeque<OwnedArgv>) {
         let first = self.core.next_deferred;
         let changes = self.count_slot_changes(id, &queue);
@@ -169,8 +170,8 @@ impl Executor {
         }
     }
 
-    /// How many commands at the beginning of a transaction can be sent together. With a log each of
-    /// them has to be committed before the next one.
+    /// Returns how many commands at the start of a transaction can be sent together. With a log
+    /// this is 0, because each must commit before the next.
     fn count_slot_changes(&mut self, id: ConnId, queue: &VecDeque<OwnedArgv>) -> usize {
         if self.core.settings.mode.is_durable() {
             return 0;
@@ -179,13 +180,14 @@ impl Executor {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             let found = self.core.table.find(&argv);
             let change = found.filter(|entry| SLOT_CHANGES.contains(&entry.spec.name));
-            // One that is refused has its answer at once, and would be in front of the others.
+            // Stop at a refused command, whose immediate error would overtake the earlier replies.
             change.is_some_and(|entry| self.permits(Caller::Exec, id, entry, &argv).is_ok())
         };
         queue.iter().take_while(is_change).count()
     }
 
-    /// Goes on with them when one has been answered.
+    /// Continues a sequential transaction (see `exec_in_turn`) after one of its commands was
+    /// answered.
     pub(crate) fn go_on_in_turn(&mut self, id: ConnId) {
         while let Some(c) = self.core.conns.get_mut(id)
             && matches!(c.state, State::Ready)
@@ -200,7 +202,7 @@ impl Executor {
         }
     }
 
-    /// All of them have been answered.
+    /// Completes a sequential transaction once all its commands are answered.
     fn end_in_turn(&mut self, id: ConnId) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -219,9 +221,9 @@ impl Executor {
         self.after_command(id, start, false);
     }
 
-    /// Forgets a transaction and its watches.
+    /// Discards a client's transaction and watches.
     pub(crate) fn discard(&mut self, id: ConnId) {
-        // The memory of its words goes.
+        // Drop the references to its logged arguments, which are about to be freed.
         self.core.fx.set_logged(Vec::new());
         if let Some(c) = self.core.conns.get_mut(id) {
             c.transaction.take();
@@ -230,14 +232,15 @@ impl Executor {
         self.passing.end_watches(&mut self.core, id);
     }
 
-    /// Keys of these slots begin to come from another node, or have gone to one. See `Watchers::break_in`.
+    /// Breaks the watches in slots that are starting to be imported or have moved away. See
+    /// `Watchers::break_in`.
     pub(crate) fn break_watches_in(&mut self, moves: impl Fn(u16) -> bool) {
         self.listeners
             .watchers
             .break_in(&mut self.core.conns, moves);
     }
 
-    /// How many keys are watched, here or for clients of this node elsewhere.
+    /// Returns the number of watched keys, including those that local clients watch on other nodes.
     pub(crate) fn watched_keys(&self) -> usize {
         let elsewhere = self
             .core

@@ -1,4 +1,5 @@
-//! Reading the RDB file: at the start in steps between turns, and for `DEBUG RELOAD` at once.
+//! Loads RDB files: incrementally across turns at startup and in a full sync, and synchronously for
+//! `DEBUG RELOAD`.
 
 use super::Persistence;
 use super::log::{AppendOnly, LOG_END_FIELD, LogLoad};
@@ -11,55 +12,57 @@ use holdfast_ids::SlotSet;
 use std::fmt;
 use std::path::PathBuf;
 
-/// Commands that a load keeps out are refused when it takes longer than this. Until then they wait.
-/// Valkey reads 2 MB before it serves anybody, however long that takes on a busy machine. So clients do
-/// not expect to hear of short loads.
+/// During a load, commands wait for this long before they are refused with `LOADING`. Valkey reads
+/// 2 MB before it serves any client, however long that takes, so clients do not expect the error
+/// for short loads.
 pub(crate) const SHORT_LOAD_MS: u64 = 500;
 
-/// So many keys without elements are named in the log.
+/// Maximum number of empty keys that are logged by name.
 const EMPTY_KEYS_LOGGED: u64 = 10;
 
-/// What a file is loaded for.
+/// Why a file is being loaded.
 pub(crate) enum Purpose {
-    /// It has this node's own data. Without them the process does not start.
+    /// This node's own RDB file, at startup. The process exits if it cannot be loaded.
     Start,
-    /// It has the data of the primary.
+    /// The primary's RDB file, in a full sync.
     Sync(Box<SyncLoad>),
-    /// The append-only file, which consists of several.
+    /// The append-only file, which consists of several files.
     Log(Box<LogLoad>),
 }
 
-/// What became of a primary's file.
+/// The outcome of loading a primary's RDB file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncEnd {
-    /// Its data are this node's.
+    /// The file's data has replaced this node's.
     Loaded,
-    /// It is damaged, or was cut off.
+    /// The file is corrupt or truncated.
     Failed,
-    /// This node follows another primary by now, or none.
+    /// The load was cancelled because the node's primary changed or was removed.
     GivenUp,
 }
 
-/// Hears what became of a primary's file, and is given data that nobody needs any more: to drop them may take long.
+/// Callback for the outcome of a full sync. It also receives any discarded engine, which may be
+/// slow to drop.
 pub type OnSynced = Box<dyn FnOnce(SyncEnd, Option<Engine>) + Send>;
 
-/// A primary's file, to be loaded.
+/// The state of loading a primary's RDB file.
 pub struct SyncLoad {
-    /// Where its stream goes on.
+    /// Where the primary's stream continues after the file.
     pub start: StreamStart,
-    /// It is loaded beside the data that are there, which are served meanwhile.
+    /// Whether the file is loaded into a separate engine while the existing data is kept.
     pub beside: bool,
-    /// Clients are served meanwhile: the data that are there are an earlier state of the same.
+    /// Whether clients are served during the load, because the existing data is an earlier state of
+    /// the same history.
     serves: bool,
-    /// Where its file is, if this node keeps it as its own.
+    /// The file's path, if this node keeps it as its own RDB file.
     pub kept: Option<PathBuf>,
-    /// Into this one, then.
+    /// The separate engine, if `beside` is set.
     engine: Option<Engine>,
-    /// It can be read, and the data that were there are gone.
+    /// Whether the file's header was accepted and the existing data has been flushed.
     replaces: bool,
-    /// The database that the stream has selected.
+    /// Returns the database that the stream has selected.
     db: Option<u16>,
-    /// Which slots are open at the primary, in Valkey's words. Nothing is said if none is.
+    /// The primary's migrating and importing slots, in Valkey's format. Empty if there are none.
     open_slots: Vec<u8>,
     /// Why the file cannot be loaded.
     pub(crate) failure: Option<String>,
@@ -75,7 +78,8 @@ impl fmt::Debug for SyncLoad {
 }
 
 impl SyncLoad {
-    /// Loaded `beside` the data that are there or in their place; `done` hears how it ends.
+    /// Creates a load that goes into a separate engine if `beside` is set, and otherwise replaces
+    /// the data. `done` receives the outcome.
     pub fn new(start: StreamStart, beside: bool, done: OnSynced) -> SyncLoad {
         SyncLoad {
             start,
@@ -98,7 +102,7 @@ impl SyncLoad {
         }
     }
 
-    /// Tells what became of it.
+    /// Reports the outcome to the callback.
     pub(crate) fn tell(&mut self, end: SyncEnd, gone: Option<Engine>) {
         if let Some(done) = self.done.take() {
             done(end, gone);
@@ -112,7 +116,8 @@ impl SyncLoad {
         );
     }
 
-    /// Has it loaded into this engine. `serves`: clients are served meanwhile.
+    /// Sets the separate engine to load into. `serves` says whether clients are served in the
+    /// meantime.
     pub(crate) fn set_engine(&mut self, engine: Engine, serves: bool) {
         (self.engine, self.serves) = (Some(engine), serves);
     }
@@ -121,17 +126,17 @@ impl SyncLoad {
         self.engine.take()
     }
 
-    /// Whether the data that were there are gone.
+    /// Whether the existing data has been flushed.
     pub(crate) fn replaces(&self) -> bool {
         self.replaces
     }
 
-    /// The database that the stream has selected.
+    /// Returns the database that the stream has selected.
     pub(crate) fn db(&self) -> Option<u16> {
         self.db
     }
 
-    /// Which slots are open at the primary.
+    /// Returns the primary's migrating and importing slots.
     pub(crate) fn open_slots(&self) -> &[u8] {
         &self.open_slots
     }
@@ -139,43 +144,44 @@ impl SyncLoad {
 
 /// A file being loaded.
 pub struct Loading {
-    /// `None` between the files of a log, and while commands are read.
+    /// The RDB reader. `None` between the parts of an append-only file, and while commands are
+    /// replayed.
     input: Option<Box<dyn RdbIn>>,
-    /// Bytes in all, if there are several files.
+    /// Total size in bytes, if several files are loaded.
     total: u64,
     purpose: Purpose,
     pub(crate) started_s: u64,
     started_us: u64,
     pub(crate) used_mem: u64,
     stage: Stage,
-    /// Slots that went to other nodes meanwhile. Their keys may be in the file still.
+    /// Slots that moved to other nodes during the load. The file may still contain their keys.
     lost: SlotSet,
 }
 
 /// What the next step does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// It takes what has been read.
+    /// Consumes the reader's next item.
     Reading,
-    /// It makes a database ready for so many keys.
+    /// Reserves capacity in a database, and optionally a slot, for the given number of keys.
     Expecting(u32, Option<u16>, usize),
-    /// It gives up what was made ready for nothing.
+    /// Releases reserved capacity that was not used.
     Settling,
 }
 
 impl Loading {
-    /// Bytes read, and bytes of the file.
+    /// Returns the bytes read and the total size.
     pub(crate) fn progress(&self) -> (u64, u64) {
         let (read, all) = self.input.as_ref().map_or((0, 0), |input| input.progress());
         (read, all.max(self.total))
     }
 
-    /// Whether the data that are there are served meanwhile.
+    /// Whether the existing data is served during the load.
     pub(crate) fn is_beside(&self) -> bool {
         matches!(&self.purpose, Purpose::Sync(load) if load.serves)
     }
 
-    /// The primary's file, if that is being loaded.
+    /// Returns the full sync state, if a primary's file is being loaded.
     pub(crate) fn sync_load(&self) -> Option<&SyncLoad> {
         match &self.purpose {
             Purpose::Sync(load) => Some(load),
@@ -183,7 +189,7 @@ impl Loading {
         }
     }
 
-    /// Whether keys are read, as opposed to commands.
+    /// Whether RDB data is being read, as opposed to commands.
     pub(crate) fn reads_rdb(&self) -> bool {
         self.input.is_some()
     }
@@ -192,8 +198,8 @@ impl Loading {
         self.purpose.is_log()
     }
 
-    /// Goes on behind the RDB part of an append-only file. `step` is given what is left of the
-    /// files, and the place for the reader of such a part. `None`: it is another kind of file.
+    /// Continues loading an append-only file after an RDB part. `step` gets the remaining files and
+    /// the slot for the next RDB reader. Returns `None` for any other kind of load.
     pub(crate) fn step_log<T>(
         &mut self,
         step: impl FnOnce(&mut LogLoad, &mut Option<Box<dyn RdbIn>>) -> T,
@@ -206,42 +212,43 @@ impl Loading {
         Some(result)
     }
 
-    /// What it was for, which slots were lost meanwhile, and when it began.
+    /// Returns the purpose, the slots lost during the load, and the start time.
     pub(crate) fn end(self) -> (Purpose, SlotSet, u64) {
         (self.purpose, self.lost, self.started_us)
     }
 }
 
-/// How to load: `DEBUG RELOAD`'s options.
+/// The options of `DEBUG RELOAD`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reload {
-    /// What is there goes first, once the file's signature and version are known to be good.
+    /// Flush the existing data first, once the file's signature and version are verified.
     pub flush: bool,
-    /// Keys may be there already.
+    /// Allow keys that already exist.
     pub merge: bool,
 }
 
-/// What is left to do after a step of reading a file.
+/// What the caller must do after a load step.
 pub(crate) enum Step {
-    /// Nothing: the next step may follow.
+    /// Nothing. The next step may follow.
     More,
-    /// Nothing has been read yet.
+    /// The reader has no data yet.
     Waits,
-    /// The file is over. Whether it was right.
+    /// The load has ended, successfully or not.
     Ended(bool),
-    /// A primary's file can be read. `flushes`: it is loaded in place of the data that are there.
+    /// The header of a primary's file was accepted. `flushes` says whether the existing data must
+    /// be flushed first.
     Replaces {
         flushes: bool,
     },
-    /// A job was bringing these slots to the writer of the file.
+    /// A job was importing these slots when the file was written.
     Import(Vec<u8>, Vec<(u16, u16)>),
-    /// The stream behind the file may call this script.
+    /// A script that the stream after the file may call.
     Script(Vec<u8>),
     Keys(LoadBatch),
 }
 
 impl Persistence {
-    /// Loads a file, step by step.
+    /// Starts an incremental load.
     pub(crate) fn begin_loading(
         &mut self,
         core: &Core,
@@ -264,7 +271,7 @@ impl Persistence {
         self.update_restrictions(core, log);
     }
 
-    /// Loads the files of a log, of so many bytes in all.
+    /// Starts loading the parts of an append-only file, which have `total` bytes.
     pub(super) fn begin_loading_log(
         &mut self,
         core: &Core,
@@ -278,13 +285,13 @@ impl Persistence {
         }
     }
 
-    /// Forgets what was being loaded.
+    /// Abandons the current load.
     pub(crate) fn drop_loading(&mut self, core: &Core, log: &AppendOnly) {
         self.loading = None;
         self.update_restrictions(core, log);
     }
 
-    /// Ends the loading of a primary's file, if there is one.
+    /// Ends and returns the current load if it is a full sync.
     pub(crate) fn take_sync_load(
         &mut self,
         core: &Core,
@@ -299,8 +306,7 @@ impl Persistence {
         }
     }
 
-    /// Another file of the primary's is about to have the name of the one that is being loaded, if
-    /// there is one.
+    /// Records that a newer file from the primary is about to replace the one being loaded, if any.
     pub(crate) fn note_next_file(&mut self) {
         if let Some(loading) = &mut self.loading
             && let Purpose::Sync(load) = &mut loading.purpose
@@ -309,7 +315,7 @@ impl Persistence {
         }
     }
 
-    /// The append-only file, if it is being loaded.
+    /// Returns the load state of the append-only file, if it is being loaded.
     pub(crate) fn log_being_loaded(&mut self) -> Option<&mut LogLoad> {
         match &mut self.loading.as_mut()?.purpose {
             Purpose::Log(load) => Some(load),
@@ -322,14 +328,14 @@ impl Persistence {
         self.loading.is_some()
     }
 
-    /// Whether a file is being loaded that may be there in a moment.
+    /// Whether a load is in progress that started less than `SHORT_LOAD_MS` ago.
     pub(crate) fn is_loading_briefly(&self, core: &Core) -> bool {
         let now_us = core.now.mono_us;
         let loading = self.loading.as_ref();
         loading.is_some_and(|it| now_us.saturating_sub(it.started_us) < SHORT_LOAD_MS * 1000)
     }
 
-    /// Whether a primary's file is being loaded that has come as a whole.
+    /// Whether a primary's file is being loaded from disk, after it was received completely.
     pub(crate) fn is_loading_kept_file(&self) -> bool {
         let loading = self.loading.as_ref();
         loading.is_some_and(|it| match &it.purpose {
@@ -338,7 +344,8 @@ impl Persistence {
         })
     }
 
-    /// Whether this node is loading its own keys: then those of slots that it loses meanwhile go when all are there.
+    /// If this node is loading its own data, records the lost `slots` and returns `true`. Their
+    /// keys are deleted after the load.
     pub(crate) fn loses_later(&mut self, slots: &SlotSet) -> bool {
         match &mut self.loading {
             Some(loading) if !matches!(loading.purpose, Purpose::Sync(_)) => {
@@ -349,12 +356,13 @@ impl Persistence {
         }
     }
 
-    /// Why the process ended by itself, if it was an error.
+    /// Returns the fatal error that stopped the process, if any.
     pub(crate) fn fatal(&self) -> Option<&'static str> {
         self.fatal
     }
 
-    /// Puts the engine into which a file is loaded beside the data in place of theirs, and back again.
+    /// Swaps the active engine with the separate engine of a full sync. A second call swaps them
+    /// back.
     pub(crate) fn exchange_engines(&mut self, core: &mut Core) {
         if let Some(Loading {
             purpose: Purpose::Sync(load),
@@ -366,7 +374,7 @@ impl Persistence {
         }
     }
 
-    /// Takes the next thing that has been read, as far as it concerns only the engine and the files.
+    /// Processes the reader's next item, as far as it concerns only the engine and the files.
     pub(crate) fn read_step(&mut self, core: &mut Core, log: &mut AppendOnly) -> Step {
         let Some(loading) = &mut self.loading else {
             return Step::Waits;
@@ -386,7 +394,7 @@ impl Persistence {
             return Step::Waits;
         };
         let Some(loaded) = input.poll() else {
-            // The reader is behind: it is given a moment.
+            // The reader thread is behind, so sleep briefly instead of spinning.
             if !loading.is_beside() {
                 core.host.sleep(std::time::Duration::from_micros(50));
             }
@@ -408,8 +416,9 @@ impl Persistence {
             }
             Loaded::EmptyKey(key) => self.skip_empty(&key),
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
-                // Only the stream behind the file calls them. Clients bring theirs anew, as
-                // with Valkey. The cluster may say later whom this node follows.
+                // Only a replica needs the scripts, for the stream after the file. As with Valkey,
+                // clients load theirs again. A cluster node may learn only later that it is a
+                // replica.
                 if core.follows() || core.settings.mode.is_cluster() {
                     return Step::Script(body);
                 }
@@ -467,7 +476,7 @@ impl Persistence {
         );
     }
 
-    /// Old versions have left such keys behind.
+    /// Skips an empty key, which old versions could leave in a file.
     fn skip_empty(&mut self, key: &[u8]) {
         self.empty_keys += 1;
         if self.empty_keys <= EMPTY_KEYS_LOGGED {
@@ -475,7 +484,7 @@ impl Persistence {
         }
     }
 
-    /// Puts keys in. One whose time has passed is left out, as on any primary.
+    /// Inserts a batch of keys. A primary skips those that have expired.
     fn put_keys(
         &mut self,
         core: &mut Core,
@@ -484,7 +493,8 @@ impl Persistence {
         merge: bool,
     ) -> Result<(), String> {
         let loading = self.loading.as_ref();
-        // The primary says when they go. And the commands behind a log's base may give them more time.
+        // A replica leaves expiry to its primary, and commands after an append-only file's base may
+        // extend a TTL.
         let keeps_expired =
             following.may_be_copy(core) || loading.is_some_and(|l| l.purpose.is_log());
         let how = LoadMode {
@@ -509,7 +519,7 @@ impl Persistence {
         Ok(())
     }
 
-    /// Puts in keys of the file that is being loaded.
+    /// Inserts a batch of keys from the file being loaded.
     pub(crate) fn put_read_keys(
         &mut self,
         core: &mut Core,
@@ -525,10 +535,10 @@ impl Persistence {
         Ok(())
     }
 
-    /// Loads the file while everything else waits.
+    /// Loads the RDB file synchronously, blocking everything else.
     ///
     /// # Errors
-    /// It cannot be loaded, or not whole; what is wrong has been logged.
+    /// Fails if the file cannot be loaded completely. The cause has been logged.
     pub(crate) fn load_now(
         &mut self,
         core: &mut Core,
@@ -565,7 +575,7 @@ impl Persistence {
                     }
                     put_definition(core, kind, &text)?;
                 }
-                // It was known here when the file was written.
+                // This node wrote the file, so it already knows the import.
                 Loaded::SlotImport(..) => {}
                 Loaded::Aux(name, value) => {
                     log_aux(&name, &value, core.now.unix_us / 1_000_000);
@@ -612,7 +622,7 @@ pub(crate) fn put_definition(core: &mut Core, kind: Kind, text: &[u8]) -> Result
     })
 }
 
-/// Says in the log what an auxiliary field tells. Returns the memory that the writer used, if it says that.
+/// Logs an auxiliary field. Returns the writer's memory usage if the field is `used-mem`.
 fn log_aux(name: &[u8], value: &[u8], now_s: u64) -> Option<u64> {
     let text = String::from_utf8_lossy(value);
     let number: Option<u64> = text.parse().ok();

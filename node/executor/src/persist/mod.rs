@@ -1,10 +1,12 @@
-//! Persistence of a node under `durability async`: `dump.rdb`, written without a fork and without a stop.
+//! Persistence under `durability async`: writes `dump.rdb` without forking or blocking.
 //!
-//! The executor takes a snapshot of the engine in steps between its turns ([`save`]) and hands drafts over; compressing, summing
-//! up, writing and syncing are done elsewhere, by an [`RdbOut`] that the [`Host`](crate::core::host::Host) provides. At the
-//! start and for `DEBUG RELOAD` an [`RdbIn`] reads and decodes, and the executor only puts keys in ([`load`]).
+//! The executor takes a snapshot of the engine in steps between turns ([`save`]) and produces
+//! drafts: chunks of the file that are not yet compressed. An [`RdbOut`] provided by the
+//! [`Host`](crate::core::host::Host) compresses, checksums, writes and syncs them. At startup and
+//! for `DEBUG RELOAD`, an [`RdbIn`] reads and decodes the file, and the executor only inserts the
+//! keys ([`load`]).
 //!
-//! Under `durability quorum` the shard's log keeps the data, and nothing of this is used.
+//! Under `durability quorum` the data is persisted by the shard's log instead.
 
 pub mod load;
 pub mod log;
@@ -28,18 +30,18 @@ use load::Loading;
 use log::AppendOnly;
 use save::Saving;
 
-/// What clients are told of files that were saved or loaded.
+/// Statistics about saves and loads, as reported to clients.
 #[derive(Debug)]
 pub(crate) struct Figures {
-    /// Unix time of the last success, in seconds.
+    /// Unix time of the last successful save.
     pub last_save_s: u64,
     pub last_ok: bool,
-    /// How long the last background save took.
+    /// Duration of the last background save.
     pub last_took_s: Option<u64>,
     pub saves: u64,
-    /// Snapshots begun, for files of any kind: what Valkey forks for.
+    /// Number of snapshots started for files of any kind, the equivalent of Valkey's fork count.
     pub snapshots: u64,
-    /// Bytes that writes made the last background save keep in memory.
+    /// Bytes that the last background save had to serialize early because of writes.
     pub last_early_bytes: u64,
     pub keys_loaded: u64,
     pub keys_expired: u64,
@@ -51,26 +53,26 @@ pub struct Persistence {
     enabled: bool,
     loading: Option<load::Loading>,
     saving: Option<save::Saving>,
-    /// `BGSAVE` asked for while it could not begin.
+    /// Whether a `BGSAVE` was requested when it could not start.
     scheduled: bool,
-    /// The count of changes that the last file has.
+    /// The change count covered by the last saved file.
     saved_changes: u64,
-    /// Unix time of the last try, in seconds.
+    /// Unix time of the last save attempt.
     last_try_s: u64,
     figures: Figures,
     empty_keys: u64,
-    /// Hashes that were left out because the time of all their fields had passed.
+    /// Number of hashes skipped during the load because all their fields had expired.
     hashes_expired: u64,
-    /// `save`: seconds and changes.
+    /// The `save` points, as (seconds, changes).
     points: Vec<(u64, u64)>,
-    /// What commands have to be asked before they run: something is being loaded, or writes are refused.
+    /// Whether commands need persistence checks, because a file is loading or writes are refused.
     restricts: bool,
     flushall: Option<&'static Command>,
-    /// It was executed in a transaction of this turn.
+    /// Whether `FLUSHALL` was executed in a transaction in this turn.
     was_flushed: bool,
-    /// Why the process must end.
+    /// The fatal error for which the process must exit.
     fatal: Option<&'static str>,
-    /// The stream's name, offset and selected database when the file was written that is loaded at the start.
+    /// The replication ID, offset and selected database recorded in the file loaded at startup.
     history: (Option<String>, Option<u64>, u16),
     files: u64,
 }
@@ -108,7 +110,7 @@ impl Default for Persistence {
 }
 
 impl Persistence {
-    /// Takes over what the configuration says.
+    /// Reads the `save` points from the configuration.
     pub(crate) fn configure(&mut self, config: &Config) {
         let numbers: Vec<u64> = config
             .get("save")
@@ -119,12 +121,12 @@ impl Persistence {
         self.points = pairs.iter().map(|[s, c]| (*s, *c)).collect();
     }
 
-    /// From now on this node keeps an RDB file.
+    /// Enables the RDB file for this node.
     pub(crate) fn enable(&mut self) {
         self.enabled = true;
     }
 
-    /// As in Valkey, the start counts as a save. Unix time in seconds.
+    /// Records the Unix time of startup, which counts as a save as in Valkey.
     pub(crate) fn note_start(&mut self, now_s: u64) {
         self.figures.last_save_s = now_s;
     }
@@ -134,17 +136,17 @@ impl Persistence {
         self.enabled
     }
 
-    /// Whether `save` says when to write it.
+    /// Whether any `save` points are configured.
     pub(crate) fn has_points(&self) -> bool {
         !self.points.is_empty()
     }
 
-    /// The file that is being loaded.
+    /// Returns the load in progress, if any.
     pub(crate) fn loading(&self) -> Option<&load::Loading> {
         self.loading.as_ref()
     }
 
-    /// The file that is being saved.
+    /// Returns the save in progress, if any.
     pub(crate) fn saving(&self) -> Option<&save::Saving> {
         self.saving.as_ref()
     }
@@ -153,17 +155,17 @@ impl Persistence {
         &self.figures
     }
 
-    /// A save is to begin as soon as it can.
+    /// Schedules a save to start as soon as possible.
     pub(crate) fn schedule(&mut self) {
         self.scheduled = true;
     }
 
-    /// Returns whether one was to begin.
+    /// Cancels a scheduled save and returns whether there was one.
     pub(crate) fn unschedule(&mut self) -> bool {
         std::mem::take(&mut self.scheduled)
     }
 
-    /// Whether commands have to be judged by `Persistence::persistence_forbids`.
+    /// Whether commands must be checked by `Persistence::persistence_forbids`.
     #[inline]
     pub(crate) fn restricts(&self) -> bool {
         self.restricts
@@ -175,22 +177,22 @@ impl Persistence {
         self.flushall.is_some_and(|it| std::ptr::eq(it, command))
     }
 
-    /// It was executed in a transaction, which has yet to end.
+    /// Records that `FLUSHALL` was executed in a transaction that is still running.
     pub(crate) fn note_flushed(&mut self) {
         self.was_flushed = true;
     }
 
-    /// Returns whether it was, since this was asked last.
+    /// Returns whether `note_flushed` was called since the last call.
     pub(crate) fn take_flushed(&mut self) -> bool {
         std::mem::take(&mut self.was_flushed)
     }
 
-    /// The process must end.
+    /// Records a fatal error for which the process must exit.
     pub(crate) fn fail(&mut self, why: &'static str) {
         self.fatal = Some(why);
     }
 
-    /// An auxiliary field of this node's own file.
+    /// Records the replication state from an auxiliary field of this node's own RDB file.
     pub(crate) fn note_history(&mut self, name: &[u8], value: &[u8]) {
         let Ok(value) = std::str::from_utf8(value) else {
             return;
@@ -203,7 +205,7 @@ impl Persistence {
         }
     }
 
-    /// What the file has said of the stream, and the database that this has selected.
+    /// Takes the replication position and selected database recorded in the loaded file.
     pub(crate) fn take_history(&mut self) -> Option<(StreamStart, u16)> {
         let (id, offset) = self.history.0.take().zip(self.history.1.take())?;
         Some((StreamStart { id, offset }, self.history.2))
@@ -217,7 +219,7 @@ impl Persistence {
             && config.yes("stop-writes-on-bgsave-error")
     }
 
-    /// The turn's own work took so long.
+    /// Reports the CPU time of this turn's background work, for pacing a save.
     pub(crate) fn learn(&mut self, cpu_us: u64) {
         if let Some(saving) = &mut self.saving {
             saving.learn(cpu_us);
@@ -228,12 +230,12 @@ impl Persistence {
         self.saving = Some(saving);
     }
 
-    /// Takes the save out, for a caller that waits for its end.
+    /// Takes the running save, for a caller that waits for it to finish.
     pub(crate) fn take_saving(&mut self) -> Option<Saving> {
         self.saving.take()
     }
 
-    /// Takes out what is being loaded: for its end, or while commands of a file are executed.
+    /// Takes the load state, either to finish the load or while commands from a file are executed.
     pub(crate) fn take_loading(&mut self) -> Option<Loading> {
         self.loading.take()
     }
@@ -242,7 +244,7 @@ impl Persistence {
         self.loading = Some(loading);
     }
 
-    /// Whether a command may not run because of a file that is being loaded.
+    /// Whether a load in progress forbids a command.
     pub(crate) fn load_forbids(&self, while_loading: bool, has: impl Fn(Flags) -> bool) -> bool {
         let loading = self.loading.as_ref();
         loading.is_some_and(|loading| match loading.is_beside() {
@@ -251,7 +253,7 @@ impl Persistence {
         })
     }
 
-    /// Why a command may not run now, if persistence forbids it.
+    /// Returns the error if the state of persistence forbids a command.
     pub(crate) fn persistence_forbids(
         &self,
         core: &Core,
@@ -268,20 +270,21 @@ impl Persistence {
         (has(Flags::WRITE) && self.refuses_writes(&core.config)).then_some(NOT_SAVED)
     }
 
-    /// To be called when something changed that `Persistence::persistence_forbids` looks at.
+    /// Must be called whenever an input of `Persistence::persistence_forbids` changes.
     pub(crate) fn update_restrictions(&mut self, core: &Core, log: &AppendOnly) {
         self.restricts = self.loading.is_some()
             || self.refuses_writes(&core.config)
             || log.last_write_failed().is_some();
     }
 
-    /// Changes since the last save.
+    /// Returns the number of changes since the last save.
     pub(crate) fn unsaved_changes(&self, core: &Core) -> u64 {
         core.fx.dirty().saturating_sub(self.saved_changes)
     }
 }
 
-/// `rdb-key-save-delay` and `key-load-delay`: microseconds behind each key, or, negative, one behind so many.
+/// Returns the delay for `keys` keys under `rdb-key-save-delay` or `key-load-delay`. A positive
+/// setting is microseconds per key, and a negative one is keys per microsecond.
 pub(crate) fn delay_us(setting: i64, keys: u64) -> u64 {
     match u64::try_from(setting) {
         Ok(us) => us * keys,

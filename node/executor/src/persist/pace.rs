@@ -1,22 +1,26 @@
-//! How fast a snapshot goes. The executor gives it half of its time, in small parts, so that clients, and the thread that packs what the snapshot
-//! gives, find a processor that is free: on few processors the longest wait of a client is for that, not for a step.
+//! Paces a snapshot.
 //!
-//! Time is measured by whoever drives the executor ([`Pace::learn`]); a step costs what steps have cost lately.
+//! A snapshot gets half of the executor's time, in small slices, so that clients and the
+//! compression thread find a free CPU. On machines with few CPUs, waiting for a CPU dominates a
+//! client's worst-case latency, not the duration of a step.
+//!
+//! The executor's driver measures the time ([`Pace::learn`]), and the cost of a step is estimated
+//! from recent steps.
 
-/// Percent of the time that is given.
+/// Percentage of time given to the snapshot.
 const SHARE: i64 = 50;
-/// As much of it is saved up at most: what one turn takes, once the snapshot had to wait.
+/// Maximum accumulated credit, which bounds a turn's snapshot work after an idle period.
 const CREDIT_NS_MAX: i64 = 300_000;
-/// What a step is thought to cost, at first, at least and at most. The least is what it costs where no memory is in the cache: what comes next may
-/// be of that kind.
+/// Initial, minimum and maximum estimate of a step's cost. The minimum is the cost with a cold CPU
+/// cache, which any next step may hit.
 const STEP_NS: (i64, i64, i64) = (15_000, 10_000, 1_000_000);
 
-/// See the module's documentation.
+/// A token bucket of CPU time for snapshot steps.
 #[derive(Debug)]
 pub(crate) struct Pace {
     step_ns: i64,
     credit_ns: i64,
-    /// Up to when time has been credited.
+    /// The time up to which credit has been added.
     at_us: u64,
     /// Steps since the last measurement.
     steps: i64,
@@ -38,7 +42,7 @@ impl Pace {
         self.credit_ns.saturating_add(more).min(CREDIT_NS_MAX)
     }
 
-    /// Whether a step may be made at this time.
+    /// Whether there is credit for a step at `now_us`.
     pub fn is_ready(&self, now_us: u64) -> bool {
         self.credit_at(now_us) > 0
     }
@@ -48,7 +52,7 @@ impl Pace {
         self.at_us = self.at_us.max(now_us);
     }
 
-    /// Whether one more step may be made in this turn; it is paid for.
+    /// Charges one step if there is credit left. Returns whether the step may run.
     pub fn take_step(&mut self) -> bool {
         if self.credit_ns <= 0 {
             return false;
@@ -58,7 +62,8 @@ impl Pace {
         true
     }
 
-    /// The turn's own work took so long. What was too much, or too little, for its steps is settled.
+    /// Reports the measured time of this turn's background work. Corrects the credit and the cost
+    /// estimate.
     pub fn learn(&mut self, took_us: u64) {
         if self.steps == 0 {
             return;
@@ -69,7 +74,7 @@ impl Pace {
         self.credit_ns = self.credit_ns + self.steps * self.step_ns - took.min(1_000_000_000);
         let (_, least, most) = STEP_NS;
         let measured = (took / self.steps).clamp(least, most);
-        // What has become dearer is believed at once, what has become cheaper little by little.
+        // Raise the estimate immediately, but lower it gradually.
         self.step_ns = measured.max((3 * self.step_ns + measured) / 4);
         self.steps = 0;
     }
@@ -79,7 +84,8 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Steps of 1 ms in all, at so many µs each, whoever comes how often: the share is kept, and no turn takes much more than is saved up.
+    /// For various step costs and turn intervals, the snapshot keeps to its share and no turn takes
+    /// much more than the maximum credit.
     #[test]
     fn half_of_the_time_is_given() {
         for (cost_us, every_us) in [(8, 50), (8, 1000), (100, 300), (900, 1000), (20, 3000)] {
@@ -115,7 +121,7 @@ mod tests {
         pace.learn(20_000);
         assert!(!pace.take_step() && !pace.is_ready(1_030_000));
         assert!(pace.is_ready(1_060_000));
-        // A clock that goes back gives nothing, and takes nothing.
+        // A clock that goes backwards does not change the credit.
         pace.begin_turn(5);
         assert!(!pace.is_ready(6) && pace.is_ready(1_060_000));
     }

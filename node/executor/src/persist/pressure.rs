@@ -1,26 +1,29 @@
-//! Whether clients wait for the disk of a snapshot. It gets the old value of what they change, and
-//! keeps that in memory until the disk takes it.
+//! Backpressure from a snapshot's disk.
+//!
+//! When clients change a key that a snapshot still needs, the old value is buffered until the disk
+//! accepts it. Clients must wait if that buffer grows too large.
 
-/// With more than this in memory that was not taken, clients wait.
+/// Buffered bytes above which clients wait.
 pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
-/// Clients wait for so long at most while nothing is taken.
+/// Maximum time that clients wait while the disk makes no progress.
 const STUCK_MS: u64 = 2000;
 
-/// See the module's description.
+/// The backpressure state of one snapshot.
 #[derive(Debug)]
 pub(crate) struct Pressure {
-    /// Clients wait while more than this is in memory.
+    /// The current limit on buffered bytes.
     pending_max: usize,
-    /// How often something was taken, and how often it was at the last look at `pending_max`.
+    /// Number of drafts that the disk has accepted. `taken_before` is the value at the last update
+    /// of `pending_max`.
     taken: u64,
     taken_before: u64,
-    /// While clients wait: the same when they began to, or when something was taken since, and
-    /// when that was.
+    /// While clients wait: the value of `taken` and the time, as of the start of the wait or the
+    /// last progress.
     stuck: Option<(u64, u64)>,
 }
 
 impl Pressure {
-    /// Nothing is in memory yet.
+    /// Creates the state for an empty buffer.
     pub fn new() -> Pressure {
         Pressure {
             pending_max: PENDING_BYTES_MAX,
@@ -30,25 +33,25 @@ impl Pressure {
         }
     }
 
-    /// The disk has taken something.
+    /// Records that the disk has accepted a draft.
     pub fn on_taken(&mut self) {
         self.taken += 1;
     }
 
-    /// How often it has.
+    /// Returns the number of drafts that the disk has accepted.
     pub fn taken(&self) -> u64 {
         self.taken
     }
 
-    /// Whether clients have to wait, with so many bytes in memory. Of these, `aside` come behind a
-    /// key that is half written.
+    /// Returns whether clients must wait with `pending` bytes buffered. Of those, `aside` bytes are
+    /// queued after a partially written key.
     ///
-    /// Those of a copy (`is_copy`) have written nothing. If they waited for what their primary
-    /// writes, they would do so until the file is whole. Nor do they once this node has taken the
-    /// primary's place. From then on it counts what they add.
+    /// Clients of a replica (`is_copy`) never wait. They did not cause the writes, and throttling
+    /// them for the primary's writes would last until the file is complete. After a promotion, only
+    /// the bytes added from then on count.
     ///
-    /// What comes while a huge key is half written cannot be taken, however fast the disk is.
-    /// Nobody waits for that as long as the disk takes anything.
+    /// The `aside` bytes cannot be written until the huge key is done, however fast the disk is.
+    /// They do not count as long as the disk makes progress.
     pub fn is_high(&mut self, pending: usize, aside: usize, is_copy: bool) -> bool {
         let max = match is_copy {
             true => usize::MAX,
@@ -61,8 +64,8 @@ impl Pressure {
         pending > self.pending_max
     }
 
-    /// Whether clients have waited for too long, and nothing was taken meanwhile. `waits`: they do
-    /// so now.
+    /// Returns whether clients have waited too long without any progress of the disk. `waits` says
+    /// whether they are waiting now.
     pub fn is_stuck(&mut self, waits: bool, now_ms: u64) -> bool {
         let since_ms = match self.stuck {
             Some((taken, since_ms)) if taken == self.taken => since_ms,
@@ -72,7 +75,7 @@ impl Pressure {
         waits && now_ms.saturating_sub(since_ms) >= STUCK_MS
     }
 
-    /// Has clients go on, with so many bytes in memory, until they have added as much again.
+    /// Lets clients continue until they have added another `PENDING_BYTES_MAX` on top of `pending`.
     pub fn relent(&mut self, pending: usize) {
         self.pending_max = pending.saturating_add(PENDING_BYTES_MAX);
     }

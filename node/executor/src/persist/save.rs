@@ -1,4 +1,4 @@
-//! Writing the RDB file: `SAVE`, `BGSAVE`, `save` points.
+//! Writes the RDB file for `SAVE`, `BGSAVE` and `save` points.
 
 use super::Persistence;
 use super::log::AppendOnly;
@@ -15,69 +15,72 @@ use holdfast_rdb::{Draft, RdbSink, RdbWriter};
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
-/// Keys of one step: some 10 µs.
+/// Number of keys per step, which takes about 10 µs.
 const STEP_KEYS: usize = 32;
-/// After so many steps a turn looks at the time that they really took, and ends if it was more than [`TURN_US`].
+/// Number of steps between checks of the actual CPU time against [`TURN_US`].
 const STEPS_UNSEEN: usize = 4;
-/// What a turn may take, in microseconds of processor time: as much as is saved up ([`Pace`]).
+/// CPU time limit per turn, equal to the maximum credit of [`Pace`].
 const TURN_US: u64 = 300;
-/// What one turn gives at most: long strings go in pieces of up to a megabyte, of which the steps before say nothing.
+/// Limit on the bytes serialized per turn. Long strings come in chunks of up to a megabyte, whose
+/// cost earlier steps do not predict.
 const TURN_BYTES: usize = 512 << 10;
-/// A draft is handed over when it has so many bytes.
+/// Size at which a draft is passed to the writer.
 const DRAFT_BYTES: usize = 128 << 10;
-/// How long after a failure the next save by a `save` point is tried.
+/// Delay before a `save` point retries after a failed save.
 const RETRY_S: u64 = 5;
 
-/// Which keys a file has.
+/// Which keys a file contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keys {
-    /// None. It has functions.
+    /// No keys, only functions.
     None,
-    /// All that are this node's. In a durable shard of a cluster: those of the shard's slots.
+    /// All of this node's keys. In a durable shard of a cluster, only those in the shard's slots.
     Own,
-    /// Those of slots without an owner in the shard as well. A server that follows the shard may be
-    /// about to take them over.
+    /// Also the visible keys in slots that the shard does not own. A server that replicates from
+    /// the shard may be about to take them over.
     Left,
 }
 
-/// Whether so much waits to be taken that no snapshot may go on.
+/// Returns whether so much snapshot data is buffered that all snapshots must pause.
 pub(crate) fn is_full(engine: &Engine) -> bool {
     engine.snapshots_pending() > PENDING_BYTES_MAX
 }
 
-/// A save under way.
+/// A save in progress.
 pub struct Saving {
     id: SnapshotId,
     out: Box<dyn RdbOut>,
-    /// Drafts that were not taken yet, in order, and their bytes. Meanwhile only what writes push into the snapshot is added.
+    /// Drafts that the writer has not accepted yet, in order. While there are any, the snapshot
+    /// grows only by keys that writes force into it.
     waiting: VecDeque<Draft>,
     waiting_bytes: usize,
     pressure: Pressure,
     pace: Pace,
     stage: Stage,
-    /// What it holds is committed once all up to here is. It is not finished before.
+    /// The file is not finished until this position is committed, so that it contains only
+    /// committed data.
     needs: JournalPos,
-    /// Count of changes at the begin.
+    /// The change count at the start of the save.
     changes: u64,
     started_s: u64,
     started_us: u64,
     pub(crate) keys_total: u64,
     pub(crate) keys_done: u64,
-    /// Bytes in the sink at the end of the last step; what is more at the next came from writes.
+    /// Bytes in the sink after the last step. Any growth before the next step was caused by writes.
     seen_bytes: usize,
     pub(crate) early_bytes: u64,
     given_bytes: bool,
-    /// Why the file cannot be made, found out on the way.
+    /// Why the file cannot be completed, if that was discovered during the save.
     refused: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Keys are still to be given to the sink.
+    /// The snapshot is still serializing keys.
     Snapshot,
-    /// All is with the writer.
+    /// All keys are serialized, and only writing remains.
     Finishing,
-    /// It is wanted no more, and the writer has yet to end.
+    /// The save was aborted, and the writer has not stopped yet.
     GivenUp,
 }
 
@@ -87,13 +90,13 @@ impl Saving {
         self.stage == Stage::Snapshot && self.waiting.is_empty() && self.refused.is_none()
     }
 
-    /// Whether a turn at this time would.
+    /// Whether a turn at `now_us` would run a step.
     pub(crate) fn is_due(&self, now_us: u64) -> bool {
         self.can_step() && self.pace.is_ready(now_us)
     }
 
-    /// Goes on: some steps, and what is there is handed over. No more than `allowed` keys in all. All up to `durable` is
-    /// committed.
+    /// Runs this turn's steps and passes the resulting drafts to the writer. `allowed` limits the
+    /// total number of keys, and `durable` is the committed position.
     pub(crate) fn feed(
         &mut self,
         engine: &mut Engine,
@@ -121,7 +124,8 @@ impl Saving {
                 STEP_KEYS.min(usize::try_from(allowed - self.keys_done).unwrap_or(STEP_KEYS));
             given += save_step(engine, self, keys);
             self.hand_over();
-            // What the steps before have cost does not tell what these do: they may come to memory that is in no cache.
+            // Check the real CPU time too, because cache misses can make these steps slower than
+            // estimated.
             unseen += 1;
             if unseen == STEPS_UNSEEN {
                 unseen = 0;
@@ -139,12 +143,12 @@ impl Saving {
         }
     }
 
-    /// Whether the snapshot has nothing more to give.
+    /// Whether the snapshot has serialized all keys.
     pub(crate) fn has_all_keys(&self) -> bool {
         self.stage == Stage::Finishing
     }
 
-    /// The turn's own work took so long.
+    /// Reports the measured time of this turn's background work, for pacing.
     pub(crate) fn learn(&mut self, took_us: u64) {
         self.pace.learn(took_us);
     }
@@ -154,14 +158,14 @@ impl Saving {
         self.waiting.push_back(draft);
     }
 
-    /// Has all that steps have given to this snapshot written, however long that takes.
+    /// Passes all ready drafts to the writer, blocking as long as necessary.
     pub(crate) fn catch_up(&mut self, engine: &mut Engine) {
         self.cut_draft(engine);
         for draft in self.waiting.drain(..) {
             self.out.give(draft);
         }
         self.waiting_bytes = 0;
-        // The sink is to know that nothing waits any more.
+        // Call again to reset the sink's count of waiting bytes.
         self.cut_draft(engine);
     }
 
@@ -177,7 +181,8 @@ impl Saving {
         }
     }
 
-    /// What the snapshot has given becomes a draft once it is large enough; a buffer that grew on would have to be moved.
+    /// Splits the serialized data into drafts once there is enough, which avoids reallocating a
+    /// growing buffer.
     fn cut_draft(&mut self, engine: &mut Engine) {
         let Some(sink) = engine
             .snapshot_sink(self.id)
@@ -190,11 +195,11 @@ impl Saving {
             self.wait(sink.writer.take_draft());
         }
         self.seen_bytes = sink.writer.pending_bytes();
-        // Steps of other snapshots add to it: they are to see it.
+        // Steps of other snapshots feed this sink too, so they must see its backlog.
         sink.waiting_bytes = self.waiting_bytes;
     }
 
-    /// What became of it, once that is known.
+    /// Returns the result of the save, once it is known.
     pub(crate) fn outcome(&mut self) -> Option<Result<(), String>> {
         match &self.refused {
             Some(reason) => Some(Err(reason.clone())),
@@ -202,24 +207,24 @@ impl Saving {
         }
     }
 
-    /// The next bytes for followers.
+    /// Takes the next bytes to send to replicas.
     pub(crate) fn take_bytes(&mut self) -> Option<Vec<u8>> {
         let bytes = self.out.take_bytes();
         self.given_bytes |= bytes.is_some();
         bytes
     }
 
-    /// Bytes of drafts that were not taken yet.
+    /// Returns the size of the drafts that the writer has not accepted yet.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// Whether followers have got anything yet.
+    /// Whether any bytes have been taken for replicas.
     pub(crate) fn has_given_bytes(&self) -> bool {
         self.given_bytes
     }
 
-    /// Whether so much waits to be taken that clients have to wait.
+    /// Whether the writer lags so far that clients must wait.
     fn is_behind(&mut self, engine: &mut Engine, is_copy: bool) -> bool {
         let (pending, aside) = match engine.snapshot_sink(self.id) {
             Some(sink) => (sink.pending_bytes(), sink.aside_bytes()),
@@ -228,17 +233,18 @@ impl Saving {
         self.pressure.is_high(pending, aside, is_copy) && !self.waiting.is_empty()
     }
 
-    /// How long it has been running.
+    /// Returns the seconds since the save started.
     pub(crate) fn running_s(&self, now_s: u64) -> u64 {
         now_s.saturating_sub(self.started_s)
     }
 
-    /// Whether its snapshot has yet to give keys.
+    /// Whether the snapshot still has keys to serialize.
     pub(crate) fn awaits_keys(&self) -> bool {
         self.stage == Stage::Snapshot
     }
 
-    /// Takes a step, and waits until the writer has what it gave. Returns the number of keys.
+    /// Runs one step and blocks until the writer has accepted its output. Returns the number of
+    /// keys.
     pub(crate) fn step_now(&mut self, engine: &mut Engine, keys: usize) -> u64 {
         let before = self.keys_done;
         save_step(engine, self, keys);
@@ -246,21 +252,21 @@ impl Saving {
         self.keys_done - before
     }
 
-    /// Waits for the end of the file. Returns the count of changes that it has.
+    /// Blocks until the file is complete. Returns the change count that it covers.
     pub(crate) fn finish_now(&mut self) -> Result<u64, String> {
         self.out.finish();
         self.out.wait().map(|()| self.changes)
     }
 
-    /// How often the disk has taken a draft.
+    /// Returns the number of drafts that the writer has accepted.
     pub(crate) fn taken(&self) -> u64 {
         self.pressure.taken()
     }
 }
 
 impl Persistence {
-    /// Counts a save, and describes its file.
-    /// `temporary`: the file's name until it is whole.
+    /// Counts a save attempt and returns the request for its file. `temporary` is the file's path
+    /// until it is complete.
     pub(crate) fn request_save(&mut self, core: &Core, temporary: PathBuf) -> SaveRequest {
         self.figures.saves += 1;
         self.last_try_s = now_s(core);
@@ -276,19 +282,19 @@ impl Persistence {
         }
     }
 
-    /// A name for a file until it is whole, another each time.
+    /// Returns a new, unique temporary file name.
     pub(super) fn temporary_name(&mut self) -> String {
         self.files += 1;
         format!("temp-{}-{}.rdb", std::process::id(), self.files)
     }
 
-    /// Where an RDB file is until it is whole.
+    /// Returns a new temporary path for an RDB file.
     pub(crate) fn temporary_rdb(&mut self, core: &Core) -> PathBuf {
         let name = self.temporary_name();
         core.config.path(&name)
     }
 
-    /// Begins the snapshot for a file whose head is in `writer`.
+    /// Starts the snapshot for a file whose header is already in `writer`.
     pub(crate) fn begin_saving(
         &mut self,
         core: &mut Core,
@@ -300,7 +306,7 @@ impl Persistence {
         let seen_bytes = writer.pending_bytes();
         let slots = match core.shard.journal.slots() {
             _ if keys == Keys::None => SlotFilter::Only(Default::default()),
-            // Keys that are on their way to this shard, or were put aside, are not its own.
+            // Exclude keys that are being imported or are quarantined.
             Some(slots) if core.settings.mode.is_cluster() && keys == Keys::Left => {
                 let hidden = slots.hidden();
                 let is_shown = |slot: &u16| !hidden.contains(*slot);
@@ -336,7 +342,7 @@ impl Persistence {
         }
     }
 
-    /// Goes on with the save: some steps, and what is there is handed over.
+    /// Advances the background save by one turn.
     pub(crate) fn save_turn(&mut self, core: &mut Core, log: &mut AppendOnly) {
         let (allowed, durable) = (self.keys_allowed(core), core.shard.journal.durable());
         let now_us = core.now.mono_us;
@@ -345,7 +351,7 @@ impl Persistence {
         };
         if saving.stage == Stage::GivenUp {
             if saving.outcome().is_some() {
-                // The disk goes on.
+                // The disk has recovered, so schedule a new save.
                 self.cancel_background_save(core, log);
                 self.scheduled = true;
             }
@@ -357,19 +363,20 @@ impl Persistence {
         }
     }
 
-    /// How many keys may have been given by now, with `rdb-key-save-delay` (for tests).
+    /// Returns how many keys may have been saved by now under `rdb-key-save-delay` (for tests).
     fn keys_allowed(&self, core: &Core) -> u64 {
         keys_allowed_in(core, self.saving.as_ref())
     }
 
-    /// Whether so much waits for the disk that clients have to.
+    /// Whether the disk lags so far that clients must wait.
     pub(crate) fn is_saving_behind(
         &mut self,
         core: &mut Core,
         log: &mut AppendOnly,
         following: &Following,
     ) -> bool {
-        // A slow follower is closed when its limit is reached; only the disk makes others wait.
+        // Only the disk throttles clients. A slow replica is disconnected at its output limit
+        // instead.
         let is_copy = following.is_copy(core);
         self.give_up_stuck_save(core, is_copy);
         let savings = [self.saving.as_mut(), log.rewriting_mut()];
@@ -378,8 +385,8 @@ impl Persistence {
         savings.any(|saving| saving.is_behind(engine, is_copy))
     }
 
-    /// Has clients go on without a save if the disk hangs. Nothing else may need it. The next save
-    /// begins when the disk goes on.
+    /// Aborts the save if the disk hangs while clients wait, since they may not need the disk
+    /// otherwise. A new save starts when the disk recovers.
     fn give_up_stuck_save(&mut self, core: &mut Core, is_copy: bool) {
         let now_ms = core.now.mono_ms();
         let Some(saving) = &mut self.saving else {
@@ -396,7 +403,8 @@ impl Persistence {
         }
     }
 
-    /// A save for which everything has waited is over. `result` has its count of changes.
+    /// Records the result of a foreground save. On success, `result` is the change count that it
+    /// covers.
     pub(crate) fn note_save(
         &mut self,
         core: &Core,
@@ -416,7 +424,7 @@ impl Persistence {
         self.update_restrictions(core, log);
     }
 
-    /// Gives up the background save if it has yet to get keys.
+    /// Aborts the background save if it still has keys to serialize.
     pub(crate) fn give_up_unfinished_save(
         &mut self,
         core: &mut Core,
@@ -431,7 +439,7 @@ impl Persistence {
         }
     }
 
-    /// A background save has begun, or has failed to.
+    /// Records that a background save has started or failed to start.
     pub(crate) fn note_save_begun(
         &mut self,
         core: &Core,
@@ -458,7 +466,7 @@ impl Persistence {
         self.saving.is_some()
     }
 
-    /// Gives up the background save, since the data are replaced.
+    /// Aborts the background save because the data is being replaced.
     pub(crate) fn give_up_replaced_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
         if self.is_saving() {
             tracing::warn!("Background saving ends: this node's data was replaced by its shard's");
@@ -467,7 +475,7 @@ impl Persistence {
         }
     }
 
-    /// Gives up the running save. Its file is removed.
+    /// Cancels the running save and removes its file.
     pub(crate) fn cancel_background_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
         if let Some(saving) = self.saving.take() {
             self.figures.last_took_s = Some(saving.running_s(now_s(core)));
@@ -486,7 +494,7 @@ impl Persistence {
         let Some(saving) = self.saving.take() else {
             return;
         };
-        // Done already, unless it failed before its end.
+        // The snapshot has already ended, unless the save failed early.
         core.engine.snapshot_abort(saving.id);
         let now_s = now_s(core);
         self.figures.last_took_s = Some(saving.running_s(now_s));
@@ -508,8 +516,8 @@ impl Persistence {
         self.update_restrictions(core, log);
     }
 
-    /// Whether a scheduled save is due, or one by a `save` point.
-    /// `lacks_data`: the file is all that is left of the data.
+    /// Whether a scheduled save or a `save` point is due. `lacks_data` means that the existing file
+    /// is the only copy of the data, so `save` points must not overwrite it.
     pub(crate) fn is_save_due(
         &self,
         core: &Core,
@@ -542,7 +550,7 @@ impl Persistence {
         due.is_some()
     }
 
-    /// The data are those of the files.
+    /// Records that the data in memory matches the files.
     pub(crate) fn note_unchanged(&mut self, core: &Core) {
         self.saved_changes = core.fx.dirty();
     }
@@ -558,7 +566,7 @@ fn all_keys(core: &Core) -> u64 {
         .sum()
 }
 
-/// Tells the reader of a file how many keys will come.
+/// Writes the key count of each database, so that a reader can preallocate.
 pub(crate) fn write_sizes(core: &Core, writer: &mut RdbWriter) {
     for db in 0..core.settings.databases {
         let keys = core.engine.dbsize(db) as u64;
@@ -573,7 +581,8 @@ pub(crate) fn keys_allowed_in(core: &Core, saving: Option<&Saving>) -> u64 {
     saving.map_or(0, |saving| keys_allowed_since(core, saving.started_us))
 }
 
-/// The same for any snapshot that began then, by the monotonic clock.
+/// Returns how many keys a snapshot that started at monotonic time `started_us` may have saved by
+/// now under `rdb-key-save-delay`.
 pub(crate) fn keys_allowed_since(core: &Core, started_us: u64) -> u64 {
     let delay = core.config.int("rdb-key-save-delay");
     if delay == 0 {
@@ -586,14 +595,15 @@ pub(crate) fn keys_allowed_since(core: &Core, started_us: u64) -> u64 {
     }
 }
 
-/// Gives a snapshot up, if it is not done.
+/// Aborts the snapshot of `saving`, if it is unfinished.
 pub(crate) fn end_snapshot(core: &mut Core, saving: Option<Saving>) {
     if let Some(saving) = saving {
         core.engine.snapshot_abort(saving.id);
     }
 }
 
-/// Why what has been written is of no use, if so: as in Valkey, a follower that would not understand a key gets no file.
+/// Returns the error if a key cannot be stored in the writer's RDB version. As in Valkey, a replica
+/// that could not parse a key gets no file.
 fn refusal(writer: &RdbWriter) -> Option<String> {
     let (db, key) = writer.refused()?;
     let (key, version) = (String::from_utf8_lossy(key), writer.version().number());
@@ -602,7 +612,8 @@ fn refusal(writer: &RdbWriter) -> Option<String> {
     ))
 }
 
-/// One step of the snapshot. What it gave becomes a draft once it is large enough, or the last. Returns how many bytes it gave.
+/// Runs one snapshot step and turns its output into drafts once there is enough or the snapshot is
+/// done. Returns the number of bytes serialized.
 fn save_step(engine: &mut Engine, saving: &mut Saving, keys: usize) -> usize {
     let before = engine
         .snapshot_sink(saving.id)

@@ -337,21 +337,26 @@ impl Executor {
         Some(old)
     }
 
-    /// The shard's log has given this node another part, or has begun another term. A leader that becomes a replica answers
-    /// held reads with an error at once, since this memory may never be confirmed. Held writes wait for
-    /// [`Executor::on_durable`], [`Executor::fail_held_writes`] or their timeout.
+    /// Handles a new role or term reported by the shard's log.
+    ///
+    /// A leader that becomes a replica fails held reads immediately, since the state that they saw
+    /// may never be confirmed. Held writes wait for [`Executor::on_durable`],
+    /// [`Executor::fail_held_writes`] or their timeout.
     pub fn on_role(&mut self, role: ShardRole, term: u64) {
         let has_led = self.core.leads();
         if !self.core.shard.leadership.set(role, term) {
             return;
         }
         self.core.holding.abandon_round();
-        // A new leader has yet to hear its quorum. The silence of an earlier one says nothing.
+        // Reset the quorum timer, since silence under an earlier leader says nothing about this
+        // term.
         self.core.shard.leadership.hear_quorum();
-        // Before any client's command: the shard may follow a primary, and take no writes.
+        // Must precede any client command, because the shard may replicate from a primary and
+        // refuse writes.
         self.follow_as_logged();
         if has_led {
-            // Before their held replies become errors: the next primary may answer instead.
+            // End forwarded clients before their held replies become errors, so that the next
+            // primary can answer instead.
             self.end_guests();
             if self.core.settings.mode.is_durable_server() {
                 // `CLIENT UNPAUSE` is forwarded to the new primary, and could not end it here.
@@ -380,10 +385,10 @@ impl Executor {
             }
         }
         if self.core.leads() {
-            // Positions of an earlier term may not release replies that were given in it.
+            // Replies held in an earlier term must not be released by positions of the new one.
             self.fail_held_writes();
             self.core.shard.leadership.on_lead();
-            // Clients that have waited for a leader go on below.
+            // Update the replica count before clients that waited for a leader resume below.
             self.followers.count_near_members(&self.core);
         }
         self.show_role();

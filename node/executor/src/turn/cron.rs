@@ -1,21 +1,23 @@
-//! What is due by the clock: deadlines, idle clients, limits, expiry.
+//! End-of-turn and periodic work: deadlines, idle clients, limits and expiry.
 
 use crate::connection::{Connection, State};
 use crate::core::Ending;
 use crate::executor::Executor;
 use crate::path::clients::CLIENTS_AT_ONCE_MIN;
 
-/// Keys, and fields, deleted by one step of active expiry, behind which clients have their turn: far below a millisecond.
+/// Number of keys and fields deleted per step of active expiry before clients run again. Keeps a
+/// step well below a millisecond.
 const EXPIRE_STEP_KEYS: usize = 200;
-/// Entries of flushed keyspaces freed by one step: some 200 µs, and less where clients are waiting.
+/// Number of entries of flushed keyspaces freed per step, which takes about 200 µs. Steps are
+/// shorter while clients are active.
 const FREE_STEP_ENTRIES: usize = 1000;
 const FREE_STEP_ENTRIES_BUSY: usize = 500;
 
-/// So much later than usual the clock is looked at where nothing is under way: once a second.
+/// Extra delay of the periodic tick on an idle node, which then ticks about once per second.
 const REST_MS: u64 = 900;
 
 impl Executor {
-    /// When the driver must begin a turn at the latest, by the monotonic clock, even if nothing arrives.
+    /// Returns the monotonic time by which the driver must start a turn, even if no input arrives.
     pub fn next_deadline_ms(&self) -> u64 {
         if self.scripts.is_paused() {
             return match self.scripts.is_waiting(&self.core) {
@@ -76,9 +78,8 @@ impl Executor {
         at.min(self.core.pause.map_or(u64::MAX, |p| p.until_ms))
     }
 
-    /// Whether nothing is under way on a node of a durable shard: it has just done what was due,
-    /// and each client has its answers. Whatever comes next begins a turn. Then the usual pace is
-    /// back.
+    /// Whether this node of a durable shard is idle: the periodic work has just run and every
+    /// client has its replies. Any input starts a turn and restores the normal tick rate.
     fn is_at_rest(&self) -> bool {
         let is_content = |c: &Connection| {
             matches!(c.state, State::Ready) && c.out.is_empty() && !c.awaits_primary()
@@ -91,23 +92,24 @@ impl Executor {
             && !self.following.has_primary()
             && !self.followers.is_active()
             && !self.migrate.migrates()
-            // With each look at the clock so many are looked at.
+            // With more clients, one tick would not check all of them.
             && self.core.conns.len() <= CLIENTS_AT_ONCE_MIN
             && self.core.conns.iter().all(is_content)
     }
 
-    /// When the clock is to be looked at if nothing comes before: when a key expires.
+    /// Returns the time of the next tick on an idle node, which is earlier if a key expires.
     fn end_of_rest_ms(&self) -> u64 {
         let latest = self.upkeep.next_ms() + REST_MS;
         let Some(expiry_ms) = self.core.engine.next_expiry_ms() else {
             return latest;
         };
-        // In its last millisecond it is still there.
+        // A key still exists during the millisecond of its expiry time.
         let left_ms = (expiry_ms + 1).saturating_sub(self.core.now.unix_ms());
         (self.core.now.mono_ms() + left_ms).clamp(self.upkeep.next_ms(), latest)
     }
 
-    /// Whether the end of this turn does more than to finish what clients have asked for, so that its time is worth a look.
+    /// Whether the end of this turn has background work in addition to client requests, so that its
+    /// duration is worth measuring.
     pub fn has_work_of_its_own(&self) -> bool {
         if self.scripts.is_paused() {
             return false;
@@ -124,12 +126,12 @@ impl Executor {
             || self.upkeep.is_due(self.core.now.mono_ms())
     }
 
-    /// Ends a turn: what is due is done, the effects of the turn become one journal entry, and whatever
-    /// may leave is released.
+    /// Ends a turn: runs the work that is due, appends the turn's effects as one journal entry, and
+    /// releases the replies that may be sent.
     pub fn end_turn(&mut self) {
         let commands_ns = self.core.stats.command_ns;
         let took_ns = self.timed(Self::do_what_is_due);
-        // Those of clients that could go on just now.
+        // Exclude the time spent on commands of clients that were just resumed.
         let commands_ns = self.core.stats.command_ns.saturating_sub(commands_ns);
         self.core.stats.cron_ns += took_ns.saturating_sub(commands_ns);
     }
@@ -143,7 +145,7 @@ impl Executor {
         if self.scripts.is_paused() && !self.script_turn() {
             return self.end_turn_of_script();
         }
-        // Before anything that evicts keys.
+        // Evict clients before anything evicts keys.
         self.evict_clients();
         self.serve_copies();
         self.core.check_pause();
@@ -168,7 +170,8 @@ impl Executor {
             self.expire_waiting();
         }
         if self.scripts.is_paused() {
-            // One of those that have just gone on. What it has written is not logged yet, and nothing may come before it.
+            // A client that was just resumed has started a script. Its writes are not logged yet,
+            // and no other work may precede them.
             return self.end_turn_of_script();
         }
         let is_cron_due = self.upkeep.is_due(now);
@@ -182,7 +185,7 @@ impl Executor {
                 return self.end_turn_of_script();
             }
         }
-        // Flushed keys count as used memory. So they do not wait for the clock.
+        // Flushed keys count as used memory, so free them without waiting for the tick.
         if self.core.engine.has_more_to_free()
             || self.upkeep.expires_more()
             || self.upkeep.fields_due_ms() <= now
@@ -201,7 +204,7 @@ impl Executor {
         }
         self.persistence_turn();
         if self.scripts.is_paused() {
-            // One of the append-only file.
+            // A script from the append-only file was suspended.
             return self.end_turn_of_script();
         }
         self.followers_turn();
@@ -228,8 +231,8 @@ impl Executor {
         if self.upkeep.is_relieved(&mut self.core.control) {
             self.resume_all();
         }
-        // What could go on just now has executed commands: their effects belong into the journal now, not
-        // whenever something else begins a turn.
+        // Journal the effects of just-resumed clients now, rather than when some other event starts
+        // a turn.
         while self.core.postponed.has_unblocked() && !self.listeners.waiting.is_serving() {
             self.resume_unblocked();
         }
@@ -243,7 +246,7 @@ impl Executor {
         self.gathering.end_turn(self.core.fx.len());
     }
 
-    /// What is due although a script runs: nothing that looks at the data.
+    /// Ends a turn while a script is suspended. Runs only work that does not access the data.
     fn end_turn_of_script(&mut self) {
         self.end_wait_for_load();
         if self.core.postponed.has_retries()
@@ -281,7 +284,7 @@ impl Executor {
             self.followers.count_near_members(&self.core);
             self.redirect_displaced();
             self.core.shard.journal.tend();
-            // It may be another one since somebody has said so.
+            // Repeat this, because the journal may have been replaced since the last report.
             self.core
                 .shard
                 .journal
@@ -296,11 +299,12 @@ impl Executor {
         self.check_clients();
         self.memory.watch(&self.core);
         self.make_room();
-        // As in Valkey a first base that was put off goes before the next save. One that fails may
-        // be followed by another one at once, again and again.
+        // As in Valkey, a postponed initial AOF rewrite goes before the next RDB save. Otherwise a
+        // failing save that is retried immediately could starve it.
         self.log_cron();
         self.persistence_cron();
-        // A handover waits until a replica has the end of the stream. A `PING` moves that.
+        // Check the failover first: it waits for a replica to reach the end of the stream, which
+        // the periodic `PING` would move.
         self.following_cron();
         self.followers_cron();
         self.expire_cycle();
@@ -323,7 +327,7 @@ impl Executor {
         if has_more {
             self.upkeep.go_on_expiring();
         }
-        // A follower waits for the deletions of its leader.
+        // Replicas do not expire keys. They wait for the primary's deletions.
         if !self.core.switches.active_expire
             || self.core.pause().is_some()
             || self.core.shard.served.is_paused()
@@ -333,8 +337,8 @@ impl Executor {
             || self.following.may_be_copy(&self.core)
             || self.scripts.is_paused()
             || self.core.keeps_expired_keys()
-            // The shard may have gone on without this node. Others follow it for as long as it
-            // writes, and would not hear that they were given up as well.
+            // This node may have been removed from its shard. If it kept writing, its followers
+            // would keep following it and never learn that they were removed too.
             || self.core.shard.journal.refusal(false).is_some()
         {
             return;

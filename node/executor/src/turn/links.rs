@@ -1,4 +1,4 @@
-//! What comes over the links between nodes is executed here. See [`crate::passing`].
+//! Executes what arrives over the links between nodes. See [`crate::passing`].
 
 use crate::connection::guest::LinkId;
 use crate::connection::{ConnId, Connection, Multi, OwnedArgv};
@@ -14,14 +14,15 @@ use holdfast_ids::NodeId;
 use holdfast_resp::{Limits, Parse, RequestParser};
 
 impl Executor {
-    /// Before the effects of a turn are logged: executes what this node has said to itself.
+    /// Processes the data on the loopback links. Called before the turn's effects are logged.
     pub(crate) fn hear_itself(&mut self) {
         for (link, bytes) in self.passing.take_own() {
             self.on_link_bytes(link, bytes);
         }
     }
 
-    /// The end of a turn: hands over what guests are told, and what clients of this node have sent.
+    /// Sends the replies for forwarded clients and the commands of local clients. Called at the end
+    /// of a turn.
     pub(crate) fn send_over_links(&mut self) {
         if self.core.settings.mode.is_durable_server() {
             self.share_state();
@@ -37,7 +38,7 @@ impl Executor {
         }
         self.tend_lines();
         self.passing.confirm_owed(&mut self.core);
-        // Before clients' commands: they may cause events.
+        // Request events before sending commands, which may cause some.
         let asks = self.core.passes_on() && self.listeners.channels.may_match_events();
         self.passing.ask_for_events(asks);
         for id in self.passing.take_listed() {
@@ -47,7 +48,7 @@ impl Executor {
         self.passing.send();
     }
 
-    /// Sends the other nodes of a durable server what they need in order to answer as one server.
+    /// Sends the other nodes of a durable server the state that they need to act as one server.
     fn share_state(&mut self) {
         self.passing.share_scripts(&mut self.scripts.cache);
         self.passing.tend_peers(&self.core);
@@ -58,7 +59,8 @@ impl Executor {
         (self.passing).feed_watchers(&mut self.core, channels, keyspace.as_deref());
     }
 
-    /// Makes the link to the primary of a durable server before it is needed, and closes those that are not needed any more.
+    /// Dials the primary of a durable server in advance, and closes links that are no longer
+    /// needed.
     fn tend_lines(&mut self) {
         let primary = known_primary(&self.core);
         self.passing.reach_primary(primary, self.core.now.mono_ms());
@@ -126,7 +128,7 @@ impl Executor {
         }
     }
 
-    /// Another node says something of this node's clients.
+    /// Handles the frames received on a dialled link. Returns the number of bytes consumed.
     fn on_answers(&mut self, link: LinkId, bytes: &[u8]) -> Result<usize, Invalid> {
         let mut at = 0;
         while let Some(frame) = frames::next(bytes, at)? {
@@ -147,7 +149,8 @@ impl Executor {
         Ok(at)
     }
 
-    /// Another node says something of its clients. Their commands are executed as if they had come from sockets: many at a time.
+    /// Handles the frames received on an accepted link. Commands of forwarded clients are executed
+    /// in batches, like those from sockets. Returns the number of bytes consumed.
     fn on_requests_of(&mut self, link: LinkId, bytes: &[u8]) -> Result<usize, Invalid> {
         let mut at = 0;
         let mut reads: Vec<Read> = Vec::new();
@@ -194,7 +197,8 @@ impl Executor {
                         frames::number(rest) == 1,
                     );
                 }
-                // A node of a cluster has its own scripts, subscribers and clients.
+                // The remaining kinds are for durable servers. A cluster node has its own scripts,
+                // subscribers and clients.
                 _ if !self.core.settings.mode.is_durable_server() => {}
                 (Some(Kind::ShareScripts), _) => self.passing.on_share_scripts(link),
                 (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,
@@ -233,7 +237,7 @@ impl Executor {
         Ok(())
     }
 
-    /// A whole transaction has come. Until now its commands were kept by the client's own node.
+    /// Executes a forwarded transaction, which the client's own node queued until `EXEC`.
     pub(crate) fn on_transaction(&mut self, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
         let limits = Limits {
             bulk_bytes_max: usize::MAX,
@@ -264,14 +268,14 @@ impl Executor {
         Ok(())
     }
 
-    /// All guests of a link are gone.
+    /// Closes all forwarded clients of a link.
     pub(crate) fn drop_guests(&mut self, link: LinkId) {
         for id in self.passing.guests_of(link) {
             self.drop_guest(id);
         }
     }
 
-    /// Where links are asked for from now on.
+    /// Sets the channel to the link driver.
     pub fn set_links(&mut self, links: Links) {
         self.passing.use_links(links);
     }

@@ -1,4 +1,5 @@
-//! Turns: time comes in, messages come in, effects go to the journal, replies are released.
+//! The driver's interface to a turn: sets the time, delivers messages from the control thread, and
+//! collects the connections that have output.
 
 use crate::connection::ConnId;
 use crate::core::Ending;
@@ -11,13 +12,13 @@ use crate::seam::ToExecutor;
 use crate::upkeep::shutdown::ShutdownOptions;
 
 impl Executor {
-    /// The time of what follows.
+    /// Starts a turn at time `now`.
     pub fn begin_turn(&mut self, now: Now) {
         self.core.now = now;
         self.core.observe_turn();
     }
 
-    /// Takes a message of the control thread.
+    /// Handles a message from the control thread.
     pub fn on_message(&mut self, message: ToExecutor) {
         let Some(message) = self.keep_message(message) else {
             return;
@@ -69,7 +70,8 @@ impl Executor {
             }
             ToExecutor::Request { request, now } => {
                 if !now {
-                    // It may end the term in which the turn so far was executed.
+                    // Flush first, because the request may end the term in which this turn's
+                    // commands were executed.
                     self.flush_effects();
                 }
                 request.carry_out(self);
@@ -97,7 +99,8 @@ impl Executor {
         }
     }
 
-    /// Keeps a message until the script that runs has ended, if it cannot be taken before.
+    /// Defers a message until the suspended script has finished, or returns it if it can be handled
+    /// now.
     pub(crate) fn keep_message(&mut self, message: ToExecutor) -> Option<ToExecutor> {
         if !self.scripts.is_paused() {
             return Some(message);
@@ -111,9 +114,10 @@ impl Executor {
             | ToExecutor::Reply { .. }
             | ToExecutor::Passing(_)
             | ToExecutor::Exit => return Some(message),
-            // Nothing may be saved in the midst of it.
+            // The final save must not happen in the middle of a script. Kill the script if it has
+            // not written.
             ToExecutor::Shutdown { .. } => self.scripts.end_harmless(),
-            // Only the newest counts.
+            // Only the newest routing table matters.
             ToExecutor::Routing(_) => {
                 let last = self.kept_messages.back_mut();
                 if let Some(last @ ToExecutor::Routing(_)) = last {
@@ -129,7 +133,8 @@ impl Executor {
         None
     }
 
-    /// Whether the driver should read from clients at all: not while messages to the control thread wait.
+    /// Whether the driver should read from any client. Returns `false` under backpressure, such as
+    /// a full queue to the control thread.
     pub fn takes_input(&self) -> bool {
         self.core.executes()
             && !self.core.control.is_congested()
@@ -137,7 +142,8 @@ impl Executor {
             && !self.listeners.waiting.is_serving()
     }
 
-    /// Connections with something to be written, or to be closed. Some may be gone.
+    /// Fills `into` with the connections that have output or must be closed. Some may no longer
+    /// exist.
     pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
         into.clear();
         if self.passing.is_active() {
@@ -145,7 +151,8 @@ impl Executor {
         }
         self.core.dirty.take(&mut self.core.conns, into);
         if self.core.settings.client_bytes_max > 0 {
-            // What has come since the turn has looked at them counts as well: some never read it.
+            // Account for output added since the turn's check too, because some clients never read
+            // it.
             into.iter()
                 .for_each(|id| self.client_memory.note(&mut self.core, *id));
         }

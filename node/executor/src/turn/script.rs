@@ -9,14 +9,15 @@ use holdfast_script::Progress;
 use smallvec::SmallVec;
 
 impl Executor {
-    /// A turn with a script that was set aside: another slice, and nothing that looks at the data. Returns whether it has ended.
+    /// Runs another time slice of the suspended script. Returns whether it has finished.
     pub(crate) fn script_turn(&mut self) -> bool {
         if self.scripts.is_waiting(&self.core) {
             return false;
         }
         if self.core.shard.gated {
-            // It may read next what others have written earlier in this turn. What its reply waits
-            // for is counted from the log's end, so that has to be behind their effects.
+            // Flush first: the script may read what other clients wrote earlier in this turn. Its
+            // reply's dependency is computed from the end of the log, which must therefore include
+            // those effects.
             self.flush_effects();
         }
         let Some(mut paused) = self.scripts.take_paused() else {
@@ -26,11 +27,11 @@ impl Executor {
         let now = self.core.now;
         self.scripts.late_now = paused.is_late.then_some(now);
         let begun_ns = self.core.observer.now_ns();
-        // For the script nothing has happened meanwhile.
+        // Time is frozen from the script's point of view.
         self.core.now = paused.run.now;
         std::mem::swap(&mut self.core.fx, &mut paused.fx);
         std::mem::swap(&mut self.core.current, &mut paused.current);
-        // Somebody may have begun to watch a key meanwhile.
+        // A client may have started watching a key in the meantime.
         self.core.update_tracking();
         paused.run.slice_ns = begun_ns;
         let (interpreter, run) = (&mut paused.interpreter, &mut paused.run);
@@ -48,7 +49,7 @@ impl Executor {
             self.core.now = now;
             self.scripts.set_aside(paused);
             if self.scripts.has_become_late(&self.core) {
-                // Clients that wait are told so.
+                // Retry parked commands, so that they get the `BUSY` error.
                 self.retry_parked();
             }
             return false;
@@ -83,7 +84,7 @@ impl Executor {
         let entry = measured.as_slice().last();
         let entry = entry.map(|measured| self.core.table.entry(measured.entry));
         if let Some(script) = measured.next() {
-            // With `EXEC` behind it, it is a part of that.
+            // If an `EXEC` follows in the list, the script is recorded as part of it.
             self.core
                 .current
                 .set_within(!measured.as_slice().is_empty());
@@ -96,7 +97,8 @@ impl Executor {
         let unit = std::mem::replace(&mut self.core.fx, paused.fx);
         self.core.now = now;
         if let Some(again) = self.scripts.paused_mut() {
-            // Another script of the same transaction. Its unit was taken out of this one.
+            // Another script in the same transaction was suspended and has taken the pending
+            // effects with it.
             debug_assert!(unit.is_empty());
             again.current.join(self.core.current.depends());
             again.measured.extend(measured);
@@ -145,7 +147,7 @@ impl Executor {
         self.core.feed_monitors(id, entry, &argv);
     }
 
-    /// What has waited for the end of a script has its turn.
+    /// Resumes the messages and clients that waited for a script to finish.
     fn go_on_after_script(&mut self, id: ConnId) {
         while !self.scripts.is_paused()
             && let Some(message) = self.kept_messages.pop_front()

@@ -1,15 +1,15 @@
-//! The append-only file and the RDB file beside it: which of the two has the data that a start needs.
+//! Decides whether the append-only file or the RDB file has the data to load at startup.
 //!
-//! With `appendonly yes` a start loads the append-only file, otherwise the RDB file. If the directive
-//! has changed since the last start, the newest data may be in the other one:
+//! With `appendonly yes` the server loads the append-only file, otherwise the RDB file. If
+//! `appendonly` was turned on since the last start, the newest data may be in the RDB file:
 //!
-//! - There is no append-only file yet. The RDB file becomes its first base.
-//! - There is one, but the RDB file was saved after it was switched off. The manifest says so
-//!   ([`Saved`]). If the RDB file has all that the append-only file has, it becomes the next base.
-//!   Otherwise the start is refused, since either file may be the one that is wanted.
+//! - If there is no append-only file yet, the RDB file becomes its first base.
+//! - If there is one, but the RDB file was saved after it was turned off, the manifest records that
+//!   ([`Saved`]). If the RDB file contains everything in the append-only file, it becomes the next
+//!   base. Otherwise the server refuses to start, since either file may be the right one.
 //!
-//! The manifest on the disk changes only when all is loaded. Until then a start finds both files as
-//! they were.
+//! The manifest on disk changes only after the load is complete, so a restart before then finds
+//! both files unchanged.
 
 use super::files::{log_dir, log_path};
 use super::load::is_file;
@@ -17,18 +17,21 @@ use super::{AppendOnly, LogState, Saved};
 use crate::core::Core;
 use crate::persist::Persistence;
 
-/// A field of an RDB file: the last file that effects were appended to, and its length then.
+/// Auxiliary RDB field with the name and length of the last incremental file at the time of the
+/// save.
 pub const LOG_END_FIELD: &str = "aof-end";
 
 impl AppendOnly {
-    /// What [`LOG_END_FIELD`] says in an RDB file that is begun now. `None`: effects are not logged.
+    /// Returns the value of [`LOG_END_FIELD`] for an RDB file started now, or `None` if the
+    /// append-only file is off.
     pub(crate) fn log_end(&self) -> Option<Vec<u8>> {
         let last = self.manifest.incr.last()?;
         let is_on = self.state == LogState::On;
         is_on.then(|| end_of(&last.name, self.out_bytes))
     }
 
-    /// The RDB file that is loaded at the start was saved when the append-only file ended there.
+    /// Handles the [`LOG_END_FIELD`] of the RDB file loaded at startup. If the append-only file
+    /// still ends there, the loaded data includes all of it.
     pub(crate) fn note_log_end(&mut self, core: &Core, end: &[u8]) {
         if let Some(last) = self.manifest.incr.last()
             && let Ok((bytes, _)) = core.host.file_head(&log_path(core, &last.name))
@@ -37,8 +40,8 @@ impl AppendOnly {
         }
     }
 
-    /// The RDB file was saved. If there is an append-only file that is not written any more, a start
-    /// that is to load it has to know.
+    /// Called after an RDB save. If an inactive append-only file exists, notes in its manifest that
+    /// the RDB file is newer, for a later start with `appendonly yes`.
     pub(crate) fn note_saved(&mut self, core: &Core, persist: &Persistence) {
         let file = core.config.get("dbfilename");
         let is_beside = core.config.path(file) == core.config.log_path(file);
@@ -57,10 +60,10 @@ impl AppendOnly {
         }
     }
 
-    /// Has the RDB file become the base, if the append-only file lacks its data.
+    /// Makes the RDB file the base if the append-only file lacks its data.
     ///
     /// # Errors
-    /// It cannot, or nobody knows whether it should.
+    /// Fails on an I/O error, or if it is ambiguous which file has the right data.
     pub(super) fn begin_with_rdb(&mut self, core: &Core) -> Result<(), String> {
         let path = core.config.path(core.config.get("dbfilename"));
         let lacks_data = self.manifest.is_empty() || self.manifest.saved != Saved::No;
@@ -101,7 +104,7 @@ impl AppendOnly {
         Ok(())
     }
 
-    /// There is no RDB file, and this node is to load nothing else.
+    /// Warns if an append-only file is ignored under `appendonly no` although there is no RDB file.
     pub(crate) fn warn_of_unread_log(&self, core: &Core) {
         if !self.manifest.is_empty() {
             tracing::warn!(
@@ -112,26 +115,26 @@ impl AppendOnly {
         }
     }
 
-    /// Whether the RDB file is being loaded, as the first base.
+    /// Whether the RDB file is being loaded as the first base.
     pub(crate) fn is_loading_first_base(&self) -> bool {
         self.first_base.is_some()
     }
 
-    /// The first base was loaded, and effects are logged behind it.
+    /// Called when the RDB file has been loaded as the first base. Schedules a rewrite.
     ///
-    /// Somebody may yet write to the RDB file, which is the same file: `cp` does when a backup is
-    /// restored. So a base of its own is written soon.
+    /// The base is a hard link to the RDB file, so overwriting that file in place, as `cp` does
+    /// when restoring a backup, would change the base too.
     pub(crate) fn on_first_base_loaded(&mut self) {
         self.is_scheduled |= self.first_base.take().is_some();
     }
 
-    /// It cannot be loaded. Nothing refers to it.
+    /// Removes a first base that failed to load. The manifest on disk does not refer to it.
     pub(crate) fn drop_first_base(&mut self, core: &Core) {
         if let Some(path) = self.first_base.take()
             && let Some(base) = &self.manifest.base
         {
             tracing::error!("The RDB file {} cannot be loaded", path.display());
-            // It takes no room as long as the other name is there.
+            // A failure is harmless: the hard link takes no space while the RDB file exists.
             let _ = core.host.remove_file(&log_path(core, &base.name));
         }
     }

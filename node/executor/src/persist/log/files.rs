@@ -1,4 +1,4 @@
-//! The files that make up the append-only file: opening them, and keeping the manifest true.
+//! Opens the parts of the append-only file and keeps the manifest consistent with them.
 
 use super::{AppendOnly, LogState, Manifest, Part, Saved};
 use crate::core::Core;
@@ -8,7 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 impl AppendOnly {
-    /// Writes the manifest, unless that changes nothing: a node can start on a full disk.
+    /// Writes the manifest. Skips the write if nothing changed, so that a node can start on a full
+    /// disk.
     pub(super) fn write_manifest(&mut self, core: &Core, manifest: Manifest) -> io::Result<()> {
         if manifest == self.manifest {
             return Ok(());
@@ -19,14 +20,15 @@ impl AppendOnly {
             core.host.permit_as(&log_path(core, &part.name), &path);
         }
         let written = core.host.replace_file(&path, &text);
-        // If only its directory could not be synced, it is there all the same.
+        // If only the directory sync failed, the new manifest is in place anyway.
         if written.is_ok() || core.host.read_file(&path).is_ok_and(|there| there == text) {
             self.manifest = manifest;
         }
         written
     }
 
-    /// Gives files their names, and has the manifest name them. If that fails they go.
+    /// Renames `files` to their final names and writes the manifest that lists them. Removes them
+    /// on failure.
     pub(super) fn put_files(
         &mut self,
         core: &Core,
@@ -41,7 +43,7 @@ impl AppendOnly {
         let put = renamed.and_then(|()| self.write_manifest(core, manifest));
         if put.is_err() {
             for (from, name) in files {
-                // It has its new name, unless that is what has failed.
+                // The file normally has its new name by now, unless the rename failed.
                 let _ = core.host.remove_file(from);
                 self.drop_unnamed(core, name);
             }
@@ -49,16 +51,16 @@ impl AppendOnly {
         put
     }
 
-    /// Removes a file, unless a start would read it. It may be what fills the disk.
+    /// Removes a file unless the manifest lists it, since it may be what fills the disk.
     pub(super) fn drop_unnamed(&self, core: &Core, name: &[u8]) {
         if !self.manifest.names(name) {
-            // It may be gone already.
+            // The file may already be gone.
             let _ = core.host.remove_file(&log_path(core, name));
         }
     }
 
-    /// Opens the last file of a manifest, or a new one, and writes the manifest.
-    /// Also returns the length of that file.
+    /// Opens the manifest's last incremental file, creating one if needed, and writes the manifest.
+    /// Returns the writer and the file's length.
     pub(crate) fn open_last(
         &mut self,
         core: &Core,
@@ -76,7 +78,7 @@ impl AppendOnly {
             String::from_utf8_lossy(&name).into_owned(),
         );
         if is_new {
-            // A crash may have left one that no manifest names.
+            // Truncate any unlisted file of that name left by a crash.
             let emptied = core.host.replace_file(&path, b"");
             emptied.map_err(|e| format!("Can't create the append-only file {shown}: {e}"))?;
         }
@@ -94,7 +96,7 @@ impl AppendOnly {
         Ok((out, bytes))
     }
 
-    /// Makes the directory, and returns the manifest to begin with.
+    /// Creates the directory and returns the initial manifest.
     pub(crate) fn first_manifest(&self, core: &Core) -> Result<Manifest, String> {
         let dir = log_dir(core);
         core.host.make_dir(&dir).map_err(|e| {
@@ -108,7 +110,7 @@ impl AppendOnly {
         Ok(manifest)
     }
 
-    /// Effects are logged behind so many bytes of the last file.
+    /// Records that logging has started, appending to a last file of `bytes` bytes.
     pub(crate) fn note_opened(&mut self, core: &Core, bytes: u64) {
         self.out_bytes += bytes;
         (self.state, self.has_led) = (LogState::On, true);
@@ -116,7 +118,7 @@ impl AppendOnly {
         self.drop_old_logs(core);
     }
 
-    /// Notes how long the files are.
+    /// Updates the recorded file sizes.
     pub(super) fn measure_log(&mut self, core: &Core) {
         let length = |part: &Part| core.host.file_head(&log_path(core, &part.name));
         let length = |part: &Part| length(part).map_or(0, |(bytes, _)| bytes);
@@ -125,8 +127,8 @@ impl AppendOnly {
         (self.base_bytes, self.bytes) = (base, all);
     }
 
-    /// Removes files that nobody needs. Until they are gone the manifest knows them: behind a crash
-    /// nobody else would.
+    /// Removes obsolete files. They stay in the manifest until they are deleted, so that a crash
+    /// cannot orphan them.
     pub(crate) fn drop_old_logs(&mut self, core: &Core) {
         if core.config.yes("aof-disable-auto-gc") || self.manifest.history.is_empty() {
             return;
@@ -142,7 +144,8 @@ impl AppendOnly {
         }
     }
 
-    /// Makes this file the base. Returns where effects go, and the name of the base.
+    /// Makes the file at `from` the new base. Returns the writer of the new incremental file and
+    /// the name of the base.
     pub(crate) fn adopt_base(
         &mut self,
         core: &Core,
@@ -159,7 +162,8 @@ impl AppendOnly {
         let to = log_path(core, &base);
         core.host.rename_file(from, &to)?;
         let path = log_path(core, &incr);
-        // The manifest comes last. No start would succeed if it named a base that has gone back.
+        // Write the manifest last. If it listed a base that is renamed back on failure, the server
+        // could not start.
         let opened = core
             .host
             .replace_file(&path, b"")
@@ -172,7 +176,7 @@ impl AppendOnly {
             Ok(out) => out,
             Err(e) => {
                 if !self.manifest.names(&base) {
-                    // Where it was it is of use.
+                    // Move the file back, where it is still useful as the RDB file.
                     let _ = core.host.rename_file(&to, from);
                 }
                 return Err(e);
@@ -181,7 +185,7 @@ impl AppendOnly {
         Ok((out, base))
     }
 
-    /// Effects are logged behind that base.
+    /// Records that logging has started on top of the adopted base.
     pub(crate) fn note_adopted(&mut self, core: &Core, base: &[u8]) {
         (self.state, self.has_led) = (LogState::On, true);
         self.measure_log(core);
@@ -193,8 +197,9 @@ impl AppendOnly {
     }
 }
 
-/// Where it was begun, and where the next start looks for it. `CONFIG SET dir` is for
-/// RDB files. If a rewrite went there, a start would find the older files, or none.
+/// Returns the directory of the append-only file, which is where the next start looks for it.
+/// `CONFIG SET dir` affects only RDB files. If a rewrite followed it, a restart would find stale
+/// files or none.
 pub(crate) fn log_dir(core: &Core) -> PathBuf {
     core.config.log_path(core.config.get("appenddirname"))
 }

@@ -1,4 +1,4 @@
-//! Reading the append-only file: its base first, then the effects since, in order.
+//! Loads the append-only file: first the base, then the incremental files in order.
 
 use super::files::{log_dir, log_path, manifest_path};
 use super::{AppendOnly, Manifest, Part, UNNOTED_BYTES};
@@ -11,17 +11,17 @@ use crate::persist::load::{Purpose, load_request};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-/// What a client is told if `DEBUG LOADAOF` fails.
+/// The error reply of a failed `DEBUG LOADAOF`.
 pub(crate) const NOT_RELOADED: &str = "ERR Error trying to load the AOF files, check server logs.";
 
-/// The files that are still to be read, and how far the one is that is being read.
+/// Load progress: the remaining files and the current one.
 pub(crate) struct LogLoad {
     rest: VecDeque<Part>,
     now: Option<Reading>,
     started_us: u64,
-    /// Others have their turns meanwhile, also while a script runs.
+    /// Whether the load is spread over turns, so that clients are served even while a script runs.
     takes_turns: bool,
-    /// The client that waits for it.
+    /// The client that waits for the load.
     asked: Option<DeferredToken>,
 }
 
@@ -30,17 +30,18 @@ struct Reading {
     path: PathBuf,
     input: Option<Box<dyn LogIn>>,
     stream: FileStream,
-    /// Where the commands begin: behind a base in the other form.
+    /// The file offset at which the commands start, after any RDB preamble.
     from: u64,
 }
 
 impl Reading {
-    /// From here on the process before this one may not have synced it. `syncs`: this one does.
+    /// Returns the offset from which the previous process may not have synced the file. `syncs` is
+    /// false under `appendfsync no`.
     fn unsynced_from(&self, syncs: bool) -> u64 {
         match self.stream.synced() {
             Some(synced) if syncs => self.from + synced,
-            // With `appendfsync no` that may be all of a long file at each start, and nobody is
-            // promised anything for it.
+            // Rewrite only the tail. With `appendfsync no` a whole large file may be unsynced at
+            // every start, and no durability is promised.
             _ => (self.from + self.stream.executed()).saturating_sub(UNNOTED_BYTES),
         }
     }
@@ -52,12 +53,12 @@ impl LogLoad {
         self.now.as_ref().is_some_and(|now| now.input.is_some())
     }
 
-    /// The commands of the file that is being read, as far as they are executed.
+    /// Returns the execution state of the current file's commands.
     pub(crate) fn commands(&mut self) -> Option<&mut FileStream> {
         self.now.as_mut().map(|now| &mut now.stream)
     }
 
-    /// What the log says if the file that is being read is of no use.
+    /// Returns the log message for a failure in the current file.
     pub(crate) fn failure(&self, e: FileEnd) -> Failure {
         let name = self.now.as_ref().map_or("", |now| &now.name);
         match e {
@@ -71,7 +72,7 @@ impl LogLoad {
         }
     }
 
-    /// The client that waits for it.
+    /// Returns the client that waits for the load.
     pub(crate) fn asked(&self) -> Option<DeferredToken> {
         self.asked
     }
@@ -82,9 +83,9 @@ impl LogLoad {
 }
 
 pub(crate) enum Next {
-    /// A file in the form of an RDB file.
+    /// A file in RDB format.
     Rdb(Box<dyn RdbIn>),
-    /// Commands, by `Executor::load_commands`.
+    /// A file of commands, to be executed by `Executor::load_commands`.
     Commands,
     End,
 }
@@ -93,12 +94,11 @@ pub(crate) enum Next {
 pub(crate) type Failure = String;
 
 impl AppendOnly {
-    /// Reads the manifest, though this node logs nothing. Should it begin to, its files are to
-    /// have other names than those that are there. A node that may not look into their directory
-    /// starts all the same, as a Valkey does.
+    /// Reads the manifest although the append-only file is off, so that enabling it later does not
+    /// reuse existing file names. As in Valkey, an inaccessible directory does not prevent startup.
     ///
     /// # Errors
-    /// The manifest is damaged.
+    /// Fails if the manifest is corrupt.
     pub(crate) fn look_for_manifest(&mut self, core: &Core) -> Result<(), Failure> {
         match core.host.file_head(&manifest_path(core)) {
             Ok(_) => self.read_manifest(core),
@@ -109,7 +109,7 @@ impl AppendOnly {
     /// Reads the manifest.
     ///
     /// # Errors
-    /// It is damaged, or cannot be read.
+    /// Fails if the manifest is corrupt or unreadable.
     fn read_manifest(&mut self, core: &Core) -> Result<(), Failure> {
         let path = manifest_path(core);
         self.manifest = match core.host.read_file(&path) {
@@ -132,11 +132,11 @@ impl AppendOnly {
         Ok(())
     }
 
-    /// Reads the manifest, and takes in a file of a version that had no manifest.
+    /// Reads the manifest, and migrates an old-style single append-only file into the directory.
     fn find_log(&mut self, core: &Core) -> Result<(), Failure> {
         let dir = log_dir(core);
-        // The process before this one may have been killed between a rename and its sync. The new
-        // manifest is read all the same, and whatever is logged from now on depends on it.
+        // The previous process may have been killed between renaming the manifest and syncing the
+        // directory. Sync now, because everything logged from here on depends on that manifest.
         if let Err(e) = core.host.sync_dir(&dir)
             && e.kind() != std::io::ErrorKind::NotFound
         {
@@ -171,10 +171,10 @@ impl AppendOnly {
         Ok(())
     }
 
-    /// Begins to load the data of the process before this one. Returns whether there are any.
+    /// Starts the load at startup. Returns whether there is any data.
     ///
     /// # Errors
-    /// They cannot be loaded.
+    /// Fails if the data cannot be loaded.
     pub(crate) fn begin_first_load(
         &mut self,
         core: &Core,
@@ -185,11 +185,11 @@ impl AppendOnly {
         self.begin_parts_load(core, persist, true)
     }
 
-    /// Begins to load the append-only file, with `takes_turns` one step each turn. Returns whether
-    /// there is one.
+    /// Starts loading the append-only file, one step per turn if `takes_turns` is set. Returns
+    /// whether there is any data.
     ///
     /// # Errors
-    /// It cannot be loaded.
+    /// Fails if the file cannot be loaded.
     pub(crate) fn begin_log_load(
         &mut self,
         core: &Core,
@@ -213,7 +213,8 @@ impl AppendOnly {
             let (bytes, _) = head
                 .map_err(|e| format!("Unable to obtain the AOF file {name} length. stat: {e}"))?;
             if bytes == 0 && part.is_rdb() {
-                // There may have been no room for a copy. Most of the data would be missing.
+                // The file may have been copied to a full disk. Loading would silently lose most of
+                // the data.
                 return Err(format!("The AOF base file {name} is empty: it is damaged"));
             }
         }
@@ -232,7 +233,7 @@ impl AppendOnly {
         Ok(true)
     }
 
-    /// The next piece of the file. `None`: it has ended, or nothing has been read yet.
+    /// Returns the next chunk of the file, or `None` if the file has ended or no data is ready yet.
     pub(crate) fn next_commands(
         &self,
         core: &mut Core,
@@ -241,7 +242,7 @@ impl AppendOnly {
         let Some(reading) = &mut load.now else {
             return Ok(None);
         };
-        // Behind a script that was suspended it goes on with what is there.
+        // After a suspended script, continue with the data that is already buffered.
         let goes_on = reading.stream.take_going_on();
         let next = match goes_on {
             true => Some(Some(Ok(Vec::new()))),
@@ -267,20 +268,21 @@ impl AppendOnly {
         Ok(Some(piece))
     }
 
-    /// The file has ended. The last one that has anything is on the disk as it was read when this
-    /// returns. Those before it were synced before the next one was begun.
+    /// Finishes a file of commands. If it is the last non-empty file, makes sure that what was read
+    /// is on disk. Earlier files were synced before their successor was created.
     fn end_commands(&self, core: &Core, load: &mut LogLoad) -> Result<(), Failure> {
         let Some(reading) = &load.now else {
             return Ok(());
         };
-        // A next file may have been begun that nothing was ever written to.
+        // Ignore later files that were created but never written to.
         let is_empty = |part: &Part| {
             let head = core.host.file_head(&log_path(core, &part.name));
             matches!(head, Ok((0, _)))
         };
         let is_last = load.rest.iter().all(is_empty);
         if !reading.stream.is_whole() {
-            // But a base was whole before that.
+            // A base that is followed by other files was once complete, so its truncation is an
+            // error.
             let base = self.manifest.base.as_ref();
             let is_base = base.is_some_and(|base| log_path(core, &base.name) == reading.path);
             cut_commands(core, reading, is_last && (!is_base || load.rest.is_empty()))?;
@@ -295,7 +297,7 @@ impl AppendOnly {
         Ok(())
     }
 
-    /// Waits until all that it was given is in the file.
+    /// Waits until all appended data is written to the file.
     pub(crate) fn drain(&mut self) {
         if let Some(out) = &mut self.out {
             out.drain();
@@ -303,7 +305,8 @@ impl AppendOnly {
     }
 }
 
-/// Whether there is such a file. One that cannot be read is there: it may have all the data.
+/// Returns whether a file exists. An unreadable file counts as existing, because it may hold all
+/// the data.
 pub(super) fn is_file(core: &Core, path: &Path) -> bool {
     use std::io::ErrorKind::{IsADirectory, NotFound};
     match core.host.file_head(path) {
@@ -312,7 +315,7 @@ pub(super) fn is_file(core: &Core, path: &Path) -> bool {
     }
 }
 
-/// Goes on with the next file. `load` is what is being loaded.
+/// Opens the next non-empty file of `load`.
 pub(crate) fn next_log_part(core: &Core, load: &mut LogLoad) -> Result<Next, Failure> {
     loop {
         let Some(part) = load.rest.pop_front() else {
@@ -341,7 +344,8 @@ pub(crate) fn next_log_part(core: &Core, load: &mut LogLoad) -> Result<Next, Fai
             tracing::info!("Reading RDB base file on AOF loading...");
             let mut request = load_request(core);
             request.path = path;
-            // It can be a primary's file as that wrote it, which was read then.
+            // The base may be a primary's RDB file of a foreign version, which was accepted during
+            // the sync.
             request.relaxed = true;
             return Ok(Next::Rdb(core.host.open_rdb(request).map_err(fail)?));
         }
@@ -350,12 +354,12 @@ pub(crate) fn next_log_part(core: &Core, load: &mut LogLoad) -> Result<Next, Fai
     }
 }
 
-/// The part in the form of an RDB file has ended here. Returns whether commands follow.
+/// Handles the end of an RDB preamble at offset `end`. Returns whether commands follow.
 pub(crate) fn on_preamble_read(core: &Core, load: &mut LogLoad, end: u64) -> Result<bool, Failure> {
     let Some(reading) = &load.now else {
         return Ok(false);
     };
-    // If that cannot be told, there may be commands behind it.
+    // Fail if the length is unknown, because commands may follow.
     let (length, _) = core.host.file_head(&reading.path).map_err(|e| {
         let name = &reading.name;
         format!("Unable to obtain the AOF file {name} length. stat: {e}")
@@ -395,7 +399,8 @@ fn log_part_read(core: &Core, load: &mut LogLoad) {
     }
 }
 
-/// What is no whole command at the end of the file was never acknowledged.
+/// Truncates an incomplete command or transaction at the end of the file. It was never
+/// acknowledged.
 fn cut_commands(core: &Core, reading: &Reading, is_last: bool) -> Result<(), Failure> {
     let Reading { name, path, .. } = reading;
     if reading.stream.is_in_transaction() {
@@ -421,7 +426,7 @@ fn cut_commands(core: &Core, reading: &Reading, is_last: bool) -> Result<(), Fai
 }
 
 impl Purpose {
-    /// Whether it is the append-only file that is loaded.
+    /// Whether the append-only file is being loaded.
     pub(crate) fn is_log(&self) -> bool {
         matches!(self, Purpose::Log(_))
     }

@@ -1,39 +1,40 @@
-//! The manifest of the append-only file: which files it consists of, in Valkey's words.
+//! The manifest of the append-only file, which lists its parts in Valkey's format.
 
 use holdfast_config::{quote, split_bytes};
 
 const LINE_BYTES_MAX: usize = 1024;
 
-/// One of the files.
+/// A file listed in the manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// Its name within the directory.
+    /// The file name within the directory.
     pub name: Vec<u8>,
-    /// Its number among those of its kind.
+    /// The sequence number among files of the same type.
     pub seq: u64,
 }
 
 impl Part {
-    /// Whether its name says that it was begun as an RDB file. Such a file is never empty.
+    /// Whether the name marks this as a base in RDB format. Such a file is never empty.
     pub fn is_rdb(&self) -> bool {
         self.name.ends_with(b".base.rdb")
     }
 }
 
-/// What the RDB file beside these files has, if it was saved while nothing was logged.
+/// How the RDB file relates to the append-only file, if it was saved while the append-only file was
+/// off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Saved {
-    /// It was not: these files have the newest data.
+    /// No such save happened, so the append-only file has the newest data.
     #[default]
     No,
-    /// All that these files have, and what was written since.
+    /// The RDB file has everything in the append-only file, plus later writes.
     Since,
-    /// Data that do not come from these files. Only an operator knows which ones are wanted.
+    /// The RDB file has unrelated data. Only an operator can decide which file to use.
     Apart,
 }
 
 impl Saved {
-    /// The comment that says so. A Valkey skips it.
+    /// Returns the manifest comment that records this state. Valkey ignores it.
     fn line(self) -> &'static str {
         match self {
             Saved::No => "",
@@ -45,13 +46,13 @@ impl Saved {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// What the RDB file has.
+    /// How the RDB file relates to these files.
     pub saved: Saved,
-    /// The data as they were at some time.
+    /// The snapshot that the incremental files build on.
     pub base: Option<Part>,
-    /// What was executed since, in order.
+    /// The incremental files, in order.
     pub incr: Vec<Part>,
-    /// Files that are of no use any more.
+    /// Obsolete files that have not been deleted yet.
     pub history: Vec<Part>,
     base_seq: u64,
     incr_seq: u64,
@@ -61,12 +62,12 @@ pub struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadManifest {
     pub reason: &'static str,
-    /// The line at fault and its text, if it is one.
+    /// The number and text of the offending line, if any.
     pub line: Option<(usize, String)>,
 }
 
 impl Manifest {
-    /// Reads a manifest.
+    /// Parses a manifest.
     ///
     /// # Errors
     /// See [`BadManifest`].
@@ -98,7 +99,8 @@ impl Manifest {
             }
             manifest.take_line(known).map_err(fail)?;
         }
-        // An old file may be there still, with what was executed before the base.
+        // Never reuse the number of a history file, which may still exist with commands older than
+        // the base.
         let old = manifest.history.iter();
         let old = old.filter(|part| part.name.ends_with(b".incr.aof"));
         let last = old.map(|part| part.seq).max().unwrap_or(0);
@@ -125,7 +127,7 @@ impl Manifest {
                     seq = text.parse().unwrap_or(0);
                 }
                 b"type" => kind = value.first().copied().unwrap_or(0),
-                // Later versions may say more.
+                // Ignore keys added by later versions.
                 _ => {}
             }
         }
@@ -150,7 +152,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// The manifest as a file has it.
+    /// Serializes the manifest.
     pub fn text(&self) -> Vec<u8> {
         let mut text = Vec::from(self.saved.line());
         let kinds = [
@@ -174,22 +176,22 @@ impl Manifest {
         text
     }
 
-    /// Whether it names no data.
+    /// Whether the manifest lists neither a base nor incremental files.
     pub fn is_empty(&self) -> bool {
         self.base.is_none() && self.incr.is_empty()
     }
 
-    /// The base and what follows it, in order.
+    /// Iterates over the base and the incremental files, in order.
     pub fn parts(&self) -> impl Iterator<Item = &Part> {
         self.base.iter().chain(&self.incr)
     }
 
-    /// Whether a start reads the file of this name.
+    /// Whether `name` is the base or an incremental file, and so is loaded at startup.
     pub fn names(&self, name: &[u8]) -> bool {
         self.parts().any(|part| part.name == name)
     }
 
-    /// Puts another base in place. `file`: `appendfilename`. Returns its name.
+    /// Replaces the base and returns the new one's name. `file` is `appendfilename`.
     pub fn new_base(&mut self, file: &str, is_rdb: bool) -> Vec<u8> {
         if let Some(old) = self.base.take() {
             self.history.insert(0, old);
@@ -205,7 +207,7 @@ impl Manifest {
         name
     }
 
-    /// The base is a file of a version that had one file only.
+    /// Uses an old-style single append-only file as the base.
     pub fn adopt_old(&mut self, file: &str) {
         self.base_seq = 1;
         self.base = Some(Part {
@@ -214,7 +216,7 @@ impl Manifest {
         });
     }
 
-    /// What is executed from now on goes to another file. Returns its name.
+    /// Adds an incremental file and returns its name.
     pub fn new_incr(&mut self, file: &str) -> Vec<u8> {
         self.incr_seq += 1;
         let name = format!("{file}.{}.incr.aof", self.incr_seq).into_bytes();
@@ -225,7 +227,8 @@ impl Manifest {
         name
     }
 
-    /// The base has all that was executed before the last `kept` files were begun.
+    /// Moves all but the last `kept` incremental files to the history, because the base covers
+    /// them.
     pub fn settle(&mut self, kept: usize) {
         let old = self.incr.len().saturating_sub(kept);
         self.history.splice(0..0, self.incr.drain(..old));

@@ -1,18 +1,18 @@
-//! The append-only file of a node under `durability async`, in Valkey's form: a base with the data as
-//! they were at some time, files with the effects since, and a manifest that names them.
+//! The append-only file of a node under `durability async`, in Valkey's format: a base snapshot,
+//! incremental files with the effects since, and a manifest that lists them.
 //!
-//! The executor hands effects to a [`LogOut`] of its host at the end of each turn. With `appendfsync
-//! always` replies wait until what was executed before them is on the disk
-//! (`AppendOnly::hold_unsynced`), and one sync covers all that has gathered (`AppendOnly::commit_log`).
+//! At the end of each turn the executor passes the effects to a [`LogOut`] provided by its host.
+//! With `appendfsync always`, replies wait until everything executed before them is on disk
+//! (`AppendOnly::hold_unsynced`), and one sync covers a whole batch (`AppendOnly::commit_log`).
 //!
-//! A rewrite is a snapshot, taken in steps, with a new file for the effects since. Nothing stops, and no
-//! process is forked.
+//! A rewrite is an incremental snapshot plus a new file for subsequent effects. It neither blocks
+//! the executor nor forks.
 //!
-//! A start reads what the process before it has written. That may be in the page cache alone. The
-//! process was killed before its sync, or a sync has failed, after which the system calls pages
-//! clean that it has not written. Only writing them again, and a sync that succeeds, proves
-//! anything. So each start writes the end of the last file again. Notes in the file say how much
-//! was not synced when they were written ([`UNNOTED_BYTES`]). Valkey passes over them.
+//! Data read at startup may exist only in the page cache: the previous process may have been killed
+//! before its sync, or a sync may have failed, after which the kernel marks unwritten pages as
+//! clean. Only rewriting the data and syncing it successfully proves that it is on disk, so every
+//! start rewrites the tail of the last file. Annotations in the file record how much was unsynced
+//! when they were written ([`UNNOTED_BYTES`]). Valkey skips them.
 
 mod beside_rdb;
 pub(crate) mod files;
@@ -36,33 +36,35 @@ use holdfast_raft_log::planted::planted;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
-/// What a note begins with that says how many bytes before it may not be on the disk.
+/// Prefix of a sync annotation, which gives the number of preceding bytes that may not be on disk.
 const UNSYNCED: &str = "#UNSYNCED:";
-/// A process logs no more than this without such a note in front. A start that finds none writes
-/// so much again.
+/// Maximum number of bytes logged between sync annotations. A start that finds no annotation
+/// rewrites this much of the tail.
 const UNNOTED_BYTES: u64 = 4 << 20;
-/// Unsynced bytes above which clients wait.
+/// Number of unsynced bytes above which clients are throttled.
 const BEHIND_BYTES: u64 = 64 << 20;
-/// How long what is logged with `appendfsync always` waits for more at most, while the disk is idle.
+/// With `appendfsync always`, the maximum time that a sync is delayed to batch more writes while
+/// the disk is idle.
 const GATHER_US: u64 = 2000;
 
-/// Whether effects are logged.
+/// Whether effects are written to the append-only file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LogState {
     #[default]
     Off,
-    /// The first base is being made. What is executed meanwhile is in a file that nobody names yet.
+    /// The first base is being written. Meanwhile effects go to a file that the manifest does not
+    /// list yet.
     Waiting,
     On,
 }
 
-/// A base being made.
+/// A rewrite in progress.
 struct Rewrite {
     saving: Saving,
     file: PathBuf,
     is_rdb: bool,
     started_s: u64,
-    /// The same by the monotonic clock, in milliseconds.
+    /// Monotonic start time.
     started_ms: u64,
 }
 
@@ -72,35 +74,36 @@ pub struct AppendOnly {
     has_rested: bool,
     manifest: Manifest,
     out: Option<Box<dyn LogOut>>,
-    /// Bytes handed to `out`.
+    /// Number of bytes passed to `out`.
     given: u64,
-    /// The same when the last note said how many of them were not synced.
+    /// The value of `given` at the last sync annotation.
     noted_at: u64,
-    /// How long the file is that `out` appends to.
+    /// Length of the file that `out` appends to.
     out_bytes: u64,
-    /// The data in memory come from these files, or were logged there.
+    /// Whether the data in memory includes the content of these files, because it was loaded from
+    /// or logged to them.
     has_led: bool,
     /// The RDB file that is being loaded as the first base.
     first_base: Option<PathBuf>,
-    /// Since when what is logged waits for more to come, in microseconds.
+    /// When the current delay of a sync for batching began.
     gathers_since_us: Option<u64>,
-    /// Offsets of the stream behind what was given, with the counts of bytes then.
+    /// Unsynced checkpoints: values of `given`, each with the stream offset that it covers.
     offsets: VecDeque<(u64, JournalPos)>,
-    /// Up to where the stream is on the disk.
+    /// The stream offset up to which everything is on disk.
     synced: JournalPos,
     rewrite: Option<Rewrite>,
     is_scheduled: bool,
     base_bytes: u64,
     bytes: u64,
-    /// The second of the last note of the time.
+    /// Unix time of the last timestamp annotation.
     noted_s: u64,
     synced_at_ms: u64,
     rewrites: u64,
     failures: u64,
-    /// The next automatic rewrite is no sooner than this; and for how many minutes it waits.
+    /// Backoff for automatic rewrites: the earliest Unix time of the next attempt, and the current
+    /// delay in minutes.
     not_before: (u64, u64),
-    /// The same for a first base after one that has failed, by the monotonic clock in milliseconds.
-    /// 0: none has.
+    /// Earliest monotonic time to retry a failed first base, or 0 if none has failed.
     base_not_before_ms: u64,
     last_rewrite_ok: Option<bool>,
     last_took_s: Option<u64>,
@@ -108,29 +111,29 @@ pub struct AppendOnly {
 }
 
 impl AppendOnly {
-    /// Whether effects are to be encoded for it.
+    /// Whether the append-only file needs effects to be encoded.
     pub(crate) fn wants_effects(&self) -> bool {
         self.out.is_some()
     }
 
-    /// Whether a start would find older data than those that are in memory, although this node was
-    /// to log them all the time.
+    /// Whether a restart would load older data than is in memory, although the append-only file has
+    /// been enabled all along.
     pub(crate) fn lacks_base(&self) -> bool {
         self.state == LogState::Waiting && self.has_rested
     }
 
-    /// Whether the first base could not be written when that was tried last. Nobody knows how long
-    /// the disk does not take it.
+    /// Whether the last attempt to write the first base failed. The disk may stay unwritable
+    /// indefinitely.
     pub(crate) fn base_has_failed(&self) -> bool {
         self.base_not_before_ms > 0
     }
 
-    /// Whether the next turn shows if more comes that the next sync is to cover.
+    /// Whether a sync is being delayed until the next turn to batch more writes.
     pub(crate) fn gathers(&self) -> bool {
         self.gathers_since_us.is_some()
     }
 
-    /// Whether a rewrite is under way, and since when in seconds.
+    /// Returns the Unix start time of the running rewrite, if any.
     pub(crate) fn rewriting_since_s(&self) -> Option<u64> {
         self.rewrite.as_ref().map(|r| r.started_s)
     }
@@ -143,17 +146,18 @@ impl AppendOnly {
         self.rewrite.as_mut().map(|r| &mut r.saving)
     }
 
-    /// Up to where the stream of effects is on the disk. `None`: it is not logged.
+    /// Returns the stream offset up to which effects are on disk, or `None` if the append-only file
+    /// is off.
     pub(crate) fn synced(&self) -> Option<JournalPos> {
         match self.state {
             LogState::Off => None,
-            // Nothing is worth anything without the base.
+            // Nothing is recoverable without the base.
             LogState::Waiting => Some(JournalPos(0)),
             LogState::On => Some(self.newly_synced().1),
         }
     }
 
-    /// How many of `offsets` have been reached, and the last of them.
+    /// Returns how many entries of `offsets` are synced, and the latest synced offset.
     fn newly_synced(&self) -> (usize, JournalPos) {
         let synced = self.out.as_ref().map_or(0, |out| out.synced());
         let reached = self
@@ -171,7 +175,7 @@ impl AppendOnly {
         self.synced = offset;
     }
 
-    /// The turn's own work took so long.
+    /// Reports the CPU time of this turn's background work, for pacing a rewrite.
     pub(crate) fn learn(&mut self, cpu_us: u64) {
         if let Some(rewrite) = self.rewriting_mut() {
             rewrite.learn(cpu_us);
@@ -186,17 +190,17 @@ impl AppendOnly {
         &self.manifest
     }
 
-    /// Whether a rewrite is to begin as soon as it can.
+    /// Whether a rewrite is scheduled.
     pub(crate) fn is_scheduled(&self) -> bool {
         self.is_scheduled
     }
 
-    /// The length of the files behind the last rewrite.
+    /// Returns the total size of the files after the last rewrite.
     pub(crate) fn base_bytes(&self) -> u64 {
         self.base_bytes
     }
 
-    /// Their length now.
+    /// Returns the current total size of the files.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -205,7 +209,7 @@ impl AppendOnly {
         self.rewrites
     }
 
-    /// Rewrites that have failed in a row.
+    /// Returns the number of consecutive failed rewrites.
     pub(crate) fn failures(&self) -> u64 {
         self.failures
     }
@@ -218,17 +222,17 @@ impl AppendOnly {
         self.last_took_s
     }
 
-    /// Why the file cannot be written.
+    /// Returns the current write error, if any.
     pub(crate) fn last_write_failed(&self) -> Option<&str> {
         self.last_write_failed.as_deref()
     }
 
-    /// A rewrite is to begin as soon as it can.
+    /// Schedules a rewrite to start as soon as possible.
     pub(crate) fn schedule(&mut self) {
         self.is_scheduled = true;
     }
 
-    /// The next automatic rewrite need not wait because others have failed.
+    /// Resets the failure count, so that the next automatic rewrite is not delayed.
     pub(crate) fn forget_failures(&mut self) {
         self.failures = 0;
     }
@@ -238,7 +242,8 @@ impl AppendOnly {
         self.state = state;
     }
 
-    /// What `appendfsync` asks for. During a rewrite it may be less, but for `always`: replies wait for that.
+    /// Returns the effective sync policy. `no-appendfsync-on-rewrite` suspends `everysec` during a
+    /// rewrite or save, but not `always`, because replies wait for those syncs.
     fn sync_policy(&self, core: &Core, persist: &Persistence) -> SyncPolicy {
         let rests = core.config.yes("no-appendfsync-on-rewrite")
             && (self.rewrite.is_some() || persist.is_saving());
@@ -248,7 +253,7 @@ impl AppendOnly {
         }
     }
 
-    /// What it is given from now on goes there.
+    /// Directs subsequent effects to `out`.
     pub(crate) fn attach(&mut self, core: &Core, out: Box<dyn LogOut>) {
         self.out = Some(out);
         (self.given, self.noted_at) = (0, 0);
@@ -258,7 +263,8 @@ impl AppendOnly {
         self.noted_s = 0;
     }
 
-    /// What this turn has said to clients leaves once all that was executed before is on the disk.
+    /// With `appendfsync always`, holds this turn's replies until everything executed before them
+    /// is on disk.
     pub(crate) fn hold_unsynced(&self, core: &mut Core) {
         let Some(out) = self.out.as_ref().filter(|_| core.settings.syncs_always) else {
             return;
@@ -269,21 +275,22 @@ impl AppendOnly {
         core.hold_replies(JournalPos(self.given));
     }
 
-    /// With `appendfsync always`: whether writes wait until a start would find them.
+    /// Whether writes must wait for the first base under `appendfsync always`, because a restart
+    /// would lose them.
     #[inline]
     pub(crate) fn awaits_base(&self, core: &Core) -> bool {
         core.settings.syncs_always && self.lacks_base()
     }
 
-    /// With `appendfsync always`: has the disk take what was logged, once it has what it was given
-    /// before. `more_comes`: that is worth a short wait.
+    /// With `appendfsync always`, starts a sync once the previous one has finished. If `more_comes`
+    /// is set, the sync is delayed briefly to batch more writes.
     pub(crate) fn commit_log(&mut self, core: &Core, more_comes: bool) {
         let now_us = core.now.mono_us;
         let since_us = self.gathers_since_us.take().unwrap_or(now_us);
         let out = self.out.as_mut().filter(|_| core.settings.syncs_always);
         let Some(out) = out else { return };
         let syncing = out.syncing();
-        // The end of a sync begins a turn.
+        // A running sync triggers a turn when it completes, so this is called again.
         if out.synced() < syncing || syncing >= self.given {
             return;
         }
@@ -293,7 +300,8 @@ impl AppendOnly {
         }
     }
 
-    /// Up to where replies may leave, by the count of `AppendOnly::hold_unsynced`. `None`: the journal says that.
+    /// Returns the position up to which replies may be released, in the byte count used by
+    /// `AppendOnly::hold_unsynced`. Returns `None` if no file is open.
     pub(crate) fn released_by_log(&self, core: &Core) -> Option<JournalPos> {
         let out = self.out.as_ref()?;
         let released = match core.settings.syncs_always {
@@ -303,14 +311,14 @@ impl AppendOnly {
         Some(JournalPos(released))
     }
 
-    /// How much the disk has while replies wait for it to sync more.
+    /// Returns the number of synced bytes, if replies are waiting for more to be synced.
     pub(crate) fn sync_progress(&self, core: &Core) -> Option<u64> {
         let out = self.out.as_ref().filter(|_| core.settings.syncs_always);
         let synced = out.map(|out| out.synced());
         synced.filter(|synced| *synced < self.given)
     }
 
-    /// Bytes that are in memory until the disk has taken them.
+    /// Returns the bytes buffered in memory for the disk.
     pub(crate) fn bytes_for_log(&self, core: &Core) -> u64 {
         let Some(out) = &self.out else { return 0 };
         match core.settings.syncs_always {
@@ -319,13 +327,13 @@ impl AppendOnly {
         }
     }
 
-    /// Whether so much waits for the disk that clients have to.
+    /// Whether the disk lags so far that clients must wait.
     pub(crate) fn is_log_behind(&self, core: &Core) -> bool {
         core.settings.syncs_always && self.bytes_for_log(core) > BEHIND_BYTES
     }
 
-    /// Whether a replica is to take no more of its primary's stream for now. What a full disk does
-    /// not take stays in memory, also where nobody waits for a sync. A primary refuses writes then.
+    /// Whether a replica must stop reading its primary's stream. On a full disk, unwritten data
+    /// piles up in memory under any sync policy. A primary refuses writes in that case.
     pub(crate) fn holds_stream(&self, core: &Core) -> bool {
         self.bytes_for_log(core) > BEHIND_BYTES
     }
@@ -337,21 +345,22 @@ impl AppendOnly {
         }
     }
 
-    /// Whether effects are to be logged, and are not.
+    /// Records and returns whether the append-only file is enabled in the configuration but
+    /// currently off.
     pub(crate) fn note_rest(&mut self, core: &Core) -> bool {
         let has_rested = core.config.has_append_only_file() && self.state == LogState::Off;
         self.has_rested |= has_rested;
         has_rested
     }
 
-    /// Closes the last file, and gives up a rewrite.
+    /// Closes the last file and cancels any rewrite.
     pub(crate) fn stop(&mut self, core: &mut Core, persist: &mut Persistence) {
         self.cancel_rewrite(core);
         if let Some(mut out) = self.take_out(core, persist) {
             out.close();
         }
         if self.state == LogState::Waiting {
-            // Nobody names it; it may not be there.
+            // The manifest does not list this file, and it may not exist.
             let _ = core.host.remove_file(&temporary_incr(core));
         }
         self.state = LogState::Off;
@@ -360,15 +369,15 @@ impl AppendOnly {
         self.offsets.clear();
     }
 
-    /// Nothing more goes there. That it could not be written keeps no client from writing any more.
+    /// Detaches the writer, and clears its write error so that client writes are accepted again.
     fn take_out(&mut self, core: &Core, persist: &mut Persistence) -> Option<Box<dyn LogOut>> {
         self.last_write_failed = None;
         persist.update_restrictions(core, self);
         self.out.take()
     }
 
-    /// Has the log synced once a second, and notes whether it can be written. Also while a script
-    /// runs: others have written just before that.
+    /// Triggers the once-per-second sync and checks for write errors. Also called while a script
+    /// runs, because writes made just before it still need syncing.
     pub(crate) fn look_at_log(&mut self, core: &Core, persist: &mut Persistence) {
         self.note_synced();
         let now_ms = core.now.mono_ms();
@@ -388,17 +397,17 @@ impl AppendOnly {
         }
     }
 
-    /// `DEBUG AOF-FLUSH-SLEEP`
+    /// Implements `DEBUG AOF-FLUSH-SLEEP`.
     pub(crate) fn delay_log(&mut self, time: std::time::Duration) {
         if let Some(out) = &mut self.out {
             out.delay(time);
         }
     }
 
-    /// How far others may count on this node's having the primary's stream.
+    /// Returns the offset in the primary's stream that this node may report as stored.
     ///
-    /// With `appendfsync always` that has to be on the disk, as in Valkey. The primary has
-    /// acknowledged it, and may make way for this node the next moment.
+    /// With `appendfsync always` the data must be on disk, as in Valkey. The primary has
+    /// acknowledged those writes and may fail over to this node at any moment.
     pub(crate) fn kept_offset(&self, core: &Core, following: &Following) -> u64 {
         let offset = following.stream_offset(core);
         let has_promised = self.state == LogState::On || self.lacks_base();
@@ -412,7 +421,7 @@ impl Sink for AppendOnly {
     /// A durable shard is restored from its log, never from this file.
     fn on_break(&mut self, _: &mut Around<'_>) {}
 
-    /// There may be no bytes for the file: not all that followers are sent is logged.
+    /// `piece.file` may be empty, because not everything sent to replicas is logged.
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
         let (log, bytes, end) = (self, piece.file, piece.end);
         let Some(out) = &mut log.out else { return };
@@ -424,7 +433,7 @@ impl Sink for AppendOnly {
         }
         let unnoted = log.given - log.noted_at + (notes.len() + bytes.len()) as u64;
         if unnoted > UNNOTED_BYTES && !bytes.is_empty() {
-            // It counts from its own place, so it comes first.
+            // The count is relative to the annotation's own position, so it must come first.
             let unsynced = log.given.saturating_sub(out.synced());
             notes.insert_str(0, &format!("{UNSYNCED}{unsynced}\r\n"));
             log.noted_at = log.given;
@@ -439,7 +448,7 @@ impl Sink for AppendOnly {
         }
         let given = log.given;
         if let Some(last) = log.offsets.back_mut().filter(|last| last.0 == given) {
-            // There is nothing to be synced for it.
+            // No new bytes need syncing, so just advance the last checkpoint.
             last.1 = end;
             return;
         }
@@ -447,15 +456,15 @@ impl Sink for AppendOnly {
         let unsynced = log.offsets.iter().rev();
         let unsynced = unsynced.take_while(|(given, _)| *given > syncing);
         if unsynced.take(2).count() == 2 {
-            // What comes between two syncs need not be told apart. But the place before stays: the
-            // next sync reaches it, however much comes meanwhile.
+            // Merge checkpoints between two syncs. Keep the first one, so that the next sync
+            // reaches a checkpoint however much is appended in the meantime.
             log.offsets.pop_back();
         }
         log.offsets.push_back((log.given, end));
     }
 }
 
-/// The number in a note of what is not synced. `None`: it is another one.
+/// Parses the byte count of a sync annotation. Returns `None` for any other annotation.
 pub(crate) fn unsynced_bytes(note: &[u8]) -> Option<u64> {
     let number = note.strip_prefix(UNSYNCED.as_bytes())?;
     std::str::from_utf8(number).ok()?.parse().ok()

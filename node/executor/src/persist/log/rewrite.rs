@@ -1,4 +1,4 @@
-//! Rewrites: a new base, and a new file for the effects behind it.
+//! Rewrites the append-only file: writes a new base and starts a new incremental file.
 
 use super::files::{log_dir, log_path, temporary_incr};
 use super::{AppendOnly, LogState, Manifest, Rewrite};
@@ -9,27 +9,27 @@ use crate::persist::save::{Saving, end_snapshot, keys_allowed_in};
 use std::io;
 use std::path::PathBuf;
 
-/// After so many rewrites that have failed in a row the next ones wait.
+/// Number of consecutive failed rewrites after which further attempts back off.
 const FAILURES_AT_ONCE: u64 = 3;
 
-/// For so long at most, in minutes.
+/// Maximum backoff between rewrite attempts.
 const DELAY_MINUTES_MAX: u64 = 60;
 
-/// A first base that has failed is begun again after so much time at least.
+/// Minimum delay before a failed first base is retried.
 const BASE_RETRY_MS: u64 = 1000;
 
 /// Where effects go during a rewrite.
 pub(crate) enum Incr {
-    /// They are not logged.
+    /// Effects are not logged.
     None,
-    /// To the next file.
+    /// The existing writer has switched to the next incremental file.
     Switched,
-    /// To a file that no manifest names yet.
+    /// A new writer for a file that the manifest does not list yet.
     First(Box<dyn LogOut>),
 }
 
 impl AppendOnly {
-    /// A rewrite cannot begin. Returns whether effects are no longer logged then.
+    /// Handles a rewrite that failed to start. Returns whether this stopped the logging of effects.
     pub(crate) fn fail_to_begin(
         &mut self,
         core: &mut Core,
@@ -38,21 +38,22 @@ impl AppendOnly {
     ) -> bool {
         tracing::warn!("Can't rewrite append only file in background: {e}");
         self.last_rewrite_ok = Some(false);
-        // Each further try would wait for the disk, and may leave another file behind.
+        // Count it towards the backoff, because each attempt waits for the disk and may leave
+        // another file behind.
         self.failures += 1;
         let now_ms = core.now.mono_ms();
         self.drop_unnamed_log(core, persist, now_ms)
     }
 
-    /// Whether a rewrite can begin without a long wait for the disk. If not, what was logged so
-    /// far is synced meanwhile.
+    /// Whether a rewrite can start without a long wait for the disk. If not, starts syncing what
+    /// has been logged so far.
     pub(crate) fn settles_soon(&mut self) -> bool {
         let is_on = self.state == LogState::On;
         let out = self.out.as_mut().filter(|_| is_on);
         out.is_none_or(|out| out.settles_soon())
     }
 
-    /// Begins the file for the effects behind the next base.
+    /// Starts the incremental file that follows the next base.
     pub(crate) fn begin_incr(&mut self, core: &Core, persist: &Persistence) -> io::Result<Incr> {
         let dir = log_dir(core);
         core.host.make_dir(&dir)?;
@@ -63,11 +64,11 @@ impl AppendOnly {
                 let mut manifest = self.manifest.clone();
                 let name = manifest.new_incr(core.config.get("appendfilename"));
                 let path = log_path(core, &name);
-                // A file that is not the last one has to be whole.
+                // Every file except the last must be complete on disk.
                 if let Some(out) = &mut self.out {
                     out.settle()?;
                 }
-                // The manifest names no file that is not there.
+                // Create the file before the manifest lists it.
                 core.host.replace_file(&path, b"")?;
                 self.write_manifest(core, manifest)?;
                 Some(path)
@@ -93,7 +94,7 @@ impl AppendOnly {
         Ok(begun)
     }
 
-    /// The snapshot for the next base has begun.
+    /// Records that the snapshot for the next base has started.
     pub(crate) fn begin_rewrite(
         &mut self,
         core: &Core,
@@ -118,8 +119,8 @@ impl AppendOnly {
         );
     }
 
-    /// Goes on with a rewrite.
-    /// Returns whether effects are no longer logged, since the first base has failed.
+    /// Advances the running rewrite. Returns whether the logging of effects stopped because the
+    /// first base failed.
     pub(crate) fn rewrite_turn(&mut self, core: &mut Core, persist: &mut Persistence) -> bool {
         let (now_us, durable) = (core.now.mono_us, core.shard.journal.durable());
         let allowed = self.rewrite_keys_allowed(core);
@@ -159,9 +160,9 @@ impl AppendOnly {
         has_closed
     }
 
-    /// The first base has failed: what was logged beside it is worth nothing. It begins again, but
-    /// not at once: the disk may be full. As much time passes as this one took.
-    /// Returns whether effects were logged until now.
+    /// If the first base has failed, discards the effects logged for it and schedules a retry. The
+    /// disk may be full, so the retry waits at least as long as the attempt took. Returns whether
+    /// effects were being logged.
     fn drop_unnamed_log(
         &mut self,
         core: &mut Core,
@@ -177,26 +178,26 @@ impl AppendOnly {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             tracing::info!("Removing the temp incr aof file {name} in the background");
 
-            // Nobody names it.
+            // The manifest does not list this file.
             let _ = core.host.remove_file(&path);
         }
         self.is_scheduled = true;
         let now_ms = core.now.mono_ms();
         let pause_ms = BASE_RETRY_MS.max(now_ms.saturating_sub(begun_ms));
         self.base_not_before_ms = now_ms + pause_ms;
-        // Who waits for it hears that it may take long.
+        // Retry the parked writes, so that they get an error instead of waiting indefinitely.
         core.retry_parked_later();
         was_open
     }
 
-    /// Has the manifest name a base that was written at the end of the process.
+    /// Adds a base that was written during shutdown to the manifest.
     pub(crate) fn put_last_base(
         &mut self,
         core: &Core,
         mut manifest: Manifest,
         name: &[u8],
     ) -> Result<(), String> {
-        // Nothing is executed any more.
+        // No more commands are executed, so no incremental file is needed.
         manifest.settle(0);
         let written = self.write_manifest(core, manifest);
         written.map_err(|e| {
@@ -222,14 +223,15 @@ impl AppendOnly {
             core.retry_parked_later();
         }
         self.measure_log(core);
-        // What has come meanwhile counts, too. Otherwise the next rewrite would begin at once where
-        // much is written.
+        // Include the writes made during the rewrite. Otherwise a heavy write load would trigger
+        // the next rewrite immediately.
         self.base_bytes = self.bytes;
         self.drop_old_logs(core);
         Ok(())
     }
 
-    /// Is switched on, and needs a first base. Returns whether that is to be begun now.
+    /// Turns the append-only file on, which requires a first base. Returns whether the rewrite
+    /// should start now.
     pub(crate) fn await_base(&mut self, core: &mut Core, persist: &Persistence) -> bool {
         if self.state != LogState::Off || !persist.enabled || persist.is_loading() {
             return false;
@@ -261,7 +263,7 @@ impl AppendOnly {
         }
     }
 
-    /// Whether a rewrite is to begin now.
+    /// Whether a rewrite should start now.
     pub(crate) fn is_rewrite_due(&mut self, core: &Core, persist: &Persistence) -> bool {
         if self.rewrite.is_some() || persist.is_saving() || persist.is_loading() {
             return false;
@@ -273,7 +275,7 @@ impl AppendOnly {
         self.is_scheduled && !is_put_off || self.has_log_grown(core)
     }
 
-    /// Whether the files have grown so much that a rewrite is worth it.
+    /// Whether the files have grown enough for an automatic rewrite.
     fn has_log_grown(&mut self, core: &Core) -> bool {
         let percent = core.config.size("auto-aof-rewrite-percentage") as u64;
         if self.state != LogState::On
@@ -290,7 +292,8 @@ impl AppendOnly {
         true
     }
 
-    /// Each failure leaves a file behind: after some in a row, the next try waits longer and longer.
+    /// Whether rewrites are backing off. Each failure leaves a file behind, so the delay grows
+    /// exponentially after repeated failures.
     fn is_rewrite_limited(&mut self, core: &Core) -> bool {
         let now_s = core.now.unix_us / 1_000_000;
         let (at_s, minutes) = self.not_before;
@@ -310,7 +313,7 @@ impl AppendOnly {
         true
     }
 
-    /// The same for a rewrite of the append-only file.
+    /// Returns how many keys the rewrite may have written by now under `rdb-key-save-delay`.
     fn rewrite_keys_allowed(&self, core: &Core) -> u64 {
         keys_allowed_in(core, self.rewriting())
     }
@@ -325,7 +328,7 @@ pub(crate) fn base_request(
     let temporary = persist.temporary_name();
     SaveRequest {
         path,
-        // A file cannot be renamed to another disk.
+        // Use the append-only file's location, because a rename cannot cross file systems.
         temporary: core.config.log_path(&temporary),
         checksum: core.config.yes("rdbchecksum"),
         incremental_sync: core.config.yes("aof-rewrite-incremental-fsync"),
@@ -335,11 +338,11 @@ pub(crate) fn base_request(
     }
 }
 
-/// What a rewrite has written goes, unless it has become the base. It may be whole although the
-/// rewrite is given up.
+/// Ends a rewrite and removes its file, unless that has become the base. Even a cancelled rewrite
+/// may have completed its file.
 fn end_rewrite(core: &mut Core, rewrite: Rewrite) {
-    // From now on nobody gives the file this name.
+    // End the save first, so that the writer cannot create the file after its removal.
     end_snapshot(core, Some(rewrite.saving));
-    // It may not be there.
+    // The file may not exist.
     let _ = core.host.remove_file(&rewrite.file);
 }
