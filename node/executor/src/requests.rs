@@ -1,6 +1,8 @@
-//! What other threads have the executor do. Each row is a type, and a variant of [`Request`]:
-//! `executor.run(ResumeSlots(PauseId::End)).await` waits until it is done, and returns what the row names.
-//! [`ExecutorHandle`](crate::seam::ExecutorHandle) also takes functions that read the executor's state.
+//! Requests that other threads send to the executor. Each row of the `requests!` table defines a
+//! type and a variant of [`Request`]. For example, `executor.run(ResumeSlots(PauseId::End)).await`
+//! waits for the request to complete and returns the row's result type.
+//!
+//! For read-only access, [`ExecutorHandle`](crate::seam::ExecutorHandle) also accepts closures.
 
 use crate::core::control::{DeferredToken, LinkBytes};
 use crate::core::files::{Loaded, RdbIn};
@@ -38,17 +40,17 @@ use std::fmt;
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// Entries of a shard's log on their way to the executor.
+/// Yields the committed entries of a shard's log when the executor is ready to apply them.
 pub type Entries = Box<dyn FnOnce() -> VecDeque<Committed> + Send>;
 
-/// What has come of them. Those that have to wait for a script come back.
+/// The result of applying entries. `Err` returns the entries that must wait for a running script.
 pub type Applying = Result<AppliedBatch, VecDeque<Committed>>;
 
-/// A row of this file.
+/// A request type defined by the `requests!` table.
 pub trait Ask: Send + 'static {
     type Answer: Send + 'static;
 
-    /// The request, and where the answer goes, if it is wanted.
+    /// Builds the request. `answer` receives the result, if the caller wants it.
     fn request(self, answer: Option<oneshot::Sender<Self::Answer>>) -> Request;
 }
 
@@ -77,7 +79,7 @@ macro_rules! requests {
             }
         )*
 
-        /// Something that the executor is to do.
+        /// A request for the executor, with an optional channel for its result.
         pub enum Request {
             $($name($name, Option<oneshot::Sender<$answer>>),)*
         }
@@ -88,7 +90,7 @@ macro_rules! requests {
                     $(Request::$name(it, to) => {
                         let answer = it.carry_out(ex);
                         if let Some(to) = to {
-                            // Whoever asked may have gone.
+                            // The requester may have dropped its receiver.
                             let _ = to.send(answer);
                         }
                     })*
@@ -107,7 +109,7 @@ macro_rules! requests {
 }
 
 requests! { ex:
-    // The link to a primary, and what comes by it.
+    // The replication link to a primary, and the data received over it.
 
     PlanLink(link: u64) -> Option<LinkPlan> { ex.plan_link(link) }
     EndLink(link: u64) -> () { ex.following.on_link_down(&mut ex.core, link) }
@@ -115,7 +117,8 @@ requests! { ex:
     NoteKind(link: u64, is_redis: bool) -> () { ex.following.note_kind(link, is_redis) }
     NoteRefusal(link: u64) -> () { ex.on_refused(link) }
     ContinueStream(link: u64, id: Option<String>) -> bool { ex.continue_stream(link, id) }
-    /// Also returns how many commands were executed, and the piece, whose memory can be used again.
+    /// Applies a chunk of the replication stream. Also returns the number of commands executed, and
+    /// the buffer for reuse.
     ApplyStream(link: u64, piece: Vec<u8>) -> (Option<StreamAt>, u64, Vec<u8>) {
         let before = ex.core.stats.commands;
         let at = ex.apply_stream(link, &piece);
@@ -134,7 +137,7 @@ requests! { ex:
     }
     AbandonSync(link: u64) -> () { ex.abandon_sync(link) }
 
-    // What the cluster decides under `durability async`.
+    // Cluster decisions under `durability async`.
 
     FollowInCluster(host: String, port: u16, is_foreign: bool) -> () {
         ex.follow_in_cluster(host, port, is_foreign)
@@ -142,18 +145,19 @@ requests! { ex:
     LeadInCluster(drop_data: bool) -> () { ex.lead_in_cluster(drop_data) }
     ShowStreamIn(facts: Arc<StreamFacts>) -> () { ex.show_stream_in(facts) }
     LoseSlots(slots: SlotSet) -> () { ex.lose_slots(slots) }
-    /// The number of the pause, and when it ends, are sent to `paused`.
+    /// Pauses writes for a failover, and sends the pause's id and the final replication offset to
+    /// `paused`.
     PauseForTakeover(pause: u64, for_ms: u64, paused: mpsc::UnboundedSender<(u64, u64)>) -> () {
         let end = ex.pause_for_takeover(for_ms);
-        // The control thread ends only with the process.
+        // The control thread exits only with the process.
         let _ = paused.send((pause, end));
     }
-    /// Here it stands how much waits to be sent to other nodes.
+    /// Sets the shared counter of bytes queued for other nodes.
     CountLinkBytes(bytes: LinkBytes) -> () { ex.listeners.channels.count_with(bytes); }
     EndTakeoverPause() -> () { ex.end_takeover_pause() }
     SendSetslot(argv: Vec<Bytes>) -> Option<(u64, usize)> { ex.send_setslot(&argv) }
-    /// Whether a client's `SETSLOT` is wanted still. Once `count` followers have it, also how many keys
-    /// the slot has, to which no writes come any more.
+    /// Returns whether a client's `SETSLOT` is still pending. Once `count` replicas have
+    /// acknowledged it, also pauses writes to the slot and returns its key count.
     LookForSetslot(upto: u64, count: usize, client: DeferredToken, slot: Option<u16>) -> (bool, Option<u64>) {
         let have = ex.followers.have_setslot(&ex.core, upto, client);
         let all_have = have.is_some_and(|have| have >= count);
@@ -161,7 +165,7 @@ requests! { ex:
         (have.is_some(), all_have.then(keys))
     }
 
-    // Slots that move. Terms are the numbers of `ExecEvent::Leadership`.
+    // Slot migration. `term` is the number reported by `ExecEvent::Leadership`.
 
     HearMigrations(events: Events) -> Vec<ImportNotice> {
         ex.migrate.connect(events);
@@ -191,7 +195,8 @@ requests! { ex:
     }
     StepExport(job: JobId) -> Option<ExportStep> { ex.export_step(job) }
     EndExport(job: JobId) -> () { ex.end_export(job) }
-    /// The source's client is answered with `established`. What it sends behind that is data.
+    /// Starts an import and replies to the source with `established`. Everything that the source
+    /// sends afterwards is import data.
     BeginImport(token: DeferredToken, job: JobId, slots: SlotRanges, established: Vec<u8>) -> bool {
         let begun = ex.begin_import(token.conn, job, &slots);
         ex.on_message(ToExecutor::Reply { token, bytes: established });
@@ -199,7 +204,7 @@ requests! { ex:
     }
     SendOnImport(job: JobId, message: LinkMessage) -> () { ex.migrate.send_on_import(&mut ex.core, &mut ex.followers, job, message) }
     CloseImport(job: JobId) -> () { ex.close_import(job) }
-    /// [`BeginImport`] without a log.
+    /// Like [`BeginImport`], for a plain shard (one without a replicated log).
     BeginPlainImport(
         token: DeferredToken,
         job: JobId,
@@ -219,7 +224,7 @@ requests! { ex:
     AdoptPlainImport(job: JobId) -> () { ex.adopt_plain_import(job) }
     DropPlainImport(job: JobId, why: String) -> Dropping { ex.drop_plain_import(job, &why) }
 
-    // `MIGRATE`. `sockets`: connections that are kept.
+    // `MIGRATE`. `sockets` is the number of cached connections.
 
     CollectKeys(token: DeferredToken, db: u16, keys: Vec<Vec<u8>>) -> Result<Vec<Dumped>, Hindrance> {
         ex.collect_keys(token, db, &keys)
@@ -236,7 +241,7 @@ requests! { ex:
     }
     NoteSockets(sockets: usize) -> () { ex.migrate.set_sockets(sockets); }
 
-    // Held slots.
+    // Slots with held keys (keys that remain here although another node owns their slot).
 
     DropForeign(slots: SlotRanges, from: u16) -> DropStep { ex.drop_foreign(&slots, from) }
     BeginHeldExport(slots: SlotRanges, version: RdbVersion) -> Option<SnapshotId> {
@@ -248,7 +253,7 @@ requests! { ex:
     StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { export_held_step(&mut ex.core, id) }
     AbortHeldExport(id: SnapshotId) -> () { ex.core.engine.snapshot_abort(id); }
 
-    // The shard of a durable node.
+    // Shard membership of a durable node.
 
     EnterShard(journal: Box<QuorumJournal>) -> () {
         let engine = ex.core.new_engine();
@@ -271,10 +276,11 @@ requests! { ex:
         }
     }
 
-    // The state of one shard's log. `None`: this node has gone to another shard meanwhile.
+    // The state built from a shard's log. These return `None` if this node has since moved to
+    // another shard.
 
-    /// `entries` are taken when the executor comes to them. `surprise` hears if more has come of them
-    /// than that they were applied.
+    /// Applies committed entries. `entries` is called when the executor handles the request.
+    /// `surprise` is notified if the result needs follow-up by the caller.
     ApplyEntries(group: GroupCell, entries: Entries, surprise: Option<Arc<Notify>>) -> Option<Applying> {
         let applied = ex.of_group(&group).map(|ex| ex.apply_beside_script(entries()));
         let is_plain = matches!(&applied, Some(Ok(done)) if done.is_plain());
@@ -304,7 +310,7 @@ requests! { ex:
         ex.of_group(&group)?.hash_with(&secret);
         Some(())
     }
-    /// An empty engine for what is about to be loaded.
+    /// Creates an empty engine to load a state into.
     NewEngine(group: GroupCell) -> Option<Engine> { Some(ex.of_group(&group)?.core.new_engine()) }
     DropState(group: GroupCell, empty: Box<Engine>) -> Option<Engine> {
         Some(ex.of_group(&group)?.drop_state(*empty))
@@ -324,12 +330,12 @@ ex.snapshot.abort_shard_snapshot(&mut ex.core);
         Some(())
     }
 
-    // Clients.
+    // Client forwarding and health reporting.
 
     SetLinks(links: Links) -> () { ex.set_links(links) }
     SetShardView(view: ShardView) -> () { ex.passing.set_shard_view(view) }
     SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
-    /// The log that this witness keeps for a shard has failed, or no longer counts as failed.
+    /// Records whether the log that this witness keeps for a shard has failed.
     NoteFailedLog(shard: ShardId, has_failed: bool) -> () {
         let failed = &mut ex.core.shard.health.failed_logs;
         match has_failed {
@@ -341,13 +347,13 @@ ex.snapshot.abort_shard_snapshot(&mut ex.core);
         ex.core.shard.health.forming = what;
         ex.explain_outage();
     }
-    /// `PING` is answered by `-LOADING` from now on.
+    /// Makes `PING` reply with `-LOADING` until [`EndCatchingUp`].
     BeginCatchingUp() -> () { ex.core.shard.catches_up = true; }
     EndCatchingUp() -> () {
         ex.core.shard.catches_up = false;
         ex.core.host.on_ready(&ex.core.config);
     }
-    /// Answers a client with what `answer` makes of the state of that moment.
+    /// Replies to a client with the bytes that `answer` computes from the executor's current state.
     AnswerWith(token: DeferredToken, answer: Box<dyn FnOnce(&Executor) -> Vec<u8> + Send>) -> () {
         let bytes = answer(ex);
         ex.on_message(ToExecutor::Reply { token, bytes });

@@ -1,10 +1,11 @@
-//! Which node answers for which slot (`MOVED`): the table that the control thread publishes and the executor reads.
+//! The routing table, which maps slots to nodes and decides redirections (`MOVED`, `ASK`).
 //!
-//! A [`Routing`] never changes. The control thread makes a new one whenever the bus's view changes and hands it
-//! over as an `Arc`; the executor keeps the newest and asks it about every command that names a key.
+//! A [`Routing`] is immutable. The control thread builds a new one whenever the cluster bus's view
+//! changes, and publishes it as an `Arc`. The executor consults the latest one for every command
+//! that has a key.
 //!
-//! In a quorum shard the shard's own log, not this table, says which slots are served here: the executor passes that
-//! in as [`Query::standing`], and the table is then only asked where else to send the client.
+//! In a durable shard, the shard's log decides which slots are served here. The executor passes
+//! that in as [`Query::standing`], and the table only supplies redirection targets.
 
 use holdfast_cluster_bus::{NO_OWNER, Reach, SlotClaims};
 use holdfast_ids::{NodeId, SLOTS, ShardRole, SlotSet};
@@ -13,32 +14,32 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// A slot of this node's shard that nobody serves just now, or not here.
+/// Error for a slot of this node's shard while this node is not its leader and knows no other.
 pub const NOT_LEADING: &str = "CLUSTERDOWN This node does not lead its shard (yet)";
-/// The reply to a write that would wait for the quorum in vain. It was not executed.
+/// Reply to a write that was not executed because the quorum is unreachable.
 pub const NO_QUORUM: &str =
     "-CLUSTERDOWN The quorum of this shard does not answer; the write was not executed\r\n";
-/// The reply to a read that nobody can confirm.
+/// Reply to a read that cannot be confirmed because the quorum is unreachable.
 pub const NO_QUORUM_READ: &str = "-CLUSTERDOWN The quorum of this shard does not answer\r\n";
 
-/// Where clients reach a node.
+/// A node's client-facing address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Endpoint {
     pub node: NodeId,
-    /// Its address for other nodes, whatever clients are told.
+    /// The IP address that other nodes use, regardless of the host announced to clients.
     pub ip: String,
-    /// Host as it stands in redirections of clients by IPv4: an address, a host name, `?`, or empty
-    /// for "the one you are connected to", by `cluster-preferred-endpoint-type`.
+    /// The host in redirections for IPv4 clients. Depending on `cluster-preferred-endpoint-type`,
+    /// it is an IP address, a hostname, `?`, or empty to mean the host of the current connection.
     pub host: String,
-    /// The same for clients by IPv6.
+    /// The host in redirections for IPv6 clients.
     pub host_v6: String,
     pub port: u16,
-    /// Clients' TLS port; 0 if it has none.
+    /// The TLS port for clients, or 0 if there is none.
     pub tls_port: u16,
 }
 
 impl Endpoint {
-    /// Host and port for a client.
+    /// Returns the host and port for a client, depending on its IP version and use of TLS.
     pub(crate) fn place_for(&self, reach: Reach) -> (&str, u16) {
         let host = match reach.ipv6 {
             true => &self.host_v6,
@@ -51,7 +52,7 @@ impl Endpoint {
         (host, port)
     }
 
-    /// Address and port for whoever watches the servers, as `INFO` and `ROLE` name them.
+    /// Returns the IP address and port as reported by `INFO` and `ROLE`.
     pub fn place(&self) -> (String, u16) {
         let port = match self.port {
             0 => self.tls_port,
@@ -60,19 +61,20 @@ impl Endpoint {
         (self.ip.clone(), port)
     }
 
-    /// The same in one word.
+    /// Returns [`Endpoint::place`] formatted as `host:port`.
     pub(crate) fn address(&self) -> String {
         let (host, port) = self.place();
         format!("{host}:{port}")
     }
 
-    /// Whether nobody knows where the node is: another server has its address.
+    /// Returns whether the node's address is unknown, because another server has taken it over.
     pub(crate) fn is_nowhere(&self) -> bool {
         (self.port, self.tls_port) == (0, 0)
     }
 }
 
-/// Whether a host is the machine of whoever asks for it, and so another one for each node.
+/// Returns whether `host` is a loopback or unspecified address, which means a different machine on
+/// each node.
 pub fn is_local(host: &str) -> bool {
     let ip = host.parse::<IpAddr>().map(|ip| ip.to_canonical());
     host.eq_ignore_ascii_case("localhost")
@@ -82,42 +84,42 @@ pub fn is_local(host: &str) -> bool {
 /// An immutable view of the cluster for routing.
 #[derive(Clone, Debug)]
 pub struct Routing {
-    /// Grows with every change; 0 is the table before the bus has spoken.
+    /// Incremented on every change. 0 is the initial table, before any update from the cluster bus.
     pub version: u64,
     pub me: NodeId,
-    /// What this node is.
+    /// This node's role.
     pub role: ShardRole,
-    /// This node's primary, if it is a replica and knows it. A witness is its own, as in
+    /// This node's primary, if it is a replica and knows it. A witness is its own primary, as in
     /// `CLUSTER NODES`.
     pub primary: Option<NodeId>,
     /// The nodes of this node's shard, itself included.
     pub shard: BTreeSet<NodeId>,
-    /// How many nodes this one knows, itself and the witnesses included.
+    /// Number of known nodes, including this one and witnesses.
     pub nodes: usize,
-    /// Other nodes that are witnesses: clients are never sent there.
+    /// Other nodes that are witnesses. Clients are never redirected to them.
     pub witnesses: Vec<Endpoint>,
-    /// The primary of each replica, as far as it is known.
+    /// The primary of each replica, where known.
     pub primaries: BTreeMap<NodeId, NodeId>,
     /// Other nodes that have failed.
     pub failed: BTreeSet<NodeId>,
-    /// Clients are served, slots permitting.
+    /// Whether the cluster state allows serving clients.
     pub state_ok: bool,
-    /// All slots are served, as far as this node knows. For those who watch.
+    /// Whether all slots are served, as far as this node knows. Used for monitoring only.
     pub is_well: bool,
-    /// This node reaches only a minority of the cluster's primaries.
+    /// Whether this node can reach only a minority of the cluster's primaries.
     pub is_in_minority: bool,
     /// `cluster-allow-reads-when-down`.
     pub reads_when_down: bool,
     /// `cluster-allow-pubsubshard-when-down`.
     pub pubsubshard_when_down: bool,
-    /// Slots on their way out by `CLUSTER SETSLOT … MIGRATING`, and where to.
+    /// Slots marked by `CLUSTER SETSLOT … MIGRATING`, with their targets.
     pub migrating: BTreeMap<u16, Endpoint>,
-    /// Slots on their way in by `CLUSTER SETSLOT … IMPORTING`, and where from.
+    /// Slots marked by `CLUSTER SETSLOT … IMPORTING`, with their sources.
     pub importing: BTreeMap<u16, NodeId>,
-    /// What shards own by their logs, under which epochs: a slot of our log's that another one has a newer claim to is
-    /// not served here.
+    /// The slots that shards claim according to their logs, with epochs. A slot in this shard's log
+    /// is not served if another shard has a newer claim to it.
     pub claims: SlotClaims,
-    /// Others have had the time to tell of such claims; until then nobody is served.
+    /// Whether other nodes have had time to report their claims. No clients are served until then.
     pub introduced: bool,
     /// Every node that may be named in a redirection.
     endpoints: Vec<Endpoint>,
@@ -125,68 +127,70 @@ pub struct Routing {
     owners: Arc<[u16]>,
 }
 
-/// What a node of a quorum shard is to a slot, by the shard's log and its own leadership. The table hears of both later.
+/// A slot's state according to a durable shard's log and this node's leadership. The routing table
+/// lags behind both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standing {
-    /// The log says that the slot is its shard's.
+    /// Whether the log assigns the slot to this shard.
     pub owned: bool,
-    /// This node leads the shard.
+    /// Whether this node is the shard's leader.
     pub leads: bool,
-    /// The log says that the slot is open (`SETSLOT`).
+    /// Set if the log marks the slot as open, that is, migrating or importing (`SETSLOT`).
     pub open: Option<Open>,
 }
 
-/// Which way the keys of an open slot go.
+/// The migration direction of an open slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Open {
-    /// Away from this shard, to that of this node.
+    /// The slot is migrating to the given node's shard.
     Out(NodeId),
     In,
 }
 
-/// What the executor asks about a command.
+/// The properties of a command that determine its route.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Query {
-    /// The slot of the command's keys (of all keys of the transaction, for `EXEC`); `None` if it names none.
+    /// The slot of the command's keys, or of all the transaction's keys for `EXEC`. `None` if there
+    /// are no keys.
     pub slot: Option<u16>,
-    /// The keys are in more than one slot.
+    /// Whether the keys span more than one slot.
     pub crossslot: bool,
-    /// The command (or one queued in the transaction) writes.
+    /// Whether the command, or one queued in the transaction, is a write.
     pub write: bool,
-    /// The client said `READONLY`.
+    /// Whether the client has sent `READONLY`.
     pub readonly: bool,
-    /// The client said `ASKING` just before, or the command does so by itself (`RESTORE-ASKING`).
+    /// Whether the previous command was `ASKING`, or the command implies it (`RESTORE-ASKING`).
     pub asking: bool,
-    /// The node that the slot comes from has just said that it has none of the keys.
+    /// Whether the migration source has just confirmed that it has none of the keys.
     pub asked_there: bool,
-    /// A shard-channel command, or one is queued in the transaction.
+    /// Whether the command, or one queued in the transaction, uses a shard channel.
     pub shard_pubsub: bool,
-    /// The command is `MIGRATE`.
+    /// Whether the command is `MIGRATE`.
     pub migrate: bool,
-    /// What the shard's own log says; `None` under `durability async`.
+    /// The slot's state according to the shard's log. `None` under `durability async`.
     pub standing: Option<Standing>,
 }
 
-/// Which of a command's keys are in this keyspace.
+/// Counts of a command's keys that are present in the local keyspace.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeyPresence {
-    /// Keys that exist. Where a log decides, expired ones count until they are deleted.
+    /// Number of keys that exist. In a durable shard, expired keys count until they are deleted.
     pub existing: usize,
-    /// Keys that do not.
+    /// Number of keys that do not exist.
     pub missing: usize,
-    /// The command names at least two different keys.
+    /// Whether the command has at least two distinct keys.
     pub several: bool,
 }
 
-/// Who is to answer.
+/// The routing decision for a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Route<'a> {
     Here,
-    /// `-MOVED`: that node, from now on.
+    /// `-MOVED`: a permanent redirection.
     Moved(u16, &'a Endpoint),
-    /// `-ASK`: that node, this once.
+    /// `-ASK`: a redirection for this command only.
     Ask(u16, &'a Endpoint),
-    /// `-TRYAGAIN`: the keys are on both sides of a migration.
+    /// `-TRYAGAIN`: the keys are split between the source and target of a migration.
     TryAgain,
     /// `-CROSSSLOT`.
     CrossSlot,
@@ -194,9 +198,10 @@ pub enum Route<'a> {
     Unbound,
     /// `-CLUSTERDOWN This node does not lead its shard (yet)`.
     NotLeading,
-    /// `-CLUSTERDOWN The quorum of this shard does not answer`, and that a write was not executed.
+    /// `-CLUSTERDOWN The quorum of this shard does not answer`. For a write, the reply adds that it
+    /// was not executed.
     NoQuorum {
-        /// Whether the command might have written.
+        /// Whether the command may write.
         may_write: bool,
     },
     /// `-CLUSTERDOWN The cluster is down`.
@@ -208,7 +213,7 @@ pub enum Route<'a> {
 impl Route<'_> {
     /// Appends the error reply for a client. Nothing is written for [`Route::Here`].
     pub fn write_error(&self, reach: Reach, reply: &mut Vec<u8>) {
-        // Writing to a vector does not fail.
+        // Writing to a `Vec` cannot fail.
         let _ = match self {
             Route::Here => Ok(()),
             Route::Moved(slot, to) => {
@@ -241,13 +246,14 @@ impl Route<'_> {
 }
 
 impl Routing {
-    /// The table of a node that knows nothing yet: no slot is served, the cluster is down.
+    /// Returns the initial table, in which no slot is assigned and the cluster is down.
     pub fn empty(me: NodeId) -> Routing {
         Routing::new(me, Vec::new(), std::iter::empty())
     }
 
-    /// A table of these endpoints (at most 65535) and, for each slot that is owned, the place of its owner among them.
-    /// The other fields are those of [`Routing::empty`], for the caller to fill in.
+    /// Creates a table with at most 65535 `endpoints`. `owned` pairs each assigned slot with its
+    /// owner's index in `endpoints`. The other fields have the defaults of [`Routing::empty`], for
+    /// the caller to fill in.
     pub fn new(
         me: NodeId,
         endpoints: Vec<Endpoint>,
@@ -262,8 +268,8 @@ impl Routing {
         Routing::with_owners(me, endpoints, owners, None)
     }
 
-    /// The same with the place of each slot's owner, or [`NO_OWNER`]. If they are as they were in the
-    /// table `before`, the two share them.
+    /// Like [`Routing::new`], with an endpoint index or [`NO_OWNER`] for every slot. If `owners` is
+    /// unchanged from the table `before`, the two share the allocation.
     pub fn with_owners(
         me: NodeId,
         endpoints: Vec<Endpoint>,
@@ -298,12 +304,14 @@ impl Routing {
         }
     }
 
-    /// Whether [`Routing::run_ends`] are surely those of another table.
+    /// Returns whether `other` is known to have the same [`Routing::run_ends`]. May give false
+    /// negatives.
     pub fn shares_runs(&self, other: &Routing) -> bool {
         Arc::ptr_eq(&self.owners, &other.owners)
     }
 
-    /// Whether each slot surely has the same owner as in another table.
+    /// Returns whether every slot is known to have the same owner in `other`. May give false
+    /// negatives.
     pub fn shares_owners(&self, other: &Routing) -> bool {
         let mut nodes = self.endpoints.iter().zip(&other.endpoints);
         self.shares_runs(other)
@@ -311,13 +319,13 @@ impl Routing {
             && nodes.all(|(a, b)| a.node == b.node)
     }
 
-    /// Whether a slot belongs to another shard.
+    /// Returns whether a slot belongs to another shard.
     pub fn is_elsewhere(&self, slot: u16) -> bool {
         self.owner(slot)
             .is_some_and(|owner| !self.shard.contains(&owner.node))
     }
 
-    /// Whether the data nodes of this node's shard are known to be on several machines.
+    /// Returns whether this shard's data nodes are known to run on more than one machine.
     pub fn is_spread(&self) -> bool {
         let nodes = self.endpoints.iter();
         let ours = nodes.filter(|node| self.shard.contains(&node.node));
@@ -327,7 +335,7 @@ impl Routing {
         ips.any(|ip| Some(ip) != first)
     }
 
-    /// The last slots of the runs of slots that one node owns, in order.
+    /// Returns the last slot of each contiguous range with the same owner, in order.
     pub fn run_ends(&self) -> Vec<u16> {
         let ends = self
             .owners
@@ -337,20 +345,21 @@ impl Routing {
         ends.map(|(_, slot)| slot).chain([SLOTS - 1]).collect()
     }
 
-    /// The owner of a slot, as far as the bus knows.
+    /// Returns a slot's owner according to the cluster bus.
     pub fn owner(&self, slot: u16) -> Option<&Endpoint> {
         self.endpoints
             .get(usize::from(*self.owners.get(usize::from(slot))?))
     }
 
-    /// Whether a node owns any slot, as far as the bus knows.
+    /// Returns whether a node owns any slot according to the cluster bus.
     pub fn has_slots(&self, node: &NodeId) -> bool {
         let at = self.endpoints.iter().position(|it| it.node == *node);
         at.is_some_and(|at| self.owners.iter().any(|owner| usize::from(*owner) == at))
     }
 
-    /// Where a witness sends clients with commands that name no key, if it knows a node with slots: always to the same one,
-    /// which scans and functions need. Clients that pick any node of the cluster for them follow that as with a key.
+    /// On a witness, returns the redirection for keyless commands, if any slot owner is known. The
+    /// target is always the same node, as scans and functions require. Clients that send such
+    /// commands to an arbitrary node follow it like any other `MOVED`.
     pub fn from_witness(&self) -> Option<Route<'_>> {
         if self.role != ShardRole::Witness {
             return None;
@@ -361,39 +370,40 @@ impl Routing {
         })
     }
 
-    /// How many slots have an owner.
+    /// Returns the number of slots that have an owner.
     pub fn slots_assigned(&self) -> usize {
         self.owners.iter().filter(|at| **at != NO_OWNER).count()
     }
 
-    /// Where clients reach `node`, if it may be named to them.
+    /// Returns the endpoint of `node`, if clients may be redirected to it.
     pub fn endpoint(&self, node: &NodeId) -> Option<&Endpoint> {
         self.endpoints
             .iter()
             .find(|endpoint| endpoint.node == *node)
     }
 
-    /// The same for any node, for those who watch the servers.
+    /// Returns the endpoint of any node, including witnesses. Used for monitoring.
     pub fn any_endpoint(&self, node: &NodeId) -> Option<&Endpoint> {
         let mut all = self.endpoints.iter().chain(&self.witnesses);
         all.find(|endpoint| endpoint.node == *node)
     }
 
-    /// Every node that may be named to clients.
+    /// Returns all nodes to which clients may be redirected.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
 
-    /// The slots that the table gives to `node`.
+    /// Returns the slots assigned to `node`.
     pub fn slots_of(&self, node: &NodeId) -> SlotSet {
         (0..SLOTS)
             .filter(|slot| self.owner(*slot).is_some_and(|owner| owner.node == *node))
             .collect()
     }
 
-    /// Decides who answers a command, in Valkey's order of checks.
+    /// Routes a command, with the checks in the same order as in Valkey.
     ///
-    /// `presence` counts the command's keys and is called only while the slot is migrating or importing.
+    /// `presence` counts the command's keys, and is called only while the slot is migrating or
+    /// importing.
     pub fn route(&self, query: &Query, presence: impl FnOnce() -> KeyPresence) -> Route<'_> {
         if query.crossslot {
             return Route::CrossSlot;
@@ -403,7 +413,7 @@ impl Routing {
         };
         let owner = self.owner(slot);
         let listed_mine = owner.is_some_and(|owner| owner.node == self.me);
-        // The table hears of an election later than the executor.
+        // The executor learns of an election before the table is updated.
         let role = match query.standing {
             Some(Standing { leads: true, .. }) => ShardRole::Primary,
             Some(_) if self.role == ShardRole::Primary => ShardRole::Replica,
@@ -413,16 +423,18 @@ impl Routing {
         if owner.is_none() && !mine {
             return Route::Unbound;
         }
-        // A slot that moves has no keys here before the log adopts it, nor once it is handed off.
+        // Also check the log. A migrating slot has no keys here before the log adopts it, or after
+        // it is handed off.
         let primarys = role == ShardRole::Replica
             && owner.is_some_and(|owner| Some(owner.node) == self.primary)
             && query.standing.is_none_or(|it| it.owned);
 
-        // Open slots matter to the primary, and to a replica that serves reads in its stead.
+        // Open slots matter on the primary, and on a replica that serves `READONLY` reads.
         let looks = role == ShardRole::Primary || query.readonly;
         let open = query.standing.and_then(|it| it.open).filter(|_| looks);
-        // The log knows of a move before the table does. That one leaves the slot out while it knows
-        // no node of the other shard. Keys that are not here may be there all the same.
+        // The log records a migration before the table does, and the table omits the slot while it
+        // knows no node of the target shard. Keys that are missing here may still exist on the
+        // target.
         let logged = match &open {
             Some(Open::Out(to)) => Some(self.endpoint(to)),
             _ => None,
@@ -449,7 +461,8 @@ impl Routing {
             if query.migrate && role == ShardRole::Primary {
                 return Route::Here;
             }
-            // A shard channel has no presence: it is served by the source until the slot has moved.
+            // Shard channels have no keys to check, so the source serves them until the slot has
+            // moved.
             let keys = if query.shard_pubsub {
                 KeyPresence::default()
             } else {
@@ -482,7 +495,8 @@ impl Routing {
             Some(owner) if owner.node != self.me && owner.is_nowhere() => Route::Unbound,
             Some(owner) if owner.node != self.me => Route::Moved(slot, owner),
             Some(_) if query.standing.is_some_and(|it| !it.leads) => Route::NotLeading,
-            // The shard's log has given the slot away and the bus has not yet heard who has it.
+            // The shard's log has handed off the slot, and the cluster bus does not know the new
+            // owner yet.
             Some(_) | None => Route::Unbound,
         }
     }
@@ -507,7 +521,8 @@ mod tests {
         }
     }
 
-    /// Nodes 1 (me, slots 0–99) and 2 (slots 100–199); the rest is nobody's.
+    /// Returns a table in which node 1 (this node) owns slots 0–99, node 2 owns 100–199, and the
+    /// rest are unassigned.
     fn table() -> Routing {
         let owned = (0..100).map(|s| (s, 0)).chain((100..200).map(|s| (s, 1)));
         let mut routing = Routing::new(id(1), vec![end(1), end(2)], owned);
@@ -591,7 +606,8 @@ mod tests {
         );
     }
 
-    /// Another server has its address. Without one, clients would ask this node again.
+    /// Another server has taken over the owner's address. A redirection without a host would send
+    /// clients back to this node.
     #[test]
     fn nobody_is_sent_to_a_node_that_nobody_finds() {
         let lost = Endpoint {
@@ -682,8 +698,8 @@ mod tests {
         );
     }
 
-    /// The table names the replica's primary as the owner. By the log the slot is handed off already,
-    /// or not adopted yet.
+    /// The table lists the replica's primary as the owner, but in the log the slot has already been
+    /// handed off or is not adopted yet.
     #[test]
     fn a_replica_reads_only_what_its_log_owns() {
         let mut routing = table();
@@ -708,8 +724,8 @@ mod tests {
         }
     }
 
-    /// A node starts again: the table that it has read names it, and nobody has been elected yet. Then it leads, and the
-    /// table has not heard of it.
+    /// After a restart, the loaded table lists this node as the owner before any election. Later
+    /// the node becomes leader before the table is updated.
     #[test]
     fn a_node_serves_as_soon_as_it_leads_and_not_before() {
         let mut routing = table();
@@ -727,7 +743,7 @@ mod tests {
         }
     }
 
-    /// No node of the other shard is known here. Its keys are not gone.
+    /// No node of the target shard is known here, but the migrated keys still exist.
     #[test]
     fn a_slot_is_open_if_the_log_says_so() {
         let open = |way| {
@@ -741,7 +757,7 @@ mod tests {
         check(&routing, open(Open::Out(id(9))), ALL, "");
         let again = "-TRYAGAIN Multiple keys request during rehashing of slot";
         check(&routing, open(Open::Out(id(9))), NONE, again);
-        // The table has yet to hear of it, or has forgotten that node for a while.
+        // The table does not list the migration yet, or has temporarily lost the target node.
         check(&routing, open(Open::Out(id(2))), ALL, "");
         let ask = "-ASK 7 10.0.0.1:7002";
         check(&routing, open(Open::Out(id(2))), NONE, ask);

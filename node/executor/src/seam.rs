@@ -1,5 +1,6 @@
-//! What other threads tell the executor, over a bounded queue. They wait asynchronously for room in
-//! it ([`ExecutorHandle::send`]). The other direction is [`ControlOut`].
+//! The executor's mailbox: a bounded queue of messages from other threads. Senders wait
+//! asynchronously for capacity ([`ExecutorHandle::send`]). The opposite direction is
+//! [`ControlOut`].
 
 pub use crate::core::control::{
     ClientInfo, ControlInbox, ControlOut, CountedBytes, DeferredToken, LinkBytes, StartControl,
@@ -17,23 +18,23 @@ use std::fmt;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
-/// Messages that may wait for the executor.
+/// Capacity of the executor's queue.
 pub const TO_EXECUTOR_MAX: usize = 1024;
 
-/// A function that reads the executor's state. It answers by a channel that it owns.
+/// A closure that reads the executor's state, and returns its result over a channel that it owns.
 pub type Read = Box<dyn FnOnce(&Executor) + Send>;
 
-/// Does something with the executor, between turns.
+/// A closure that runs between turns with mutable access to the executor.
 #[cfg(any(test, madsim))]
 pub type Visit = Box<dyn FnOnce(&mut Executor) + Send>;
 
-/// What the executor is told.
+/// A message to the executor.
 pub enum ToExecutor {
     /// The routing table has changed.
     Routing(Arc<Routing>),
-    /// The journal is durable up to here.
+    /// The journal is durable up to `upto`.
     Durable { upto: JournalPos },
-    /// The answer to a [`ToControl::Command`].
+    /// The reply to a [`ToControl::Command`].
     Reply {
         token: DeferredToken,
         bytes: Vec<u8>,
@@ -45,29 +46,30 @@ pub enum ToExecutor {
         /// `SPUBLISH` rather than `PUBLISH`.
         sharded: bool,
     },
-    /// Anything else that is to be done. `now`: also while a script runs, which may have changed half
-    /// of what it is to change.
+    /// A [`Request`]. If `now` is set, it is handled even while a script is suspended with its
+    /// changes half applied.
     Request { request: Box<Request>, now: bool },
-    /// Somebody wants to know something. `now`: as above.
+    /// A read of the executor's state. `now` has the same meaning as for `Request`.
     Read { read: Read, now: bool },
-    /// There is something to look at with the end of a turn.
+    /// Wakes the executor so that it runs its end-of-turn work.
     Wake,
-    /// Tests and the simulator look at everything.
+    /// Gives tests and the simulator full access to the executor.
     #[cfg(any(test, madsim))]
     Visit(Visit),
-    /// News of links between nodes, which carry clients' commands. Also while a script runs.
+    /// An event from the inter-node links that carry forwarded commands. Handled even while a
+    /// script is suspended.
     Passing(FromLinks),
     /// The process was asked to stop by a signal.
     Shutdown {
-        /// By SIGINT. There is a directive for each.
+        /// Whether the signal was SIGINT rather than SIGTERM. Each has its own shutdown directive.
         interrupted: bool,
     },
-    /// The control thread has done what it must before the process ends.
+    /// The control thread has finished its shutdown work.
     Exit,
 }
 
 impl ToExecutor {
-    /// Something to be done between two turns. Nobody waits for the answer.
+    /// Creates a request that runs between turns and whose result is discarded.
     pub fn request(ask: impl Ask) -> ToExecutor {
         let request = Box::new(ask.request(None));
         let now = false;
@@ -94,21 +96,22 @@ impl fmt::Debug for ToExecutor {
     }
 }
 
-/// How a sleeping executor learns that its queue has something.
+/// How a sleeping executor is woken when a message arrives.
 #[derive(Clone)]
 pub enum Wake {
-    /// It waits on the queue itself.
+    /// The executor awaits the queue directly.
     Channel,
-    /// It sleeps elsewhere, and this wakes it.
+    /// The executor blocks on something else, and this callback wakes it.
     Call(Arc<dyn Fn() + Send + Sync>),
 }
 
-/// The control thread's end of the executor's queue.
+/// The sending half of the executor's queue.
 #[derive(Clone)]
 pub struct ExecutorHandle {
     tx: mpsc::Sender<ToExecutor>,
     wake: Wake,
-    /// Who sends first wakes the executor. The others need not, until it has seen that.
+    /// Coalesces wakeups. Only the first sender wakes the executor, until the executor rearms the
+    /// waker.
     bell: Arc<Bell>,
 }
 
@@ -118,7 +121,7 @@ impl fmt::Debug for ExecutorHandle {
     }
 }
 
-/// The executor has ended.
+/// Error returned when the executor has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExecutorGone;
 
@@ -131,20 +134,20 @@ impl fmt::Display for ExecutorGone {
 impl std::error::Error for ExecutorGone {}
 
 impl ExecutorHandle {
-    /// Sends a message, waiting for room if there is none.
+    /// Sends a message, waiting for capacity if the queue is full.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn send(&self, message: ToExecutor) -> Result<(), ExecutorGone> {
         self.tx.send(message).await.map_err(|_| ExecutorGone)?;
         self.wake();
         Ok(())
     }
 
-    /// Sends a message if there is room, and gives it back otherwise.
+    /// Sends a message without waiting.
     ///
     /// # Errors
-    /// The message, when the queue is full or the executor has ended.
+    /// Returns the message if the queue is full or the executor has stopped.
     pub fn try_send(&self, message: ToExecutor) -> Result<(), ToExecutor> {
         self.tx.try_send(message).map_err(|e| match e {
             mpsc::error::TrySendError::Full(m) | mpsc::error::TrySendError::Closed(m) => m,
@@ -153,19 +156,19 @@ impl ExecutorHandle {
         Ok(())
     }
 
-    /// Has the executor do something between two turns, and returns its answer.
+    /// Runs a request on the executor between turns, and returns its result.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn run<A: Ask>(&self, ask: A) -> Result<A::Answer, ExecutorGone> {
         answer_of(self.begin(ask).await?).await
     }
 
-    /// The same without waiting for it. The answer comes on the channel. Whoever looks there only once
-    /// it has come is not woken for it.
+    /// Like [`ExecutorHandle::run`], but returns a receiver for the result. A caller that polls it
+    /// only after the result has arrived avoids a wakeup.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn begin<A: Ask>(
         &self,
         ask: A,
@@ -173,18 +176,19 @@ impl ExecutorHandle {
         self.request(ask, false).await
     }
 
-    /// [`ExecutorHandle::run`] for what needs no data: it need not wait for a script that runs for long.
+    /// Like [`ExecutorHandle::run`], for a request that does not access the data. It does not wait
+    /// for a long-running script.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn run_now<A: Ask>(&self, ask: A) -> Result<A::Answer, ExecutorGone> {
         answer_of(self.begin_now(ask).await?).await
     }
 
-    /// As [`ExecutorHandle::begin`].
+    /// Like [`ExecutorHandle::begin`], but does not wait for a long-running script.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn begin_now<A: Ask>(
         &self,
         ask: A,
@@ -203,10 +207,10 @@ impl ExecutorHandle {
         Ok(told)
     }
 
-    /// Returns what a function finds in the executor between two turns.
+    /// Runs `f` on the executor's state between turns, and returns its result.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn read<T: Send + 'static>(
         &self,
         f: impl FnOnce(&Executor) -> T + Send + 'static,
@@ -214,11 +218,11 @@ impl ExecutorHandle {
         self.read_when(false, f).await
     }
 
-    /// The same for a function that does not look at the data: it need not wait for a script that runs
-    /// for long.
+    /// Like [`ExecutorHandle::read`], for a closure that does not access the data. It does not wait
+    /// for a long-running script.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn read_now<T: Send + 'static>(
         &self,
         f: impl FnOnce(&Executor) -> T + Send + 'static,
@@ -233,17 +237,17 @@ impl ExecutorHandle {
     ) -> Result<T, ExecutorGone> {
         let (tell, told) = oneshot::channel();
         let read: Read = Box::new(move |executor| {
-            // Whoever asked may have gone; then nobody wants the answer.
+            // The requester may have dropped its receiver.
             let _ = tell.send(f(executor));
         });
         self.send(ToExecutor::Read { read, now }).await?;
         answer_of(told).await
     }
 
-    /// Does anything with the executor between two turns.
+    /// Runs `f` with mutable access to the executor between turns.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     #[cfg(madsim)]
     pub async fn visit<T: Send + 'static>(
         &self,
@@ -251,7 +255,7 @@ impl ExecutorHandle {
     ) -> Result<T, ExecutorGone> {
         let (tell, told) = oneshot::channel();
         let visit: Visit = Box::new(move |executor| {
-            // As above.
+            // The requester may have dropped its receiver.
             let _ = tell.send(f(executor));
         });
         self.send(ToExecutor::Visit(visit)).await?;
@@ -271,7 +275,7 @@ async fn answer_of<T>(told: oneshot::Receiver<T>) -> Result<T, ExecutorGone> {
     told.await.map_err(|_| ExecutorGone)
 }
 
-/// The executor's end of its queue.
+/// The receiving half of the executor's queue.
 pub struct ExecutorInbox {
     rx: mpsc::Receiver<ToExecutor>,
     bell: Arc<Bell>,
@@ -284,26 +288,27 @@ impl fmt::Debug for ExecutorInbox {
 }
 
 impl ExecutorInbox {
-    /// To be called before the queue is emptied: whoever sends from here on wakes again.
+    /// Rearms the waker, so that the next sender wakes the executor again. Must be called before
+    /// draining the queue.
     ///
-    /// A plain store would not do. The processor may look at the queue before others see the store.
-    /// A message that comes in between would wake nobody.
+    /// A plain store is not enough. The CPU could read the queue before other threads see the
+    /// store, and a message sent in between would cause no wakeup.
     pub fn on_woken(&mut self) {
         self.bell.lie_down();
     }
 
-    /// The next message, if one is there.
+    /// Returns the next message, if one is queued.
     pub fn try_next(&mut self) -> Option<ToExecutor> {
         self.rx.try_recv().ok()
     }
 
-    /// The next message; `None` once every handle is gone.
+    /// Waits for the next message. Returns `None` once all handles have been dropped.
     pub async fn next(&mut self) -> Option<ToExecutor> {
         self.rx.recv().await
     }
 }
 
-/// A queue to an executor that is woken by `wake`.
+/// Creates the queue for an executor that is woken through `wake`.
 pub fn executor_queue(wake: Wake) -> (ExecutorHandle, ExecutorInbox) {
     let (tx, rx) = mpsc::channel(TO_EXECUTOR_MAX);
     let bell = Arc::new(Bell::default());
@@ -330,7 +335,7 @@ mod tests {
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Follow(Some(1)))));
         out.send(ToControl::ResetStats);
         assert!(inbox.try_recv().is_err());
-        // Also behind what is kept.
+        // `Follow` also bypasses messages that are already held.
         out.send(ToControl::Follow(None));
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Follow(None))));
         out.release();
@@ -339,7 +344,8 @@ mod tests {
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Shutdown)));
     }
 
-    /// Clients' commands wait meanwhile, and the end of a transaction does not let them go on.
+    /// Client commands wait while the queue is congested, and the end of a transaction must not
+    /// resume them.
     #[test]
     fn a_full_queue_is_full_until_it_is_tried_again() {
         let (mut out, mut inbox) = control_queue();
@@ -354,7 +360,7 @@ mod tests {
         assert!(out.retry() && !out.is_congested());
     }
 
-    /// A command would be carried out before one that came earlier.
+    /// Otherwise a command could be executed before an earlier one.
     #[test]
     fn no_message_overtakes_those_that_wait_for_room() {
         let (mut out, mut inbox) = control_queue();

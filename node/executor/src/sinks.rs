@@ -1,14 +1,15 @@
-//! The stream of effects, and what takes it.
+//! The stream of effects and its consumers.
 //!
-//! What a node executes is a stream of commands. So is what a replica gets from its primary, and
-//! sends on to its own replicas. Each piece goes to all [`Sink`]s at once (`Executor::pour`):
+//! Effects are the commands that reproduce a node's changes on a replica. A replica receives such a
+//! stream from its primary, and forwards it to its own replicas. Each chunk goes to all [`Sink`]s
+//! at once (`Executor::pour`):
 //!
-//! | sink | takes |
+//! | sink | receives |
 //! |---|---|
-//! | the journal | all of it. Under `durability quorum` it is the shard's log |
-//! | exports of slots | the commands that concern their slots |
-//! | the append-only file | what it has in place of the piece ([`Piece::file`]) |
-//! | followers | all of it; under `durability quorum` what is committed |
+//! | the journal | everything. Under `durability quorum`, the journal is the shard's log |
+//! | slot exports | the commands for their slots |
+//! | the append-only file | its own variant of the chunk ([`Piece::file`]) |
+//! | replicas | everything, or only committed effects under `durability quorum` |
 
 use crate::connection::Connections;
 use crate::connection::dirty::Dirty;
@@ -19,20 +20,20 @@ use crate::table::Table;
 use holdfast_config::Settings;
 use holdfast_shard::unit::Span;
 
-/// Whole commands of the stream.
+/// A chunk of the effect stream that consists of whole commands.
 pub(crate) struct Piece<'a> {
-    /// What copies get. Empty if only the file gets something.
+    /// The bytes for replicas. Empty if the chunk is only for the append-only file.
     pub stream: &'a [u8],
-    /// What the append-only file gets.
+    /// The bytes for the append-only file.
     pub file: &'a [u8],
-    /// The unit of the shard's log that has a part of these effects already. They are these spans.
+    /// The log unit that already holds part of these effects, and the spans that it holds.
     pub unit: Option<(u64, &'a [Span])>,
-    /// The position behind it. The journal, which comes first, says it.
+    /// The position after this chunk. Set by the journal, which is the first sink.
     pub end: JournalPos,
 }
 
 impl<'a> Piece<'a> {
-    /// Commands that all sinks get alike.
+    /// Creates a chunk that is the same for all sinks.
     pub fn new(stream: &'a [u8]) -> Self {
         Piece {
             stream,
@@ -42,7 +43,7 @@ impl<'a> Piece<'a> {
         }
     }
 
-    /// Commands that are for the append-only file alone.
+    /// Creates a chunk for the append-only file only.
     pub fn of_file(file: &'a [u8]) -> Self {
         Piece {
             file,
@@ -51,28 +52,29 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// What sinks need of the executor.
+/// The executor state that sinks can access.
 pub(crate) struct Around<'a> {
     pub now: Now,
     pub settings: &'a Settings,
-    /// The commands by the names that the stream has.
+    /// The command table with the names used in the stream.
     pub table: &'static Table,
     pub stats: &'a mut Stats,
     pub conns: &'a mut Connections,
-    /// Connections that the driver has to look at.
+    /// Connections that need the driver's attention.
     pub dirty: &'a mut Dirty,
 }
 
-/// Takes the stream of effects. Nothing here may block.
+/// A consumer of the effect stream. Implementations must not block.
 pub(crate) trait Sink {
-    /// Takes the next piece.
+    /// Consumes the next chunk.
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>);
 
-    /// All up to there is committed.
+    /// Called when everything up to `_upto` has been committed.
     fn on_durable(&mut self, _upto: JournalPos, _around: &mut Around<'_>) {}
 
-    /// The stream of a durable shard breaks off. What is not committed may never be, and keys may
-    /// come or go that no effect names: leadership was lost, or slots have moved.
+    /// Called when a durable shard's stream is interrupted, because leadership was lost or slots
+    /// have moved. Uncommitted effects may never be committed, and keys may appear or disappear
+    /// without an effect.
     fn on_break(&mut self, around: &mut Around<'_>);
 }
 
@@ -86,6 +88,6 @@ impl Sink for Box<dyn Journal> {
         };
     }
 
-    /// The log itself decides what is committed.
+    /// Does nothing, because the log itself determines what is committed.
     fn on_break(&mut self, _: &mut Around<'_>) {}
 }

@@ -1,4 +1,4 @@
-//! Puts an executor together.
+//! Construction of the executor.
 
 use crate::commands::functions;
 use crate::core::Core;
@@ -26,10 +26,10 @@ use holdfast_engine::ValueCodec;
 use std::collections::VecDeque;
 
 impl Executor {
-    /// An executor without clients and keys.
+    /// Creates an executor without clients or keys.
     ///
     /// # Errors
-    /// The configuration names commands that do not exist.
+    /// Fails if the configuration refers to unknown commands or has invalid users.
     pub fn new(
         config: Config,
         codec: Box<dyn ValueCodec>,
@@ -79,7 +79,7 @@ impl Executor {
         if !executor.core.config.get("aclfile").is_empty() {
             executor.access.load_users(&executor.core)?;
         }
-        // A witness has no data, and says so.
+        // Use a placeholder journal until the log is open. A witness has no data to wait for.
         if executor.core.settings.mode.is_durable() && !executor.core.config.yes("witness") {
             executor.set_journal(Box::new(UnopenedLog));
             executor.persist.note_start(now.unix_us / 1_000_000);

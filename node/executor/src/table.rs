@@ -1,67 +1,69 @@
-//! The table of all commands. It has their rows, and numbers for the server's own functions.
+//! The command table. It holds the specification of every command, and refers to the server's own
+//! handlers by index.
 
 use holdfast_engine::{Command, CommandSpec, Engine, NameIndex};
 use smallvec::SmallVec;
 
-/// What a command of the table does.
+/// How a command is executed.
 #[derive(Clone, Copy)]
 pub enum Run {
-    /// The engine executes it.
+    /// By the engine.
     Data(&'static Command),
-    /// The server does, by its function of this number.
+    /// By the server's handler with this index.
     Server(usize),
 }
 
-/// Commands that are not queued by `MULTI`, or are treated apart for other reasons.
+/// Special handling of a command in transactions and in subscriber mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Special {
     None,
-    /// Executed although a transaction is open: `EXEC`, `DISCARD`, `MULTI`, `WATCH`, `QUIT`, `RESET`.
+    /// Executed immediately even inside a transaction: `EXEC`, `DISCARD`, `MULTI`, `WATCH`, `QUIT`,
+    /// `RESET`.
     NotQueued,
-    /// `EXEC` itself: routed by what is queued.
+    /// `EXEC`, which is routed by the queued commands.
     Exec,
-    /// May be used by a RESP2 client with subscriptions.
+    /// Allowed for a RESP2 client in subscriber mode.
     Subscriber,
     SubscriberNotQueued,
 }
 
 /// One command or subcommand.
 pub struct Entry {
-    /// Its index in the table.
+    /// The entry's index in the table.
     pub id: u16,
-    /// As statistics and errors name it: `config|get`.
+    /// The name used in statistics and errors, such as `config|get`.
     pub full_name: String,
     pub spec: &'static CommandSpec,
     pub run: Run,
     pub subs: Vec<u16>,
-    /// The container that it belongs to.
+    /// The container command, for a subcommand.
     pub parent: Option<u16>,
-    /// How transactions and subscriptions treat it.
+    /// Special handling in transactions and in subscriber mode.
     pub special: Special,
-    /// It runs scripts or functions, and does what they do.
+    /// Whether the command runs a script or function, whose flags then apply.
     pub runs_scripts: bool,
-    /// Where its only key is among the arguments; `None` if it may have several, or has none.
+    /// The argument index of the command's only key. `None` if it has no key or may have several.
     pub only_key: Option<u8>,
 }
 
-/// All commands, found by name.
+/// All commands, indexed by name.
 pub struct Table {
     entries: Vec<Entry>,
     index: NameIndex<u16>,
-    /// By their own names, whatever `rename-command` says.
+    /// Index by original name, ignoring `rename-command`.
     originals: NameIndex<u16>,
-    /// `rename-command` has said something.
+    /// Whether `rename-command` is in use.
     is_renamed: bool,
-    /// Without subcommands, and without those that `rename-command` has taken away.
+    /// The top-level commands that `rename-command` has not removed.
     callable: Vec<u16>,
 }
 
 impl Table {
-    /// A table with `rename-command` pairs applied, in order; an empty new name removes the command.
-    /// With it the functions of the server's rows, by their numbers, which no renaming changes.
+    /// Builds the table, applying the `rename-command` pairs in order. An empty new name removes
+    /// the command. Also returns the server's handlers by index, which renaming does not affect.
     ///
     /// # Errors
-    /// What is wrong with a pair, as Valkey says it.
+    /// Returns Valkey's error text for an invalid pair.
     pub(crate) fn of<F: Copy>(
         server: &[&'static [Command<F>]],
         renames: &[(String, String)],
@@ -72,7 +74,7 @@ impl Table {
             add_data(&mut entries, c, None);
         }
         for c in server.iter().copied().flatten() {
-            // What both have, the server does: it may need the engine's part as well.
+            // Add a server command only if the engine has none of that name.
             if !entries
                 .iter()
                 .any(|e: &Entry| e.parent.is_none() && e.spec.name == c.spec.name)
@@ -96,7 +98,8 @@ impl Table {
                 if names.iter().any(|(n, _)| n.eq_ignore_ascii_case(new)) {
                     return Err("Target command name already exists");
                 }
-                // At most once a process: the table lives as long as it.
+                // Leaking is fine, because the table is built at most once and lives as long as the
+                // process.
                 names.push((Box::leak(new.to_ascii_lowercase().into_boxed_str()), id));
             }
         }
@@ -112,25 +115,25 @@ impl Table {
         Ok((table, functions))
     }
 
-    /// The command that `argv` means; the container itself if it has no such subcommand.
+    /// Looks up the command for `argv`. For an unknown subcommand, returns its container.
     #[inline]
     pub fn find(&self, argv: &[&[u8]]) -> Option<&Entry> {
         self.find_in(&self.index, argv)
     }
 
-    /// [`Table::find`] by the commands' own names. Other nodes, and files, know no others.
+    /// Like [`Table::find`], by original names only, as used by other nodes and in files.
     pub fn find_own(&self, argv: &[&[u8]]) -> Option<&Entry> {
         self.find_in(&self.originals, argv)
     }
 
-    /// A command of effects, of a stream or of a file. Names of `rename-command` are there where
-    /// clients have used them. What a server does by itself has the commands' own names.
+    /// Looks up a command from effects, a replication stream or a file. These contain renamed names
+    /// where a client used them, and original names in server-generated commands.
     pub fn find_logged(&self, argv: &[&[u8]]) -> Option<&Entry> {
         self.find(argv).or_else(|| self.find_own(argv))
     }
 
-    /// The words of a command that came under a name of `rename-command`, with its own name in
-    /// front. `None`: it came under its own. `id`: the command, or the subcommand.
+    /// Returns `argv` with a renamed command's original name restored, or `None` if it was called
+    /// by that name. `id` identifies the command or subcommand.
     #[inline]
     pub fn own_words<'a>(&self, id: u16, argv: &[&'a [u8]]) -> Option<SmallVec<[&'a [u8]; 16]>> {
         if !self.is_renamed {
@@ -157,7 +160,7 @@ impl Table {
         )
     }
 
-    /// A subcommand by its name.
+    /// Looks up a subcommand of `entry` by name.
     pub fn sub(&self, entry: &Entry, name: &[u8]) -> Option<&Entry> {
         entry
             .subs
@@ -166,7 +169,7 @@ impl Table {
             .find(|e| e.spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// A command by its name alone, or by `container|sub`.
+    /// Looks up a command by its name, or a subcommand by `container|sub`.
     pub fn by_name(&self, name: &[u8]) -> Option<&Entry> {
         if let Some(bar) = name.iter().position(|b| *b == b'|') {
             let entry = self.entry(*self.index.get(&name[..bar])?);
@@ -175,23 +178,23 @@ impl Table {
         Some(self.entry(*self.index.get(name)?))
     }
 
-    /// A command by its id.
+    /// Returns the command with the given id.
     pub fn entry(&self, id: u16) -> &Entry {
         &self.entries[usize::from(id)]
     }
 
-    /// The commands that clients can call, without their subcommands.
+    /// Returns the top-level commands that clients can call.
     pub fn callable(&self) -> impl ExactSizeIterator<Item = &Entry> {
         self.callable.iter().map(|id| self.entry(*id))
     }
 
-    /// All commands and subcommands, in order of id.
+    /// Returns all commands and subcommands, ordered by id.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 }
 
-/// Rules name commands by their own names.
+/// ACL rules refer to commands by their original names.
 impl holdfast_acl::Commands for Table {
     fn id(&self, name: &[u8]) -> Option<u16> {
         let (name, sub) = match name.iter().position(|c| *c == b'|') {

@@ -1,53 +1,54 @@
-//! Texts that clients are shown: longer ones, and those that name the server.
+//! Error texts for clients that are long or that name the server.
 //!
-//! Programs compare some of them with Valkey's, word for word. So they name Valkey.
+//! Some programs compare them verbatim with Valkey's, so they say "Valkey".
 
 use std::borrow::Cow;
 
-/// The error for what has to wait until a file is loaded. Probes of containers know it.
+/// Error for commands that need the data while a file is loading. Container health probes match on
+/// it.
 pub const LOADING: &str = "LOADING Valkey is loading the dataset in memory";
-/// Of a node of a durable server.
+/// Error from a durable server's node that has not found the primary yet.
 pub const NO_PRIMARY: &str =
     "LOADING This node has not found the primary of its durable server yet";
-/// To a `PING` at a witness that does not count yet.
+/// Reply to `PING` on a witness that is not a voter yet.
 pub const NO_VOTE: &str = "LOADING This witness does not vote in its durable server yet";
-/// To a `PING` after a restart.
+/// Reply to `PING` while a restarted node is catching up.
 pub const CATCHES_UP: &str = "LOADING This node is getting what its shard has written without it";
-/// While a script runs for too long.
+/// Error while a script has exceeded `busy-reply-threshold`.
 pub const BUSY_SCRIPT: &str =
     "BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
-/// While a function does.
+/// Error while a function has exceeded `busy-reply-threshold`.
 pub const BUSY_FUNCTION: &str =
     "BUSY Valkey is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
-/// The answer to a write that the append-only file cannot take.
+/// Error for a write while the append-only file cannot be written.
 pub const NOT_LOGGED: &str =
     "MISCONF Errors writing to the AOF file. Please check the Valkey logs for details.";
-/// The answer to a write after a file could not be saved.
+/// Error for a write after an RDB save has failed.
 pub const NOT_SAVED: &str = "MISCONF Valkey is configured to save RDB snapshots, but it's currently unable to persist to disk. \
      Commands that may modify the data set are disabled, because this instance is configured to report errors \
      during writes if RDB snapshotting fails (stop-writes-on-bgsave-error option). \
      Please check the Valkey logs for details about the RDB error.";
 
-/// What clients are told of commands that nobody has executed, or whose answer nobody can confirm.
+/// Errors for commands that were not executed, or whose reply cannot be confirmed.
 #[derive(Debug)]
 pub struct Unserved {
-    /// The primary has changed before a read was confirmed.
+    /// The primary changed before a read was confirmed.
     pub read_lost: &'static [u8],
-    /// The quorum does not answer: for what may write.
+    /// The quorum is unreachable, and the command may write.
     pub no_quorum: &'static [u8],
-    /// The same for reads.
+    /// The quorum is unreachable, and the command is a read.
     pub no_quorum_read: &'static [u8],
 }
 
 impl Unserved {
-    /// Clients of clusters know what to do.
+    /// The errors in cluster mode, where clients know how to handle `CLUSTERDOWN`.
     pub const IN_CLUSTER: Unserved = Unserved {
         read_lost:
             b"-CLUSTERDOWN The primary of this shard has changed before the read was confirmed\r\n",
         no_quorum: crate::routing::NO_QUORUM.as_bytes(),
         no_quorum_read: crate::routing::NO_QUORUM_READ.as_bytes(),
     };
-    /// Others know this word, and try again.
+    /// The errors for a durable server. Non-cluster clients know `LOADING`, and retry.
     pub const IN_SERVER: Unserved = Unserved {
         read_lost: b"-LOADING The primary has changed before the read was confirmed\r\n",
         no_quorum: b"-LOADING The quorum does not answer; the write was not executed\r\n",
@@ -55,7 +56,7 @@ impl Unserved {
     };
 }
 
-/// The error as Redis words it, for `extended-redis-compatibility`.
+/// Returns the error in Redis's wording, for `extended-redis-compatibility`.
 pub fn as_redis(error: &str) -> Cow<'_, str> {
     let code = error.split(' ').next().unwrap_or_default();
     match code.trim_start_matches('-') {
@@ -64,7 +65,7 @@ pub fn as_redis(error: &str) -> Cow<'_, str> {
     }
 }
 
-/// To unauthenticated peers, while no password is set.
+/// Error for remote clients in protected mode, while no password is set.
 pub const PROTECTED_MODE: &[u8] = b"-DENIED Running in protected mode because protected mode is enabled and no password is set for the default user. \
 In this mode connections are only accepted from the loopback interface. \
 If you want to connect from external computers, you may adopt one of the following solutions: \
@@ -75,7 +76,7 @@ however MAKE SURE it is not publicly accessible from internet if you do so. Use 
 4) Set up an authentication password for the default user. \
 NOTE: You only need to do one of the above things in order for the server to start accepting connections from the outside.\r\n";
 
-/// A write that a deposed primary executed and that nobody confirmed.
+/// Error for a write that a deposed primary executed but could not confirm.
 pub(crate) const WRITE_LOST: &[u8] =
     b"-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\r\n";
 
@@ -94,7 +95,7 @@ pub(crate) const MASTER_DOWN: &str =
 
 pub(crate) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
-/// What a client is told that has been unblocked with `ERROR`.
+/// Error for a client unblocked by `CLIENT UNBLOCK … ERROR`.
 pub(crate) const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! The clock by which commands are measured: nanoseconds since some moment, read once for each command.
+//! The monotonic nanosecond clock that measures command latency. It is read once per command.
 //!
-//! Where the processor's time stamp counter runs evenly it is read itself, which takes half of what asking the system does. The
-//! simulator has no such clock: there, commands take no time.
+//! If the CPU's time stamp counter is invariant, it is read directly, which takes half as long as
+//! the system clock. The simulator has no such clock, so commands take no time there.
 
 use holdfast_engine::derived::Clock;
 
@@ -11,16 +11,17 @@ pub enum Ticks {
     Still,
     #[cfg(not(madsim))]
     System(std::time::Instant),
-    /// It goes on by 100 with each look.
+    /// A test clock that advances by 100 on every read.
     #[cfg(test)]
     Looks(&'static std::sync::atomic::AtomicU64),
-    /// The processor's counter: where it began, and the nanoseconds of one tick in 2^32nds.
+    /// The time stamp counter: its initial value, and the nanoseconds per tick as a 32.32
+    /// fixed-point number.
     #[cfg(all(not(madsim), target_arch = "x86_64"))]
     Counter(u64, u64),
 }
 
 impl Ticks {
-    /// The best that this machine has. Takes two milliseconds.
+    /// Returns the best clock available. Calibration takes two milliseconds.
     #[cfg(not(madsim))]
     pub fn new() -> Ticks {
         #[cfg(target_arch = "x86_64")]
@@ -30,7 +31,8 @@ impl Ticks {
         Ticks::System(std::time::Instant::now())
     }
 
-    /// The same clock as commands read it. Once in a process: it is never freed.
+    /// Returns this clock in the form that commands use. Call it only once per process, because it
+    /// leaks its allocation.
     pub(crate) fn for_commands(self) -> Clock {
         match matches!(self, Ticks::Still) {
             true => Clock::default(),
@@ -38,7 +40,7 @@ impl Ticks {
         }
     }
 
-    /// What it is called.
+    /// Returns the name of the clock source.
     pub fn name(self) -> &'static str {
         match self {
             Ticks::Still => "none",
@@ -51,7 +53,7 @@ impl Ticks {
         }
     }
 
-    /// Nanoseconds since the clock was made.
+    /// Returns the nanoseconds since the clock was created.
     #[inline]
     pub fn now(self) -> u64 {
         match self {
@@ -69,15 +71,16 @@ impl Ticks {
     }
 }
 
-/// The processor's time stamp counter.
+/// Reads the CPU's time stamp counter.
 #[cfg(all(not(madsim), target_arch = "x86_64"))]
 #[inline]
 fn time_stamp() -> u64 {
-    // SAFETY: every processor of this kind has the instruction, and it touches no memory.
+    // SAFETY: Every x86-64 CPU has `RDTSC`, and it accesses no memory.
     unsafe { std::arch::x86_64::_rdtsc() }
 }
 
-/// The processor's counter, if it neither stops nor changes its pace.
+/// Calibrates the time stamp counter. Returns `None` unless it runs continuously at a constant
+/// rate.
 #[cfg(all(not(madsim), target_arch = "x86_64"))]
 fn counter() -> Option<Ticks> {
     let text = std::fs::read_to_string("/proc/cpuinfo").ok()?;
@@ -89,7 +92,7 @@ fn counter() -> Option<Ticks> {
     let (from, start) = (std::time::Instant::now(), time_stamp());
     std::thread::sleep(std::time::Duration::from_millis(2));
     let (ns, ticks) = (from.elapsed().as_nanos() as u64, time_stamp() - start);
-    // Between 100 MHz and 100 GHz: anything else is no such counter.
+    // Reject rates outside 100 MHz to 100 GHz as implausible.
     let plausible = ticks > ns / 10 && ticks < ns.saturating_mul(100);
     plausible.then(|| Ticks::Counter(start, (ns << 32) / ticks))
 }

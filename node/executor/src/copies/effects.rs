@@ -148,7 +148,7 @@ impl Executor {
         }
     }
 
-    /// The effects of the turn so far become an entry, so that what follows comes behind them.
+    /// Flushes this turn's effects into a log entry, so that later entries are ordered after them.
     pub fn flush_turn(&mut self) {
         self.flush_effects();
     }

@@ -380,12 +380,13 @@ impl Executor {
         }
     }
 
-    /// Why no command gives the shard slots, or takes them, while it follows a primary or ends, as
-    /// a text.
+    /// Returns an error text if commands may not change the shard's slots, because it is following
+    /// a primary or being dissolved.
     ///
-    /// With a primary, slots that come may be that one's. It deletes their keys once it hears who
-    /// has them. The deletions come with its stream, and the shard would lose the keys as well. Of
-    /// slots that go, clients would not find the keys once the shard follows nobody.
+    /// A slot assigned while following a primary may belong to that primary, which deletes the
+    /// slot's keys once it learns of the new owner. The deletions would arrive in its stream, and
+    /// the shard would lose the keys too. If a slot were removed, clients could not find its keys
+    /// once the shard stops following.
     pub fn kept_from_slots(&self, record: &SlotRecord) -> Option<String> {
         if self.migrate.is_paused_for(PauseId::End) {
             return Some("This node is leaving its shard. Try again later".into());

@@ -27,7 +27,7 @@ pub(crate) enum Caller<'a> {
     Script(&'a Run),
 }
 
-/// Why a command is not executed.
+/// The reason why access control rejected a command.
 #[derive(Debug)]
 pub(crate) enum Refusal {
     /// Wrong number of arguments. Contains the command's full name.

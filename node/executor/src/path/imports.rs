@@ -6,21 +6,22 @@ use crate::migrate::stream::KeyForm;
 use holdfast_shard::entry::Level;
 
 impl Executor {
-    /// A connection has gone.
+    /// Handles a closed connection that may have been a job's link.
     pub(crate) fn migrate_on_closed(&mut self, conn: ConnId) {
         if self.migrate.forget_link(conn) {
             self.encode_effects();
         }
     }
 
-    /// A command on a job's link. Never answered.
+    /// Executes a command received on a job's link. No reply is sent.
     pub(crate) fn import_command(&mut self, conn: ConnId, argv: &[&[u8]]) {
         let Some(job) = self.migrate.data_of(&mut self.core, conn, argv) else {
             return;
         };
-        // Keys that are on their way are not evicted, and all members would run out of memory together.
+        // Imported keys cannot be evicted, so enforce `maxmemory` here. Otherwise all members would
+        // run out of memory together.
         let result = if self.following.makes_way() {
-            // Whoever takes over was told where the stream ends.
+            // The successor has been given the final offset, so the stream must not grow.
             Err("A failover is under way".into())
         } else if self.aof.awaits_base(&self.core) {
             Err("The append-only file cannot be written".into())
@@ -36,11 +37,11 @@ impl Executor {
             .note_imported(&mut self.core, conn, job, argv, result);
     }
 
-    /// In which form others are told of many keys that are put in at once. `None`: nobody is told
-    /// anything.
+    /// Returns the form in which bulk-imported keys are propagated, or `None` if nothing consumes
+    /// the effects.
     fn told_of_keys(&self) -> Option<KeyForm> {
-        // Whoever follows this node without being a member of its shard may be a Valkey. And a shard
-        // may have older members.
+        // A replica that is not a member of the shard may be a Valkey server, and the shard may
+        // have older members. Neither understands chunks.
         let is_followed = self.followers.is_active();
         if self.core.shard.journal.level() >= Some(Level::KEYS) && !is_followed {
             return Some(KeyForm::Chunks);

@@ -1,34 +1,35 @@
-//! Scripts that were sent once and are called by their SHA-1.
+//! The script cache, in which scripts are looked up by their SHA-1.
 //!
-//! The nodes of a durable server [share them](crate::passing::scripts). A script of another node is
-//! stored as text, and compiled when it is first called here.
+//! The nodes of a durable server [share their scripts](crate::passing::scripts). A script from
+//! another node is stored as text, and compiled on its first call here.
 
 use holdfast_config::split_bytes;
 use holdfast_script::{FLAGS, Interpreter, Script};
 use std::collections::BTreeMap;
 
-/// Scripts that came with `EVAL` and are kept. Those of `SCRIPT LOAD` are kept for good.
+/// Maximum number of cached scripts from `EVAL`. Scripts from `SCRIPT LOAD` are pinned and do not
+/// count.
 const KEPT_MAX: usize = 500;
 /// A script in use is announced again after this many additions. Other nodes do not see its calls,
-/// and would evict it.
+/// and would otherwise evict it.
 const ANNOUNCE_AFTER: u64 = KEPT_MAX as u64 / 2;
-/// What a script takes beside its text, about.
+/// Approximate memory overhead per script, in addition to its text.
 const OVERHEAD_BYTES: usize = 120;
 
-/// A script that is known.
+/// A cached script.
 #[derive(Debug)]
 struct Cached {
     /// `None` until it is compiled.
     script: Option<Script>,
     flags: Option<u8>,
     body: Box<[u8]>,
-    /// When it was used last, by count; `None` if it is kept for good.
+    /// The value of the use counter at the script's last use, or `None` if it is pinned.
     used: Option<u64>,
-    /// [`Cache::additions`] when other nodes were last told of it.
+    /// The value of [`Cache::additions`] when the script was last announced to other nodes.
     announced: u64,
 }
 
-/// A change that other nodes have to repeat.
+/// A cache change to replicate to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// This script is new, is now pinned, or is still in use.
@@ -36,37 +37,38 @@ pub(crate) enum Change {
     Flush,
 }
 
-/// What is needed to run one.
+/// A compiled script and its flags.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Known {
     pub script: Script,
-    /// Its flags, if it names an engine in its first line. Others are held to less.
+    /// The flags from the script's shebang line. `None` without a shebang, in which case fewer
+    /// restrictions apply.
     pub flags: Option<u8>,
 }
 
-/// See the module's description.
+/// The script cache, with LRU eviction of unpinned scripts.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
     scripts: BTreeMap<[u8; 20], Cached>,
     uses: u64,
-    /// How many of them may be forgotten.
+    /// Number of evictable (unpinned) scripts.
     passing: usize,
     body_bytes: usize,
-    /// How many scripts were added so far.
+    /// Total number of scripts ever added.
     additions: u64,
     /// Evicted scripts that the interpreter has yet to free.
     retired: Vec<Script>,
-    /// Recorded from the first call of [`Cache::take_changes`] on.
+    /// Pending changes. Recording starts with the first call to [`Cache::take_changes`].
     changes: Option<Vec<Change>>,
 }
 
 impl Cache {
-    /// How many there are.
+    /// Returns the number of cached scripts.
     pub fn len(&self) -> usize {
         self.scripts.len()
     }
 
-    /// Bytes that they take, without what Lua has of them.
+    /// Returns the memory used by the cache in bytes, excluding the Lua heap.
     pub fn bytes(&self) -> usize {
         self.body_bytes + self.scripts.len() * OVERHEAD_BYTES
     }
@@ -75,24 +77,24 @@ impl Cache {
         self.scripts.get(sha).map(|cached| &*cached.body)
     }
 
-    /// The flags in the first line of a script, if it has such a line.
+    /// Returns the flags from a script's shebang line, if it has one.
     pub fn flags(&self, sha: &[u8; 20]) -> Option<u8> {
         self.scripts.get(sha)?.flags
     }
 
-    /// Whether a script is exempt from eviction.
+    /// Returns whether a script is exempt from eviction.
     pub fn is_pinned(&self, sha: &[u8; 20]) -> bool {
         self.scripts.get(sha).is_some_and(|it| it.used.is_none())
     }
 
-    /// All scripts: the pinned ones, then the others from the least recently used on.
+    /// Returns all scripts: first the pinned ones, then the rest from least to most recently used.
     pub fn by_last_use(&self) -> impl Iterator<Item = [u8; 20]> + use<> {
         let mut all: Vec<_> = (self.scripts.iter().map(|(sha, it)| (it.used, *sha))).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, sha)| sha)
     }
 
-    /// The changes since the last call.
+    /// Returns the changes since the last call.
     pub fn take_changes(&mut self) -> Vec<Change> {
         self.changes.replace(Vec::new()).unwrap_or_default()
     }
@@ -110,12 +112,12 @@ impl Cache {
         flushed
     }
 
-    /// Looks for a compiled script, without using it.
+    /// Looks up a compiled script without marking it as used.
     pub fn peek(&self, sha: &[u8; 20]) -> Option<Known> {
         self.scripts.get(sha)?.known()
     }
 
-    /// Finds a compiled script that is about to be run.
+    /// Looks up a compiled script and marks it as used.
     pub fn find(&mut self, sha: &[u8; 20]) -> Option<Known> {
         let cached = self.scripts.get_mut(sha)?;
         let known = cached.known();
@@ -130,7 +132,7 @@ impl Cache {
         known
     }
 
-    /// `SCRIPT LOAD` of a script that is there: it stays from now on. Whether it is there.
+    /// Pins a cached script, for `SCRIPT LOAD`. Returns whether the script is in the cache.
     pub fn keep(&mut self, sha: &[u8; 20]) -> bool {
         let Some(cached) = self.scripts.get_mut(sha) else {
             return false;
@@ -142,8 +144,8 @@ impl Cache {
         true
     }
 
-    /// Adds a script without compiling it, or marks it as used. `announces`: whether a new one is
-    /// recorded as a change.
+    /// Adds a script without compiling it, or marks it as used if it is already cached. If
+    /// `announces` is set, a new script is recorded as a change.
     pub fn store(&mut self, sha: [u8; 20], body: &[u8], for_good: bool, announces: bool) {
         match self.scripts.get_mut(&sha) {
             Some(Cached { used: None, .. }) => {}
@@ -162,10 +164,10 @@ impl Cache {
         }
     }
 
-    /// Compiles a script and adds it. Returns how many others had to go for it.
+    /// Compiles and adds a script. Also returns the number of scripts evicted for it.
     ///
     /// # Errors
-    /// What is wrong with it, as the client is told.
+    /// Returns the error text for the client if the script is invalid.
     pub fn add(
         &mut self,
         interpreter: &mut Interpreter,
@@ -192,7 +194,7 @@ impl Cache {
         Ok((Known { script, flags }, evicted))
     }
 
-    /// Adds the text of a new script. Returns how many others were evicted for it.
+    /// Adds the text of a new script. Returns the number of scripts evicted for it.
     fn insert(&mut self, sha: [u8; 20], body: &[u8], flags: Option<u8>, for_good: bool) -> u64 {
         let mut evicted = 0;
         while !for_good && self.passing >= KEPT_MAX {
@@ -235,21 +237,22 @@ impl Cached {
     }
 }
 
-/// The first line of a script, if it says something: `#!lua flags=no-writes,allow-oom`.
+/// A script's optional shebang line, such as `#!lua flags=no-writes,allow-oom`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     engine: Vec<u8>,
-    /// `None` if there is no such line.
+    /// `None` if the script has no shebang.
     pub flags: Option<u8>,
-    /// Its bytes, without the end of the line: errors name the right lines then.
+    /// Length of the shebang line. The newline is excluded, so that errors report the right line
+    /// numbers.
     len: usize,
 }
 
 impl Head {
-    /// Reads it.
+    /// Parses the shebang line of `body`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the error text if the line is malformed.
     pub fn of(body: &[u8]) -> Result<Head, String> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if !body.starts_with(b"#!") {

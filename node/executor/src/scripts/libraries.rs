@@ -1,4 +1,5 @@
-//! Functions as they are loaded. Their text is the engine's: it is data.
+//! Compiled function libraries. Their source code is part of the data set, and is stored in the
+//! engine.
 
 use holdfast_config::split_bytes;
 use holdfast_engine::catalog::{Definitions, Kind};
@@ -9,44 +10,45 @@ use std::sync::Arc;
 /// A function that can be called.
 pub(crate) type Found = Arc<Function>;
 
-/// What becomes of libraries that are there when others are restored.
+/// How `FUNCTION RESTORE` treats existing libraries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Policy {
-    /// They stay, and nothing may have the same name.
+    /// Keep them, and fail on any name conflict.
     Append,
-    /// Those of the same name go.
+    /// Replace those with the same name.
     Replace,
     Flush,
 }
 
-/// See the module's description.
+/// The libraries that are loaded into the interpreter.
 #[derive(Debug, Default)]
 pub(crate) struct Loaded {
     libraries: BTreeMap<Vec<u8>, Vec<Found>>,
-    /// By their names in lower case: any case finds them. With the names of their libraries.
+    /// Functions and their library names, keyed by lowercase function name for case-insensitive
+    /// lookup.
     functions: BTreeMap<Vec<u8>, (Found, Arc<[u8]>)>,
-    /// The state of the engine's libraries from which they were loaded.
+    /// The change counter of the engine's libraries when they were loaded.
     changes: Option<u64>,
 }
 
 impl Loaded {
-    /// The libraries' names, and their functions.
+    /// Iterates over the library names and their functions.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[Found])> {
         let all = self.libraries.iter();
         all.map(|(name, functions)| (&name[..], &functions[..]))
     }
 
-    /// How many libraries there are, and how many functions.
+    /// Returns the number of libraries and the number of functions.
     pub fn counts(&self) -> [usize; 2] {
         [self.libraries.len(), self.functions.len()]
     }
 
-    /// A function by its name.
+    /// Looks up a function by name.
     pub fn find(&self, name: &[u8]) -> Option<&Found> {
         self.placed(name).map(|(found, _)| found)
     }
 
-    /// The same with its library.
+    /// Looks up a function and its library's name.
     fn placed(&self, name: &[u8]) -> Option<&(Found, Arc<[u8]>)> {
         match self.functions.get(name) {
             None => self.functions.get(&name.to_ascii_lowercase()),
@@ -54,14 +56,14 @@ impl Loaded {
         }
     }
 
-    /// Whether they are those of the engine.
+    /// Returns whether the loaded libraries match the engine's.
     #[inline]
     pub fn is_current(&self, libraries: &Definitions) -> bool {
         self.changes.unwrap_or_default() == libraries.changes()
     }
 
-    /// Loads what the engine has. A library was good where it was loaded first; if it is not here, its functions are missing,
-    /// and the log says so.
+    /// Reloads all libraries from the engine. Each was valid on the node that first loaded it. If
+    /// one fails to load here, its functions are unavailable and a warning is logged.
     pub fn follow(&mut self, libraries: &Definitions, interpreter: &mut Interpreter) {
         self.clear(interpreter);
         for code in libraries.iter() {
@@ -74,15 +76,16 @@ impl Loaded {
         self.changes = Some(libraries.changes());
     }
 
-    /// What has been done here was done to the engine's as well.
+    /// Marks the loaded libraries as current, after the same change has been applied to the engine.
     pub fn note(&mut self, libraries: &Definitions) {
         self.changes = Some(libraries.changes());
     }
 
-    /// Loads a library and returns its name. `is_late`: see [`Interpreter::load_library`].
+    /// Loads a library and returns its name. See [`Interpreter::load_library`] for `is_late`.
     ///
     /// # Errors
-    /// What is wrong with it. Nothing has changed.
+    /// Returns the error text, without changing anything, if the library is invalid or has a name
+    /// conflict.
     pub fn load(
         &mut self,
         interpreter: &mut Interpreter,
@@ -127,7 +130,7 @@ impl Loaded {
         self.libraries.insert(name, functions);
     }
 
-    /// Whether these can be the functions of a library of that name.
+    /// Checks that `functions` are valid for the given library and conflict with no other.
     fn check(&self, library: &[u8], functions: &[Function]) -> Result<(), String> {
         let mut seen = BTreeSet::new();
         for function in functions {
@@ -149,7 +152,8 @@ impl Loaded {
         self.check_free(names, |other| other == library)
     }
 
-    /// Whether no library has functions of these names, but for those that go.
+    /// Checks that no library has a function in `names`, ignoring the libraries for which `goes`
+    /// returns `true`.
     fn check_free<'a>(
         &self,
         names: impl Iterator<Item = &'a [u8]>,
@@ -165,7 +169,7 @@ impl Loaded {
         Ok(())
     }
 
-    /// Removes a library. Whether there was one.
+    /// Removes a library. Returns whether it existed.
     pub fn remove(&mut self, interpreter: &mut Interpreter, name: &[u8]) -> bool {
         let Some(functions) = self.libraries.remove(name) else {
             return false;
@@ -184,10 +188,11 @@ impl Loaded {
         }
     }
 
-    /// Loads several libraries, or none.
+    /// Loads several libraries atomically.
     ///
     /// # Errors
-    /// What is wrong with them, or with those that are there. Nothing has changed.
+    /// Returns the error text, without changing anything, if a library is invalid or conflicts with
+    /// an existing one.
     pub fn restore(
         &mut self,
         interpreter: &mut Interpreter,
@@ -223,7 +228,7 @@ impl Loaded {
         if policy == Policy::Flush {
             self.clear(interpreter);
         }
-        // All of them first: a function may go from one library to another.
+        // Remove all replaced libraries first, because a function may move between libraries.
         for name in new.libraries.keys() {
             self.remove(interpreter, name);
         }
@@ -239,12 +244,12 @@ fn is_name(name: &[u8]) -> bool {
     !name.is_empty() && name.iter().all(fits)
 }
 
-/// The first line of a library: `#!lua name=mylib`.
+/// A library's shebang line, such as `#!lua name=mylib`.
 #[derive(Debug, PartialEq, Eq)]
 struct Head {
     engine: Vec<u8>,
     name: Vec<u8>,
-    /// Its bytes, without the end of the line.
+    /// Length of the line, excluding the newline.
     len: usize,
 }
 

@@ -1,9 +1,10 @@
-//! Scripts and functions that are known, and the one that runs.
+//! The state of scripting: cached scripts, loaded functions, and the running script.
 //!
-//! A script runs within the command that asks for it, and its effects are one unit. If it takes longer than a slice it is
-//! set aside with all that it has done so far, and each turn gives it another slice. Until it has ended nothing else may
-//! look at the data: commands wait, and after `busy-reply-threshold` they are answered with `-BUSY`. How that is done is in
-//! [`crate::executor`]; here is what it works with.
+//! A script runs within its calling command, and its effects form one atomic unit. A script that
+//! exceeds its time slice is suspended, and gets another slice in each turn (iteration of the event
+//! loop). Until it ends, nothing else may access the data: commands wait, and after
+//! `busy-reply-threshold` they fail with `-BUSY`. The scheduling is in [`crate::executor`]. This
+//! module holds its data.
 
 mod cache;
 mod libraries;
@@ -33,21 +34,21 @@ pub(crate) const ALLOW_STALE: u8 = 1 << 2;
 pub(crate) const NO_CLUSTER: u8 = 1 << 3;
 pub(crate) const ALLOW_CROSS_SLOT: u8 = 1 << 4;
 
-/// Nanoseconds that a script runs for before others have their turn.
+/// Length of a script's time slice, in nanoseconds.
 const SLICE_NS: u64 = 10_000_000;
-/// Bytes of memory that scripts may have, and functions.
+/// Memory limit for each interpreter: the one for scripts and the one for functions.
 const MEMORY_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// `EVAL` and its kind.
+    /// `EVAL` and its variants.
     Script,
     /// `FCALL`
     Function,
 }
 
 impl Kind {
-    /// What others are told while it runs for too long.
+    /// Returns the `-BUSY` error text for this kind.
     pub fn busy(self) -> &'static str {
         match self {
             Kind::Script => BUSY_SCRIPT,
@@ -71,7 +72,6 @@ pub(crate) enum Program {
 }
 
 impl Program {
-    /// Which of them it is.
     pub fn kind(&self) -> Kind {
         match self {
             Program::Script(..) => Kind::Script,
@@ -79,7 +79,7 @@ impl Program {
         }
     }
 
-    /// The script's SHA-1 in hexadecimal, or the function's name.
+    /// Returns the script's SHA-1 in hexadecimal, or the function's name.
     pub fn name(&self) -> String {
         match self {
             Program::Script(_, sha) => hex(sha),
@@ -92,76 +92,79 @@ impl Program {
 #[derive(Debug)]
 pub(crate) struct Run {
     pub program: Program,
-    /// Who has asked for it.
+    /// The calling client.
     pub caller: ConnId,
-    /// When it began. For the script time stands still.
+    /// The start time. Time is frozen at this value while the script runs.
     pub now: Now,
-    /// The same by the clock that measures.
+    /// The start time by the clock used for latency measurement.
     pub begun_ns: u64,
-    /// When its present slice began.
+    /// Start of the current time slice.
     pub slice_ns: u64,
-    /// It may not write.
+    /// Whether writes are forbidden.
     pub is_read_only: bool,
-    /// It may write although memory is full.
+    /// Whether writes are allowed above `maxmemory`.
     pub allows_oom: bool,
-    /// Its keys may be in several slots.
+    /// Whether its keys may span several slots.
     pub crosses_slots: bool,
-    /// The slot of its keys so far.
+    /// The slot of the keys accessed so far.
     pub slot: Option<u16>,
-    /// It has called a command that writes.
+    /// Whether the script has called a write command.
     pub has_written: bool,
-    /// It can be set aside.
+    /// Whether the script can be suspended.
     pub may_pause: bool,
-    /// It is to end, and waits for nothing any more.
+    /// Whether the script has been killed. It then no longer waits for anything.
     pub is_killed: bool,
-    /// It waits for who debugs it, who had sent so many bytes then.
+    /// Set while the script waits for debugger input: the length of the client's query buffer when
+    /// the wait began.
     pub awaits: Option<usize>,
-    /// Who has asked for it has closed the connection.
+    /// Whether the calling client has disconnected.
     pub is_caller_gone: bool,
 }
 
-/// A command that is not measured before the script has ended.
+/// A command whose statistics are recorded once its suspended script has ended.
 #[derive(Debug)]
 pub(crate) struct Measured {
     pub entry: u16,
     pub argv: OwnedArgv,
-    /// How long it was executed for, in nanoseconds.
+    /// Execution time so far, in nanoseconds.
     pub took_ns: u64,
-    /// Bytes in which it came.
+    /// Size of the request in bytes.
     pub request_bytes: usize,
 }
 
-/// What is left of a transaction.
+/// The remaining commands of a transaction.
 #[derive(Debug)]
 pub(crate) struct Rest(pub VecDeque<OwnedArgv>);
 
-/// A script that has been set aside.
+/// A suspended script.
 #[derive(Debug)]
 pub(crate) struct Paused {
     pub interpreter: Interpreter,
     pub run: Run,
-    /// It comes from a primary, and is no client's.
+    /// Set if the script came from the primary's replication stream rather than a client.
     pub replayed: Option<Replayed>,
-    /// The command that it runs in. During a slice of the script this and `fx` have what was there before.
+    /// The context of the script's calling command. During a time slice, this and `fx` are swapped
+    /// with the executor's own.
     pub current: Current,
-    /// What it has done so far: an open unit.
+    /// The script's effects so far, as an open unit.
     pub fx: Effects,
-    /// What there is of the reply: that of a transaction has begun before.
+    /// The partial reply, which in a transaction includes the replies of earlier commands.
     pub begun: Replies,
-    /// Its command, and `EXEC` if it is part of a transaction.
+    /// The script's command, and `EXEC` if it is part of a transaction.
     pub measured: Vec<Measured>,
     pub transaction: Option<Rest>,
-    /// `ASKING` was said for it.
+    /// Whether the command was preceded by `ASKING`.
     pub was_asking: bool,
-    /// Others have been told that it takes too long.
+    /// Whether the script has exceeded `busy-reply-threshold`, so that other clients get `-BUSY`.
     pub is_late: bool,
 }
 
-/// See the module's description.
+/// The executor's scripting state.
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
     pub cache: Cache,
-    /// Those that the primary may call: see `following/script.rs`. It has as many itself.
+    /// Scripts that the primary may call by SHA-1. See `sources/script.rs`. The set is no larger
+    /// than the primary's own script cache.
     pub streamed: BTreeSet<[u8; 20]>,
     pub loaded: Loaded,
     for_scripts: Option<Interpreter>,
@@ -170,30 +173,32 @@ pub(crate) struct Scripts {
     allows_insecure: bool,
     paused: Option<Box<Paused>>,
 
-    /// The one that runs can be set aside.
+    /// Whether the running script can be suspended.
     pub can_wait: bool,
-    /// Set by `DEBUG SET-DISABLE-DENY-SCRIPTS`: also what is not for them.
+    /// Lets scripts call commands that are normally denied to them. Set by
+    /// `DEBUG SET-DISABLE-DENY-SCRIPTS`.
     pub call_anything: bool,
-    /// The time, for a script that takes longer than `busy-reply-threshold`: to all others it is still when it began.
+    /// The current time, for a script that has exceeded `busy-reply-threshold`. Other scripts see
+    /// their start time.
     pub late_now: Option<Now>,
-    /// The script whose command is judged has written something.
+    /// Whether the script whose command is being checked has already written.
     pub has_written: bool,
-    /// Another length of a slice, for tests.
+    /// Overrides the time slice length in tests.
     pub slice_ns: Option<u64>,
 }
 
 impl Scripts {
-    /// Whether a script has begun and not ended: nothing else may look at the data.
+    /// Returns whether a script is suspended, in which case nothing else may access the data.
     #[inline]
     pub fn is_paused(&self) -> bool {
         self.paused.is_some()
     }
 
-    /// Whether a command may be executed while a script is set aside. What is about scripts that run for too long, or ends the
-    /// process, has to wait until this one has.
+    /// Returns whether a command may run while a script is suspended. `SHUTDOWN` and the commands
+    /// that kill or inspect a script wait until it has exceeded `busy-reply-threshold`.
     #[cold]
     pub fn lets_pass(&self, core: &Core, entry: &Entry) -> bool {
-        // None ever counts as one that runs for too long, so nothing waits for that.
+        // With a threshold of 0, no script ever exceeds it, so those commands must not wait.
         let never_late = core.config.size("busy-reply-threshold") == 0;
         let is_late = |paused: &Paused| never_late || paused.is_late || paused.run.awaits.is_some();
         let waits = || {
@@ -207,12 +212,13 @@ impl Scripts {
             && (self.paused.as_deref().is_some_and(is_late) || !waits())
     }
 
-    /// Nanoseconds that a script may run for at a time.
+    /// Returns the time slice length in nanoseconds.
     pub fn slice_ns(&self) -> u64 {
         self.slice_ns.unwrap_or(SLICE_NS)
     }
 
-    /// What runs scripts, or functions. To be given back.
+    /// Takes the interpreter for `kind`, creating it if necessary. Return it with
+    /// [`Scripts::give_back`].
     pub fn take(&mut self, kind: Kind, rng: &mut Rng) -> Interpreter {
         let place = match kind {
             Kind::Script => &mut self.for_scripts,
@@ -239,7 +245,7 @@ impl Scripts {
         *place = Some(interpreter);
     }
 
-    /// `lua-enable-insecure-api`: another surrounding begins with nothing in it.
+    /// Applies `lua-enable-insecure-api`. A change resets both interpreters and the script cache.
     pub fn allow_insecure(&mut self, allows: bool) {
         if self.allows_insecure != allows {
             self.allows_insecure = allows;
@@ -248,25 +254,26 @@ impl Scripts {
         }
     }
 
-    /// `SCRIPT FLUSH`: forgets all scripts, and the memory of those that ran. Returns what is to be dropped.
+    /// Removes all scripts and their interpreter, for `SCRIPT FLUSH`. Returns them for the caller
+    /// to drop.
     pub fn forget_scripts(&mut self) -> impl Send + use<> {
         self.streamed.clear();
         (self.cache.flush(), self.for_scripts.take())
     }
 
-    /// The texts of those that the primary may call.
+    /// Returns the source of the scripts that the primary may call by SHA-1.
     pub fn streamed_bodies(&self) -> impl Iterator<Item = &[u8]> {
         let bodies = self.streamed.iter();
         bodies.filter_map(move |sha| self.cache.body(sha))
     }
 
-    /// Another keyspace is in place, with functions of its own.
+    /// Unloads all functions, after the keyspace has been replaced by one with its own libraries.
     pub fn forget_functions(&mut self) {
         self.loaded = Loaded::default();
         self.for_functions = None;
     }
 
-    /// Bytes that Lua has, for scripts and for functions.
+    /// Returns the Lua heap size in bytes, for scripts and for functions.
     pub fn memory(&self) -> [usize; 2] {
         [&self.for_scripts, &self.for_functions].map(|i| i.as_ref().map_or(0, Interpreter::memory))
     }
@@ -281,7 +288,7 @@ impl Scripts {
         }
     }
 
-    /// The line for the log when one runs for too long.
+    /// Logs the slow-script warning.
     pub fn warn(run: &Run, elapsed_ms: u64) {
         tracing::warn!(
             "Slow script detected: still in execution after {elapsed_ms} milliseconds. You can try killing the script \
@@ -291,7 +298,7 @@ impl Scripts {
         );
     }
 
-    /// The script that is set aside.
+    /// Returns the suspended script, if any.
     pub fn paused(&self) -> Option<&Paused> {
         self.paused.as_deref()
     }
@@ -300,18 +307,18 @@ impl Scripts {
         self.paused.as_deref_mut()
     }
 
-    /// Sets a script aside until its next slice.
+    /// Suspends a script until its next time slice.
     pub fn set_aside(&mut self, paused: Box<Paused>) {
         self.paused = Some(paused);
     }
 
-    /// Takes it for its next slice.
+    /// Takes the suspended script in order to resume it.
     pub fn take_paused(&mut self) -> Option<Box<Paused>> {
         self.paused.take()
     }
 }
 
-/// The flags that a script's first line gives it, if there is one.
+/// Returns the flags from a script's shebang line, if it has a valid one.
 pub(crate) fn flags_in(body: &[u8]) -> Option<u8> {
     match body.starts_with(b"#!") {
         true => cache::Head::of(body).ok()?.flags,
@@ -319,17 +326,17 @@ pub(crate) fn flags_in(body: &[u8]) -> Option<u8> {
     }
 }
 
-/// A SHA-1 as clients write it.
+/// Formats a SHA-1 in hexadecimal.
 pub(crate) fn hex(sha: &[u8; 20]) -> String {
     sha.iter()
         .fold(String::with_capacity(40), |mut text, byte| {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, "{byte:02x}");
             text
         })
 }
 
-/// The SHA-1 that clients write in 40 hexadecimal digits, of any case.
+/// Parses a SHA-1 from 40 hexadecimal digits, in either case.
 pub(crate) fn sha_of(digits: &[u8]) -> Option<[u8; 20]> {
     let digit = |c: u8| (c as char).to_digit(16).map(|d| d as u8);
     let (pairs, []) = digits.as_chunks::<2>() else {
@@ -345,7 +352,7 @@ pub(crate) fn sha_of(digits: &[u8]) -> Option<[u8; 20]> {
     Some(sha)
 }
 
-/// What a command that runs a script may do, if the script says what it does.
+/// Returns the effective flags of a command that runs a script with the declared flags `script`.
 pub(crate) fn flags_with(command: Flags, script: u8) -> Flags {
     let mut flags = command.without(
         Flags::STALE

@@ -1,4 +1,5 @@
-//! A script's run: its flags, its end, and what is asked of it while it is set aside.
+//! The lifecycle of a running script: its flags, its completion, and operations on it while it is
+//! suspended.
 
 use super::cache::Known;
 use super::{Kind, Measured, Rest, Scripts, flags_with};
@@ -10,7 +11,7 @@ use holdfast_engine::catalog::Kind as Definition;
 use holdfast_resp::{Proto, write};
 use holdfast_script::Interpreter;
 
-/// What the debugger shows.
+/// Writes the debugger's output lines as a reply.
 pub(crate) fn write_lines(lines: &[Vec<u8>], out: &mut Vec<u8>) {
     write::array(out, lines.len());
     for line in lines {
@@ -19,7 +20,8 @@ pub(crate) fn write_lines(lines: &[Vec<u8>], out: &mut Vec<u8>) {
 }
 
 impl Scripts {
-    /// What a command may do: for a script or a function that says so itself, what that says.
+    /// Returns a command's effective flags, taking into account those declared by the script or
+    /// function that it runs.
     #[inline]
     pub(crate) fn flags_of(&self, core: &Core, entry: &Entry, argv: &[&[u8]]) -> Flags {
         match entry.runs_scripts {
@@ -38,7 +40,8 @@ impl Scripts {
             "evalsha" | "evalsha_ro" => {
                 crate::scripts::sha_of(subject).and_then(|sha| self.cache.flags(&sha))
             }
-            // What it says now is known once somebody calls it.
+            // The loaded libraries are stale, so the flags are unknown until the next call reloads
+            // them.
             _ if !self
                 .loaded
                 .is_current(core.engine.catalog.of(Definition::Library)) =>
@@ -50,7 +53,7 @@ impl Scripts {
         says.map_or(flags, |says| flags_with(flags, says))
     }
 
-    /// The script has ended: its reply.
+    /// Writes a finished script's reply, and returns its interpreter to the pool.
     pub(crate) fn end(
         &mut self,
         core: &mut Core,
@@ -89,14 +92,14 @@ impl Scripts {
         self.give_back(kind, interpreter);
     }
 
-    /// What is left of a transaction whose script has been set aside.
+    /// Saves the remaining commands of a transaction whose script was suspended.
     pub(crate) fn keep_transaction(&mut self, rest: Vec<OwnedArgv>) {
         if let Some(paused) = &mut self.paused {
             paused.transaction = Some(Rest(rest.into()));
         }
     }
 
-    /// A command whose script has been set aside is measured when that has ended.
+    /// Defers a command's statistics until its suspended script has ended.
     pub(crate) fn measure_later(
         &mut self,
         core: &Core,
@@ -115,7 +118,8 @@ impl Scripts {
         }
     }
 
-    /// Whether a script waits: for an answer of the control thread, or for who debugs it.
+    /// Returns whether the script is waiting for a reply from the control thread or for debugger
+    /// input.
     pub(crate) fn is_waiting(&self, core: &Core) -> bool {
         let Some(paused) = self.paused.as_ref().filter(|p| !p.run.is_killed) else {
             return false;
@@ -131,7 +135,7 @@ impl Scripts {
             || !paused.run.is_caller_gone && caller.is_some_and(is_silent)
     }
 
-    /// Whether the script has run for too long just now.
+    /// Returns `true` once, when the script first exceeds `busy-reply-threshold`.
     pub(crate) fn has_become_late(&mut self, core: &Core) -> bool {
         let limit_ms = core.config.size("busy-reply-threshold") as u64;
         let now_ns = core.observer.now_ns();
@@ -147,13 +151,14 @@ impl Scripts {
         true
     }
 
-    /// What a client is told whose command may not be executed while a script runs. `None`: it is to wait.
+    /// Returns the error for a command that is blocked by the running script, or `None` if the
+    /// command should wait.
     pub(crate) fn busy_text(&self) -> Option<&'static str> {
         let paused = self.paused.as_ref()?;
         paused.is_late.then(|| paused.run.program.kind().busy())
     }
 
-    /// Has the script that runs end, whatever it has done.
+    /// Kills the suspended script, even if it has written.
     pub(crate) fn kill_paused(&mut self) {
         if let Some(paused) = &mut self.paused {
             paused.run.is_killed = true;
@@ -161,7 +166,7 @@ impl Scripts {
         }
     }
 
-    /// The process is to end: a script that has written nothing, or is debugged, ends before.
+    /// On shutdown, kills the script if it has not written or is being debugged.
     pub(crate) fn end_harmless(&mut self) {
         let paused = self.paused.as_ref();
         if paused.is_some_and(|paused| !paused.run.has_written || paused.run.awaits.is_some()) {
@@ -192,7 +197,8 @@ impl Scripts {
         core.reply_error(id, text);
     }
 
-    /// A client is gone whose script has not ended: it goes when that has. Whether that is so.
+    /// Returns whether the disconnected client `id` has a script in progress. If so, its removal is
+    /// deferred until the script ends.
     pub(crate) fn outlives(&mut self, id: ConnId) -> bool {
         match &mut self.paused {
             Some(paused) if paused.run.caller == id => {
@@ -203,15 +209,16 @@ impl Scripts {
         }
     }
 
-    /// Whether a connection is that of a script which can be set aside until the control thread has answered.
+    /// Returns whether `id` is the connection of a script that can be suspended until the control
+    /// thread replies.
     pub(crate) fn may_wait(&self, id: ConnId) -> bool {
         id == ConnId::SCRIPT && self.can_wait
     }
 
-    /// Finds a script that came with `EVAL`, or compiles it.
+    /// Looks up a script by its SHA-1, or compiles and caches `body`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the error text if the script is invalid.
     pub(crate) fn known(
         &mut self,
         core: &mut Core,
@@ -234,7 +241,7 @@ impl Scripts {
         Ok(known)
     }
 
-    /// Finds a script for `EVALSHA`. One of another node is compiled now.
+    /// Looks up a script for `EVALSHA`. A script received from another node is compiled now.
     pub(crate) fn by_sha(&mut self, core: &mut Core, sha: [u8; 20]) -> Option<Known> {
         self.cache.find(&sha).or_else(|| {
             let body = self.cache.body(&sha)?.to_vec();
@@ -242,7 +249,7 @@ impl Scripts {
         })
     }
 
-    /// Functions are those of the present keyspace from now on.
+    /// Reloads the functions if the engine's libraries have changed.
     pub(crate) fn follow_functions(&mut self, core: &mut Core) {
         core.note_functions_read();
         if self
@@ -261,7 +268,7 @@ impl Scripts {
     }
 }
 
-/// How many keys the command names.
+/// Parses the `numkeys` argument. On failure, replies with an error and returns `None`.
 pub(crate) fn keys_of_script(
     core: &mut Core,
     id: ConnId,
@@ -285,7 +292,8 @@ pub(crate) fn keys_of_script(
     None
 }
 
-/// What scripts execute commands with becomes what the client is.
+/// Copies the calling client's session state to the pseudo-connection that executes the script's
+/// commands.
 pub(crate) fn prepare_caller(core: &mut Core, id: ConnId) {
     let Some(c) = core.conns.get(id) else {
         return;
@@ -298,11 +306,11 @@ pub(crate) fn prepare_caller(core: &mut Core, id: ConnId) {
     script.auth.act_as(user);
     script.options.inherit(options);
     (script.state, script.close) = (State::Ready, Close::Open);
-    // An answer that nobody has waited for any more.
+    // Discard any leftover reply that no script waited for.
     script.out.buf.clear();
 }
 
-/// The answer for a script, or for whom else waits for it.
+/// Delivers a deferred reply to the script pseudo-connection.
 pub(crate) fn on_script_reply(core: &mut Core, bytes: &[u8]) {
     let c = core.conns.script();
     c.state = State::Ready;

@@ -1,4 +1,5 @@
-//! Who may do what: every caller's command is checked here before it is executed.
+//! Access control. Every command is checked against the caller's ACL rules here before it is
+//! executed.
 
 use super::describe::client_line;
 use crate::connection::{Close, ConnId, Connection};
@@ -9,13 +10,13 @@ use holdfast_acl::{Consequences, Context, Denied, Event, Log, Request, User, Use
 use holdfast_config::{Config, plain_text, quote};
 use holdfast_engine::Key;
 
-/// The users, and what has been refused to them.
+/// The ACL users and the log of denials.
 #[derive(Debug)]
 pub struct Access {
     pub users: Users,
     /// `ACL LOG`
     pub log: Log,
-    /// What other threads are to know.
+    /// The credentials that allow a node to join, shared with other threads.
     logins: SharedLogins,
 }
 
@@ -24,10 +25,10 @@ const NO_FILE: &str = "This instance is not configured to use an ACL file. You m
                        in order to store users in the configuration.";
 
 impl Access {
-    /// The users of the configuration itself.
+    /// Creates the users defined in the configuration.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// Returns the error text for an invalid user declaration.
     pub(crate) fn of(config: &Config, table: &Table) -> Result<Access, String> {
         let mut users = Users::new(table, config.get("acl-pubsub-default") == "allchannels");
         users.set_default_password(table, config.get("requirepass").as_bytes());
@@ -51,7 +52,7 @@ impl Access {
         })
     }
 
-    /// Takes over directives that have been changed, as far as they are about users.
+    /// Applies changed directives that affect users.
     pub(crate) fn take_settings(&mut self, core: &Core, changed: &[&'static str]) {
         let (table, users) = (core.table, &mut self.users);
         users.set_all_channels(core.config.get("acl-pubsub-default") == "allchannels");
@@ -61,17 +62,18 @@ impl Access {
         }
     }
 
-    /// Whether clients are somebody without logging in.
+    /// Returns whether clients are authenticated as the default user automatically.
     pub(crate) fn needs_no_login(&self) -> bool {
         is_open(self.users.default_user())
     }
 
-    /// Whether the default user needs no password, be it enabled or not.
+    /// Returns whether the default user needs no password, regardless of whether it is enabled.
     pub(crate) fn has_no_password(&self) -> bool {
         self.users.default_user().needs_no_password()
     }
 
-    /// Why a client's user may not execute a command, as the text of the error; logged if it is a matter of rules.
+    /// Checks a command against the client's ACL rules. Returns the error if it is denied, and
+    /// records rule violations in the ACL log.
     #[cold]
     pub(crate) fn forbids(
         &mut self,
@@ -115,7 +117,8 @@ impl Access {
         })
     }
 
-    /// `SORT` looks at keys that its patterns make: only who may read all keys may use them.
+    /// Denies `SORT` patterns unless the user may read all keys, since patterns can refer to any
+    /// key.
     fn forbids_patterns(&self, id: UserId, entry: &Entry, request: &Request<'_>) -> Option<String> {
         if !matches!(entry.spec.name, "sort" | "sort_ro") {
             return None;
@@ -143,7 +146,8 @@ impl Access {
         })
     }
 
-    /// The first command of a client that uses TLS: with `tls-auth-clients-user` its certificate says who it is.
+    /// Authenticates a TLS client from its certificate, if `tls-auth-clients-user` is set. Called
+    /// before the client's first command.
     pub(crate) fn log_in_by_certificate(&mut self, core: &mut Core, id: ConnId) {
         let names = core.conns.get_mut(id).and_then(|c| c.info.names.take());
         let Some(names) = names.as_ref().and_then(|names| names.get()) else {
@@ -173,7 +177,7 @@ impl Access {
         }
     }
 
-    /// Whether a client's user may execute a command.
+    /// Returns whether a client's user may execute a command, without logging.
     pub(crate) fn would_permit(
         &self,
         core: &Core,
@@ -187,7 +191,7 @@ impl Access {
         })
     }
 
-    /// Notes that something was refused.
+    /// Records a denial in the ACL log and the statistics.
     pub(crate) fn log_refusal(
         &mut self,
         core: &mut Core,
@@ -218,8 +222,9 @@ impl Access {
         self.log.add(event, core.now.unix_ms(), entries_max);
     }
 
-    /// What has to follow a change of users: clients are closed that would not be let in again, and nodes that want to join
-    /// are judged by the new rules. `me` is the client that has changed them; it gets its reply first.
+    /// Applies the consequences of an ACL change. Closes clients whose user was deleted or lost
+    /// access to a subscribed channel, and updates the credentials for joining nodes. `me`, the
+    /// client that made the change, gets its reply before it is closed.
     pub(crate) fn after_users_change(
         &mut self,
         core: &mut Core,
@@ -263,24 +268,25 @@ impl Access {
         self.tell_logins(core);
     }
 
-    /// Tells the control thread who may join.
+    /// Publishes the credentials for joining nodes to the control thread.
     pub(crate) fn tell_logins(&mut self, core: &Core) {
         self.logins.replace(self.logins(core));
     }
 
-    /// Where the present logins are found.
+    /// Returns a handle to the current credentials for joining nodes.
     pub(crate) fn shared_logins(&self) -> SharedLogins {
         self.logins.clone()
     }
 
     fn logins(&self, core: &Core) -> Logins {
         let argv: [&[u8]; 3] = [b"PSYNC", b"?", b"-1"];
-        // It can be taken away by `rename-command`, but not from other nodes.
+        // Use the original command table, because `rename-command` does not affect other nodes.
         let Some(psync) = core.own_table.find(&argv) else {
             return Logins::default();
         };
         let mut requests = vec![request(core, psync, &argv, 0)];
-        // Without a log `+psync` only reads, but a node that is let in can delete documents.
+        // In a plain shard, `+psync` alone grants only read access, but an admitted node can delete
+        // documents. Require a write permission as well.
         let writing: [&[u8]; 3] = [b"CLUSTER", b"SYNCSLOTS", b"ACK"];
         let syncslots =
             (core.own_table.find(&writing)).filter(|_| !core.settings.mode.is_durable());
@@ -297,10 +303,10 @@ impl Access {
         Logins(self.users.iter().filter(may).map(login).collect())
     }
 
-    /// Takes the users from `aclfile`.
+    /// Loads the users from `aclfile`.
     ///
     /// # Errors
-    /// What is wrong with it, or that there is none.
+    /// Fails if no ACL file is configured, or it is unreadable or invalid.
     pub(crate) fn load_users(&mut self, core: &Core) -> Result<Consequences, String> {
         let name = acl_file(core)?;
         let text = core
@@ -313,10 +319,10 @@ impl Access {
         loaded.map_err(|error| error.0)
     }
 
-    /// Writes the users into `aclfile`.
+    /// Saves the users to `aclfile`.
     ///
     /// # Errors
-    /// The text for the client. The log says more.
+    /// Returns the error text for the client. The details are logged.
     pub(crate) fn save_users(&self, core: &Core) -> Result<(), String> {
         let name = acl_file(core)?;
         let text = self.users.describe();
@@ -329,8 +335,8 @@ impl Access {
             })
     }
 
-    /// The users as lines of a configuration file. Not if they have a file of their own. The default user is left out as
-    /// long as `requirepass` says all of it.
+    /// Returns the users as configuration file lines, or nothing if `aclfile` is set. The default
+    /// user is omitted if `requirepass` fully describes it.
     pub(crate) fn user_lines(&self, core: &Core) -> Vec<String> {
         if !core.config.get("aclfile").is_empty() {
             return Vec::new();
@@ -352,23 +358,23 @@ impl Access {
     }
 }
 
-/// What is said of a `user` line.
+/// Formats the error for an invalid `user` line.
 pub(crate) fn declaration_error(text: &str, word: &[u8]) -> String {
     let word = String::from_utf8_lossy(word);
     format!("Error in user declaration '{word}': {text}")
 }
 
-/// Whether it lets everybody in.
+/// Returns whether the user is enabled and needs no password.
 fn is_open(user: &User) -> bool {
     user.is_enabled() && user.needs_no_password()
 }
 
-/// Why a command is not executed.
+/// The reason why access control rejected a command.
 #[derive(Debug)]
 pub(crate) struct Forbidden {
-    /// What the rules do not permit. `None`: what the command would do besides.
+    /// What the ACL rules deny, or `None` for an indirect access such as a `SORT` pattern.
     pub denied: Option<Denied>,
-    /// The error, with its code word.
+    /// The error text, including its prefix.
     pub text: String,
 }
 
@@ -383,7 +389,7 @@ fn request<'a>(core: &Core, entry: &'a Entry, argv: &'a [&'a [u8]], db: u16) -> 
     }
 }
 
-/// `ACL DRYRUN`: what a user would be told; `None` if it may.
+/// Implements `ACL DRYRUN`. Returns the denial message, or `None` if the user may run the command.
 pub(crate) fn would_forbid(
     core: &Core,
     user: &User,

@@ -1,5 +1,4 @@
-//! Commands that are parsed before the first of them is executed, so that the memory of their keys
-//! can be fetched at once.
+//! Parses batches of commands before executing them, so that their keys can be prefetched together.
 
 use crate::connection::ConnId;
 use crate::connection::batch::Batch;
@@ -10,32 +9,35 @@ use holdfast_resp::{Limits, Parse, ProtocolError, RequestParser};
 use smallvec::SmallVec;
 use std::ops::Range;
 
-/// What has been read of so many connections should be given to the executor at a time, if so many have sent something.
+/// Number of connections whose input a driver should pass to the executor at once, if that many
+/// have input.
 pub const READS_MAX: usize = 64;
 
-/// Commands of a connection that are parsed before the first of them is executed, at most.
+/// Maximum number of commands parsed ahead per connection.
 pub(crate) const AHEAD_MAX: usize = 16;
 
-/// Arguments in them, beyond which no further command is parsed.
+/// No further command of a connection is parsed ahead once this many arguments have been parsed.
 pub(crate) const AHEAD_ARGS_MAX: usize = 48;
 
-/// Commands that have been parsed are executed in groups, of some connections each: with so many, those of no further one are added.
+/// Parsed commands are executed in groups that span several connections. No further connection is
+/// added once a group has this many commands.
 pub(crate) const GROUP_MAX: usize = AHEAD_MAX;
 
-/// The same of arguments.
+/// No further connection is added once a group has this many arguments.
 pub(crate) const GROUP_ARGS_MAX: usize = AHEAD_ARGS_MAX;
 
 pub(crate) const GROUP_READS_MAX: usize = AHEAD_MAX;
 
-/// Groups that are looked at between the parsing of one and its execution, and itself.
+/// Depth of the pipeline: the number of groups in progress between parsing and execution.
 pub(crate) const STEPS: usize = 3;
 
-/// The group that many steps ago, if there is, or was, one.
+/// Returns the index of the group that was parsed `ago` steps before `step`, if it is one of the
+/// `count` groups.
 pub(crate) fn before(step: usize, ago: usize, count: usize) -> Option<usize> {
     step.checked_sub(ago).filter(|n| *n < count)
 }
 
-/// What has been read of a connection, as a part of a buffer.
+/// One connection's input, as a range in a shared buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct Read {
     pub conn: ConnId,
@@ -43,24 +45,24 @@ pub struct Read {
     pub to: usize,
 }
 
-/// Commands, mostly of one connection, that have been parsed and are about to be executed.
+/// Parsed commands awaiting execution, usually from a single connection.
 #[derive(Default)]
 pub(crate) struct Ahead<'a> {
-    /// The arguments of all, one after the other.
+    /// The arguments of all commands, concatenated.
     pub(crate) argv: SmallVec<[&'a [u8]; GROUP_ARGS_MAX + AHEAD_ARGS_MAX]>,
     pub(crate) commands: SmallVec<[Parsed; GROUP_MAX + AHEAD_MAX]>,
-    /// So many commands are kept while those behind them are replaced.
+    /// Number of leading commands that [`Ahead::drop_rest`] retains.
     pub(crate) kept: usize,
 }
 
-/// The first commands of what was read of a connection.
+/// One connection's input and the commands parsed ahead from it.
 pub(crate) struct Begun {
     pub(crate) read: Read,
-    /// Which of those that have been parsed ahead. `None` if it was not looked at.
+    /// This connection's range of the parsed commands, or `None` if its input was not parsed ahead.
     pub(crate) parsed: Option<Share>,
 }
 
-/// Commands of some connections on their way to be executed.
+/// Parsed commands from several connections, awaiting execution.
 #[derive(Default)]
 pub(crate) struct Group<'a> {
     pub(crate) ahead: Ahead<'a>,
@@ -71,20 +73,21 @@ pub(crate) struct Group<'a> {
 /// One connection's part of an [`Ahead`].
 pub(crate) struct Share {
     pub(crate) commands: Range<usize>,
-    /// What the parser said to what follows the last of them, if it is known yet.
+    /// The parser's result for the input after the last command, if parsing got that far.
     pub(crate) end: Option<Result<Parse, ProtocolError>>,
 }
 
 pub(crate) struct Parsed {
     pub(crate) entry: Option<&'static Entry>,
-    /// Where its arguments end.
+    /// End of the command's arguments in [`Ahead::argv`].
     pub(crate) argv_end: usize,
-    /// Where it ends in the bytes.
+    /// End of the command in the input bytes.
     pub(crate) end: usize,
 }
 
 impl<'a> Ahead<'a> {
-    /// Parses commands from `at` on, beside those that are there. `large` are arguments of the first that lie elsewhere.
+    /// Parses commands starting at offset `at` and appends them. `large` holds the first command's
+    /// arguments that are stored in separate buffers.
     pub(crate) fn parse(
         &mut self,
         parser: &mut RequestParser,
@@ -94,7 +97,8 @@ impl<'a> Ahead<'a> {
         table: &'static Table,
     ) -> Share {
         let begin = self.commands.len();
-        // What a client may send changes when it authenticates.
+        // Parse only one command before authentication, because authenticating changes the protocol
+        // limits.
         let max = begin + if limits.authenticated { AHEAD_MAX } else { 1 };
         let args_max = self.argv.len() + AHEAD_ARGS_MAX;
         let mut end = None;
@@ -127,24 +131,24 @@ impl<'a> Ahead<'a> {
         }
     }
 
-    /// Keeps what has been parsed so far.
+    /// Marks the commands parsed so far to be retained by [`Ahead::drop_rest`].
     pub(crate) fn keep(&mut self) {
         self.kept = self.commands.len();
     }
 
-    /// Makes room for others behind what is kept.
+    /// Discards the commands parsed since the last [`Ahead::keep`].
     pub(crate) fn drop_rest(&mut self) {
         self.commands.truncate(self.kept);
         let argv_end = self.commands.last().map_or(0, |c| c.argv_end);
         self.argv.truncate(argv_end);
     }
 
-    /// Whether those of another connection may be added.
+    /// Returns whether another connection's commands may be added.
     pub(crate) fn has_room(&self) -> bool {
         self.commands.len() < GROUP_MAX && self.argv.len() < GROUP_ARGS_MAX
     }
 
-    /// A command: its row, its arguments, and where it ends.
+    /// Returns command `i`: its table entry, its arguments and its end offset in the input.
     #[inline(always)]
     pub(crate) fn command(&self, i: usize) -> (Option<&'static Entry>, &[&'a [u8]], usize) {
         let begin = i.checked_sub(1).map_or(0, |i| self.commands[i].argv_end);
@@ -157,7 +161,7 @@ impl<'a> Ahead<'a> {
     }
 }
 
-/// Keys that commands name.
+/// The keys to prefetch for a batch of commands.
 pub(crate) struct Keys<'a>(pub SmallVec<[&'a [u8]; Engine::PREFETCH_MAX]>);
 
 impl<'a> Keys<'a> {
@@ -165,7 +169,7 @@ impl<'a> Keys<'a> {
         Keys(SmallVec::new())
     }
 
-    /// Adds those of a command, as far as there is room.
+    /// Adds a command's keys, up to the capacity.
     pub(crate) fn add(&mut self, entry: Option<&'static Entry>, argv: &[&'a [u8]]) {
         let Some(entry) = entry else {
             return;
@@ -173,13 +177,13 @@ impl<'a> Keys<'a> {
         if let Some(at) = entry.only_key {
             return self.push(argv.get(usize::from(at)));
         }
-        // Keys that fit no rule are refused by the command itself.
+        // Ignore invalid key arguments, which the command rejects when it is executed.
         let _ = entry
             .spec
             .each_key(argv, &mut |i, _| self.push(argv.get(i)));
     }
 
-    /// [`Keys::add`] for a command of a batch.
+    /// Like [`Keys::add`], for command `i` of a batch.
     pub(crate) fn add_of(&mut self, batch: &'a Batch, i: usize) {
         match batch.commands[i].entry {
             Some(Entry {

@@ -1,25 +1,25 @@
-//! `maxmemory-clients`: while the clients' buffers together take more than that, the largest client is closed.
+//! Client eviction for `maxmemory-clients`. While the total size of the clients' buffers exceeds
+//! the limit, the largest client is closed.
 //!
-//! What each takes is noted at the end of a turn in which it was looked at, and once more before it
-//! is sent something. Only when the sum of the notes is too large are all clients looked at, and
-//! closed as far as it is.
+//! A client's usage is recorded at the end of each turn in which it was active, and again before
+//! data is sent to it. All clients are scanned only when the recorded total exceeds the limit.
 
 use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
 
-/// What all clients take of memory, as noted; only with `maxmemory-clients`.
+/// The recorded memory usage of all clients. Tracked only if `maxmemory-clients` is set.
 #[derive(Debug, Default)]
 pub(crate) struct ClientMemory {
     bytes: usize,
 }
 
 impl ClientMemory {
-    /// A client is gone.
+    /// Removes a closed client's usage from the total.
     pub(crate) fn forget(&mut self, c: &Connection) {
         self.bytes -= c.noted_bytes;
     }
 
-    /// Closes the largest clients while all take more than they may.
+    /// Closes the largest clients while the total exceeds the limit.
     pub(crate) fn bound(&mut self, core: &mut Core) {
         let max = core.settings.client_bytes_max;
         if self.bytes > max {
@@ -27,8 +27,8 @@ impl ClientMemory {
         }
     }
 
-    /// Notes what a client takes that is about to execute a command, and closes the largest clients if it is too much. Whether this
-    /// is one of them.
+    /// Records the usage of a client that is about to execute a command, and enforces the limit.
+    /// Returns whether this client was evicted.
     pub(crate) fn is_evicted(&mut self, core: &mut Core, id: ConnId) -> bool {
         self.note(core, id);
         self.bound(core);
@@ -36,13 +36,13 @@ impl ClientMemory {
         state.is_none_or(|close| close == Close::Now)
     }
 
-    /// Notes what all clients take: the limit is another one.
+    /// Records the usage of all clients, for example after the limit has changed.
     pub(crate) fn note_all(&mut self, core: &mut Core) {
         let ids: Vec<ConnId> = core.conns.iter().map(|c| c.conn).collect();
         ids.into_iter().for_each(|id| self.note(core, id));
     }
 
-    /// Notes what a client takes.
+    /// Records a client's memory usage.
     pub(crate) fn note(&mut self, core: &mut Core, id: ConnId) {
         if let Some(c) = core.conns.get_mut(id) {
             let bytes = if c.is_evictable() { c.memory() } else { 0 };
@@ -53,7 +53,7 @@ impl ClientMemory {
 
     #[cold]
     fn close_largest(&mut self, core: &mut Core, max: usize) {
-        // What has been written since it was noted does not count.
+        // Refresh the usage first, since output may have been sent since it was recorded.
         self.note_all(core);
         if self.bytes <= max {
             return;
@@ -72,7 +72,7 @@ impl ClientMemory {
             core.stats.evicted_clients += 1;
             core.close_client(id, Close::Now);
             if let Some(c) = core.conns.get_mut(id) {
-                // It is room that is wanted now, not at the end of the turn.
+                // Free the buffers now rather than at the end of the turn.
                 c.out.abandon();
                 c.input.discard();
             }
@@ -81,9 +81,9 @@ impl ClientMemory {
     }
 }
 
-/// How many clients take how much, by powers of two; `DEBUG CLIENT-EVICTION`.
+/// Returns a histogram of client memory usage in power-of-two buckets, for `DEBUG CLIENT-EVICTION`.
 pub(crate) fn describe_client_memory(core: &Core) -> String {
-    /// The first line tells of those with less than so many bits, the last one of those with as many or more.
+    /// Bit lengths of the first and last bucket. These also count all smaller and all larger sizes.
     const BITS: [u32; 2] = [15, 33];
     let mut lines = [(0, 0); (BITS[1] - BITS[0] + 1) as usize];
     for c in core.conns.iter().filter(|c| c.is_evictable()) {
@@ -108,8 +108,9 @@ pub(crate) fn describe_client_memory(core: &Core) -> String {
     out
 }
 
-/// Bytes that the buffers of followers take, or those of all other clients. The replies of the
-/// client under way do not count. Otherwise two commands of one transaction would not agree.
+/// Returns the buffer memory of all replicas if `followers` is set, and otherwise of all other
+/// clients. The current client's output buffer is excluded, so that commands within one transaction
+/// report the same value.
 pub(crate) fn buffers_of(core: &Core, followers: bool) -> u64 {
     let some = core
         .conns

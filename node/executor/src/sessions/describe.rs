@@ -1,4 +1,4 @@
-//! A client as `CLIENT LIST` and the log show it.
+//! Formats clients for `CLIENT LIST` and the log.
 
 use crate::connection::output::FIRST_CHUNK_BYTES;
 use crate::connection::tracking::redirection;
@@ -9,7 +9,7 @@ use holdfast_resp::Proto;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-/// The letters of a client's state.
+/// Returns the `flags` field of `CLIENT LIST`.
 pub(crate) fn flags_of(c: &Connection) -> String {
     let mut flags = String::new();
     if c.role.is_replica() {
@@ -78,7 +78,7 @@ pub(crate) fn flags_of(c: &Connection) -> String {
     flags
 }
 
-/// One of a connection's two addresses, as `CLIENT LIST` shows it.
+/// Formats a connection's local or peer address for `CLIENT LIST`.
 pub(crate) fn address_of(c: &Connection, address: Option<SocketAddr>) -> String {
     match (address, &c.info.unix_path) {
         (Some(a), _) => a.to_string(),
@@ -87,15 +87,15 @@ pub(crate) fn address_of(c: &Connection, address: Option<SocketAddr>) -> String 
     }
 }
 
-/// A client's line of `CLIENT LIST`, without its command's arguments.
+/// Returns a client's `CLIENT LIST` line, not counting its current command's arguments.
 pub(crate) fn client_line(core: &Core, users: &Users, id: ConnId) -> String {
     let c = core.conns.get(id);
     c.map(|c| describe(core, users, c, id, &[], false))
         .unwrap_or_default()
 }
 
-/// The same for the log. With `hide-user-data-from-log` it is without names that people have
-/// chosen.
+/// Like [`client_line`], for the log. With `hide-user-data-from-log`, the client name and user name
+/// are redacted.
 pub(crate) fn client_for_log(core: &Core, users: &Users, id: ConnId) -> String {
     let hides = core.config.yes("hide-user-data-from-log");
     let c = core.conns.get(id);
@@ -103,7 +103,7 @@ pub(crate) fn client_for_log(core: &Core, users: &Users, id: ConnId) -> String {
         .unwrap_or_default()
 }
 
-/// One line of `CLIENT LIST`.
+/// Formats one line of `CLIENT LIST`.
 pub(crate) fn describe(
     core: &Core,
     users: &Users,
@@ -116,7 +116,7 @@ pub(crate) fn describe(
         true => argv.iter().map(|arg| arg.len()).sum(),
         false => c.argv_bytes(),
     };
-    // What Valkey keeps in a buffer and what it keeps in a list lie together here.
+    // Split the output into Valkey's static buffer and reply list. Holdfast stores them together.
     let (first, listed) = match c.conn == me {
         true => (0, 0),
         false => {
@@ -124,7 +124,7 @@ pub(crate) fn describe(
             (c.out.pending_bytes().min(FIRST_CHUNK_BYTES), listed)
         }
     };
-    // The sum has whole blocks, too.
+    // The total also counts whole blocks.
     let total = c.memory() + (first + listed).saturating_sub(c.out.pending_bytes());
     let events = if first == 0 { "r" } else { "rw" };
     let flags = flags_of(c);
@@ -146,7 +146,7 @@ pub(crate) fn describe(
     };
     let multi_mem = c.transaction.queued_bytes();
     let mut s = String::with_capacity(400);
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = write!(
         s,
         "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa={} db={} sub={subs} psub={psubs} ssub={ssubs} multi={} watch={} qbuf={} qbuf-free={} argv-mem={argv_bytes} multi-mem={multi_mem} rbs={} rbp={} obl={first} oll={} omem={listed} tot-mem={} events={events} cmd={cmd} user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",

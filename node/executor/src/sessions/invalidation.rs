@@ -1,4 +1,4 @@
-//! Messages that tell a client to forget keys that it has cached.
+//! Invalidation messages for client-side caching.
 
 use crate::connection::output::HeldKind;
 use crate::connection::text::Text;
@@ -9,15 +9,15 @@ use holdfast_engine::Blobs;
 use holdfast_resp::{Proto, write};
 use std::collections::BTreeSet;
 
-/// The channel on which clients that speak RESP2 hear of invalidated keys.
+/// The channel on which RESP2 clients receive invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// What an invalidation names.
+/// The keys in an invalidation message.
 #[derive(Clone, Copy)]
 pub(crate) enum Keys<'a> {
     All,
     One(&'a Text<'a>),
-    /// An array, without the end of its last line.
+    /// An encoded RESP array, without its final CRLF.
     Several(&'a Text<'a>),
 }
 
@@ -35,14 +35,15 @@ impl Keys<'_> {
     }
 }
 
-/// What `CLIENT CACHING` has said was for the command that is over now.
+/// Resets `CLIENT CACHING`, which applies only to the command that has just finished.
 pub(crate) fn end_caching_choice(core: &mut Core, id: ConnId) {
     if let Some(tracking) = core.conns.get_mut(id).and_then(|c| c.tracking.as_mut()) {
         tracking.caching = false;
     }
 }
 
-/// What a message about the effects so far depends on.
+/// Returns the journal position that must be durable before a message about the effects so far may
+/// be sent.
 pub(crate) fn behind_effects(core: &Core) -> (JournalPos, HeldKind) {
     if core.shard.gated && !core.follows_log() {
         let last = JournalPos(core.shard.journal.position().0 + core.fx.len() as u64);
@@ -53,14 +54,16 @@ pub(crate) fn behind_effects(core: &Core) -> (JournalPos, HeldKind) {
     (JournalPos(0), HeldKind::Free)
 }
 
-/// A key has changed, or any key. If the primary is about to answer a read of this client, that may be older than the change.
+/// Records that `key` has changed, or all keys if `None`. A pending forwarded read of this client
+/// may return a value from before the change.
 pub(crate) fn note_stale(core: &mut Core, id: ConnId, key: Option<&[u8]>) {
     if let Some(c) = core.conns.get_mut(id) {
         c.note_stale(key);
     }
 }
 
-/// The answers have come: the client is to forget these keys once more. Without any, it is to forget everything.
+/// Invalidates `keys` again after the forwarded replies have arrived. An empty set invalidates all
+/// keys.
 pub(crate) fn forget_stale(core: &mut Core, id: ConnId, keys: &BTreeSet<Box<[u8]>>) {
     let free = (JournalPos(0), HeldKind::Free);
     if keys.is_empty() {

@@ -1,13 +1,15 @@
-//! Writes that are too long for one entry of the shard's log: their words are logged before they are executed.
+//! Writes that are too large for one entry of the shard's log. Their arguments are logged in parts
+//! before the command is executed.
 //!
 //! ```text
 //!  client   SET k 500 MB ── waits ─────────────────────────────────► executed, +OK
 //!  log      [part][others' entries][part][…][part]   all committed ─┘ [unit: small, names the parts]
 //! ```
 //!
-//! So other clients' entries wait for a few MiB of it at most, and its own client is told OK when a small entry is committed. Nothing
-//! has happened until then: whatever ends it before (the client goes, leadership ends, the quorum is silent) leaves nothing of it.
-//! What stands in the log is described in [`holdfast_shard::unit`].
+//! Other clients' entries therefore wait behind at most a few MiB, and the client gets its reply
+//! once a small final entry is committed. The write has no effect until then, so an earlier abort
+//! (client disconnect, loss of leadership, quorum timeout) leaves no trace. The log format is
+//! described in [`holdfast_shard::unit`].
 
 use crate::connection::held::{Argument, Held};
 use crate::connection::{ConnId, OwnedArgv, ReplyMode, State};
@@ -19,32 +21,35 @@ use holdfast_shard::entry::Level;
 use holdfast_shard::unit::{Place, text_len};
 use std::collections::VecDeque;
 
-/// A command with more bytes is logged before it is executed.
+/// Commands larger than this are logged before they are executed.
 const LARGE_WRITE_BYTES: usize = MIB;
-/// Arguments from this length on are not copied into the effects. So many of them make few pieces.
+/// Arguments of at least this length are referenced by the effects instead of copied. The threshold
+/// keeps the number of spans small.
 const REFER_BYTES_MIN: usize = MIB / 32;
-/// Bytes of parts that are proposed and not committed, of all large writes: about how much others' entries wait for.
+/// Limit on the proposed but uncommitted bytes of all large writes. It roughly bounds how much data
+/// other entries wait behind.
 const IN_FLIGHT_BYTES_MAX: u64 = 4 * MIB as u64;
-/// Bytes of large writes that are being logged at a time, since every member keeps them in memory until they take effect. The next one waits,
-/// unless it is the only one.
+/// Limit on the total size of the large writes being logged at once, since every member buffers
+/// them in memory until they take effect. A single write may exceed it.
 const OPEN_BYTES_MAX: u64 = 1024 * MIB as u64;
 
-/// What is known of one of them.
+/// The progress of one large write.
 #[derive(Debug)]
 struct LargeWrite {
     conn: ConnId,
-    /// Its unit in the log, once it is its turn.
+    /// The id of its unit in the log, once logging has started.
     unit: Option<u64>,
-    /// Bytes of its words.
+    /// Encoded size of its arguments.
     len: u64,
-    /// How far they are proposed,
+    /// The position up to which the arguments have been proposed.
     place: Place,
     proposed: u64,
     logged: u64,
     since_ms: u64,
 }
 
-/// What counts as long. Tests have shorter words, and so many more of them.
+/// The size thresholds for large writes. Tests lower them to get many large writes from small
+/// arguments.
 #[derive(Debug)]
 pub(crate) struct Lengths {
     /// [`LARGE_WRITE_BYTES`]
@@ -68,35 +73,35 @@ impl Default for Lengths {
     }
 }
 
-/// The large writes that are being logged, in order of their coming.
+/// The large writes that are being logged, in arrival order.
 #[derive(Debug, Default)]
 pub(crate) struct LargeWrites {
     lengths: Lengths,
     writes: VecDeque<LargeWrite>,
-    /// The next part is of the first write that has more, however much of it is proposed. Every
-    /// other one is. Otherwise a long write would never end while short ones keep coming, and the
-    /// log is not cut behind the first part of an open unit.
+    /// Whether the next part is taken from the oldest unfinished write. This holds for every other
+    /// part. Otherwise a stream of short writes could starve a long one, and the log cannot be
+    /// compacted past the first part of an open unit.
     is_turn_of_first: bool,
-    /// When a part was committed last, by the monotonic clock.
+    /// Monotonic time at which the last part was committed.
     progress_ms: u64,
-    /// The one that is being executed.
+    /// The large write that is being executed.
     executing: Option<Logged>,
 }
 
-/// Words that are in the log.
+/// A large write whose arguments are in the log.
 #[derive(Debug, Default)]
 pub(crate) struct Logged {
-    /// Those of a transaction, once it is over.
+    /// The transaction's commands, once it has finished.
     pub queue: Vec<OwnedArgv>,
 }
 
 impl LargeWrites {
-    /// The one that is being executed just now.
+    /// Returns the large write that is being executed.
     pub(crate) fn executing(&mut self) -> Option<&mut Logged> {
         self.executing.as_mut()
     }
 
-    /// The next one with words to propose, if there is room for them.
+    /// Returns the index of the write from which to propose the next part, if the limits allow one.
     fn next(&self) -> Option<usize> {
         let in_flight: u64 = self.writes.iter().map(|w| w.proposed - w.logged).sum();
         if in_flight >= self.lengths.in_flight {
@@ -115,7 +120,8 @@ impl LargeWrites {
             if self.is_turn_of_first {
                 return Some(i);
             }
-            // In turn, so that a short one is not behind all of a long one.
+            // Prefer the write with the least progress, so that a short write does not wait for all
+            // of a long one.
             if next.is_none_or(|(least, _)| write.proposed < least) {
                 next = Some((write.proposed, i));
             }
@@ -128,39 +134,39 @@ impl LargeWrites {
         self.lengths = lengths;
     }
 
-    /// Arguments from this length on are not copied into the effects.
+    /// Returns the length from which arguments are referenced by the effects instead of copied.
     pub(crate) fn refer_bytes_min(&self) -> usize {
         self.lengths.refer
     }
 
-    /// When a part was committed last, by the monotonic clock.
+    /// Returns the monotonic time at which the last part was committed.
     pub(crate) fn progress_ms(&self) -> u64 {
         self.progress_ms
     }
 
-    /// Parts are committed: these many bytes of these units.
+    /// Records committed parts, given as pairs of unit id and length.
     pub(crate) fn on_logged(&mut self, parts: &[(u64, usize)], now_ms: u64) {
         self.progress_ms = now_ms;
         for (unit, len) in parts {
-            // Parts of a command that was executed before have no write here.
+            // Parts of a command that was executed before being logged have no entry here.
             if let Some(write) = self.writes.iter_mut().find(|w| w.unit == Some(*unit)) {
                 write.logged += *len as u64;
             }
         }
     }
 
-    /// Takes the first write whose words are all logged: its client, and its unit.
+    /// Removes the first fully logged write, and returns its client and unit.
     pub(crate) fn take_logged(&mut self) -> Option<(ConnId, Option<u64>)> {
         let i = self.writes.iter().position(|w| w.logged == w.len)?;
         self.writes.remove(i).map(|write| (write.conn, write.unit))
     }
 
-    /// Forgets all writes, and returns their clients.
+    /// Removes all writes, and returns their clients.
     pub(crate) fn take_all(&mut self) -> Vec<ConnId> {
         self.writes.drain(..).map(|write| write.conn).collect()
     }
 
-    /// Aborts a write of which the quorum has taken nothing for `limit_ms`, and returns its client.
+    /// Aborts a write that has seen no commit for `limit_ms`, and returns its client.
     pub(crate) fn abort_late(&mut self, core: &mut Core, limit_ms: u64) -> Option<ConnId> {
         let (now_ms, progress_ms) = (core.now.mono_ms(), self.progress_ms);
         let is_late =
@@ -180,7 +186,8 @@ impl LargeWrites {
         self.executing.take().unwrap_or_default()
     }
 
-    /// Whether a command is too long for one entry, and the shard can take it in parts.
+    /// Returns whether a command is too large for one entry and the shard's format level supports
+    /// logging it in parts.
     #[inline]
     pub(crate) fn is_large(&self, core: &Core, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let Some(c) = core.conns.get(id) else {
@@ -195,7 +202,8 @@ impl LargeWrites {
             && core.shard.journal.level() >= Some(Level::UNITS)
     }
 
-    /// Has a command wait, and begins to log its words. Returns whether its client is there.
+    /// Blocks the client and starts logging its command's arguments. Returns `false` if the client
+    /// no longer exists.
     pub(crate) fn begin(
         &mut self,
         core: &mut Core,
@@ -238,7 +246,7 @@ impl LargeWrites {
         true
     }
 
-    /// Proposes more of the large writes' words, as far as there is room.
+    /// Proposes further parts, as far as the limits allow.
     pub(crate) fn log_more(&mut self, core: &mut Core) {
         let part_bytes = self.lengths.part;
         while let Some(i) = self.next() {
@@ -263,7 +271,7 @@ impl LargeWrites {
             let len = part.len() as u64;
             let unit = write.unit.filter(|_| len > 0);
             if !unit.is_some_and(|unit| core.shard.journal.append_part(unit, part)) {
-                // Leadership has ended, and the news of it is on its way.
+                // Leadership has ended, and the executor will be notified shortly.
                 return;
             }
             write.proposed += len;
@@ -271,7 +279,7 @@ impl LargeWrites {
         }
     }
 
-    /// A client is gone: what it wanted to write is given up.
+    /// Aborts the large write of a disconnected client.
     pub(crate) fn forget_client(&mut self, core: &mut Core, id: ConnId) {
         let writes = &mut self.writes;
         let Some(i) = writes.iter().position(|w| w.conn == id) else {

@@ -1,4 +1,5 @@
-//! Clients' sessions: their users, their input, their memory, and writes that are logged first.
+//! Client sessions: access control, input parsing, memory limits, invalidation messages and large
+//! writes.
 
 pub(crate) mod access;
 pub(crate) mod ahead;

@@ -1,4 +1,5 @@
-//! Another node takes this primary's place: by `FAILOVER`, or as its cluster decides.
+//! Failover, in which another node replaces this primary, either through `FAILOVER` or by a cluster
+//! decision.
 
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
@@ -15,14 +16,15 @@ use holdfast_resp::write;
 use std::sync::Arc;
 
 impl Executor {
-    /// Keeps the control thread informed from now on, there. After a change of the primary it is another place: what was true
-    /// of the old data cannot be taken for news of the new ones.
+    /// Publishes the replication state to the control thread through `facts` from now on. Each
+    /// change of primary uses a new `facts`, so that the state of the old data is not mistaken for
+    /// that of the new.
     pub fn show_stream_in(&mut self, facts: Arc<StreamFacts>) {
         self.following.set_facts(facts);
         self.show_stream();
     }
 
-    /// The part of a turn's end that is the cluster's.
+    /// Publishes the replication state for the cluster. Called at the end of each turn.
     pub(crate) fn show_stream(&self) {
         let Some(facts) = self.following.facts() else {
             return;
@@ -30,11 +32,11 @@ impl Executor {
         let has_data = self.followers.is_active();
         let offset = match self.core.follows() {
             true if !has_data => 0,
-            // If the primary is lost, whoever has the most takes its place. Other replicas may have
-            // less than this one has in memory.
+            // If the primary is lost, the replica with the highest offset takes over. Report the
+            // in-memory offset, because the other replicas may have less.
             true if self.aof.awaits_base(&self.core) => self.following.stream_offset(&self.core),
             true => self.aof.kept_offset(&self.core, &self.following),
-            // It reads nothing for anybody.
+            // A durable replica that has long been without a leader serves no reads.
             false if self.core.is_cut_off() => 0,
             false => self.core.shard.journal.told_offset(),
         };
@@ -43,7 +45,8 @@ impl Executor {
         facts.show(offset, has_data, can_take_over, is_loading);
     }
 
-    /// The cluster has this node follow a primary. `is_foreign`: the data that are here are of another shard, whatever they say.
+    /// Makes this node a replica, as decided by the cluster. `is_foreign` means that the local data
+    /// belongs to another shard, whatever its replication id.
     pub fn follow_in_cluster(&mut self, host: String, port: u16, is_foreign: bool) {
         self.leave_plain_jobs();
         if is_foreign {
@@ -53,13 +56,14 @@ impl Executor {
         self.replica_of(host, port);
     }
 
-    /// The cluster has this node be a primary. `drop_data`: they are of a shard that it has left.
+    /// Makes this node a primary, as decided by the cluster. `drop_data` discards the data of a
+    /// shard that it has left.
     pub fn lead_in_cluster(&mut self, drop_data: bool) {
         self.replica_of_nobody();
         if drop_data {
             self.followers.drop_followers(&mut self.core);
             self.empty_data();
-            // Neither the append-only file nor the RDB file may bring them back.
+            // Ensure that neither the append-only file nor the RDB file can restore the data.
             self.core.execute_quietly(0, &[b"FLUSHALL"]);
             self.flush_effects();
             self.persistence_on_flushall();
@@ -67,11 +71,12 @@ impl Executor {
         }
     }
 
-    /// Has writes wait, and with them all that a primary does by itself. Returns where the stream ends.
+    /// Pauses client writes and the primary's own background writes. Returns the final replication
+    /// offset.
     pub fn pause_for_takeover(&mut self, for_ms: u64) -> u64 {
         self.flush_effects();
         let until_ms = self.core.now.mono_ms().saturating_add(for_ms);
-        // Writes may wait for something else of the server's own already.
+        // Writes may already be paused for another internal reason.
         let own = self.pause_of_clients().map(|asked| *asked);
         let asked = own.unwrap_or_else(|| self.core.pause());
         let lost = self.following.take_takeover().map(|(_, lost)| lost);
@@ -84,34 +89,35 @@ impl Executor {
         self.core.shard.journal.position().0
     }
 
-    /// The takeover has happened, or is given up.
+    /// Ends the takeover pause, after the takeover has completed or been aborted.
     pub fn end_takeover_pause(&mut self) {
         let Some((pause, lost)) = self.following.take_takeover() else {
             return;
         };
         match self.pause_of_clients() {
-            // It goes on for another reason.
+            // The pause continues for another reason.
             Some(asked) => *asked = pause,
             None => self.core.end_own_pause(pause),
         }
         self.lose_slots(lost);
     }
 
-    /// Should nobody say that it is over.
+    /// Ends the takeover pause if it has timed out.
     pub(super) fn takeover_cron(&mut self) {
         if self.following.is_takeover_late(&self.core) {
             self.end_takeover_pause();
         }
     }
 
-    /// Hands a `CLUSTER SETSLOT` on before it is executed here: should this primary be lost, whoever takes its place knows of it.
-    /// Returns the offset that says that a follower has it, and how many followers there are to say so.
+    /// Replicates a `CLUSTER SETSLOT` before it is executed here, so that a successor knows of it
+    /// if this primary is lost. Returns the offset that replicas must acknowledge, and the number
+    /// of replicas that can.
     ///
-    /// If none has the stream now, one that comes back may go on with it, and be elected later. It
-    /// would not know which slots are open.
+    /// The command enters the stream even if no replica is online. One that returns could resume
+    /// the stream and be elected later, and would otherwise not know which slots are open.
     ///
-    /// `None`: nothing more may be sent. A replica that is about to take over was told where the
-    /// stream ends, and would wait for that in vain.
+    /// Returns `None` if the stream is frozen. A replica that is about to take over has been given
+    /// the final offset, and would wait for it forever if the stream grew.
     pub fn send_setslot(&mut self, argv: &[Bytes]) -> Option<(u64, usize)> {
         if self.following.is_stream_still(&self.core) {
             return None;
@@ -125,7 +131,7 @@ impl Executor {
             write::command(&mut bytes, argv);
             // See `Executor::how_logged`.
             self.feed_on_as(&bytes, b"");
-            // They are asked to acknowledge it, in the same turn.
+            // Request acknowledgements in the same turn.
             if count > 0 {
                 self.followers.ask_for_acks();
             }
@@ -133,23 +139,23 @@ impl Executor {
         Some((self.core.shard.journal.position().0, count))
     }
 
-    /// How many keys a slot has that a `SETSLOT` may be about to give to another node. Writes to it
-    /// wait from now on, until [`PauseId::Command`] is over for this client. A key that came before
-    /// others are sent there would stay here, and be seen by nobody.
+    /// Returns the key count of a slot that a `SETSLOT` may be about to assign to another node.
+    /// Writes to the slot are paused until this client's [`PauseId::Command`] ends. A key written
+    /// before clients are redirected would otherwise be stranded here.
     pub fn last_look(&mut self, slot: u16, client: DeferredToken) -> u64 {
         self.pause_slots(PauseId::Command(client), &SlotRanges::single(slot));
         self.core.keys_in_slot(slot)
     }
 
-    /// Whether all copies can be told of a `CLUSTER FLUSHSLOT` by that command, as in Valkey. A
-    /// shard's log and the targets of migrations take commands for keys only.
+    /// Returns whether `CLUSTER FLUSHSLOT` can be propagated as that command to all consumers of
+    /// the stream, as in Valkey. A shard's log and migration targets accept only per-key commands.
     pub(crate) fn copies_know_flushslot(&self) -> bool {
         self.followers.know_flushslot()
             && !self.core.settings.mode.is_durable()
             && !self.migrate.migrates()
     }
 
-    /// This primary is about to end: tells its replicas which of them is to take over at once.
+    /// On shutdown of a primary, tells its replicas which of them should take over immediately.
     pub(crate) fn leave_slots_to_replica(&mut self) {
         if self.core.shard.routing.is_none()
             || self.core.settings.mode.is_durable()
@@ -166,7 +172,7 @@ impl Executor {
         };
         tracing::info!("Perform auto failover to replica {best} on shutdown.");
         let best = best.to_string();
-        // Whatever still waits must not be written behind that.
+        // No pending write may enter the stream after the failover command.
         self.begin_pause(u64::MAX, false);
         self.append_to_stream(&[
             b"CLUSTER",
@@ -177,7 +183,7 @@ impl Executor {
         ]);
     }
 
-    /// Begins to hand over, to a certain follower or to any.
+    /// Starts a `FAILOVER` to `target`, or to any replica.
     pub(crate) fn begin_handover(
         &mut self,
         target: Option<Target>,
@@ -191,7 +197,7 @@ impl Executor {
         self.followers.ask_for_acks();
     }
 
-    /// Gives the handover up. `false`: there is none.
+    /// Aborts the `FAILOVER`. Returns `false` if none is in progress.
     pub(crate) fn abort_handover(&mut self, reason: &str) -> bool {
         let Some(handover) = self.following.handover() else {
             return false;
@@ -204,7 +210,7 @@ impl Executor {
         true
     }
 
-    /// The target is a primary now.
+    /// Completes the `FAILOVER` once the target has become primary.
     pub(super) fn on_handed_over(&mut self) {
         if self.following.hands_over() {
             self.unblock_for_replica();
@@ -212,7 +218,7 @@ impl Executor {
         }
     }
 
-    /// Looks whether the target has everything.
+    /// Advances the `FAILOVER` once a target has caught up or the timeout has expired.
     pub(super) fn handover_cron(&mut self) {
         let Some(handover) = self.following.handover().filter(|h| !h.is_under_way()) else {
             return;
@@ -222,10 +228,11 @@ impl Executor {
             self.abort_handover("Replica never caught up before timeout");
             return;
         }
-        // What this turn has written counts.
+        // Include this turn's writes.
         self.flush_effects();
         let end = self.core.shard.journal.position().0;
-        // Whoever loads a file still has acknowledged nothing, which may be all that there is.
+        // Consider only online replicas. One that is still loading has acknowledged offset 0, which
+        // could equal the end of the stream.
         let online = self
             .followers
             .iter()

@@ -6,12 +6,12 @@ use crate::migrate::plain::{Dropping, moves_plainly};
 use holdfast_ids::{JobId, NodeId, ShardRole, SlotRanges};
 use holdfast_slot_migration::{ImportNotice, SlotError};
 
-/// Keys that one step deletes at most.
+/// Maximum number of keys deleted per step.
 const DROPPED_AT_ONCE: usize = 500;
 
 impl Executor {
-    /// A connection is a job's link from now on: what it sends is data. Not if this node has lost its leadership meanwhile, which
-    /// the control thread may not know yet.
+    /// Makes `conn` the link of a migration job, so that its input is treated as import data.
+    /// Returns `false` if this node has lost leadership, which the control thread may not know yet.
     pub fn begin_import(&mut self, conn: ConnId, job: JobId, slots: &SlotRanges) -> bool {
         if !self.migrate.begin_import(&mut self.core, conn, job, slots) {
             return false;
@@ -20,24 +20,26 @@ impl Executor {
         true
     }
 
-    /// Closes a job's link, once what was said has left.
+    /// Closes a job's link after its pending output has been sent.
     pub fn close_import(&mut self, job: JobId) {
         if self.migrate.close_import(&mut self.core, job) {
             self.encode_effects();
         }
     }
 
-    /// Whether slots may be given to another node now. Not while a replica is about to lead with the same slots: it may
-    /// not hear of their new owner in time.
+    /// Returns whether slots may be granted to another node now. They may not while a replica is
+    /// about to take over, because it might not learn of their new owner in time.
     pub fn may_grant_slots(&self) -> bool {
         moves_plainly(&self.core) && !self.following.makes_way() && !self.is_stopping()
     }
 
-    /// A connection is a job's link from now on, and the slots are hidden.
+    /// Makes `conn` the link of a migration job in a plain shard, and hides the job's slots from
+    /// clients.
     ///
     /// # Errors
-    /// A text for the source: this node is no primary any more, or soon will be none, or has keys of the slots.
-    /// Those may be the only copies, and would go with the job if it fails.
+    /// Returns an error text for the source if this node is no longer a primary, is in a failover,
+    /// or has keys in the slots. Such keys may be the only copies, and would be deleted if the job
+    /// failed.
     pub fn begin_plain_import(
         &mut self,
         conn: ConnId,
@@ -47,7 +49,7 @@ impl Executor {
     ) -> Result<(), String> {
         self.flush_effects();
         if self.following.makes_way() {
-            // Whoever takes over was told where the stream ends.
+            // The successor has been given the final offset, so the stream must not grow.
             return Err("A failover is under way".into());
         }
         if let Some(slot) = slots
@@ -69,7 +71,8 @@ impl Executor {
         Ok(())
     }
 
-    /// The slots of a job are this node's. Before the routing table that says so.
+    /// Takes ownership of a job's slots. Must be called before the routing table assigns them to
+    /// this node.
     pub fn adopt_plain_import(&mut self, job: JobId) {
         self.flush_effects();
         if self.migrate.show_import(&mut self.core, job) {
@@ -81,11 +84,13 @@ impl Executor {
         }
     }
 
-    /// Deletes some keys of a job that has failed, for this reason. No more of its data is executed.
+    /// Stops a failed job's import and deletes one batch of its keys. `message` is the reason for
+    /// the failure.
     pub fn drop_plain_import(&mut self, job: JobId, message: &str) -> Dropping {
         self.migrate.end_import_data(job);
         if !self.migrate.plain().has(job) && !self.persist.is_loading() {
-            // It was refused here, or is over. No primary will say what becomes of it.
+            // The job was rejected here or has already ended, so no primary will report its
+            // outcome.
             return Dropping::Done;
         }
         if self.core.shard.leadership.role() == ShardRole::Replica {
@@ -109,7 +114,7 @@ impl Executor {
     }
 
     fn drop_some_keys(&mut self, slot: u16) {
-        // A primary may have had more of them than are configured here.
+        // A former primary may have used more databases than are configured here.
         for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
             let keys = self.core.engine.all_slot_keys(db, slot, DROPPED_AT_ONCE);
             if keys.is_empty() {
@@ -124,11 +129,11 @@ impl Executor {
         self.flush_effects();
     }
 
-    /// This node has a primary from now on. What it was sending or taking in ends; slots that come in stay hidden
-    /// until the primary says what has become of them.
+    /// Aborts all migrations when this node becomes a replica. Importing slots stay hidden until
+    /// the primary reports their outcome.
     ///
-    /// A `MIGRATE` under way deletes nothing any more. Others may write to the key now, and this
-    /// node may lead again before the other side answers.
+    /// A `MIGRATE` in progress no longer deletes its keys. Other clients may now write to them, and
+    /// this node may become primary again before the target replies.
     pub(super) fn leave_plain_jobs(&mut self) {
         if self.migrate.migrates() || self.core.shard.served.is_paused() {
             self.drop_migrations();

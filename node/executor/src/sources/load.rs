@@ -1,4 +1,4 @@
-//! Loads RDB files and the append-only file, a step in each turn.
+//! Loads RDB files and the append-only file incrementally, one step per turn.
 
 use crate::connection::ConnId;
 use crate::core::Ending;
@@ -12,19 +12,20 @@ use crate::persist::log::{LogLoad, LogState, Next};
 use holdfast_engine::LoadBatch;
 use holdfast_resp::write;
 
-/// Batches of keys put in by one turn: some 100 µs.
+/// Number of key batches inserted per turn, which takes on the order of 100 µs.
 const BATCHES_A_TURN: usize = 2;
 
 impl Executor {
-    /// Switches persistence on, and begins to load the file if there is one. Before the first turn.
+    /// Enables persistence, and starts loading the data file if there is one. Must be called before
+    /// the first turn.
     ///
     /// # Errors
-    /// There is a file, and it cannot be opened.
+    /// Fails if the file exists but cannot be opened.
     pub fn begin_persistence(&mut self) -> Result<(), String> {
         self.persist.enable();
         self.persist.note_start(self.core.now.unix_us / 1_000_000);
         if self.core.config.has_append_only_file() {
-            // Its data are newer than those of an RDB file, even if there are none.
+            // The append-only file takes precedence over an RDB file, even if it is empty.
             return match self.aof.begin_first_load(&self.core, &mut self.persist)? {
                 true => Ok(()),
                 false => self.open_log(),
@@ -48,7 +49,7 @@ impl Executor {
         }
     }
 
-    /// Gives up a primary's file that is being loaded, if there is one.
+    /// Aborts the load of a primary's RDB file, if one is in progress.
     pub(super) fn give_up_sync(&mut self) {
         let Some(mut load) = self.persist.take_sync_load(&self.core, &self.aof) else {
             return;
@@ -60,7 +61,7 @@ impl Executor {
         load.tell(SyncEnd::GivenUp, beside);
     }
 
-    /// [`Executor::give_up_sync`], for a reason that the log has not heard yet.
+    /// Like [`Executor::give_up_sync`], but also logs the failure.
     pub(crate) fn fail_sync(&mut self) {
         if let Some(load) = self.persist.loading().and_then(Loading::sync_load) {
             load.warn_of_failure();
@@ -77,7 +78,7 @@ impl Executor {
         }
     }
 
-    /// [`Executor::load_some`], over all files.
+    /// Like [`Executor::load_some`], but also continues through all parts of an append-only file.
     fn load_log_step(&mut self) -> Option<bool> {
         if self.persist.loading()?.reads_rdb() {
             let well = self.load_some()?;
@@ -105,7 +106,7 @@ impl Executor {
         }
     }
 
-    /// Executes some commands, or goes on with the next file. Returns whether there is none.
+    /// Executes a chunk of commands or opens the next file. Returns `true` once no file is left.
     fn load_log_some(
         &mut self,
         load: &mut LogLoad,
@@ -123,7 +124,8 @@ impl Executor {
         Ok(false)
     }
 
-    /// Takes some of what has been read. Returns whether it was right once that was all.
+    /// Processes some of the data read from an RDB file. At the end of the file, returns whether
+    /// the load succeeded.
     fn load_some(&mut self) -> Option<bool> {
         for _ in 0..BATCHES_A_TURN {
             match self.persist.read_step(&mut self.core, &mut self.aof) {
@@ -222,8 +224,8 @@ impl Executor {
         load.tell(SyncEnd::Loaded, old);
     }
 
-    /// Followers that go on where this node has stopped still have the keys that are left out now,
-    /// and the fields of hashes.
+    /// Propagates deletions for the expired keys and hash fields that the load skips. Replicas that
+    /// resume this node's stream still have them.
     fn tell_expired(&mut self, batch: &LoadBatch) {
         if self.following.may_be_copy(&self.core) || !self.followers.is_active() {
             return;
@@ -233,7 +235,7 @@ impl Executor {
             self.core.fx.propagate(db as u16, &[b"DEL", key]);
         }
         for (db, key, fields) in batch.expired_fields(now_ms) {
-            // With its last field a hash goes.
+            // Deleting the last field also deletes the hash.
             let mut argv: Vec<&[u8]> = vec![b"HDEL", key];
             argv.extend(fields.iter().map(|field| &**field));
             self.core.fx.propagate(db as u16, &argv);
@@ -241,7 +243,7 @@ impl Executor {
         self.flush_effects();
     }
 
-    /// Executes a piece of a file of commands.
+    /// Executes one chunk of an append-only file's commands.
     fn load_commands(&mut self, load: &mut LogLoad) -> Result<(), Failure> {
         if let Some(piece) = self.aof.next_commands(&mut self.core, load)?
             && let Some(stream) = load.commands()
@@ -252,15 +254,15 @@ impl Executor {
         Ok(())
     }
 
-    /// Loads the files as they are on the disk (`DEBUG LOADAOF`). Returns whether that has
-    /// succeeded. `None`: the client waits, and will be told.
+    /// Reloads the append-only file from disk, for `DEBUG LOADAOF`. Returns whether that succeeded,
+    /// or `None` if the reply is deferred until an incremental load has finished.
     pub(crate) fn reload_log(&mut self, id: ConnId) -> Option<bool> {
         let is_own = self.core.is_alone() && !self.followers.is_active();
         if !is_own || self.aof.state() != LogState::On || self.core.is_executing_transaction() {
-            // Nobody may see a part of it.
+            // Load synchronously, so that no client or replica sees a partial data set.
             return Some(self.load_log_now().is_ok());
         }
-        // What is in the files is not to be logged once more.
+        // The loaded commands must not be appended to the file again.
         self.stop_log();
         self.empty_data();
         let begun = self.aof.begin_log_load(&self.core, &mut self.persist, true);
@@ -287,24 +289,24 @@ impl Executor {
         self.on_deferred_reply(asked.conn, asked.seq, &bytes);
     }
 
-    /// What is executed from now on is logged behind what was there.
+    /// Reopens the append-only file, so that new commands are appended to its existing content.
     fn go_on_logging(&mut self) {
         self.persist.note_unchanged(&self.core);
         if let Err(e) = self.open_log() {
             tracing::error!("{e}");
-            // It is tried again with a base of its own.
+            // Retry with a new base file.
             self.resume_log();
         }
     }
 
-    /// The same, while everything else waits.
+    /// Reloads the append-only file synchronously, blocking the executor.
     ///
     /// # Errors
-    /// What is wrong with them, which has been logged.
+    /// Fails if the files are invalid. The cause has been logged.
     pub(crate) fn load_log_now(&mut self) -> Result<(), ()> {
         self.flush_effects();
         self.aof.drain();
-        // What is in the files is not to be logged once more.
+        // The loaded commands must not be appended to the file again.
         self.core.fx.set_enabled(false);
         let loaded = self.load_files_now();
         self.encode_effects();

@@ -1,4 +1,5 @@
-//! The leader of a durable shard follows a primary: see `following/logged.rs`.
+//! Replication from an external primary into a durable shard, performed by the shard's leader. See
+//! `following/logged.rs`.
 
 use crate::connection::ConnId;
 use crate::core::files::Loaded;
@@ -19,22 +20,23 @@ use holdfast_shard::replica::RecordId;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 
 impl Executor {
-    /// Why `REPLICAOF` is not taken under `durability quorum`, as the text of the error. `host`:
-    /// whom the shard would follow; `None` for `REPLICAOF NO ONE`.
+    /// Returns the error text if `REPLICAOF` is not allowed under `durability quorum`. `host` is
+    /// the new primary, or `None` for `REPLICAOF NO ONE`.
     pub(crate) fn kept_from_following(&mut self, host: Option<&str>) -> Option<&'static str> {
         let kept_from_flushes = self.migrate.kept_from_flushes(&self.core);
         self.following
             .kept_from_following(&self.core, host, kept_from_flushes)
     }
 
-    /// Whether that reason does not count: writes wait, and `holdfast migrate` has compared the keys
-    /// with those of the server that is to be followed.
+    /// Returns whether `reason` is overridden because writes are paused and `holdfast migrate` has
+    /// verified the keys against the new primary.
     pub(crate) fn gives_keys_up(&mut self, id: ConnId, reason: &str) -> bool {
         is_moving_clients(&self.core, id, reason) && self.is_paused_by_clients()
     }
 
-    /// `REPLICAOF host port`. What the shard has of an earlier primary may be of use with this one.
-    /// `is_unrelated`: nobody knows yet whether it is.
+    /// Handles `REPLICAOF host port`, keeping the position reached with an earlier primary for a
+    /// partial resync. `is_unrelated` means that the new primary is not yet known to share that
+    /// history.
     pub(super) fn follow_by_log(&mut self, host: String, port: u16, is_unrelated: bool) {
         self.following.drop_long_keys(&mut self.core);
         self.flush_effects();
@@ -50,10 +52,11 @@ impl Executor {
         self.migrate_on_leadership();
     }
 
-    /// `REPLICAOF NO ONE`: the shard goes on with what it has. Returns whether it followed a primary.
+    /// Handles `REPLICAOF NO ONE`, after which the shard continues with its current data. Returns
+    /// whether it was following a primary.
     pub(super) fn lead_by_log(&mut self) -> bool {
         self.following.drop_long_keys(&mut self.core);
-        // What has been executed of the stream is logged with its place.
+        // Log what has been executed from the stream, together with its offset.
         self.flush_effects();
         let Some(is_partial) = self.following.stop_following(&mut self.core) else {
             return false;
@@ -70,11 +73,11 @@ impl Executor {
         true
     }
 
-    /// `CLUSTER REPLICATE` of a primary without a log, on the leader of a shard that has nothing
-    /// yet. Returns the position up to which the log has to be durable for that.
+    /// Handles `CLUSTER REPLICATE` of a plain primary on the leader of an empty shard. Returns the
+    /// journal position that must be durable for it to take effect.
     ///
     /// # Errors
-    /// Why it cannot be, as the text of the error.
+    /// Returns the error text if the shard cannot follow that primary.
     pub fn replicate_by_log(
         &mut self,
         host: String,
@@ -96,34 +99,34 @@ impl Executor {
         Ok(self.core.shard.journal.position())
     }
 
-    /// The primary that the shard follows has been replaced by another node of its own shard, which
-    /// has the same data.
+    /// Switches to a new primary after a failover within the followed primary's own shard.
     pub fn follow_successor(&mut self, from: &(String, u16), to: (String, u16)) {
         if self.following.followed(&self.core).as_ref() == Some(from) {
             let (host, port) = to;
             tracing::info!("The primary at {}:{} leads no more", from.0, from.1);
             tracing::info!("This shard follows the primary at {host}:{port}");
-            // It has the same data as the one before.
+            // The new primary has the same data as the old one.
             let is_unrelated = self.following.primary().is_some_and(Upstream::is_unrelated);
             self.follow_by_log(host, port, is_unrelated);
         }
     }
 
-    /// Whether the shard could take the place of the primary that it follows, whose stream ends
-    /// there. If not, this node has yet to execute that stream, or to hear of other changes of the
-    /// slots.
+    /// Returns whether the shard can take over from its primary, whose stream ends at `end`. If
+    /// not, this node must first execute the rest of the stream or learn of other slot changes.
     ///
     /// # Errors
-    /// Why it never could, as a text.
+    /// Returns an error text if the takeover can never succeed.
     pub fn may_succeed_primary(&mut self, end: &StreamStart) -> Result<bool, String> {
         self.flush_effects();
         self.following.has_reached(&self.core, end)
     }
 
-    /// The same as long as that one's clients wait, and nobody else takes its place.
+    /// Like [`Executor::may_succeed_primary`], but also requires that the old primary is still
+    /// paused and has not been replaced.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Executor::may_succeed_primary`]. Also fails if another node has replaced the
+    /// primary.
     pub(crate) fn may_succeed_paused(&mut self, old: &PausedPrimary) -> Result<bool, String> {
         if self
             .following
@@ -132,20 +135,20 @@ impl Executor {
         {
             return Err("Another node has taken the primary's place. Try again".into());
         }
-        // It may have been busy for long, or cut off from the others.
+        // This node may have been stalled for a long time, or partitioned from its shard.
         let is_paused = Clock::here().now() < old.until;
         Ok(is_paused
             && self.core.shard.journal.lease_valid()
             && self.may_succeed_primary(&old.end)?)
     }
 
-    /// The shard takes the place of the primary that it follows, which takes no writes any more.
-    /// One entry says both: the slots are the shard's, and it follows nobody. If the entry is lost
-    /// with this node, the next leader goes on following. `None`: it has to wait, see
+    /// Takes over from the followed primary, which has stopped accepting writes. A single log entry
+    /// both assigns the slots and ends replication. If that entry is lost with this node, the next
+    /// leader keeps following the primary. Returns `None` if the takeover must wait. See
     /// [`Executor::may_succeed_primary`].
     ///
     /// # Errors
-    /// Why it cannot be, as a text.
+    /// Returns an error text if the takeover is impossible.
     pub fn succeed_primary(
         &mut self,
         end: &StreamStart,
@@ -178,8 +181,9 @@ impl Executor {
         Ok(Some(proposed))
     }
 
-    /// This node leads its shard from now on, or does no longer. The leader follows whom the log says, from where
-    /// the committed data end. One that was removed speaks for no shard, and follows nobody.
+    /// Updates the replication link after a leadership change. A leader follows the primary
+    /// recorded in the log, starting at the last committed offset. Any other node, including a
+    /// removed leader, follows no primary.
     pub(crate) fn follow_as_logged(&mut self) {
         if !self.core.settings.mode.is_durable() {
             return;
@@ -194,29 +198,29 @@ impl Executor {
     }
 
     fn link_to(&mut self, origin: Origin) {
-        // As whoever asks from now on: see `SYNC`.
+        // Disconnect this shard's external replicas. New ones are refused as well: see `SYNC`.
         self.break_stream();
         self.following.set_origin(&mut self.core, origin);
         self.show_role();
         self.begin_link();
     }
 
-    /// Has the log say whom the shard follows, and how far it is, although no data change. Effects carry that, and this one is
-    /// passed over by whoever applies it.
+    /// Logs the followed primary and the offset reached, without changing data. Only effects carry
+    /// that information, so this emits a `PING`, which is ignored when applied.
     fn log_origin(&mut self) {
         self.core.fx.propagate_bare(&[b"PING"]);
         self.note_background_writes();
         self.flush_effects();
     }
 
-    /// The same for the link.
+    /// Returns the replication progress to report to the link.
     pub(super) fn place_in_stream(&mut self, is_asked_for: bool) -> StreamAt {
         let offset = self.aof.kept_offset(&self.core, &self.following);
         StreamAt {
             offset,
             executed: self.following.executed_offset(&self.core),
             synced: match self.core.settings.mode.is_durable() {
-                // What is committed is on the disks of a majority.
+                // Committed data is on the disks of a majority.
                 true => Some(offset),
                 false => self.aof.synced().map(|synced| synced.0),
             },
@@ -230,7 +234,8 @@ impl Executor {
         }
     }
 
-    /// Takes a piece of the primary's file into the log. The stream goes on at `start` behind the file.
+    /// Writes one chunk of the primary's RDB file to the shard's log. `start` is where the stream
+    /// resumes after the file.
     pub fn log_file_piece(&mut self, link: u64, piece: Loaded, start: &StreamStart) -> Taken {
         if self.following.link(link).is_none() {
             return Taken::End(SyncEnd::GivenUp);
@@ -280,10 +285,11 @@ impl Executor {
             }
             Loaded::End => {
                 self.following.end_logged_file(start);
-                // All keys are others now, and none of them is committed for sure.
+                // The whole keyspace has been replaced, and none of it is known to be committed
+                // yet.
                 self.core.engine.note_replaced();
                 self.core.fx.note_flush_all();
-                // Readers may wait for streams that have come with the file.
+                // Blocked readers may be waiting for stream keys that came with the file.
                 self.listeners
                     .waiting
                     .signal_exchanged(&mut self.core, &[None]);
@@ -292,7 +298,7 @@ impl Executor {
                 tracing::info!("PRIMARY <-> REPLICA sync: Finished with success");
                 return Taken::End(SyncEnd::Loaded);
             }
-            // Slots on their way are the primary's matter.
+            // Slot imports concern only the primary.
             Loaded::Aux(..)
             | Loaded::Expect { .. }
             | Loaded::EmptyKey(_)
@@ -306,24 +312,25 @@ impl Executor {
         Taken::End(SyncEnd::Failed)
     }
 
-    /// All keys and definitions of the shard go.
+    /// Deletes all of the shard's keys and definitions.
     fn empty_logged_data(&mut self) {
         self.core.execute_quietly(0, &[b"FLUSHALL"]);
         self.core.engine.catalog.clear_all();
         self.scripts.forget_functions();
-        // Definitions for search have gone with the keys. Older members do not know their effects.
+        // `FLUSHALL` has already removed the search definitions. Older members do not support
+        // effects for them.
         self.core.fx.propagate(0, &Kind::Library.flush());
         self.note_background_writes();
     }
 
-    /// Has the log take the long keys, as far as there is room. Whether that was all.
+    /// Logs pending large keys, as far as the log has capacity. Returns whether all were logged.
     fn log_long_keys(&mut self) -> bool {
         while let Some(mut key) = self.following.pop_long_key() {
             let Some(unit) = log_long_key(&mut self.core, &mut key) else {
                 self.following.put_back_long_key(key);
                 return false;
             };
-            // The entry is to have this effect alone.
+            // The next entry must contain only this effect.
             self.flush_effects();
             let spans = end_long_key(&mut self.core, &key);
             self.pour_effects(Some((unit, &spans[..])));

@@ -1,8 +1,8 @@
-//! What others have written comes in here: a primary's stream, files, slots, and the shard's log.
+//! Applies data written elsewhere: a primary's stream, files, imported slots, and the shard's log.
 //!
-//! The parts have the state and the rules ([`crate::following`], [`crate::persist`],
-//! [`crate::migrate`]). Here is what executes commands, replaces the data, or changes this
-//! node's role.
+//! The state and the rules are in [`crate::following`], [`crate::persist`] and [`crate::migrate`].
+//! This module holds the code that executes commands, replaces the data or changes this node's
+//! role.
 
 mod failover;
 mod imports;

@@ -1,4 +1,4 @@
-//! This node begins or ceases to follow a primary, and takes its file.
+//! Starts and stops replication from a primary, and handles full synchronization.
 
 use crate::core::files::RdbIn;
 use crate::executor::Executor;
@@ -9,12 +9,13 @@ use holdfast_ids::ShardRole;
 use holdfast_resp::write;
 use std::path::Path;
 
-/// What a blocked client is told whose node becomes a replica.
+/// Error sent to blocked clients when this node becomes a replica.
 const UNBLOCKED: &[u8] =
     b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n";
 
 impl Executor {
-    /// `REPLICAOF host port`: this node gives up its data for those of the primary, as soon as it has reached that.
+    /// Handles `REPLICAOF host port`. The local data is replaced by the primary's once the link is
+    /// established.
     pub(crate) fn replica_of(&mut self, host: String, port: u16) {
         if self.core.settings.mode.is_durable() {
             return self.follow_by_log(host, port, true);
@@ -27,9 +28,9 @@ impl Executor {
             .set_primary(&mut self.core, host, port, selected);
         self.encode_effects();
         match self.core.fx.is_empty() {
-            // The stream may have selected its database before this node was started.
+            // The stream may have selected its database before this node started.
             true => self.select_in_log(),
-            // A transaction under way has written something, and is logged as a whole.
+            // The current transaction has already written, and is logged as a whole.
             false => self.core.fx.reset_stream(),
         }
         if !self.following.hands_over() {
@@ -40,7 +41,8 @@ impl Executor {
         self.begin_link();
     }
 
-    /// `REPLICAOF NO ONE`: the data stay, and this node takes writes. Returns whether it was a replica.
+    /// Handles `REPLICAOF NO ONE`. The node keeps its data and accepts writes. Returns whether it
+    /// was a replica.
     pub(crate) fn replica_of_nobody(&mut self) -> bool {
         if self.core.settings.mode.is_durable() {
             return self.lead_by_log();
@@ -48,7 +50,7 @@ impl Executor {
         if !self.following.has_primary() {
             return false;
         }
-        // What clients have written on the replica is no part of any stream.
+        // Client writes on a replica must not enter the new replication stream.
         self.flush_effects();
         self.give_up_sync();
         self.following.drop_primary(&mut self.core);
@@ -66,7 +68,7 @@ impl Executor {
         true
     }
 
-    /// All keys and definitions go.
+    /// Deletes all keys and definitions.
     pub(super) fn empty_data(&mut self) {
         self.following.clear_own_keys();
         self.core.engine.flush(None);
@@ -77,7 +79,7 @@ impl Executor {
 
     pub(super) fn unblock_for_replica(&mut self) {
         if self.core.settings.mode == NodeMode::Cluster {
-            // Who waits for a key is sent to its primary with the next routing table.
+            // Clients blocked on a key are redirected when the next routing table arrives.
             return self
                 .listeners
                 .waiting
@@ -96,7 +98,8 @@ impl Executor {
             .unblock_by_new_role(&mut self.core, UNBLOCKED, &redirect);
     }
 
-    /// Has the control thread make the link. Not before this node's own files are loaded.
+    /// Asks the control thread to connect to the primary, unless this node is still loading its own
+    /// files.
     pub(super) fn begin_link(&mut self) {
         if self.persist.is_loading() {
             return;
@@ -104,7 +107,7 @@ impl Executor {
         self.following.begin_link(&mut self.core);
     }
 
-    /// Gives up the connection to the primary, for another one. `false`: there is none.
+    /// Drops the connection to the primary and reconnects. Returns `false` if there was none.
     pub(crate) fn renew_link(&mut self) -> bool {
         let Some(was_up) = self.following.end_link(&mut self.core) else {
             return false;
@@ -113,7 +116,8 @@ impl Executor {
         was_up
     }
 
-    /// Makes the primary's file the base of the append-only file, if that is wanted.
+    /// Makes the primary's RDB file the base of the append-only file, if the configuration allows
+    /// it.
     fn logs_with_file(&mut self, file: &Path) -> bool {
         if !self.core.config.has_append_only_file() || !self.core.config.yes("aof-use-rdb-preamble")
         {
@@ -126,7 +130,7 @@ impl Executor {
         started.is_ok()
     }
 
-    /// `replicaof` of the configuration, when the process starts.
+    /// Applies the `replicaof` directive at startup.
     pub fn follow_as_configured(&mut self) {
         let place = self.core.config.get("replicaof").to_owned();
         if let Some((host, port)) = place.split_once(' ')
@@ -136,7 +140,7 @@ impl Executor {
         }
     }
 
-    /// What is due some times a second.
+    /// Periodic replication work, run several times per second.
     pub(crate) fn following_cron(&mut self) {
         self.handover_cron();
         self.takeover_cron();
@@ -150,14 +154,14 @@ impl Executor {
         }
     }
 
-    /// What a link is to connect to now. `None`: it is wanted no more.
+    /// Returns the connection parameters for `link`, or `None` if the link is obsolete.
     pub fn plan_link(&mut self, link: u64) -> Option<LinkPlan> {
         if !self.core.may_go_on() {
             return None;
         }
         let temporary = self.persist.temporary_rdb(&self.core);
         let request = load_request(&self.core);
-        // Only what has had followers, or was one itself, knows how far it is.
+        // A node has a replication offset only if it has had replicas or has been one.
         let stream = self
             .followers
             .is_active()
@@ -166,16 +170,17 @@ impl Executor {
             .plan_link(&mut self.core, link, stream, temporary, request)
     }
 
-    /// The primary does not let this node synchronize now. If it was to take over, this node stays what it was.
+    /// Handles the primary's refusal to synchronize. If it was the target of a `FAILOVER`, the
+    /// failover is aborted.
     pub fn on_refused(&mut self, link: u64) {
         if self.following.link(link).is_some_and(|up| up.takes_over) {
             self.abort_handover("Failover target rejected psync request");
         }
     }
 
-    /// Whether the primary goes on behind the data that are here. A file that came on an earlier
-    /// connection may have taken their place since it was asked, or be about to. It may be another
-    /// server's, which had the same address.
+    /// Returns whether the local data still matches the position sent in `PSYNC`. An RDB file from
+    /// an earlier connection may have replaced it since, or be about to. That file may come from
+    /// another server that had the same address.
     fn has_what_was_asked_for(&mut self, link: u64) -> bool {
         self.give_up_sync();
         let here = (
@@ -186,13 +191,14 @@ impl Executor {
         asked.is_none_or(|asked| self.followers.is_active() && asked == here)
     }
 
-    /// The primary goes on where this node is. `id`: the stream's name, if it has another one now.
+    /// Handles a partial resync (`+CONTINUE`). `id` is the primary's replication id, if it sent
+    /// one.
     pub fn continue_stream(&mut self, link: u64, id: Option<String>) -> bool {
         let is_wanted = self.following.link(link).is_some();
         if is_wanted && !self.core.settings.mode.is_durable() && !self.has_what_was_asked_for(link)
         {
             tracing::info!("The data were replaced since the primary was asked. Asking it again");
-            // Without the stage the link takes nothing, and asks anew.
+            // Outside the `Connected` stage, the link accepts no data and repeats `PSYNC`.
             return self.following.note_link(&self.core, link, Stage::Connect);
         }
         if !self.following.note_link(&self.core, link, Stage::Connected) {
@@ -208,13 +214,13 @@ impl Executor {
             tracing::info!("Primary replication ID changed to {id}");
             self.followers.rename_stream(&mut self.core, id);
         }
-        // It rests since another primary's file was to be loaded, if that has failed.
+        // The append-only file is still stopped if loading another primary's RDB file has failed.
         self.resume_log();
         true
     }
 
-    /// The primary's file is about to come, behind which its stream goes on at `start`. Returns
-    /// where to count its bytes. `None`: the file is not wanted.
+    /// Starts a full sync, after which the stream resumes at `start`. Returns the counter for the
+    /// received bytes, or `None` if the file is not wanted.
     pub fn begin_sync(
         &mut self,
         link: u64,
@@ -236,16 +242,16 @@ impl Executor {
         Some(count)
     }
 
-    /// What was to come behind the primary's file cannot be had any more. So the file is of no use.
+    /// Aborts a full sync because the stream that follows the RDB file is no longer available.
     pub fn abandon_sync(&mut self, link: u64) {
         if self.following.link(link).is_some() {
             self.fail_sync();
         }
     }
 
-    /// The primary's file is about to get its name. What this node was writing under it is worth
-    /// nothing now. Nothing else is saved there until the file is loaded: it would be taken for the
-    /// primary's. Returns whether the file is still wanted.
+    /// Prepares for renaming the primary's RDB file into place. Cancels any background save to that
+    /// name, and blocks further saves until the file is loaded, since their output would be
+    /// mistaken for the primary's. Returns whether the file is still wanted.
     pub fn make_way_for_sync(&mut self, link: u64) -> bool {
         let is_own_name = !self.core.settings.mode.is_durable();
         if !self.following.note_named(link, is_own_name) {
@@ -259,19 +265,20 @@ impl Executor {
         true
     }
 
-    /// Loads the primary's file, from where the stream goes on then. Whoever gave it hears by `load.done` what became of it.
+    /// Starts loading the primary's RDB file. The outcome is reported through `load.done`.
     pub fn load_sync(&mut self, link: u64, input: Box<dyn RdbIn>, mut load: SyncLoad) {
         if !self.following.note_named(link, false) {
             return load.tell(SyncEnd::GivenUp, None);
         }
-        // That of an earlier connection, which has been lost since.
+        // Abort any load from an earlier, lost connection.
         self.give_up_sync();
         self.persist
             .cancel_background_save(&mut self.core, &mut self.aof);
-        // They have to begin anew as well.
+        // This node's own replicas need a full sync too.
         self.followers.drop_followers(&mut self.core);
         if load.beside {
-            // Another history's data would be no answer for those who ask this node.
+            // Keep serving the old data during the load only if it is from the same replication
+            // history.
             let serves = load.start.id == self.followers.stream_id(&self.core);
             load.set_engine(self.core.new_engine(), serves);
         }
@@ -285,16 +292,16 @@ impl Executor {
         );
     }
 
-    /// The primary's file can be read, and is loaded in place of the data that are there. These go, and with them all that
-    /// others could go on with.
+    /// Discards the data and the replication backlog, once the primary's RDB file has proved
+    /// readable.
     pub(crate) fn empty_for_sync(&mut self) {
         tracing::info!("PRIMARY <-> REPLICA sync: Flushing old data");
         self.end_stream();
         self.empty_data();
     }
 
-    /// The data are those of the primary, as far as `start` says. `kept`: where its file is, if
-    /// this node keeps it as its own.
+    /// Finishes a full sync, after which the data matches the primary at `start`. `kept` is the
+    /// path of the primary's RDB file, if this node keeps it.
     pub(crate) fn on_synced(&mut self, start: StreamStart, db: Option<u16>, kept: Option<&Path>) {
         self.followers.adopt_stream(&mut self.core, start);
         self.following.note_synced(&self.core, db);
@@ -305,17 +312,17 @@ impl Executor {
         }
         let own_file = self.core.config.path(self.core.config.get("dbfilename"));
         if is_base || kept != Some(own_file.as_path()) {
-            // A start would find older data there, or none. A `save` point writes another file,
-            // though nothing may change any more.
+            // The local RDB file is stale or missing. Mark the data as dirty, so that a `save`
+            // point writes a new one even without further changes.
             self.core.fx.add_dirty(1);
         } else {
             self.aof.note_saved(&self.core, &self.persist);
             if self.following.primary().is_some_and(Upstream::is_redis) {
-                // A start may refuse the version of that file (`rdb-version-check`).
+                // Save again, because `rdb-version-check` may reject a Redis file at startup.
                 self.persist.schedule();
             }
         }
-        // Those who wait for keys may find them in the new data.
+        // Blocked clients may find their keys in the new data.
         self.listeners
             .waiting
             .signal_exchanged(&mut self.core, &[None]);

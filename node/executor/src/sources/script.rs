@@ -1,20 +1,20 @@
-//! Scripts that a primary's stream or an append-only file has as such.
+//! Replays scripts that appear verbatim in a primary's stream or an append-only file.
 //!
-//! Redis before 5 sends `EVAL` in place of what the script has written; Redis 5 and 6 do so with
-//! `lua-replicate-commands no`. Such a script is executed here once more, and ends before the next
-//! command of the stream. If it takes long it is suspended like a client's script, but not within a
-//! transaction. Redis makes sure that it does the same everywhere, and so does this file:
-//! `math.random` begins anew, sets have an order, and nothing is written behind what is random.
+//! Redis before 5 replicates `EVAL` instead of the script's effects, as do Redis 5 and 6 with
+//! `lua-replicate-commands no`. Such a script is executed again here, and finishes before the next
+//! command of the stream. A slow one is suspended like a client's script, except within a
+//! transaction. Execution is made deterministic as in Redis: `math.random` is reseeded, unordered
+//! replies are sorted, and writes are forbidden after a non-deterministic command.
 //!
-//! A shard's log and the append-only file have what a script has written, as one unit. Under
-//! `durability async` this node's followers are sent the script itself, like all that comes from
-//! the primary: offsets count the same bytes everywhere.
+//! A shard's log and the append-only file receive the script's effects as one unit. Under
+//! `durability async`, this node's replicas receive the script itself, like everything else from
+//! the primary, so that offsets match on all nodes.
 //!
-//! `EVALSHA` calls what the stream has brought before. These scripts stay as long as the process
-//! runs. Others go on with the stream behind an RDB file. So that has them, too, as auxiliary
-//! fields named `lua`, as in Redis 4 to 6. A server that follows nobody passes over them. If one
-//! is missing all the same, the primary is asked for its file, behind which it sends every script
-//! again.
+//! `EVALSHA` refers to scripts sent earlier in the stream, so those are kept for the lifetime of
+//! the process. Because the stream can be resumed after an RDB file, they are also saved there as
+//! auxiliary fields named `lua`, as in Redis 4 to 6. A server that is not a replica ignores those
+//! fields. If a script is still missing, this node requests a full sync, after which the primary
+//! sends every script again.
 
 use super::stream::is;
 use crate::connection::ConnId;
@@ -29,11 +29,11 @@ use holdfast_engine::{Flags, Foreign};
 use holdfast_resp::{Proto, parse_i64, write};
 use holdfast_script::{Called, Interpreter, Interrupt, LogLevel, Progress, Script, Server, sha1};
 
-/// Redis sorts what these say to a script.
+/// Commands whose replies Redis sorts before passing them to a script.
 const SORTED: [&str; 7] = [
     "hkeys", "hvals", "keys", "sdiff", "sinter", "smembers", "sunion",
 ];
-/// What these say differs between servers. Redis lets a script write nothing behind that.
+/// Non-deterministic commands. Redis forbids a script to write after calling one.
 const RANDOM: [&str; 10] = [
     "hscan",
     "lastsave",
@@ -47,7 +47,7 @@ const RANDOM: [&str; 10] = [
     "zscan",
 ];
 
-/// The server as such a script sees it.
+/// The [`Server`] implementation for a replayed script.
 struct Replay<'a> {
     ex: &'a mut Executor,
     run: &'a mut scripts::Run,
@@ -55,10 +55,10 @@ struct Replay<'a> {
 }
 
 impl Executor {
-    /// Keeps a script that the primary may call by its SHA-1 from now on.
+    /// Compiles and pins a script that the primary may later call by its SHA-1.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the error text if the script is invalid.
     pub(super) fn keep_streamed_script(
         &mut self,
         body: &[u8],
@@ -69,15 +69,15 @@ impl Executor {
         Ok((known.script, sha))
     }
 
-    /// An RDB file has a script that the stream behind it may call.
+    /// Keeps a script from an RDB file, which the following stream may call.
     pub(super) fn keep_script_of_file(&mut self, body: &[u8]) {
         if let Err(error) = self.keep_streamed_script(body) {
             tracing::warn!("A script in the file cannot be used: {error}");
         }
     }
 
-    /// Whether a command of the primary's stream calls a script that is not here. To be asked of
-    /// each in turn: a transaction may bring a script and call it.
+    /// Returns whether a command of the primary's stream calls an unknown script. Must be called
+    /// for each command in order, because a transaction may both load and call a script.
     pub(super) fn lacks_script(&mut self, argv: &[&[u8]], in_transaction: bool) -> bool {
         let body = match argv {
             [name, sha, ..] if is(name, "evalsha") => {
@@ -88,16 +88,16 @@ impl Executor {
             [name, sub, body] if in_transaction && is(name, "script") && is(sub, "load") => body,
             _ => return false,
         };
-        // If something is wrong with it, that is said when it is executed.
+        // Any error is reported when the command is executed.
         let _ = self.keep_streamed_script(body);
         false
     }
 
-    /// Executes `EVAL`, or `EVALSHA`. With `may_pause` a script may be suspended. Its command then
-    /// counts as executed when it has ended.
+    /// Replays an `EVAL` or `EVALSHA`. If `may_pause` is set, the script may be suspended, and its
+    /// command counts as executed only once it has ended.
     ///
     /// # Errors
-    /// Why this node cannot do what the script has done at the primary.
+    /// Returns the reason if this node cannot reproduce what the script did on the primary.
     pub(super) fn replay_script(
         &mut self,
         db: u16,
@@ -126,7 +126,7 @@ impl Executor {
             allows_oom: true,
             crosses_slots: true,
             slot: None,
-            // Nobody may kill it: the primary has gone on.
+            // Make the script unkillable, since the primary has already completed it.
             has_written: true,
             may_pause,
             is_killed: false,
@@ -156,7 +156,7 @@ impl Executor {
         self.end_replay(interpreter, replayed)
     }
 
-    /// Gives a script that was suspended another slice.
+    /// Resumes a suspended replay for another time slice.
     pub(crate) fn resume_replay(
         &mut self,
         interpreter: &mut Interpreter,
@@ -170,8 +170,8 @@ impl Executor {
         })
     }
 
-    /// A script that was suspended has ended, and its effects are there. So its place in the stream
-    /// is reached, unless it was cut off.
+    /// Finishes a replayed script that had been suspended. Advances the stream position past it,
+    /// unless it was aborted (`is_cut_off`).
     pub(crate) fn end_paused_replay(
         &mut self,
         interpreter: Interpreter,
@@ -179,8 +179,8 @@ impl Executor {
         is_cut_off: bool,
     ) {
         if is_cut_off {
-            // This node leads its shard no more. Its log refuses what the script has written, and
-            // memory is built anew. Whoever leads next asks the primary for the script again.
+            // This node has lost leadership. Its log rejects the script's writes, and its state
+            // will be rebuilt. The next leader requests the script from the primary again.
             self.finish_replay(interpreter);
             self.following.cut_off();
             return self.note_background_writes();
@@ -196,7 +196,7 @@ impl Executor {
         if let Err(error) = result {
             self.complain(&[b"eval"], &error);
         }
-        // Whatever changes the link has waited.
+        // The link is unchanged, because link changes wait for the script to end.
         let Some((bytes, db)) = self.following.take_replayed() else {
             return;
         };
@@ -204,11 +204,11 @@ impl Executor {
         self.end_streamed(bytes.len(), db);
     }
 
-    /// Gives the interpreter back, and returns what the script has replied.
+    /// Releases the interpreter and returns the script's reply.
     fn finish_replay(&mut self, mut interpreter: Interpreter) -> Vec<u8> {
         let mut reply = Vec::new();
         interpreter.finish(Proto::Resp2, &mut reply);
-        // Clients' scripts are not to know the next numbers.
+        // Reseed, so that clients' scripts get unpredictable random numbers.
         interpreter.seed_random(self.core.rng.next_u64() as i32);
         self.scripts.give_back(Kind::Script, interpreter);
         reply
@@ -220,7 +220,7 @@ impl Executor {
             return Err(refused);
         }
         if let Some(error) = reply.strip_prefix(b"-") {
-            // It has ended like that at the primary, too, after it had written something.
+            // The script also failed on the primary, after it had written something.
             let error = String::from_utf8_lossy(error);
             tracing::warn!(
                 "A script of the primary has ended with an error: {}",
@@ -236,14 +236,14 @@ impl Executor {
             let digits = String::from_utf8_lossy(digits);
             return Err(format!("NOSCRIPT No script has the SHA-1 {digits}"));
         };
-        // A client may have brought it. The primary relies on it from now on.
+        // A client may have loaded the script. Pin it, since the primary now relies on it.
         self.scripts.cache.keep(&sha);
         self.scripts.streamed.insert(sha);
         Ok((known.script, sha))
     }
 
-    /// What the stream's next command, or its next transaction, writes is gathered for the
-    /// append-only file. A shard's log has it anyhow.
+    /// Starts collecting the effects of the stream's next command or transaction for the
+    /// append-only file. A durable shard always collects them for its log.
     pub(super) fn begin_effects(&mut self) {
         if !self.core.settings.mode.is_durable() {
             self.core.fx.reset_stream();
@@ -251,7 +251,8 @@ impl Executor {
         }
     }
 
-    /// That has been executed, and came in these bytes. `db`: what the stream has selected now.
+    /// Passes the executed stream `bytes` to replicas, and the collected effects to the append-only
+    /// file. `db` is the stream's selected database.
     pub(super) fn feed_effects_on(&mut self, bytes: &[u8], db: u16) {
         if self.core.settings.mode.is_durable() {
             return;
@@ -262,7 +263,7 @@ impl Executor {
         self.core
             .fx
             .set_enabled(self.core.shard.journal.wants_effects());
-        // What follows in the file is for that database.
+        // Restore the stream's database for the commands that follow in the file.
         write::command(&mut effects, &["SELECT", &db.to_string()]);
         self.feed_on_as(bytes, &effects);
     }
@@ -306,7 +307,7 @@ impl Server for Replay<'_> {
         };
         match entry.run {
             Run::Data(command) => {
-                // As for any other command of the stream.
+                // Undo `rename-command`, as for any other command of the stream.
                 let own_words = match ex.core.settings.mode.is_durable() {
                     true => table.own_words(entry.id, argv),
                     false => None,
@@ -321,7 +322,7 @@ impl Server for Replay<'_> {
                     fx: &mut ex.core.fx,
                 };
                 ex.core.engine.set_in_script(true);
-                // An error is the script's matter.
+                // The script handles any error reply.
                 ex.core.engine.execute_foreign(command, foreign);
                 ex.core.engine.set_in_script(false);
                 if SORTED.contains(&&entry.full_name[..])
@@ -342,7 +343,8 @@ impl Server for Replay<'_> {
                 }
             }
             Run::Server(f) => {
-                // It may wait for time to pass, also where it is not suspended.
+                // Advance the clock, since the script may poll the time even if it is never
+                // suspended.
                 let us = ex.core.observer.now_ns().saturating_sub(self.run.begun_ns) / 1000;
                 ex.scripts.late_now = Some(Now {
                     unix_us: self.run.now.unix_us + us,
@@ -381,9 +383,9 @@ impl Server for Replay<'_> {
     }
 }
 
-/// An encoded array of strings with these in order. `None` if it is something else.
+/// Sorts an encoded array of bulk strings. Returns `None` for any other reply.
 fn sorted(reply: &[u8]) -> Option<Vec<u8>> {
-    /// The number up to the end of the line, and what is behind it.
+    /// Parses the number up to the end of the line, and returns it with the remaining bytes.
     fn number(bytes: &[u8]) -> Option<(usize, &[u8])> {
         let end = bytes.iter().position(|c| *c == b'\r')?;
         let n = usize::try_from(parse_i64(&bytes[..end])?).ok()?;

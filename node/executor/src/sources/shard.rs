@@ -1,5 +1,5 @@
-//! Applies the committed entries of the shard's log, and follows its elections. Runs between turns,
-//! as the control thread asks.
+//! Applies the committed entries of the shard's log, and handles leadership changes. The control
+//! thread requests this work, which runs between turns.
 
 use crate::connection::output::HeldKind;
 use crate::durable::exec::{AppliedBatch, own_slots};
@@ -25,24 +25,25 @@ impl Executor {
             .map(QuorumJournal::replica_mut)
     }
 
-    /// This executor, if that is so.
+    /// Returns `self` if the executor still belongs to `group`.
     pub(crate) fn of_group(&mut self, group: &GroupCell) -> Option<&mut Executor> {
         self.is_of_group(group).then_some(self)
     }
 
-    /// The shard has gone on without this node: nothing is answered from its memory, nor will what others wait for come.
+    /// Handles this node's removal from its shard. It no longer serves its data, and fails all
+    /// blocked clients.
     pub fn banish(&mut self) {
         let Some(journal) = self.core.shard.journal.quorum_mut() else {
             return;
         };
         journal.banish();
-        // It may lead others that were removed with it. They hear of that once it logs nothing:
-        // neither what a primary sends, nor a `PING` for those who follow from outside.
+        // This node may still lead other removed members. It must stop logging, both the primary's
+        // stream and the `PING`s for external replicas, so that they notice their removal.
         self.follow_as_logged();
         self.break_stream();
         self.show_role();
         self.migrate_on_leadership();
-        // Nor will it hear what others change.
+        // This node will no longer learn of changes, so clients must drop their caches.
         self.listeners.caching.invalidate_replaced(&mut self.core);
         if let Some(text) = self.core.shard.journal.refusal(false) {
             self.listeners
@@ -51,10 +52,11 @@ impl Executor {
         }
     }
 
-    /// Applies committed entries in order, also beside a script that runs for long, if they change nothing in memory.
+    /// Applies committed entries in order. While a script is suspended, only entries that leave the
+    /// data unchanged are applied.
     ///
     /// # Errors
-    /// They do: here they are again, for later.
+    /// Returns the entries if they must wait for the script to end.
     pub fn apply_beside_script(
         &mut self,
         entries: VecDeque<Committed>,
@@ -64,13 +66,14 @@ impl Executor {
             if self.scripts.is_paused() {
                 return Err(entries);
             }
-            // They may end the leadership in which the turn so far was executed.
+            // Flush first, because the entries may end the leadership in which this turn's commands
+            // ran.
             self.flush_effects();
         }
         Ok(self.apply_committed(entries))
     }
 
-    /// Another leadership is news: a script that was begun in the old one is not to go on.
+    /// Kills a script that started under a leadership other than `leadership`.
     pub fn end_script_of_other_leadership(&mut self, leadership: Leadership) {
         let is_other = self
             .replica()
@@ -80,9 +83,9 @@ impl Executor {
         }
     }
 
-    /// This node was elected. While a script runs that a client of the replica has sent, nothing is
-    /// applied, and the node does not serve. So the script ends. It has written nothing. Returns
-    /// whether the node serves in `leadership`: it may not have heard of that yet.
+    /// Handles this node's election while a script from its time as a replica is running. The
+    /// script blocks applying and therefore serving, so it is killed. It cannot have written
+    /// anything. Returns whether the node is already serving in `leadership`.
     pub fn end_script_of_replica(&mut self, leadership: Leadership) -> bool {
         let serves = self.core.leads();
         if !serves {
@@ -104,8 +107,9 @@ impl Executor {
                 .replica()
                 .is_some_and(|replica| replica.is_succeeded_by(entry))
             {
-                // The news of it is on its way. Nothing may be executed under the old leadership: who waits for a key
-                // that this entry brings would take it here, in vain, and all memory with it would have to be rebuilt.
+                // Step down now rather than wait for the notification. Under the old leadership, a
+                // client blocked on a key from this entry would consume it, and that uncommittable
+                // write would force a rebuild of the whole state.
                 let (leader, term) = (None, entry.term);
                 self.take_leadership(Leadership::Follower { leader, term });
             }
@@ -131,8 +135,8 @@ impl Executor {
                     break;
                 }
                 Err(fault) => {
-                    // The entry counts as applied, and half of it may be in memory. The process
-                    // ends, but not at once: no snapshot may say until then that it has the entry.
+                    // The entry counts as applied, but may be only partly in memory. The process is
+                    // about to exit, and until then no snapshot may claim to include the entry.
                     journal.distrust();
                     batch.fault = Some(fault);
                     break;
@@ -155,15 +159,15 @@ impl Executor {
         }
         for applied in &batch.records {
             let outcome = applied.outcome.as_ref().ok();
-            // Servers that follow the shard have only keys that are not hidden.
+            // External replicas have only the keys that are not hidden.
             let shows_or_hides =
                 matches!(outcome, Some(Applied::Adopted(..) | Applied::PutAside(..)));
             if shows_or_hides || outcome.and_then(apply::emptied).is_some() {
-                // No effect tells servers that follow the shard which keys have come or gone.
+                // No effect tells external replicas which keys have appeared or disappeared.
                 self.break_stream();
             }
         }
-        // Last: what follows may execute commands, which must see what the records have changed.
+        // Do this last. It may execute commands, which must see the changes made by the records.
         self.migrate_on_records(&batch.records);
         if let Some(upto) = durable {
             self.on_durable(upto);
@@ -177,7 +181,8 @@ impl Executor {
         batch
     }
 
-    /// Takes the news of an election. Returns whether the memory must be rebuilt before this node can serve.
+    /// Handles a leadership change. Returns whether the in-memory state must be rebuilt before this
+    /// node can serve.
     pub fn take_leadership(&mut self, leadership: Leadership) -> bool {
         let Some(journal) = self.core.shard.journal.quorum_mut() else {
             return false;
@@ -188,7 +193,8 @@ impl Executor {
         if rebuild {
             journal.distrust();
         }
-        // What was pending and harmless has been given up: a snapshot that has waited for it is complete with what was applied.
+        // Pending proposals without effects have been dropped, which may complete a snapshot that
+        // was waiting for them.
         self.snapshot.settle_snapshot(&self.core);
         if is_new {
             self.restart_large_writes();
@@ -223,22 +229,23 @@ impl Executor {
         self.migrate_on_leadership();
     }
 
-    /// Makes this node a member of a shard of which it holds nothing yet. The old engine is dropped here: it is empty,
-    /// or the process has just started.
+    /// Makes this node a member of a shard for which it has no data yet. The old engine is dropped
+    /// on this thread, since it is empty or the process has just started.
     pub fn enter_shard(&mut self, mut journal: QuorumJournal, engine: Engine) {
-        // The news that the old shard's leadership is over may not have come. Clients go on below, when
-        // their replies fail, and must not write in it.
+        // The end of the old shard's leadership may not have been reported yet. Clients resume
+        // below when their held replies fail, and must not write under that leadership.
         self.take_leadership(Leadership::Follower {
             leader: None,
             term: 0,
         });
         if let Some(before) = self.replica() {
-            // Outcomes of the old shard's records may be kept still.
+            // Outcomes of the old shard's records may still be stored, so their ids must not be
+            // reused.
             journal.replica_mut().continue_names(before);
         }
         self.fail_held_writes();
         self.restart_large_writes();
-        // Positions are counted anew.
+        // Journal positions restart from zero.
         self.core.restart_positions();
         self.core.shard.gate = Gate::default();
         self.give_up_snapshots();
@@ -250,8 +257,8 @@ impl Executor {
         self.resume_slots(PauseId::End);
     }
 
-    /// Has this node hash keys as all nodes do that know this secret. So a `SCAN` can go on at the
-    /// next primary. Nothing changes if there are keys already, or if `hash-seed` is set.
+    /// Derives the key hash seed from `secret`, so that all members hash alike and a `SCAN` can
+    /// continue on the next primary. Does nothing if there are already keys or `hash-seed` is set.
     pub fn hash_with(&mut self, secret: &[u8]) {
         if !self.core.config.get("hash-seed").is_empty() || self.core.engine.entry_bytes() > 0 {
             return;
@@ -267,14 +274,15 @@ impl Executor {
         self.replace_engine(Engine::new(config, Box::new(codec)));
     }
 
-    /// Routing follows what the log has decided about slots.
+    /// Updates routing from the slot ownership in the log.
     fn show_slots(&mut self) {
         own_slots(&mut self.core);
         self.rerun_blocked_elsewhere();
         self.retry_parked();
     }
 
-    /// [`Executor::replace_engine`] with one that was made as configured at the process's start.
+    /// Like [`Executor::replace_engine`], for an engine created with the startup configuration.
+    /// Applies the current settings to it.
     fn replace_engine_as_configured(&mut self, engine: Engine) -> Engine {
         let settings = self.core.engine.config().clone();
         let old = self.replace_engine(engine);
@@ -283,8 +291,9 @@ impl Executor {
         old
     }
 
-    /// Gives up memory that is not to be trusted, before what replaces it is loaded: there may not be room for both. Nothing is
-    /// answered from it. Returns it, to be dropped elsewhere.
+    /// Discards an untrusted state before its replacement is loaded, since memory may not hold
+    /// both. Nothing is served in the meantime. Returns the old engine, to be dropped on another
+    /// thread.
     pub fn drop_state(&mut self, empty: Engine) -> Engine {
         if let Some(journal) = self.core.shard.journal.quorum_mut() {
             journal.distrust();
@@ -297,13 +306,14 @@ impl Executor {
         old
     }
 
-    /// Replaces the state of this node, after a rebuild or by a snapshot. Returns the old engine, to be dropped
-    /// elsewhere: that takes long when it is large.
+    /// Replaces this node's state after a rebuild or from a snapshot. Returns the old engine to be
+    /// dropped on another thread, since that can be slow.
     pub fn install_state(&mut self, engine: Engine, mut replica: Replica) -> Option<Engine> {
         let leadership = *self.core.shard.journal.quorum()?.replica().leadership();
         if self.core.leads() {
-            // A later leader's snapshot may come before the news of its leadership. Clients go on
-            // below, and must not write in the old one: no log would take that.
+            // A newer leader's snapshot may arrive before the leadership change is reported.
+            // Clients resume below, and must not write under the old leadership, because no log
+            // would accept their writes.
             self.take_leadership(Leadership::Follower {
                 leader: None,
                 term: 0,
@@ -311,7 +321,8 @@ impl Executor {
         }
         self.give_up_snapshots();
         let journal = self.core.shard.journal.quorum()?;
-        // What was held on the old state's positions is lost: no committed history contains it.
+        // Replies held on the old state's positions must fail, because their writes were never
+        // committed.
         let (group, loading) = (journal.group_cell(), journal.is_loading());
         let banished = journal.is_banished();
         replica.replace(journal.replica());
@@ -329,7 +340,7 @@ impl Executor {
         let old = self.replace_engine_as_configured(engine);
         self.show_slots();
         self.show_leadership();
-        // Those who wait for keys may find them in the new state.
+        // Blocked clients may find their keys in the new state.
         self.listeners
             .waiting
             .signal_exchanged(&mut self.core, &[None]);

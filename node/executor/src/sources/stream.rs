@@ -1,4 +1,4 @@
-//! Executes a primary's stream, or a file of commands.
+//! Executes a primary's replication stream, or the commands of an append-only file.
 
 use crate::core::Ending;
 use crate::core::files::Databases;
@@ -15,39 +15,40 @@ use holdfast_engine::{Flags, Foreign, Group, Outcome};
 use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
 use smallvec::SmallVec;
 
-/// Why a replica ends that is not to go on with other data than its primary's.
+/// Fatal error for a replica that is configured to exit rather than diverge from its primary.
 const OTHER_DATA: &str = "This replica could not execute a command of its primary, and 'propagation-error-behavior' has it end then.";
 
-/// The primary was allowed to receive them.
+/// Parser limits for the stream. They are effectively unlimited, because the primary has already
+/// accepted the commands.
 const LIMITS: Limits = Limits {
     bulk_bytes_max: usize::MAX >> 1,
     authenticated: true,
 };
 
-/// What the append-only file gets of a command of the stream.
+/// How a command from the stream is written to the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Logged {
-    /// The command, as it came.
+    /// Verbatim.
     Whole,
-    /// What it has written here. A start that read the command would do something else than it does
-    /// now, or would stop. Scripts are such, too.
+    /// As its local effects, because replaying the command at startup would fail or have a
+    /// different result. This includes scripts.
     Effects,
-    /// Nothing. It would be old then.
+    /// Not at all, because it would be stale when replayed.
     Nothing,
 }
 
-/// Whether a command that is no data command changes something that copies have, too.
+/// Returns whether a server command changes replicated state.
 fn changes(entry: &Entry) -> bool {
     let changing = Flags::WRITE.and(Flags::MAY_REPLICATE);
     entry.spec.flags.has_any(changing) && !entry.runs_scripts
 }
 
-/// Whether a command is for clients that listen now.
+/// Returns whether a command publishes a Pub/Sub message.
 fn is_message(entry: &Entry) -> bool {
     matches!(&*entry.full_name, "publish" | "spublish")
 }
 
-/// Whether a command says how long a key is to live from now on. Redis before 7 sends such.
+/// Returns whether a command sets a relative TTL. Redis before 7 replicates such commands verbatim.
 fn counts_from_now(argv: &[&[u8]]) -> bool {
     let [name, _, rest @ ..] = argv else {
         return false;
@@ -66,34 +67,34 @@ pub(super) fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
 
-/// One pass over the bytes of a stream that are here.
+/// The state of one execution pass through the buffered bytes of a stream.
 struct Pass<'a> {
     data: &'a [u8],
-    /// So much is executed,
+    /// Offset up to which commands have been executed.
     done: usize,
-    /// and so much has gone on to the sinks.
+    /// Offset up to which commands have been passed to the sinks.
     fed: usize,
-    /// The memory of the keys before this has been prefetched.
+    /// Offset up to which keys have been prefetched.
     fetched: usize,
-    /// When it began, by the observer's clock.
+    /// Start time of the pass, by the observer's clock.
     since_ns: u64,
-    /// The primary is asked for its file if it calls a script that is not here.
+    /// Whether an unknown script triggers a full sync.
     asks_for_file: bool,
-    /// The stream goes to the append-only file.
+    /// Whether the stream is written to the append-only file.
     is_logged: bool,
-    /// That also gets what clients write on this replica.
+    /// Whether client writes on this replica are also written to the append-only file.
     logs_own: bool,
 }
 
 impl<'a> Pass<'a> {
-    /// What is executed and has not gone on to the sinks yet.
+    /// Takes the bytes that have been executed but not passed to the sinks yet.
     fn take_unfed(&mut self) -> &'a [u8] {
         &self.data[std::mem::replace(&mut self.fed, self.done)..self.done]
     }
 }
 
 impl Executor {
-    /// How far the primary's stream has been executed. `None`: the link is to end.
+    /// Returns how far the primary's stream has been executed, or `None` if the link should close.
     pub fn stream_at(&mut self, link: u64) -> Option<StreamAt> {
         self.following
             .link(link)
@@ -101,14 +102,15 @@ impl Executor {
         Some(self.place_in_stream(false))
     }
 
-    /// Executes what has come from the primary, as far as it is whole. `None`: the link is to end. Where the shard's log is
-    /// behind, or clients have this node pause, it is kept for the next call, which may bring nothing.
+    /// Executes the complete commands received from the primary. Returns `None` if the link should
+    /// close. While the shard's log is congested or the node is paused, the input is buffered until
+    /// the next call, for which `bytes` may be empty.
     pub fn apply_stream(&mut self, link: u64, bytes: &[u8]) -> Option<StreamAt> {
         if !self.core.may_go_on() {
             return None;
         }
         if self.core.follows() {
-            // What clients have written here comes first in the append-only file.
+            // Earlier client writes on this replica must come first in the append-only file.
             self.flush_effects();
         }
         let mut stream = self.following.take_stream(&self.core, link)?;
@@ -135,24 +137,26 @@ impl Executor {
         })
     }
 
-    /// Returns how much has been executed.
+    /// Executes commands from `data`, and returns the number of bytes executed.
     fn execute_stream(&mut self, stream: &mut Incoming, data: &[u8]) -> Result<usize, Stop> {
-        // The primary may have selected it before this node was started, or got its copy. If it is
-        // missing here, its keys get into another one.
+        // The primary may have selected this database before this node started or synchronized. If
+        // it did not exist here, its keys would end up in another one.
         self.core.engine.make_database(stream.db);
         stream.begun_ns = self.core.begin_streamed();
 
-        // A script that was cut off begins anew.
+        // An aborted script is replayed from its start.
         stream.replaying = 0;
         let mut parser = std::mem::take(&mut stream.parser);
 
-        // Once. A primary that is a replica itself may not have the script either.
+        // Request a full sync only once. A primary that is itself a replica may lack the script
+        // too.
         let up = self.following.primary().filter(|_| !stream.is_file);
         let asks_for_file = up.is_some_and(|up| !up.has_renewed());
         let names_redis = self.core.engine.config().names_redis;
         if let Some(up) = up {
-            // Its commands are what clients have sent there. Those of another Holdfast say by themselves what they mean,
-            // but for what that has from a Redis.
+            // A Redis primary relays its clients' commands, so module commands need Redis
+            // semantics. A Holdfast primary's commands are unambiguous, except those that it relays
+            // from a Redis.
             self.core.engine.config_mut().names_redis |= up.is_redis();
         }
         let mut pass = Pass {
@@ -181,7 +185,7 @@ impl Executor {
         result.map(|()| pass.done)
     }
 
-    /// Executes commands and transactions for as long as they are whole.
+    /// Executes all complete commands and transactions.
     fn execute_commands(
         &mut self,
         stream: &mut Incoming,
@@ -191,7 +195,7 @@ impl Executor {
         let data = pass.data;
         while let Some(end) = self.parse_next(stream, parser, pass)? {
             if end >= pass.fetched && end < data.len() {
-                // Behind this command, since a part of it may have come long ago.
+                // Prefetch only after this command, whose first part may have arrived long ago.
                 pass.fetched = end + self.fetch_ahead(stream.db, &data[end..], &LIMITS);
             }
             let rest = &data[stream.seen..];
@@ -227,8 +231,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Parses the next command, behind empty lines and a file's notes. It begins at `stream.seen`.
-    /// Returns where it ends, if it is whole.
+    /// Parses the next command, skipping empty lines and file annotations. The command then starts
+    /// at `stream.seen`. Returns its end offset, or `None` if it is incomplete.
     fn parse_next(
         &mut self,
         stream: &mut Incoming,
@@ -244,8 +248,8 @@ impl Executor {
                 Ok(Parse::Incomplete { .. }) => return Ok(None),
                 Err(error) => return Err(Stop::Garbled(error.to_string())),
                 Ok(Parse::Empty { consumed }) => {
-                    // It only says that the primary is there, and is no part of the stream. Nobody
-                    // writes one into a file. A hole that a power failure has left looks like one.
+                    // An empty line is a keepalive, and is not part of the stream. It is never
+                    // written to a file, but a hole left by a power failure looks like one.
                     if stream.in_transaction || stream.is_file {
                         let reason = "an empty line within a transaction or a file";
                         return Err(Stop::Garbled(reason.into()));
@@ -273,8 +277,8 @@ impl Executor {
         }
     }
 
-    /// Executes the command that ends at `stream.seen`, or the transaction that it ends.
-    /// `false`: it is a script, and was suspended.
+    /// Executes the command or transaction that ends at `stream.seen`. Returns `false` if it is a
+    /// script that was suspended.
     fn execute_unit(
         &mut self,
         stream: &mut Incoming,
@@ -284,7 +288,7 @@ impl Executor {
     ) -> bool {
         let (end, unit) = (stream.seen, &pass.data[pass.done..stream.seen]);
         if pass.logs_own {
-            // The command is logged as it comes.
+            // The command is logged verbatim, so its effects are not needed.
             self.core.fx.set_enabled(false);
         }
         let by_effects = std::mem::take(&mut stream.by_effects) && !stream.is_file;
@@ -320,7 +324,7 @@ impl Executor {
         pass.done = end;
         let serves = pass.logs_own && self.core.tracking;
         if serves {
-            // Clients may have waited for this. What they write now stands behind it.
+            // Blocked clients may be served next. Their writes must be logged after this command.
             self.feed_on(pass.take_unfed());
             self.following.select_streamed_db(stream.db);
             self.core.fx.set_enabled(true);
@@ -332,10 +336,11 @@ impl Executor {
         true
     }
 
-    /// Whether the leader of a durable shard leaves the rest for a later turn.
+    /// Returns whether a durable shard's leader should defer the rest of the chunk to a later turn.
     ///
-    /// One piece may have commands for minutes, or make more than the log takes in flight.
-    /// Leadership would end before the log has it, and the next leader would get the same piece.
+    /// One chunk may take minutes to execute, or produce more effects than the log allows in
+    /// flight. Leadership would end before they were logged, and the next leader would receive the
+    /// same chunk.
     fn has_to_yield(&self, stream: &mut Incoming, pass: &Pass<'_>) -> bool {
         if !self.core.settings.mode.is_durable() || stream.is_file || pass.done >= pass.data.len() {
             return false;
@@ -345,8 +350,9 @@ impl Executor {
         stream.is_cut_short || !has_room_in_log(&self.core)
     }
 
-    /// Why a durable shard does not execute the next command: it lacks the database, or has a member
-    /// that does not know the type of the value. The link is tried again until that one is upgraded.
+    /// Returns the reason if a durable shard cannot execute the next command: it lacks the
+    /// database, or a member does not support the value's type. In that case the link is retried
+    /// until the member is upgraded.
     fn not_for_shard(&self, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
         if !self.core.settings.mode.is_durable() {
             return None;
@@ -355,7 +361,7 @@ impl Executor {
         if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
             return Some(modules::NOT_YET.into());
         }
-        // A transaction may select another one first.
+        // A transaction may select another database first.
         let is_selected = matches!(entry.run, Run::Data(_)) && !stream.in_transaction;
         let selected = i64::from(stream.db);
         let mut last = if is_selected { selected } else { 0 };
@@ -365,17 +371,17 @@ impl Executor {
         Databases::of(&self.core.settings).refusal(last)
     }
 
-    /// What the append-only file gets of a command.
+    /// Decides how a command is written to the append-only file.
     ///
-    /// What a cluster says of slots is not written. This server skips it in a file. A Valkey that
-    /// is started with it would take slots back that have gone to another node since.
+    /// Cluster commands about slots are omitted. Holdfast skips them in a file, but a Valkey server
+    /// started from the file would reclaim slots that have since moved to another node.
     fn how_logged(&self, argv: &[&[u8]]) -> Logged {
         if counts_from_now(argv) {
             return Logged::Effects;
         }
         match self.find_streamed(argv) {
             Ok(entry) if is_message(entry) => Logged::Nothing,
-            // What it has done here depends on whose module the primary has.
+            // The local effect depends on which implementation of the module the primary uses.
             Ok(entry) if entry.spec.group == Group::Module => Logged::Effects,
             Ok(entry) => match &*entry.full_name {
                 "cluster|setslot" | "cluster|failover" => Logged::Nothing,
@@ -385,7 +391,7 @@ impl Executor {
         }
     }
 
-    /// Executes a transaction: nobody sees a part of it.
+    /// Executes a transaction atomically.
     fn execute_whole(&mut self, stream: &mut Incoming, data: &[u8]) {
         let mut parser = RequestParser::new();
         let mut at = 0;
@@ -394,13 +400,13 @@ impl Executor {
             self.core.fx.begin_unit();
         }
         stream.in_unit = true;
-        // It was parsed once already.
+        // The data has already been parsed successfully once.
         while let Some(rest) = data.get(at..)
             && let Ok(Parse::Command { consumed }) = parser.parse(rest, &LIMITS)
         {
             at += consumed;
             if parser.is_inline() {
-                // A note in a file.
+                // Skip a file annotation.
                 continue;
             }
             let argv: SmallVec<[&[u8]; 8]> =
@@ -418,12 +424,12 @@ impl Executor {
         }
     }
 
-    /// A command or a transaction of so many bytes has been executed.
+    /// Finishes the execution of a command or transaction of `bytes` bytes.
     pub(super) fn end_streamed(&mut self, bytes: usize, db: u16) {
         self.following.note_streamed(bytes, db);
         self.note_background_writes();
         if self.core.settings.mode.is_durable() && self.core.fx.len() > MIB {
-            // What many commands have written does not become one huge entry.
+            // Do not let the effects of many commands accumulate into one huge entry.
             self.flush_effects();
         }
     }
@@ -474,7 +480,8 @@ impl Executor {
             }
             Run::Server(_) if is(name, "ping") => {}
             Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
-                // What a file says of slots is old. The slots of a durable shard are its log's matter.
+                // Slot changes in a file are stale, and a durable shard's slots are managed by its
+                // log.
                 if !stream.is_file && !self.core.settings.mode.is_durable() {
                     hand_to_cluster(&mut self.core, argv);
                 }
@@ -518,8 +525,8 @@ impl Executor {
             Run::Server(_) if &*entry.full_name == "script|flush" => {
                 drop(self.scripts.forget_scripts());
             }
-            // What changes nothing need not be done. Earlier versions have written messages into
-            // the append-only file. Whoever listens now would get them again.
+            // Skip commands that change nothing. Earlier versions also wrote Pub/Sub messages to
+            // the append-only file, and current subscribers must not receive them again.
             Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
             Run::Server(f) => {
                 if let Some(error) = self.run_for_nobody(stream.db, self.functions[f], argv) {
@@ -548,7 +555,7 @@ impl Executor {
         if !entry.subs.is_empty() {
             return Err(format!("unknown subcommand '{}'", name(1)));
         }
-        // What a function has written is sent in its place.
+        // Functions are always replicated as their effects.
         if &*entry.full_name == "fcall" {
             let name = &entry.full_name;
             return Err(format!("the command '{name}', which only clients may send"));
@@ -556,7 +563,7 @@ impl Executor {
         Ok(entry)
     }
 
-    /// Executes bytes of a file of commands.
+    /// Executes a chunk of an append-only file.
     ///
     /// # Errors
     /// See [`FileEnd`].
@@ -568,7 +575,8 @@ impl Executor {
         file.execute(bytes, |stream, data| self.execute_stream(stream, data))
     }
 
-    /// This node does not do what its primary did.
+    /// Reports that a command from the primary failed on this node, and applies
+    /// `propagation-error-behavior`.
     pub(super) fn complain(&mut self, argv: &[&[u8]], error: &str) {
         self.core.stats.unexpected_errors += 1;
         self.following.note_refused();

@@ -1,4 +1,4 @@
-//! Rules hold for every way to have a command executed.
+//! Tests that ACL rules are enforced on every path that executes a command.
 
 use super::Test;
 use crate::config;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// An administrator, and somebody who is `user` with these rules.
+/// Returns an administrator's connection, and one authenticated as `user` with the given rules.
 fn clients(t: &mut Test, rules: &str) -> (ConnId, ConnId) {
     let (admin, user) = (t.connect(), t.connect());
     t.send(admin, &format!("ACL SETUSER user on nopass {rules}\n"));
@@ -68,7 +68,7 @@ fn a_transaction_is_checked_against_the_databases_that_it_selects() {
     assert_eq!(t.read(user), format!("{queued}{text}+OK\n{text}"));
 }
 
-/// Keys of all databases are held.
+/// Held slots contain the keys of all databases.
 #[test]
 fn held_slots_are_for_who_may_access_all_databases() {
     let mut t = Test::new(false);
@@ -95,7 +95,8 @@ fn patterns_of_sort_need_all_keys() {
     assert_eq!(t.read(user), "*0\n*0\n*0\n");
 }
 
-/// Keys, groups and consumers may be called like options. Each command knows which are which.
+/// Keys, groups and consumers may have the same names as options, which must not confuse key
+/// extraction.
 #[test]
 fn no_name_hides_a_key() {
     let mut t = Test::new(false);
@@ -169,7 +170,7 @@ fn a_configuration_with_users_is_judged_by_line() {
     assert!(both.contains("not both"), "{both}");
 }
 
-/// A node that joins the shard gets all data.
+/// A node that joins the shard receives all its data.
 #[test]
 fn nodes_join_as_users_who_may_replicate() {
     let mut t = Test::with(false, &[("requirepass", "x")]);
@@ -186,7 +187,7 @@ fn nodes_join_as_users_who_may_replicate() {
     assert_eq!(logins.of(b"default"), with(&["y"]));
     for (rules, login) in [
         ("on >a +psync +cluster|syncslots", with(&["a"])),
-        // Without a log that is a replica's login, which may not write.
+        // In a plain shard, this is a replica's login, which must not allow writes.
         ("on >a +psync", None),
         ("on >a >b +@all ~* &*", with(&["a", "b"])),
         ("on nopass +@all ~* &*", Some(Login::Free)),
@@ -201,7 +202,7 @@ fn nodes_join_as_users_who_may_replicate() {
     assert_eq!(logins.of(b"u"), None);
 }
 
-/// Nobody asks for a password then.
+/// Certificate authentication needs no password.
 #[test]
 fn a_certificate_lets_in_whom_it_names_if_that_user_may_log_in() {
     let directives = [("requirepass", "x"), ("tls-auth-clients-user", "CN")];
@@ -226,7 +227,7 @@ fn a_certificate_lets_in_whom_it_names_if_that_user_may_log_in() {
     }
 }
 
-/// If the next start knew less of the default user, it would let everybody in.
+/// If the default user were not saved completely, the next startup could allow anyone in.
 #[test]
 fn a_rewritten_configuration_says_all_of_the_default_user() {
     for rules in [
@@ -250,14 +251,14 @@ fn a_rewritten_configuration_says_all_of_the_default_user() {
         let [now, then] = [&t, &next].map(|t| t.ex.access.users.default_user());
         assert_eq!(now, then, "{rules}");
     }
-    // `requirepass` says all of that.
+    // `requirepass` alone fully describes the default user.
     let mut t = Test::new(false);
     let admin = t.connect();
     t.send(admin, "CONFIG SET requirepass x\n");
     assert!(t.ex.access.user_lines(&t.ex.core).is_empty());
 }
 
-/// Each command names them in places of its own.
+/// Each command has its database arguments at different positions.
 #[test]
 fn no_command_reaches_a_database_that_its_user_may_not_access() {
     let mut t = Test::new(false);
@@ -280,7 +281,7 @@ fn no_command_reaches_a_database_that_its_user_may_not_access() {
     }
 }
 
-/// They would go on to get messages that they may not read any more.
+/// Otherwise they would keep receiving messages that they may no longer read.
 #[test]
 fn subscribers_go_when_their_channels_are_taken_away() {
     for (subscribe, stays) in [
@@ -309,7 +310,7 @@ fn a_user_of_one_database_may_use_that_one() {
     assert_eq!(t.read(user), told);
 }
 
-/// A host with one file.
+/// A host with a single file.
 #[derive(Clone, Default)]
 struct OneFile(Arc<Mutex<Option<Vec<u8>>>>);
 
@@ -346,7 +347,7 @@ impl Host for OneFile {
     }
 }
 
-/// Who was locked out before a restart would be let in again behind it, or the other way round.
+/// Otherwise a restart could readmit a locked-out user, or lock out a valid one.
 #[test]
 fn users_are_as_they_were_saved() {
     let mut t = Test::new(false);
@@ -393,7 +394,7 @@ fn users_are_as_they_were_saved() {
         assert_eq!(told.matches("-NOPERM ").count(), 2, "{told}");
     }
 
-    // Half of a file would leave users with half of their rules.
+    // A partially valid file must not be applied, since users would get only some of their rules.
     let saved = file.lock().clone();
     *file.lock() = Some(b"user a on nopass +@all ~*\nuser b nonsense\n".to_vec());
     t.send(admin, "ACL LOAD\nACL SAVE\n");

@@ -1,4 +1,4 @@
-//! The append-only file and its rewriting, on a disk that is a map.
+//! Tests of the append-only file and its rewriting, on an in-memory disk.
 
 mod bases;
 mod disk;
@@ -26,20 +26,20 @@ use holdfast_resp::write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Logs this. The stream is at `end` behind it.
+/// Appends `bytes` to the append-only file, with the stream at offset `end` afterwards.
 fn append(t: &mut Test, bytes: &[u8], end: u64) {
     let journal = t.ex.core.shard.journal.plain().expect("no log of a shard");
     journal.set_position(JournalPos(end));
     t.ex.pour(Piece::of_file(bytes));
 }
 
-/// A rewrite has made the next file, and could not open it: what came went on in the one before.
+/// A rewrite created the next file but could not open it, so writes continued in the previous one.
 #[test]
 fn a_file_that_was_cut_is_loaded_if_those_behind_it_are_empty() {
     let whole = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
     let torn = format!("{whole}*3\r\n$3\r\nSE");
     let manifest = "file a seq 1 type i\nfile b seq 2 type i\n";
-    // It was whole when the next one was begun.
+    // A base file was complete before the next file was started, so it must not be truncated.
     let base = "file a seq 1 type b\nfile b seq 1 type i\n";
     for (manifest, next, is_loaded) in [
         (manifest, "", true),
@@ -69,8 +69,8 @@ fn a_file_that_was_cut_is_loaded_if_those_behind_it_are_empty() {
     }
 }
 
-/// A power failure may leave zeros where something was to be written. What stands behind them may
-/// begin in the last line of a command, and look whole.
+/// A power failure can leave zeros in place of written data. The bytes after them may start in the
+/// last line of a command, and so look valid.
 #[test]
 fn a_file_with_a_hole_stops_the_start() {
     let mut incr = Vec::new();
@@ -85,7 +85,8 @@ fn a_file_with_a_hole_stops_the_start() {
     assert!(t.ex.fatal().is_some());
 }
 
-/// It was copied where there was no room. Behind it are some changes of data that are missing.
+/// The base was copied to a full disk. The incremental file then holds changes to data that is
+/// missing.
 #[test]
 fn an_empty_base_stops_the_start() {
     for incr in ["", "*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"] {
@@ -100,16 +101,17 @@ fn an_empty_base_stops_the_start() {
     }
 }
 
-/// Somebody else may have copied it there. The node would begin without any data.
+/// The file may have been copied there by another user. Ignoring it would start the node without
+/// data.
 #[test]
 fn an_old_file_that_cannot_be_read_stops_the_start() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
-    // Reads beside `appendonlydir` fail.
+    // Make reads in the parent directory of `appendonlydir` fail.
     files.put(dir.parent().expect("a directory"), b"");
     assert!(t.ex.begin_persistence().is_err());
 }
 
-/// What clients write there would be gone at the next start.
+/// Otherwise client writes would be lost at the next restart.
 #[test]
 fn a_node_that_cannot_log_ends() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -119,7 +121,7 @@ fn a_node_that_cannot_log_ends() {
     );
     files.put(&dir.join("a"), b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n");
     assert_eq!(t.ex.begin_persistence(), Ok(()));
-    // From now on it cannot be opened.
+    // From here on, the file cannot be opened for appending.
     files.is_stuck.store(true, Ordering::Relaxed);
     while t.ex.is_loading() {
         t.pass(1);
@@ -128,7 +130,7 @@ fn a_node_that_cannot_log_ends() {
     assert_eq!(t.ex.core.ending(), Ending::Done);
 }
 
-/// The next start would execute it twice.
+/// Otherwise the next startup would execute those commands twice.
 #[test]
 fn what_is_loaded_while_the_server_runs_is_not_logged_again() {
     let incr = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
@@ -146,7 +148,7 @@ fn what_is_loaded_while_the_server_runs_is_not_logged_again() {
     assert_eq!(files.get(&path).expect("a file"), incr);
 }
 
-/// A node that has begun to load an append-only file of these commands.
+/// Returns a node that has started loading an append-only file with these commands.
 fn starting(commands: &[&[&str]]) -> Test {
     let mut incr = Vec::new();
     commands
@@ -155,7 +157,7 @@ fn starting(commands: &[&[&str]]) -> Test {
     starting_from(&incr)
 }
 
-/// The same with the bytes of the file.
+/// Like [`starting`], with the file's raw bytes.
 fn starting_from(incr: &[u8]) -> Test {
     let directives = [("appendonly", "yes"), ("enable-debug-command", "yes")];
     let (mut t, files, dir) = node(&directives);
@@ -168,7 +170,7 @@ fn starting_from(incr: &[u8]) -> Test {
     t
 }
 
-/// Redis before 5 has written such files. Whoever watches the server is to hear that it is there.
+/// Redis before 5 wrote such files. Health checks must still get a reply during the load.
 #[test]
 fn others_hear_of_a_load_while_a_long_script_of_the_file_runs() {
     let script = "redis.call('set', 'k', 1) for i = 1, 1000000 do end redis.call('incr', 'k')";
@@ -197,7 +199,7 @@ fn others_hear_of_a_load_while_a_long_script_of_the_file_runs() {
     assert_eq!(t.read(other), "$1\n3\n:4\n");
 }
 
-/// What it was to write would be missing.
+/// Otherwise the script's writes would be missing.
 #[test]
 fn a_long_script_of_the_file_that_fails_stops_the_start() {
     let script = "for i = 1, 100000 do end redis.call('nosuchcommand')";
@@ -211,7 +213,7 @@ fn a_long_script_of_the_file_that_fails_stops_the_start() {
     assert!(was_paused && t.ex.fatal().is_some());
 }
 
-/// Earlier versions have written messages there. And a note of the time may be anywhere.
+/// Earlier versions wrote Pub/Sub messages to the file. Timestamp annotations may appear anywhere.
 #[test]
 fn a_start_publishes_no_old_message() {
     let mut incr = Vec::new();
@@ -234,7 +236,7 @@ fn a_start_publishes_no_old_message() {
     assert_eq!(t.read(id), "$1\nv\n");
 }
 
-/// Half of the data would take the place of the file that has all.
+/// Otherwise a partial data set would overwrite the complete file.
 #[test]
 fn nothing_is_reloaded_while_a_file_is_loaded() {
     let (mut t, files, _) = node(&[("enable-debug-command", "yes")]);
@@ -248,7 +250,7 @@ fn nothing_is_reloaded_while_a_file_is_loaded() {
     assert!(files.get(&t.ex.core.config.path("dump.rdb")).is_err());
 }
 
-/// A crash has come before the manifest had its name.
+/// The node crashed before the manifest was renamed into place.
 #[test]
 fn a_file_that_no_manifest_names_is_begun_anew() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -259,7 +261,7 @@ fn a_file_that_no_manifest_names_is_begun_anew() {
     assert_eq!(files.get(&path).expect("a file"), b"");
 }
 
-/// It has been full before it was started, maybe because of files that nobody needs.
+/// The disk was already full before startup, perhaps because of obsolete files.
 #[test]
 fn a_node_starts_on_a_full_disk() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -279,7 +281,7 @@ fn a_node_starts_on_a_full_disk() {
     assert!(files.get(&dir.join("old")).is_err());
 }
 
-/// Whoever switches it off because the disk is full wants to go on.
+/// An operator who disables the file because the disk is full expects writes to resume.
 #[test]
 fn writes_are_refused_only_for_a_file_that_is_wanted() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
@@ -293,7 +295,7 @@ fn writes_are_refused_only_for_a_file_that_is_wanted() {
     assert_eq!(t.read(id), "+OK\n+OK\n");
 }
 
-/// After a crash a start would read half of the new files, and half of the old ones.
+/// With reused names, a startup after a crash could read a mix of old and new files.
 #[test]
 fn files_that_are_begun_while_the_server_runs_have_no_old_names() {
     let (mut t, files, dir) = node(&[]);
@@ -318,7 +320,7 @@ fn files_that_are_begun_while_the_server_runs_have_no_old_names() {
     assert!(old.iter().all(|old| files.get(old).is_err()));
 }
 
-/// The disk would stay full.
+/// Otherwise the disk would stay full.
 #[test]
 fn a_base_goes_that_no_manifest_can_name() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -337,7 +339,7 @@ fn a_base_goes_that_no_manifest_can_name() {
     assert!(has_base(1) && !has_base(2));
 }
 
-/// It may be whole just then.
+/// The file may have been completed just as the rewrite was cancelled.
 #[test]
 fn a_base_goes_that_is_given_up() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
@@ -351,8 +353,8 @@ fn a_base_goes_that_is_given_up() {
     assert!(files.get(&base).is_err());
 }
 
-/// `CONFIG SET dir` is for RDB files. If a rewrite followed it, the next start would find the files
-/// before that, and lack what was written since.
+/// `CONFIG SET dir` affects only RDB files. If a rewrite used the new directory, the next startup
+/// would load the old files and miss all later writes.
 #[test]
 fn the_files_stay_where_the_next_start_looks_for_them() {
     let directives = [("appendonly", "yes"), ("enable-protected-configs", "yes")];
@@ -370,7 +372,7 @@ fn the_files_stay_where_the_next_start_looks_for_them() {
     assert!(manifest.contains("appendonly.aof.2.base.rdb"), "{manifest}");
 }
 
-/// Where much is written there would always be one.
+/// Otherwise a rewrite would always be running under a heavy write load.
 #[test]
 fn a_rewrite_is_not_followed_by_another_one_at_once() {
     let (mut t, files, _) = node(&[
@@ -381,14 +383,14 @@ fn a_rewrite_is_not_followed_by_another_one_at_once() {
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let id = t.connect();
     t.send(id, "BGREWRITEAOF\n");
-    // More than the base has.
+    // Write more than the size of the base.
     t.send(id, "SET k v\n");
     files.completes.store(true, Ordering::Relaxed);
     (0..10).for_each(|_| t.pass(1000));
     assert_eq!(t.ex.aof.rewrites(), 1);
 }
 
-/// The next start looks for the data there, and nowhere else.
+/// The next startup looks for the data only in the append-only file.
 #[test]
 fn a_first_base_that_was_put_off_is_written_at_the_end() {
     let (mut t, files, dir) = node(&[]);
@@ -404,7 +406,7 @@ fn a_first_base_that_was_put_off_is_written_at_the_end() {
     assert!(files.get(&dir.join("appendonly.aof.1.base.rdb")).is_ok());
 }
 
-/// As a save by a `save` point does.
+/// This matches the behavior of a `save` point.
 #[test]
 fn a_scheduled_save_waits_for_a_rewrite() {
     let (mut t, ..) = node(&[]);
@@ -422,13 +424,13 @@ fn a_scheduled_save_waits_for_a_rewrite() {
     );
     t.pass(1000);
     assert!(!t.ex.persist.is_saving());
-    // That ends the rewrite.
+    // This cancels the rewrite.
     t.ex.stop_log();
     t.pass(1000);
     assert!(t.ex.persist.is_saving());
 }
 
-/// A disk that is full would be so most of the time, and the executor busy with nothing else.
+/// Immediate retries would keep a nearly full disk full and the executor busy.
 #[test]
 fn a_first_base_that_has_failed_is_put_off() {
     let (mut t, files, _) = node(&[]);
@@ -446,7 +448,7 @@ fn a_first_base_that_has_failed_is_put_off() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// Each one leaves a file that the manifest names, and may fail again a moment later.
+/// Each attempt adds a file to the manifest, and may fail again right away.
 #[test]
 fn rewrites_that_cannot_begin_leave_few_files() {
     for is_asked_for in [false, true] {
@@ -459,7 +461,7 @@ fn rewrites_that_cannot_begin_leave_few_files() {
         assert_eq!(t.ex.begin_persistence(), Ok(()));
         let id = t.connect();
         files.is_stuck.store(true, Ordering::Relaxed);
-        // `BGREWRITEAOF` has come during a save.
+        // Simulate a `BGREWRITEAOF` received during a save.
         if is_asked_for {
             t.ex.aof.schedule();
         }
@@ -471,7 +473,7 @@ fn rewrites_that_cannot_begin_leave_few_files() {
     }
 }
 
-/// Each try waits for the disk, and the log tells of it.
+/// Each attempt blocks on the disk and logs an error.
 #[test]
 fn rewrites_for_which_there_is_no_room_are_put_off() {
     let (mut t, files, _) = node(&[
@@ -487,7 +489,7 @@ fn rewrites_for_which_there_is_no_room_are_put_off() {
     assert_eq!(t.ex.aof.failures(), 3);
 }
 
-/// Everybody would wait until the disk has all that was logged before.
+/// Otherwise all clients would block until the earlier writes were synced.
 #[test]
 fn a_rewrite_begins_when_little_is_left_to_be_synced() {
     let (mut t, ..) = node(&[("auto-aof-rewrite-min-size", "1")]);
@@ -500,7 +502,7 @@ fn a_rewrite_begins_when_little_is_left_to_be_synced() {
     t.ex.aof.set_state(LogState::On);
     let id = t.connect();
     t.send(id, "SET k v\n");
-    // It has grown.
+    // The file has grown enough for an automatic rewrite.
     t.pass(1000);
     assert!(t.ex.aof.rewriting().is_none());
     t.send(id, "BGREWRITEAOF\n");
@@ -513,7 +515,7 @@ fn a_rewrite_begins_when_little_is_left_to_be_synced() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// The disk has enough to do.
+/// `no-appendfsync-on-rewrite` avoids adding load to a busy disk.
 #[test]
 fn syncs_rest_while_other_files_are_written_if_that_is_wanted() {
     for command in ["BGREWRITEAOF\n", "BGSAVE\n"] {
@@ -532,7 +534,7 @@ fn syncs_rest_while_other_files_are_written_if_that_is_wanted() {
     }
 }
 
-/// Others have written just before it.
+/// Writes made just before the script must still be synced.
 #[test]
 fn the_disk_is_told_of_each_second_while_a_script_runs() {
     let (mut t, disk) = node_on_slow_disk();
@@ -545,7 +547,7 @@ fn the_disk_is_told_of_each_second_while_a_script_runs() {
     assert_eq!(disk.ticks.load(Ordering::Relaxed), before + 1);
 }
 
-/// It may be something else, or somebody else's.
+/// The path may be a regular file, or belong to another user.
 #[test]
 fn a_node_that_logs_nothing_needs_no_directory_for_that() {
     let (mut t, files, dir) = node(&[]);
@@ -553,7 +555,7 @@ fn a_node_that_logs_nothing_needs_no_directory_for_that() {
     assert_eq!(t.ex.begin_persistence(), Ok(()));
 }
 
-/// The next start would look for a base that is not there.
+/// Otherwise the next startup would look for a missing base.
 #[test]
 fn no_manifest_names_a_primarys_file_behind_which_nothing_can_be_logged() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -565,8 +567,9 @@ fn no_manifest_names_a_primarys_file_behind_which_nothing_can_be_logged() {
     assert!(files.get(&dir.join("appendonly.aof.manifest")).is_err());
 }
 
-/// The link was lost while a file was being loaded, and another one has come meanwhile. What is
-/// logged from now on goes on behind the first one. Nor is it one that `dbfilename` names by now.
+/// The link was lost while an RDB file was loading, and a second file has arrived since. New writes
+/// follow the first file, so neither the second nor the one that `dbfilename` now names may become
+/// the base.
 #[test]
 fn only_the_file_that_was_loaded_becomes_a_base() {
     for has_next in [false, true] {
@@ -597,8 +600,8 @@ fn only_the_file_that_was_loaded_becomes_a_base() {
     }
 }
 
-/// It may have to take its primary's place, and crash then. The primary follows it, and has
-/// acknowledged everything.
+/// The replica may take over and then crash. Its former primary, which has acknowledged every
+/// write, then replicates from it.
 #[test]
 fn a_replica_has_what_is_on_its_disk() {
     let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
@@ -630,8 +633,7 @@ fn a_replica_has_what_is_on_its_disk() {
     }
 }
 
-/// Clients may move to a replica before it takes its primary's place. Nobody else has what they
-/// write there.
+/// Clients may move to a replica before it takes over. No other node has their writes.
 #[test]
 fn a_replicas_file_has_what_clients_write_there() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -665,7 +667,7 @@ fn a_replicas_file_has_what_clients_write_there() {
         t.send(client, &format!("{written}\n"));
         assert_eq!(t.ex.core.shard.journal.position().0, end, "{written}");
     }
-    // What has yet to be logged is none of the history that begins now.
+    // Pending effects must not become part of the new replication history.
     t.ex.core.fx.propagate(0, &[b"INCR", b"n"]);
     t.ex.replica_of_nobody();
     assert_eq!(t.ex.core.shard.journal.position().0, end);
@@ -684,7 +686,7 @@ fn a_replicas_file_has_what_clients_write_there() {
     assert_eq!(told, "*2\n$1\nb\n$1\nc\n$1\n4\n+OK\n$1\n2\n+OK\n$1\n3\n");
 }
 
-/// It is old when the file is read. A Valkey would take the slot back then.
+/// A `SETSLOT` is stale when the file is loaded, and would make Valkey reclaim the slot.
 #[test]
 fn no_file_says_whose_a_slot_was() {
     let words = ["CLUSTER", "SETSLOT", "1", "STABLE"];
@@ -719,7 +721,7 @@ fn no_file_says_whose_a_slot_was() {
     }
 }
 
-/// At the next start whoever listens would get them again.
+/// Otherwise subscribers would receive them again at the next startup.
 #[test]
 fn no_file_has_messages() {
     for is_replica in [false, true] {
@@ -787,7 +789,7 @@ fn files_and_replicas_get_what_a_script_writes_for_them() {
     let text = |file: &Vec<u8>| String::from_utf8_lossy(file).replace("\r\n", "\n");
     let all: String = files.lock().values().map(text).collect();
     assert_eq!((streamed, keys(&all)), ("ad".to_owned(), "ac".to_owned()));
-    // What only the file has does not advance the stream.
+    // Writes for the append-only file only do not advance the replication offset.
     let before = t.ex.core.shard.journal.position();
     let script = "redis.set_repl(redis.REPL_AOF) redis.call('set', 'e', 1)";
     t.send(client, &format!("EVAL \"{script}\" 0\n"));

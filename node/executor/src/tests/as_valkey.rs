@@ -1,10 +1,10 @@
-//! Replies of the server's own commands, and their errors.
+//! Tests that the replies and errors of server commands match Valkey's.
 
 use super::Test;
 use holdfast_resp::reply;
 use holdfast_resp::reply::Reply;
 
-/// Commands and their replies, which were compared with those of a Valkey.
+/// Commands and their expected replies, as verified against a Valkey server.
 const LINES: &str = include_str!("as_valkey.txt");
 
 fn show(reply: &Reply) -> String {
@@ -47,7 +47,7 @@ fn replies_are_those_of_a_valkey() {
         for line in lines {
             let (command, expect) = line.split_once(" => ").unwrap_or((line, ""));
             t.send(id, &format!("{command}\n"));
-            // It may wait for a moment.
+            // The command may block briefly.
             t.pass(20);
             let c = &mut t.ex.core.conns[id];
             let bytes = c.out.ready().collect::<Vec<_>>().concat();

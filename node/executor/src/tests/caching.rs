@@ -1,4 +1,4 @@
-//! Client-side caching, driven by hand.
+//! Tests of client-side caching, with a manually driven executor.
 
 use super::Test;
 use super::election::table_of_replica;
@@ -15,7 +15,7 @@ fn invalidated(keys: &str) -> String {
     format!(">2\n$10\ninvalidate\n{keys}")
 }
 
-/// A client that speaks RESP3 and tracks.
+/// Returns a RESP3 client with tracking enabled.
 fn tracker(t: &mut Test, options: &str) -> ConnId {
     let id = t.connect();
     t.send(id, &format!("HELLO 3\nCLIENT TRACKING ON {options}\n"));
@@ -36,14 +36,14 @@ fn an_invalidation_leaves_with_its_writes_reply() {
     assert_eq!(t.read(a), "_\n");
     t.send(writer, "SET k 1\n");
     assert_eq!(t.read(writer) + &t.read(a) + &t.read(b), "");
-    // What comes behind it waits for it.
+    // Later replies wait for the held invalidation.
     t.send(a, "PING\n");
     assert_eq!(t.read(a), "");
     t.commit_all();
     assert_eq!(t.read(writer), "+OK\n");
     assert_eq!(t.read(a), invalidated(KEY) + "+PONG\n");
     assert_eq!(t.read(b), invalidated(KEY));
-    // It has not read the key since.
+    // The client has not read the key again, so it is no longer tracked.
     t.send(writer, "SET k 2\n");
     t.commit_all();
     assert_eq!(t.read(a), "");
@@ -92,7 +92,7 @@ fn other_memory_invalidates_everything() {
     assert_eq!(t.ex.listeners.caching.figures(), [1, 0, 0, 0]);
 }
 
-/// Another one may have been elected, whose clients change what is read here.
+/// Another leader may have been elected, whose clients change the keys cached from this node.
 #[test]
 fn a_primary_without_its_quorum_invalidates_everything_once() {
     let mut t = Test::new(true);
@@ -127,7 +127,7 @@ fn a_replica_that_is_cut_off_invalidates_everything() {
     }
 }
 
-/// It answers nothing until it has joined again, which may be never.
+/// A removed member serves nothing until it rejoins, which may never happen.
 #[test]
 fn a_member_that_was_removed_invalidates_everything() {
     let mut t = Test::new(false);
@@ -146,7 +146,8 @@ fn a_clients_own_invalidation_comes_behind_its_reply() {
     let a = tracker(&mut t, "");
     t.send(a, "GET k\nSET k 1\nPING\n");
     assert_eq!(t.read(a), format!("_\n+OK\n{}+PONG\n", invalidated(KEY)));
-    // In a transaction: behind all of it. The key is read behind its change, and remembered.
+    // In a transaction, the invalidation follows the whole reply. The key is read after its change,
+    // so it is tracked again.
     t.send(a, "GET k\nMULTI\nSET k 2\nGET k\nEXEC\n");
     let replies = "$1\n1\n+OK\n+QUEUED\n+QUEUED\n*2\n+OK\n$1\n2\n";
     assert_eq!(t.read(a), replies.to_string() + &invalidated(KEY));
@@ -155,7 +156,8 @@ fn a_clients_own_invalidation_comes_behind_its_reply() {
     assert_eq!(t.read(a), invalidated(KEY));
 }
 
-/// The write is answered before the script ends. Others would read the old value for so long.
+/// The write is acknowledged before the script ends. Until then, other clients would keep using the
+/// old value.
 #[test]
 fn a_long_script_delays_no_invalidation_of_what_was_written_before() {
     let mut t = Test::new(false);
@@ -193,7 +195,8 @@ fn expiry_invalidates() {
     assert_eq!(t.read(a), invalidated(KEY));
 }
 
-/// Whatever command finds that the time has passed. One that puts another key in its place has changed it.
+/// An expiry is not the client's own change for `NOLOOP`, whichever command detects it. A command
+/// that recreates the key does count as the client's change.
 #[test]
 fn nobody_changes_a_key_by_finding_it_expired() {
     let mut t = Test::new(false);
@@ -208,7 +211,7 @@ fn nobody_changes_a_key_by_finding_it_expired() {
     }
 }
 
-/// They are sent at the very end of a turn.
+/// Broadcast invalidations are queued at the very end of a turn.
 #[test]
 fn messages_that_nobody_reads_count_for_the_clients_memory() {
     let mut t = Test::with(false, &[("maxmemory-clients", "1mb")]);
@@ -217,7 +220,7 @@ fn messages_that_nobody_reads_count_for_the_clients_memory() {
     for _ in 0..100 {
         t.send(writer, &format!("SET {key} 1\n"));
         assert_eq!(t.read(writer), "+OK\n");
-        // As the driver does.
+        // Do what the driver would do.
         t.ex.take_dirty(&mut Vec::new());
     }
     assert_eq!(t.ex.core.conns[silent].close, Close::Now);
@@ -242,7 +245,7 @@ fn messages_are_redirected_and_a_broken_redirection_is_told() {
     t.send(a, "GET k\n");
     t.read(a);
     t.ex.on_closed(to);
-    // Another client with the same index is not that one.
+    // A new client that reuses the connection index must not receive the messages.
     let other = t.connect();
     assert_eq!(other.index, to.index);
     t.send(writer, "SET k 2\n");
@@ -264,7 +267,7 @@ fn a_table_that_is_too_full_gives_keys_up() {
     t.pass(200);
     assert_eq!(t.ex.listeners.caching.figures()[1], 3);
     assert_eq!(t.read(a).matches("invalidate").count(), 1997);
-    // When nobody tracks any more, nothing is left.
+    // The table is cleared once no client is tracking.
     t.send(a, "CLIENT TRACKING OFF\n");
     t.pass(200);
     assert_eq!(t.ex.listeners.caching.figures(), [0; 4]);
@@ -315,7 +318,7 @@ fn optin_and_optout_look_at_the_next_command_only() {
     assert_eq!(t.read(b), keys.concat());
 }
 
-/// The client reads only when something comes.
+/// A blocking command reads its key only once data arrives.
 #[test]
 fn optin_holds_for_what_a_client_waits_for() {
     let mut t = Test::new(false);
@@ -338,7 +341,7 @@ fn optin_holds_for_what_a_client_waits_for() {
         };
         assert_eq!(t.read(a), told);
     }
-    // An answer that says that nothing has come ends it, too.
+    // A timeout reply also ends the effect of `CLIENT CACHING YES`.
     t.send(a, "CLIENT CACHING YES\nXREAD BLOCK 5 STREAMS s $\n");
     t.pass(10);
     t.send(a, "GET k\n");

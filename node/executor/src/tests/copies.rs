@@ -1,7 +1,7 @@
-//! Several clients at once do whatever clients may do at the leader of a durable shard. Another
-//! member applies each entry of the log, and must have the same data then.
+//! A randomized test in which concurrent clients send arbitrary commands to the leader of a durable
+//! shard. Another member applies each log entry, and must end up with the same data.
 //!
-//! Everything follows from a seed. A failure shows it, with what was done last.
+//! Each run is determined by its seed. A failure prints the seed and the most recent actions.
 
 pub(super) use holdfast_fixtures::diary::{Diary, shown_line};
 
@@ -20,14 +20,14 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::write;
 
 const SEEDS: u64 = 8;
-/// Turns of one seed.
+/// Number of turns per seed.
 const TURNS: usize = 700;
-/// Both members are compared so often, in turns.
+/// Number of turns between comparisons of the two members.
 const COMPARED_EVERY: usize = 20;
 const CLIENTS: usize = 8;
 
-/// Calls commands. Each has its number of words in front of it. The first argument is for how many
-/// steps the script does nothing behind each.
+/// A script that calls the commands in `ARGV`, each preceded by its argument count. `ARGV[1]` is
+/// the number of idle loop iterations after each command.
 const SCRIPT: &str = "local at = 2 \
     while ARGV[at] do \
         local last = at + tonumber(ARGV[at]) \
@@ -53,7 +53,8 @@ fn a_member_that_applies_the_log_has_the_same_data() {
         world.compare();
         served += world.served;
     }
-    // Only then two units of effects are in one entry whose long words stand elsewhere in the log.
+    // This case is the only one in which an entry with separately logged arguments holds two units
+    // of effects.
     assert!(served > 0, "nobody was served behind a large write");
 }
 
@@ -61,10 +62,10 @@ struct World {
     words: Words,
     diary: Diary,
     t: Test,
-    /// The data of the other member.
+    /// The other member's data.
     copy: Engine,
     clients: Vec<ConnId>,
-    /// So many large writes have served clients that had waited for them.
+    /// Number of large writes that unblocked a waiting client.
     served: usize,
 }
 
@@ -82,7 +83,7 @@ impl World {
             part: 1 << 9,
             in_flight: 4 << 10,
         });
-        // Clients could have the engine allocate all of the machine's memory.
+        // Without these limits, random commands could exhaust the machine's memory.
         let config = t.ex.core.engine.config_mut();
         (config.bulk_bytes_max, config.reply_bytes_max) = (1 << 16, 1 << 16);
         let clients = (0..CLIENTS).map(|_| t.connect()).collect();
@@ -115,15 +116,15 @@ impl World {
         for _ in 0..=self.words.rng.below(4) {
             self.act();
         }
-        // Behind an entry that is on its way, effects of several turns gather.
+        // While an entry is in flight, the effects of several turns are batched.
         journal(&mut self.t).in_flight = self.words.rng.index(2);
         self.t.ex.end_turn();
         self.follow();
         self.receive();
     }
 
-    /// All entries are committed, and some of the parts of large writes. As in a shard, parts wait
-    /// while a script runs.
+    /// Commits all entries, and some parts of large writes. As in a real shard, parts wait while a
+    /// script is running.
     fn commit(&mut self) {
         self.t.commit_all();
         if self.t.ex.scripts.is_paused() {
@@ -138,14 +139,14 @@ impl World {
         }
     }
 
-    /// A client does something, unless it waits.
+    /// Makes a random client send a command, unless it is blocked.
     fn act(&mut self) {
         let i = self.words.rng.index(CLIENTS);
         let id = self.clients[i];
         let c = &self.t.ex.core.conns[id];
         let (is_ready, in_multi) = (c.is_ready(), c.transaction.is_open());
         if !is_ready {
-            // Some wait for ever.
+            // Some clients would block forever.
             if self.words.rng.below(10) == 0 {
                 self.note(format!("client {i} hangs up"));
                 self.t.ex.on_closed(id);
@@ -201,7 +202,7 @@ impl Words {
         }
         loop {
             let mut words = self.calls.draw(&mut self.rng);
-            // It takes long and changes nothing.
+            // `PFSELFTEST` is slow and changes nothing.
             if words[0] == b"pfselftest" {
                 continue;
             }
@@ -217,7 +218,8 @@ impl Words {
         }
     }
 
-    /// Random words rarely have clients wait for each other, or change much at once.
+    /// Returns a hand-written command. Random arguments rarely make clients block on each other or
+    /// change much data.
     fn sensible_command(&mut self) -> Vec<Vec<u8>> {
         let rng = &mut self.rng;
         let mut key = |group: Group| format!("{{t}}{}{}", group as u8, rng.below(2));
@@ -245,7 +247,7 @@ impl Words {
             34 => format!("MOVE {l} {n}"),
             35 => format!("COPY {l} {m} DB {n} REPLACE"),
             36 => format!("SWAPDB 0 {n}"),
-            // Most are in the first one, and so meet each other.
+            // Keep most clients in database 0, so that they interact.
             37 | 38 => format!("SELECT {}", n / 2),
             39..43 => "MULTI".into(),
             43 => format!("WATCH {l} {s}"),
@@ -264,8 +266,8 @@ impl Words {
         words.collect()
     }
 
-    /// A word that may be too long to be copied into effects, or for one entry. The longest ones
-    /// come into memory of their own, which may stay where it is as a value.
+    /// Returns an argument that may be too long to be copied into effects, or to fit in one entry.
+    /// The longest ones get their own buffer, which may be stored as the value without a copy.
     pub fn word(&mut self) -> Vec<u8> {
         const LENGTHS: [usize; 8] = [1, 31, 32, 100, 600, 1100, 1500, 3000];
         let len = match self.rng.below(40) {
@@ -275,17 +277,18 @@ impl Words {
         vec![b'a' + self.rng.below(26) as u8; len]
     }
 
-    /// A client says this.
+    /// Sends a command as client `id`.
     pub fn send(&mut self, ex: &mut Executor, id: ConnId, words: &[Vec<u8>]) {
         let mut bytes = Vec::new();
         write::command(&mut bytes, words);
-        // What comes in one piece has no memory of its own.
+        // Split the input, because an argument that arrives in one read gets no buffer of its own.
         let (first, rest) = bytes.split_at(1 + self.rng.index(bytes.len() - 1));
         ex.on_bytes(id, first);
         ex.on_bytes(id, rest);
     }
 
-    /// A client was told this. Commands that name entries of streams are to find some.
+    /// Records the stream entry ids in a reply, so that later commands can refer to existing
+    /// entries.
     pub fn note_told(&mut self, told: &str) {
         for line in told.lines().filter(|line| is_entry(line)) {
             self.calls.note_id(line.as_bytes());
@@ -304,12 +307,12 @@ impl World {
         self.diary.note(self.t.now.mono_ms(), line);
     }
 
-    /// The other member applies what was logged.
+    /// Applies the logged entries on the other member.
     fn follow(&mut self) {
         for (effects, repeated) in std::mem::take(&mut journal(&mut self.t).entries) {
             let told = || shown_effects(&effects);
             assert_eq!(Engine::check_effects(&effects), Ok(()), "{}", told());
-            // Each member has a clock of its own.
+            // Each member has its own clock.
             let now_ms = self.t.now.unix_ms() / 2;
             let mut state = ApplyState::default();
             let applied = self.copy.apply(&effects, &mut state, now_ms);
@@ -330,7 +333,7 @@ impl World {
     }
 
     fn compare(&mut self) {
-        // What has been executed is in the log then.
+        // After this, everything executed so far is in the log.
         self.t.finish_scripts();
         self.t.ex.flush_effects();
         self.follow();
@@ -346,19 +349,19 @@ pub(crate) fn assert_same_data(leader: &Engine, copy: &Engine) {
             assert_eq!(ours, theirs, "{} in database {db}", shown(&key));
         }
     }
-    // The other has no more keys, and the same ones of any other name.
+    // The digests also cover extra keys on the other member, and keys in other slots.
     assert!(leader.digest() == copy.digest(), "other data");
     assert!(leader.catalog.iter().eq(copy.catalog.iter()));
 }
 
-/// Whether a line is the id of an entry of a stream.
+/// Returns whether a line is a stream entry id.
 fn is_entry(line: &str) -> bool {
     let is_number = |part: &str| part.parse::<u64>().is_ok();
     let parts = line.split_once('-');
     parts.is_some_and(|(ms, number)| is_number(ms) && is_number(number))
 }
 
-/// The beginning and the end.
+/// Formats effects for display, omitting the middle of long ones.
 pub(crate) fn shown_effects(effects: &[u8]) -> String {
     const ENDS: usize = 1000;
     match effects.len() {

@@ -1,4 +1,4 @@
-//! Full synchronizations on two connections, as a replica drives them.
+//! Tests of dual-channel full synchronization, driven as a replica would drive it.
 
 use super::Test;
 use crate::connection::{Close, ConnId};
@@ -13,7 +13,7 @@ use holdfast_slot_migration::ShardSlots;
 use std::io;
 use std::time::Duration;
 
-/// A host whose files for followers consist of one word.
+/// A host whose RDB files for replicas consist of the single word `FILE`.
 struct OneWord;
 
 impl Host for OneWord {
@@ -68,8 +68,8 @@ impl RdbOut for Word {
     }
 }
 
-/// A primary with this `rdb-key-save-delay`, a replica's main connection, its file channel, which is
-/// sent the file, the stream's name and the file channel's.
+/// Starts a dual-channel sync with the given `rdb-key-save-delay`. Returns the primary, the
+/// replica's main connection, its RDB channel, the replication id and the RDB channel's client id.
 fn file_is_begun(delay: &str) -> (Test, ConnId, ConnId, String, String) {
     let directives = [
         ("dual-channel-replication-enabled", "yes"),
@@ -100,7 +100,7 @@ fn file_is_begun(delay: &str) -> (Test, ConnId, ConnId, String, String) {
     (t, main, file, names.0, names.1)
 }
 
-/// The same, where the file channel has ended behind the whole file.
+/// Like [`file_is_begun`], but the RDB channel has received the whole file and closed.
 fn file_is_sent() -> (Test, ConnId, ConnId, String, String) {
     let (mut t, main, file, stream, client) = file_is_begun("0");
     assert!(t.ex.core.conns[file].close == Close::AfterReplies);
@@ -108,7 +108,7 @@ fn file_is_sent() -> (Test, ConnId, ConnId, String, String) {
     (t, main, file, stream, client)
 }
 
-/// As in Valkey. Whoever waits for a replica's file looks at the first one.
+/// The order matches Valkey's. Tools that wait for a replica's RDB transfer check the first entry.
 #[test]
 fn replicas_are_listed_in_the_order_in_which_they_have_begun() {
     let (mut t, main, _, stream, client) = file_is_begun("1000000000");
@@ -135,7 +135,7 @@ fn the_stream_is_kept_until_the_main_connection_asks_for_it() {
     t.send(main, &format!("REPLCONF set-rdb-client-id {client}\n"));
     assert_eq!(t.read(main), "+OK\n");
 
-    // The replica loads meanwhile.
+    // The replica is loading the RDB file in the meantime.
     t.send(main, &format!("PSYNC {stream} 1\n"));
     let sent = t.read(main);
     assert!(sent.starts_with(&format!("+CONTINUE {stream}\n")), "{sent}");
@@ -242,7 +242,7 @@ fn keys_that_are_deleted_are_not_sent_to_the_end() {
     assert!(t.ex.core.conns[follower].close == Close::Now);
 }
 
-/// It says `SYNC`, as one that wants the stream, too.
+/// A backup client sends `SYNC`, just like a replica that also wants the stream.
 #[test]
 fn a_backup_goes_on_although_the_stream_ends_or_grows_too_long() {
     for stream_ends in [true, false] {
@@ -299,7 +299,8 @@ fn pieces_of_a_file_may_be_longer_than_a_replicas_output() {
     for _ in 0..100 {
         t.pass(10);
     }
-    // What is left of it does not count either once the replica has it.
+    // Leftover RDB data does not count towards the limit after the replica's acknowledgement
+    // either.
     t.send(follower, "REPLCONF ACK 0\n");
     assert!(!t.ex.check_output_limit(follower));
     t.read(follower);

@@ -1,4 +1,4 @@
-//! What clients of a shard's other nodes hear while its leader changes.
+//! Tests of the replies that clients get while a shard's leader changes.
 
 use super::Test;
 use crate::core::control::{ToControl, control_queue};
@@ -21,7 +21,7 @@ fn id(n: u8) -> NodeId {
     NodeId([n; 20])
 }
 
-/// The table of a replica of the second node, which has all slots.
+/// Returns the routing table of a replica of node 2, which owns all slots.
 pub(crate) fn table_of_replica() -> Arc<Routing> {
     let mut routing = table(2);
     if let Some(routing) = Arc::get_mut(&mut routing) {
@@ -31,7 +31,7 @@ pub(crate) fn table_of_replica() -> Arc<Routing> {
     routing
 }
 
-/// Two nodes of one shard. This is the first; the table gives all slots to `owner`.
+/// Returns node 1's routing table for a shard of two nodes, with all slots assigned to `owner`.
 pub(crate) fn table(owner: u8) -> Arc<Routing> {
     let end = |n: u8| Endpoint {
         node: id(n),
@@ -65,7 +65,7 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     t.ex.retry_parked();
     assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
 
-    // Nobody waits for ever.
+    // The wait for a leader times out.
     t.ex.core.note_leader(false, None);
     t.send(client, "SET x 1\n");
     assert_eq!(t.read(client), "");
@@ -73,7 +73,8 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     assert_ne!(t.read(client), "");
 }
 
-/// It hears nobody meanwhile. Clients tell the application of `-CLUSTERDOWN`.
+/// A node gets no updates from its shard while it replays its log. A redirection is better than
+/// `-CLUSTERDOWN`, which clients report to the application.
 #[test]
 fn who_reads_its_log_sends_clients_to_the_last_known_owner() {
     let directives = [
@@ -107,7 +108,8 @@ fn who_reads_its_log_sends_clients_to_the_last_known_owner() {
     t.pass(2000);
     assert_eq!(t.read(client), loading);
 
-    // The other one may be reading its log, too, and name this node.
+    // The other node may also be replaying its log and redirect back here, so redirections stop
+    // after a while.
     show(&mut t, 2, true);
     assert_eq!(get(&mut t), moved);
     t.pass(5000);
@@ -116,7 +118,8 @@ fn who_reads_its_log_sends_clients_to_the_last_known_owner() {
     assert_eq!(get(&mut t), moved);
 }
 
-/// However long that took: it could hear of no leader before.
+/// The wait starts only after the replay, however long that took, because no leader could be
+/// discovered earlier.
 #[test]
 fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     let mut t = Test::with(false, &[("durability", "quorum")]);
@@ -139,7 +142,7 @@ fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// Its client may give up the connection a little after that time.
+/// A client may drop its connection shortly after the command's timeout.
 #[test]
 fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     let mut t = Test::new(true);
@@ -163,7 +166,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     t.pass(1);
     assert_eq!(t.read(worker), "*-1\n");
 
-    // The time of a command that was served is not that of the next one.
+    // A served command's deadline does not carry over to the next command.
     t.send(worker, "BLPOP x 1\n");
     lose_leadership(&mut t);
     t.send(producer, "RPUSH x job\n");
@@ -179,7 +182,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     assert_eq!(t.read(worker), "*-1\n");
 }
 
-/// Others may list this node as the new leader before it has taken its leadership.
+/// Other nodes may list this node as the new leader before it has assumed leadership.
 #[test]
 fn a_write_without_keys_waits_for_the_new_leader() {
     let mut t = Test::new(true);
@@ -201,7 +204,7 @@ fn a_write_without_keys_waits_for_the_new_leader() {
     assert!(t.read(client).starts_with("-READONLY "));
 }
 
-/// It would take an element for nobody.
+/// Otherwise the command would pop an element that no client receives.
 #[test]
 fn who_hangs_up_while_nobody_leads_waits_for_no_key_any_more() {
     let mut t = Test::new(true);
@@ -222,7 +225,7 @@ fn who_hangs_up_while_nobody_leads_waits_for_no_key_any_more() {
     assert!(t.ex.is_over(worker));
 }
 
-/// Subscribers there are to hear no sooner than those here of what may be lost.
+/// Remote subscribers must not see a message about an uncommitted write before local ones do.
 #[test]
 fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
     let mut t = Test::new(true);
@@ -240,7 +243,7 @@ fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
         t.send(client, alone);
         assert_eq!(published(), 1);
     }
-    // The last one stays behind the other.
+    // The second message must not overtake the first.
     let transaction = "MULTI\nSET x 1\nPUBLISH c m\nEXEC\n";
     t.send(client, &format!("{transaction}PUBLISH c m\n"));
     assert_eq!(published(), 0);
@@ -258,7 +261,7 @@ fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
     assert_eq!(t.ex.listeners.channels.link_bytes(), 0);
 }
 
-/// The quorum is not asked before that, and has all its time from then on.
+/// Replication starts only when the script ends, so the quorum timeout must also start then.
 #[test]
 fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
     let mut t = Test::new(true);
@@ -286,7 +289,7 @@ fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
     assert_eq!(published.count(), 2);
 }
 
-/// On a replica, too, where nothing else would wake it.
+/// This also applies on a replica, where nothing else would unblock the reader.
 #[test]
 fn a_reader_that_waits_for_a_key_is_sent_on_when_the_slot_leaves() {
     let mut t = Test::new(true);
@@ -311,8 +314,7 @@ fn a_reader_that_waits_for_a_key_is_sent_on_when_the_slot_leaves() {
     assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// A replica that is far behind gets a snapshot. No entry that follows says what has become of the
-/// slot.
+/// A replica that is far behind gets a snapshot, and no later entry records the slot's removal.
 #[test]
 fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
     let mut t = Test::new(false);
@@ -340,7 +342,7 @@ fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
     assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// Proxies send writers to whoever calls itself a master.
+/// Proxies send writes to any node that reports the role `master`.
 #[test]
 fn only_who_leads_a_durable_shard_is_a_master() {
     let mut t = Test::new(true);
@@ -351,14 +353,14 @@ fn only_who_leads_a_durable_shard_is_a_master() {
         let role = told.lines().find_map(|line| line.strip_prefix("role:"));
         role.map(str::to_owned)
     };
-    // The bus has yet to say what this node is.
+    // The cluster bus has not reported this node's role yet.
     t.ex.core.shard.routing = Some(Arc::new(Routing::empty(id(1))));
     assert_eq!(role(&mut t).as_deref(), Some("master"));
     t.ex.on_role(ShardRole::Replica, 2);
     assert_eq!(role(&mut t).as_deref(), Some("slave"));
 }
 
-/// As in `CLUSTER NODES`. Some clients write to every node that calls itself a master.
+/// This matches `CLUSTER NODES`. Some clients write to every node that reports the role `master`.
 #[test]
 fn a_witness_is_a_replica_of_itself() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -380,7 +382,8 @@ fn a_witness_is_a_replica_of_itself() {
     }
 }
 
-/// Some clients send commands without a key to any node of the cluster. They follow a redirection there, too.
+/// Some clients send keyless commands to an arbitrary cluster node, and follow redirections for
+/// them too.
 #[test]
 fn a_witness_sends_those_on_who_ask_for_data() {
     let mut t = Test::new(false);
@@ -407,7 +410,7 @@ fn a_witness_sends_those_on_who_ask_for_data() {
     }
     t.send(client, "MULTI\nDBSIZE\nEXEC\n");
     assert!(t.read(client).contains("-EXECABORT"));
-    // Clients load scripts into every node, and fail if one refuses.
+    // Clients load scripts on every node, and fail if any node refuses.
     for command in [
         "PING",
         "SCRIPT LOAD return",
@@ -429,7 +432,8 @@ fn a_witness_sends_those_on_who_ask_for_data() {
             "{command}: {told}"
         );
     }
-    // It is in no cluster yet. `valkey-cli --cluster add-node` wants it to be empty.
+    // The witness has not joined a cluster yet. `valkey-cli --cluster add-node` requires it to be
+    // empty.
     let mut alone = Routing::empty(id(1));
     alone.role = ShardRole::Witness;
     t.ex.core.shard.routing = Some(Arc::new(alone));
@@ -437,7 +441,7 @@ fn a_witness_sends_those_on_who_ask_for_data() {
     assert_eq!(t.read(client), ":0\n");
 }
 
-/// Clients may be told a name, or no address at all.
+/// The host announced to clients may be a hostname, or empty.
 #[test]
 fn a_replica_names_its_primary_by_its_address() {
     let mut t = Test::new(true);
@@ -467,7 +471,7 @@ fn a_replica_names_its_primary_by_its_address() {
     }
 }
 
-/// Its shard may have gone on without it.
+/// The shard may have continued without this replica.
 #[test]
 fn a_replica_that_hears_no_leader_does_not_answer_for_ever() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -509,7 +513,7 @@ fn a_replica_that_hears_no_leader_does_not_answer_for_ever() {
     assert_eq!(get(&mut t, None), "$-1\n");
 }
 
-/// It was away for an hour, and takes minutes to get what it has missed.
+/// The replica was offline for an hour, and needs minutes to catch up.
 #[test]
 fn a_replica_that_is_back_answers_once_it_has_caught_up() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -533,11 +537,12 @@ fn a_replica_that_is_back_answers_once_it_has_caught_up() {
     assert_eq!(get(&mut t, None, (90, 7)), down);
     assert_eq!(get(&mut t, Some(1), (90, 8)), down);
     assert_eq!(get(&mut t, None, (95, 9)), down);
-    // More has been written since.
+    // The replica has reached the commit count it saw on return, although more has been written
+    // since.
     assert_eq!(get(&mut t, None, (200, 95)), "$-1\n");
 }
 
-/// It was cut off from its quorum for an hour. Another primary was elected at once.
+/// The node was partitioned from its quorum for an hour, and was replaced right away.
 #[test]
 fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -545,7 +550,7 @@ fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     let an_hour_ago = raft::Clock::here().now().before(Duration::from_secs(3600));
     t.journal().followed_since = Some(an_hour_ago);
     t.pass(100);
-    // It has yet to hear that it leads no longer.
+    // The node does not know yet that it has lost leadership.
     t.journal().followed_since = None;
     t.pass(100);
     t.ex.core.shard.routing = Some(table_of_replica());
@@ -565,7 +570,7 @@ fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     assert_eq!(get(&mut t, (95, 90)), "$-1\n");
 }
 
-/// It has heard no other leader since its start.
+/// The former primary has had no contact with another leader since startup.
 #[test]
 fn who_may_read_from_a_replica_waits_on_where_the_primary_has_become_one() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -588,7 +593,8 @@ fn who_may_read_from_a_replica_waits_on_where_the_primary_has_become_one() {
     assert!(t.read(waiting).starts_with("-CLUSTERDOWN"));
 }
 
-/// Its deletion would have to be logged first. The node that takes over may have a clock that is behind.
+/// The key's deletion would have to be logged first, because the slot's next owner may have a
+/// slower clock.
 #[test]
 fn a_read_in_a_paused_slot_does_not_say_that_a_key_has_expired() {
     let mut t = Test::new(true);
@@ -629,7 +635,7 @@ fn a_read_in_a_paused_slot_does_not_say_that_a_field_has_expired() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// It deletes the key as ever, and says so once that is committed.
+/// The read deletes the key as usual, and replies once the deletion is committed.
 #[test]
 fn a_read_beside_paused_slots_deletes_what_has_expired() {
     let mut t = Test::new(true);
@@ -647,7 +653,7 @@ fn a_read_beside_paused_slots_deletes_what_has_expired() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// Another node may lead before the pause is over. Its clock may be behind.
+/// Another node, whose clock may be behind, may become leader before the pause ends.
 #[test]
 fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
     let mut t = Test::new(true);
@@ -662,7 +668,7 @@ fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// `CLUSTER GETKEYSINSLOT` is no data command, and shows keys all the same.
+/// `CLUSTER GETKEYSINSLOT` is not a data command, but still exposes keys.
 #[test]
 fn keys_of_a_slot_are_shown_once_they_are_committed() {
     let mut t = Test::new(true);
@@ -679,7 +685,7 @@ fn keys_of_a_slot_are_shown_once_they_are_committed() {
     assert!(t.read(b).starts_with(':'));
 }
 
-/// The slot may have keys at the next leader.
+/// The slot may have keys on the next leader.
 #[test]
 fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
     let mut t = Test::new(true);
@@ -694,7 +700,7 @@ fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// The first node has all slots. The keys of that of `x` are on their way to the second one.
+/// Returns a table in which node 1 owns all slots, and the slot of key `x` is migrating to node 2.
 fn table_with_an_open_slot() -> Arc<Routing> {
     let mut routing = table(1);
     if let Some(routing) = Arc::get_mut(&mut routing)
@@ -705,7 +711,7 @@ fn table_with_an_open_slot() -> Arc<Routing> {
     routing
 }
 
-/// Another node may lead by now, and the key be back in its shard.
+/// Another node may be leader by now, and the key may be back in this shard.
 #[test]
 fn a_leader_without_a_lease_sends_nobody_after_a_key() {
     let mut t = Test::new(true);
@@ -720,8 +726,8 @@ fn a_leader_without_a_lease_sends_nobody_after_a_key() {
     assert_eq!(t.read(client), "-ASK 16287 10.0.0.1:7002\n");
 }
 
-/// The clock of the next leader may be behind this one. The key would be there again, while others
-/// have made another one at its new place.
+/// The next leader's clock may be behind. The key would then reappear here, after clients have
+/// recreated it on the target.
 #[test]
 fn nobody_is_sent_after_an_expired_key_before_its_deletion_is_committed() {
     let mut t = Test::new(true);

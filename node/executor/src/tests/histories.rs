@@ -1,11 +1,11 @@
-//! A member of a durable shard loses its leadership and wins it again, while several clients do
-//! whatever clients may do.
+//! A randomized test in which a durable shard's member repeatedly loses and regains leadership
+//! while clients send arbitrary commands.
 //!
-//! The test is the rest of the shard, and the control thread. It has the log, and decides what is
-//! committed and what is lost. The executor hears of all that late, or not at all. What clients
-//! were told is compared with the log.
+//! The test plays the rest of the shard and the control thread. It owns the log and decides which
+//! proposals are committed or lost. The executor is notified late, or not at all. The replies that
+//! clients received are checked against the log.
 //!
-//! Everything follows from a seed. A failure shows it, with what was done last.
+//! Each run is determined by its seed. A failure prints the seed and the most recent actions.
 
 mod clients;
 
@@ -40,26 +40,25 @@ use std::sync::mpsc::{Receiver, channel};
 use tokio::sync::oneshot;
 
 const SEEDS: u64 = 24;
-/// Turns of one seed in which anything may happen.
+/// Number of turns with random events, per seed.
 const TURNS: usize = 150;
-/// Turns of 100 ms behind them. All that has a limit is over then.
+/// Number of quiet 100 ms turns that follow, enough for all timeouts to expire.
 const QUIET_TURNS: usize = 70;
-/// Turns behind these. Nothing more falls due.
+/// Number of final short turns, in which no further timer fires.
 const LAST_TURNS: usize = 15;
-/// Turns within which the process ends.
+/// Maximum number of turns that a shutdown may take.
 const ENDING_TURNS: usize = 400;
 const CLIENTS: usize = 8;
 
-/// No other command names these keys.
+/// Keys that no random command uses.
 const REGISTER: &str = "{t}register";
 const LIST: &str = "{t}list";
-/// The first argument is for how many steps a script does nothing. This one does so between its
-/// writes,
+/// A script that idles between two writes. `ARGV[1]` is the number of idle iterations.
 const WRITING: &str = "redis.call('SET', KEYS[1], ARGV[2]) \
     for i = 1, tonumber(ARGV[1]) do end \
     redis.call('RPUSH', KEYS[2], ARGV[3]) \
     return 'done'";
-/// and this one before it looks at all keys.
+/// A script that idles for `ARGV[1]` iterations and then lists all keys.
 const READING: &str = "for i = 1, tonumber(ARGV[1]) do end return redis.call('KEYS', '*')";
 
 #[test]
@@ -82,83 +81,83 @@ fn what_clients_were_told_holds_whoever_leads() {
     assert!(replaced > 0, "no snapshot has come");
 }
 
-/// Where a mark is written.
+/// Where a [`Mark`] is written.
 #[derive(Clone, Copy, PartialEq)]
 enum Place {
-    /// A string that each mark replaces.
+    /// A string that each mark overwrites.
     Register,
-    /// A list that takes one mark behind the other.
+    /// A list to which marks are appended.
     List,
-    /// It is the name of a key.
+    /// The name of a key.
     Name,
-    /// Where others may wait for it, and take it elsewhere.
+    /// A list on which other clients may block, and from which they may move the mark elsewhere.
     Queue,
 }
 
-/// A word that a client writes, and no other one does.
+/// A unique value that exactly one client writes.
 struct Mark {
     place: Place,
-    /// How often it is in the effects of the log.
+    /// Number of occurrences in the log's effects.
     times: usize,
-    /// The first of all marks in the log has 1, and so on.
+    /// The mark's rank in log order, starting at 1.
     number: usize,
-    /// Its client was told that it was not written.
+    /// Whether the client received a reply that the write was not executed.
     is_refused: bool,
 }
 
-/// What a client waits for.
+/// The reply that a client expects.
 enum Asked {
-    /// The reply of a command.
+    /// The reply to an ordinary command.
     Command,
-    /// That a command is queued.
+    /// `+QUEUED`.
     Queued,
     Exec,
     Discard,
-    /// The end of [`WRITING`].
+    /// The result of [`WRITING`].
     Script,
-    /// What the register has: at least the mark of this number.
+    /// The register's value, which must be a mark of at least this rank.
     Register(usize),
 }
 
 struct Client {
     id: ConnId,
-    /// What it has asked, with the marks that it writes. The first reply is for the first.
+    /// The pending requests in order, each with the marks that it writes.
     asked: VecDeque<(Asked, Vec<usize>)>,
-    /// The marks of its transaction.
+    /// The marks of the open transaction.
     queued: Vec<usize>,
-    /// It has said `READONLY`.
+    /// Whether the client has sent `READONLY`.
     reads_copies: bool,
-    /// It sends nothing more.
+    /// Whether the client has stopped sending.
     is_leaving: bool,
 }
 
-/// How the others treat this node while it leads.
+/// How the quorum responds while this node is leader.
 #[derive(Clone, Copy, PartialEq)]
 enum Quorum {
     Answers,
-    /// Its answers take longer than a lease.
+    /// Responses take longer than a lease.
     AnswersLate,
     IsSilent,
 }
 
-/// The news of a leadership on its way to the executor.
+/// The progress of a leadership notification to the executor.
 enum News {
     Nothing,
-    /// The control thread has it.
+    /// The control thread has received it.
     Comes(Leadership),
-    /// The executor says whether it has to build its memory anew.
+    /// It was sent to the executor, which replies whether its state must be rebuilt.
     Told(Receiver<bool>),
     Rebuild,
 }
 
-/// What the control thread does with the shard's data.
+/// The control thread's current work on the shard's data.
 enum Work {
     Nothing,
-    /// Entries wait for the end of a script.
+    /// Entries are waiting for a script to end.
     Applies(Receiver<AppliedBatch>),
-    /// Memory is given up. At least so many entries are to be in the next one.
+    /// The state is being discarded. Its replacement must include at least this many entries.
     Drops(Receiver<Engine>, usize),
-    /// So many entries are put into memory. That takes so many steps yet.
+    /// A state with `upto` entries is being loaded, which takes `steps` more steps.
     Loads {
         upto: usize,
         steps: u64,
@@ -166,7 +165,7 @@ enum Work {
     Installs(Receiver<Option<Engine>>),
 }
 
-/// What a member makes of the log alone.
+/// The state that a member builds from the log alone.
 struct Member {
     engine: Engine,
     replica: Replica,
@@ -184,7 +183,7 @@ impl Member {
         Member { engine, replica }
     }
 
-    /// Applies the next entry. Returns its effects.
+    /// Applies the next entry and returns its effects.
     fn apply(&mut self, entry: &Committed, now_ms: u64) -> Bytes {
         match self.replica.on_committed(entry) {
             Ok(Step::Nothing) => Bytes::new(),
@@ -203,49 +202,49 @@ struct World {
     words: Words,
     diary: Diary,
     t: Test,
-    /// By which scripts are measured.
+    /// The clock that measures script time slices.
     clock: &'static AtomicU64,
     inbox: ControlInbox,
-    /// The shard's group, as this node has it.
+    /// This node's handle to the shard's group.
     group: Group,
     tables: [Arc<Routing>; 2],
-    /// Which of them the executor has.
+    /// Index of the table that the executor currently has.
     shown_table: Option<usize>,
 
-    /// All that is committed.
+    /// All committed entries.
     log: Vec<Committed>,
-    /// The same as data.
+    /// The state that results from `log`.
     copy: Member,
     term: u64,
-    /// The leadership in which this node can have something committed. `None`: the other one leads.
+    /// The leadership in which this node can commit, or `None` if the other node is leader.
     leadership: Option<LeadershipId>,
     quorum: Quorum,
-    /// So many entries are committed as far as this node's group knows,
+    /// Number of entries that this node's group knows to be committed.
     heard: usize,
-    /// and so many were given to the executor.
+    /// Number of entries passed to the executor.
     given: usize,
-    /// The last leadership that the control thread has noticed.
+    /// The last leadership that the control thread has observed.
     noticed: Leadership,
     news: News,
     work: Work,
-    /// Writes wait while the leadership is handed over.
+    /// Whether writes are paused for a leadership transfer.
     hands_over: bool,
-    /// The process waits for another leader.
+    /// Whether a shutdown is waiting for another node to become leader.
     awaits_successor: bool,
 
     clients: Vec<Client>,
     marks: Vec<Mark>,
-    /// How many of them are in the log.
+    /// Number of marks in the log.
     written: usize,
-    /// The number of the last mark of which a client knows that the register has had it.
+    /// Rank of the latest mark that a client knows to have been in the register.
     known: usize,
     transactions: Vec<Vec<usize>>,
-    /// So often memory was given up, and so often a snapshot has come.
+    /// Number of state rebuilds, and of snapshots received.
     rebuilt: usize,
     replaced: usize,
 }
 
-/// The shard, and the control thread.
+/// Simulation of the shard and the control thread.
 impl World {
     fn new(seed: u64) -> World {
         let settings = [
@@ -364,14 +363,14 @@ impl World {
         }
     }
 
-    /// Something happens to the shard, whatever this node is doing.
+    /// Triggers a random event in the shard, independently of this node.
     fn decide(&mut self) {
         let roll = self.below(100);
         match self.leadership {
             Some(_) => match roll {
                 0..4 => self.elect_other_node(),
                 4 | 5 => self.elect_this_node(self.term + 1),
-                // A proposal was refused. The leader of a term may have several leaderships.
+                // Simulate a rejected proposal, which starts a new leadership in the same term.
                 6 | 7 => self.elect_this_node(self.term),
                 8..14 => {
                     let states = [Quorum::Answers, Quorum::AnswersLate, Quorum::IsSilent];
@@ -384,7 +383,7 @@ impl World {
             None => match roll {
                 0..8 => self.elect_this_node(self.term + 1),
                 8..40 => self.write_elsewhere(),
-                // Entries may come before the group says who leads.
+                // Entries may arrive before the group reports the new leader.
                 40..50 => self.learn(),
                 50..90 => {
                     let leader = Some(OTHER).filter(|_| self.words.rng.below(4) > 0);
@@ -396,12 +395,12 @@ impl World {
         }
     }
 
-    /// This node is elected, maybe once more. It serves when all that was committed before is in
-    /// memory.
+    /// Elects or re-elects this node. It serves once all previously committed entries are applied.
     fn elect_this_node(&mut self, term: u64) {
         self.note(format!("this node is elected in term {term}"));
         if self.leadership.is_some() {
-            // Nobody else has led since. What has reached its log is committed with the new term.
+            // No other node has led in between, so the proposals that reached the log commit with
+            // the new term.
             self.commit_some();
         }
         self.group.play().follow(None, term);
@@ -412,8 +411,8 @@ impl World {
         self.learn();
     }
 
-    /// The other node is elected. It has some of what this one has proposed. This one hears of all
-    /// that later.
+    /// Elects the other node, which has some of this node's proposals. This node finds out only
+    /// later.
     fn elect_other_node(&mut self) {
         let heard = self.heard;
         self.commit_some();
@@ -422,7 +421,7 @@ impl World {
         self.term += 1;
         self.note(format!("the other node is elected in term {}", self.term));
         let mut play = self.group.play();
-        // Its voters have waited for the end of the lease.
+        // The voters have waited for the lease to expire.
         (play.lease, play.followed) = (None, None);
         play.commits = heard as u64;
         drop(play);
@@ -435,7 +434,7 @@ impl World {
         self.commit(some);
     }
 
-    /// The first proposals of this node are committed.
+    /// Commits this node's first `some` proposals.
     fn commit(&mut self, some: usize) {
         let payloads: Vec<Bytes> = self.group.play().proposed.drain(..some).collect();
         for payload in payloads {
@@ -444,7 +443,7 @@ impl World {
         self.learn();
     }
 
-    /// An entry is committed: all later leaders have it.
+    /// Appends a committed entry to the log.
     fn append(&mut self, leader: MemberId, payload: Option<Bytes>) -> u64 {
         let entry = Committed {
             index: self.log.len() as u64,
@@ -452,7 +451,7 @@ impl World {
             leader,
             payload,
         };
-        // Each member has a clock of its own.
+        // Each member has its own clock.
         let effects = self.copy.apply(&entry, self.t.now.unix_ms() / 2);
         for n in marks_in(&effects) {
             let mark = &mut self.marks[n];
@@ -470,13 +469,13 @@ impl World {
         index
     }
 
-    /// This node's group hears what is committed.
+    /// Lets this node's group learn the commit index.
     fn learn(&mut self) {
         self.heard = self.log.len();
         self.group.play().commits = self.heard as u64;
     }
 
-    /// The quorum answers this node, if it leads.
+    /// Simulates the quorum's responses to this node, if it is leader.
     fn answer(&self) {
         let mut play = self.group.play();
         if let Some(leadership) = self.leadership
@@ -489,7 +488,7 @@ impl World {
         }
     }
 
-    /// The other node executes a write of a client, and tells it so.
+    /// Simulates a client write that the other node executes and acknowledges.
     fn write_elsewhere(&mut self) {
         let mut marks = Vec::new();
         let lines = match self.below(3) {
@@ -519,14 +518,14 @@ impl World {
         marks.into_iter().for_each(|n| self.tell(n, Some(true)));
     }
 
-    /// The control thread does something.
+    /// Performs one random step of the control thread.
     fn control(&mut self) {
         match self.below(20) {
             0..5 => self.tell_leadership(),
             5..8 => self.open_leadership(),
             8 | 9 => self.show_table(),
             10 => self.hand_over(),
-            // `busy-reply-threshold` is over.
+            // Exceed `busy-reply-threshold`.
             11 if self.t.ex.scripts.is_paused() => {
                 self.clock.fetch_add(6_000_000_000, Ordering::Relaxed);
             }
@@ -535,21 +534,21 @@ impl World {
         }
     }
 
-    /// Has the executor do something that has to wait for the end of a script.
+    /// Runs `f` on the executor once no script is running.
     fn run<T: Send + 'static>(
         &mut self,
         f: impl FnOnce(&mut Executor) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (tell, answer) = channel();
         let task = move |ex: &mut Executor| {
-            // Nobody may wait for the answer.
+            // The receiver may have been dropped.
             let _ = tell.send(f(ex));
         };
         self.t.ex.on_message(ToExecutor::Visit(Box::new(task)));
         answer
     }
 
-    /// Has it do something that waits for no script.
+    /// Runs a request on the executor immediately, even during a script.
     fn do_now<A: Ask>(&mut self, ask: A) -> A::Answer {
         let (tell, mut told) = oneshot::channel();
         let request = Box::new(ask.request(Some(tell)));
@@ -563,7 +562,7 @@ impl World {
         journal.expect("a durable shard").group_cell()
     }
 
-    /// Clients are sent to whom the bus knows as the leader.
+    /// Updates the routing table to point to the current leader.
     fn show_table(&mut self) {
         let table = usize::from(self.leadership.is_none());
         if self.shown_table != Some(table) {
@@ -574,7 +573,7 @@ impl World {
         }
     }
 
-    /// Writes wait while the leadership is handed over. That may fail.
+    /// Starts or ends the write pause of a leadership transfer, which may fail.
     fn hand_over(&mut self) {
         self.hands_over = !self.hands_over;
         if self.hands_over {
@@ -589,14 +588,14 @@ impl World {
         self.run(|ex| ex.resume_slots(PauseId::HandOver));
     }
 
-    /// The other node has all that this one has proposed.
+    /// Transfers leadership to the other node, after committing all of this node's proposals.
     fn give_leadership_away(&mut self) {
         let proposed = self.group.play().proposed.len();
         self.commit(proposed);
         self.elect_other_node();
     }
 
-    /// The process may end.
+    /// Completes the leadership transfer of a shutdown, so that the process can exit.
     fn end_hand_over(&mut self) {
         self.awaits_successor = false;
         if self.leadership.is_some() {
@@ -605,7 +604,7 @@ impl World {
         self.do_now(EndHandOver());
     }
 
-    /// The group opens a leadership once everything before it is applied.
+    /// Opens the leadership once all earlier entries are applied.
     fn open_leadership(&mut self) {
         let Some(id) = self.leadership else {
             return;
@@ -619,7 +618,8 @@ impl World {
         }
     }
 
-    /// The executor is told of the group's newest leadership, which may be over when it hears of it.
+    /// Advances the notification of the group's latest leadership, which may have ended by the time
+    /// the executor receives it.
     fn tell_leadership(&mut self) {
         self.news = match std::mem::replace(&mut self.news, News::Nothing) {
             News::Nothing => {
@@ -637,7 +637,7 @@ impl World {
                 News::Told(self.run(move |ex| ex.take_leadership(leadership)))
             }
             News::Told(answer) => match answer.try_recv() {
-                // Another node is to lead, which has all data in memory.
+                // Instead of rebuilding, hand leadership to a node that has all the data in memory.
                 Ok(true) if self.leadership.is_some() && self.below(4) == 0 => {
                     self.elect_other_node();
                     News::Nothing
@@ -653,7 +653,8 @@ impl World {
         };
     }
 
-    /// Whether memory can be trusted. If not, it is built anew, once nothing else is under way.
+    /// Returns whether the in-memory state is trusted. If not, starts a rebuild once no other work
+    /// is in progress.
     fn is_rebuilt(&mut self) -> bool {
         if !matches!(self.work, Work::Nothing) || self.t.ex.scripts.is_paused() {
             return false;
@@ -686,7 +687,7 @@ impl World {
             },
             Work::Drops(old, end) => match old.try_recv() {
                 Ok(_) => {
-                    // A snapshot that covers more may have come from the other leader.
+                    // A newer snapshot may have arrived from the other leader.
                     let more = match self.leadership.is_none() && self.below(4) == 0 {
                         true => self.words.rng.index(self.heard - end + 1),
                         false => 0,
@@ -720,7 +721,7 @@ impl World {
         };
     }
 
-    /// The executor is given the next entries, or a snapshot in their place.
+    /// Passes the next entries to the executor, or a snapshot instead.
     fn give_entries(&mut self) {
         let behind = self.heard - self.given;
         let is_follower = matches!(self.group.play().leadership, Leadership::Follower { .. });
@@ -765,7 +766,7 @@ fn shown_id(id: ConnId) -> String {
     format!("client {}.{}", id.index, id.serial)
 }
 
-/// The marks in effects, or in a reply.
+/// Returns the marks that occur in effects or in a reply.
 fn marks_in(bytes: &[u8]) -> Vec<usize> {
     if !bytes.contains(&b'~') {
         return Vec::new();

@@ -1,10 +1,11 @@
-//! Input that comes in pieces, in pipelines and from many connections at once.
+//! Tests of fragmented, pipelined and concurrent input.
 
 use super::Test;
 use crate::connection::ConnId;
 
-/// Commands are parsed ahead of being executed. What stops a connection in the midst of them (a wait, an inline command, a
-/// transaction, more arguments than are parsed ahead, an error) has the rest parsed again, whole or in pieces.
+/// Commands are parsed ahead of execution. If a connection stops partway (a blocking or inline
+/// command, a transaction, too many arguments, an error), the rest is parsed again, however the
+/// input was split.
 #[test]
 fn a_pipeline_is_answered_alike_however_it_arrives() {
     let multibulk = |line: &str| {
@@ -66,8 +67,9 @@ fn a_pipeline_is_answered_alike_however_it_arrives() {
     }
 }
 
-/// What several connections have sent is answered as if each had been looked at by itself, in the same order: whatever the ones in
-/// front do to those behind them, whose commands have been parsed by then.
+/// Batched input from several connections must behave as if each connection were processed
+/// separately in the same order, even when earlier connections affect later ones whose commands are
+/// already parsed.
 #[test]
 fn connections_are_answered_alike_together_and_one_by_one() {
     use crate::sessions::ahead::Read;
@@ -78,7 +80,7 @@ fn connections_are_answered_alike_together_and_one_by_one() {
     };
     let mset = format!("MSET {}", ["k v"; 60].join(" "));
     let mut seed = holdfast_engine::Rng::new(11);
-    // Enough keys for their memory to be asked for.
+    // Enough keys to enable prefetching.
     let fill: String = (0..3000)
         .map(|n| multibulk(&format!("SET fill{n} x")))
         .collect();
@@ -148,7 +150,7 @@ fn connections_are_answered_alike_together_and_one_by_one() {
     }
 }
 
-/// What was parsed ahead and may not be executed, since many clients that waited are being served, is executed later.
+/// Commands that were parsed ahead are executed later if many blocked clients must be served first.
 #[test]
 fn what_was_parsed_ahead_may_have_to_wait() {
     let mut t = Test::new(false);
@@ -182,7 +184,8 @@ fn what_was_parsed_ahead_may_have_to_wait() {
     }
 }
 
-/// A command that has just come whole counts for its client's memory, though its bytes are not in the query buffer while it is executed.
+/// A command that has just been completed counts towards its client's memory, although its bytes
+/// are not in the query buffer during execution.
 #[test]
 fn a_command_that_is_executed_counts_for_its_client() {
     for (value, closed) in [(1_000_000, false), (1_500_000, true)] {
@@ -208,7 +211,8 @@ fn a_command_that_is_executed_counts_for_its_client() {
     }
 }
 
-/// What the last file does not have is not acknowledged, though it was read in the same turn.
+/// A write that is not in the final RDB file must not be acknowledged, even if it was read in the
+/// same turn as `SHUTDOWN`.
 #[test]
 fn nothing_is_executed_behind_the_end() {
     let mut t = Test::new(false);

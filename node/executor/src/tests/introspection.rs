@@ -1,4 +1,4 @@
-//! What clients and tools are told of the server: figures, connections, errors.
+//! Tests of introspection: statistics, client lists and error messages.
 
 use super::Test;
 use crate::connection::ConnId;
@@ -11,7 +11,7 @@ use holdfast_resp::reply::Reply;
 use holdfast_resp::{reply, write};
 use std::sync::Arc;
 
-/// One figure of plain `INFO`.
+/// Returns one field of the default `INFO` output.
 fn figure(t: &mut Test, client: ConnId, name: &str) -> String {
     t.send(client, "INFO\n");
     let info = t.read(client);
@@ -27,7 +27,7 @@ fn start() -> StreamStart {
     }
 }
 
-/// For whoever is to be told when a server lacks memory.
+/// Monitoring uses these fields to alert on memory shortage.
 #[test]
 fn info_says_for_how_long_memory_is_full() {
     let mut t = Test::new(false);
@@ -46,7 +46,7 @@ fn info_says_for_how_long_memory_is_full() {
     assert_eq!(times(&mut t), ["0", "50"]);
 }
 
-/// Until then their memory counts as used.
+/// Until they are freed, their memory counts as used.
 #[test]
 fn flushed_keys_are_freed_without_a_look_at_the_clock() {
     for flush in ["FLUSHALL", "FLUSHDB"] {
@@ -59,7 +59,7 @@ fn flushed_keys_are_freed_without_a_look_at_the_clock() {
     }
 }
 
-/// What the server answers to each of these lines.
+/// Checks the server's reply to each line.
 fn answers(t: &mut Test, lines: &[(&str, &str)]) {
     let client = t.connect();
     for (line, answer) in lines {
@@ -68,7 +68,7 @@ fn answers(t: &mut Test, lines: &[(&str, &str)]) {
     }
 }
 
-/// Clients ask for modules, and users' rules name what these bring.
+/// Clients query the module list, and ACL rules refer to module commands and categories.
 #[test]
 fn a_module_and_its_commands_are_known() {
     use {holdfast_example_type as _, holdfast_modules as _};
@@ -80,7 +80,7 @@ fn a_module_and_its_commands_are_known() {
         let words = told.lines().filter(|word| !word.starts_with(['*', '$']));
         words.collect::<Vec<_>>().join(" ")
     };
-    // Clients of JSON documents look for either name.
+    // JSON clients look for either `json` or `ReJSON`.
     let modules = [
         ("lua", 1),
         ("bf", 20802),
@@ -211,7 +211,7 @@ fn hello_lists_the_module_for_scripts() {
     assert!(hello.ends_with(&listed), "{hello}");
 }
 
-/// It would take the reply for a part of the stream.
+/// A replica would mistake the reply for part of the replication stream.
 #[test]
 fn a_replicas_connection_is_not_reset() {
     let mut t = Test::new(false);
@@ -264,7 +264,7 @@ fn help_lists_each_subcommand_with_its_arguments() {
     assert!(object.contains("+ENCODING <key>\n"), "{object}");
 }
 
-/// As for all other containers.
+/// This matches all other container commands.
 #[test]
 fn an_unknown_subcommand_of_cluster_spoils_a_transaction() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -284,7 +284,8 @@ fn an_unknown_subcommand_of_cluster_spoils_a_transaction() {
     );
 }
 
-/// A client that gets none waits for ever. One that gets two takes the second for its next one.
+/// A client that gets no reply waits forever. One that gets two attributes the second to its next
+/// command.
 #[test]
 fn each_command_has_one_reply() {
     let mut wrong = Vec::new();

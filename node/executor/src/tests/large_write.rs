@@ -1,4 +1,4 @@
-//! Tests of [`crate::sessions::large_writes`], with a log that the test commits.
+//! Tests of [`crate::sessions::large_writes`], with a log whose commits the test controls.
 
 use super::Test;
 use crate::connection::{Close, ConnId};
@@ -11,16 +11,16 @@ use holdfast_shard::unit::{Piece, Span, assemble};
 use std::any::Any;
 use std::collections::BTreeMap;
 
-/// Units as the quorum's journal has them, and nothing else.
+/// A minimal journal that supports units (writes logged in parts) like the quorum journal.
 #[derive(Default)]
 pub(crate) struct UnitJournal {
     position: JournalPos,
     durable: JournalPos,
     next: u64,
     parts: BTreeMap<u64, Vec<Bytes>>,
-    /// Parts that are not committed.
+    /// Uncommitted parts, as pairs of unit id and length.
     pub proposed: Vec<(u64, usize)>,
-    /// Effects, and how many bytes of them the entry repeats.
+    /// Each entry's effects, and how many of their bytes it stores inline.
     pub entries: Vec<(Vec<u8>, usize)>,
     pub in_flight: usize,
     aborted: Vec<u64>,
@@ -116,7 +116,7 @@ pub(crate) fn journal(t: &mut Test) -> &mut UnitJournal {
     journal.downcast_mut().expect("this journal")
 }
 
-/// The log commits the parts that it has. How many bytes.
+/// Commits all proposed parts, and returns their total size.
 fn commit_parts(t: &mut Test) -> usize {
     let parts = std::mem::take(&mut journal(t).proposed);
     t.ex.begin_turn(t.now);
@@ -167,7 +167,7 @@ fn a_large_write_is_executed_once_its_words_are_logged() {
     assert!(effects.len() > 9 << 20 && repeated < 100, "{repeated}");
 }
 
-/// While it is open, the log cannot be cut behind its first part.
+/// While a unit is open, the log cannot be compacted past its first part.
 #[test]
 fn a_long_write_ends_though_shorter_ones_keep_coming() {
     let mut t = gated();
@@ -201,8 +201,8 @@ fn a_large_transaction_is_one_unit() {
     assert!(effects.len() > 4 << 20 && repeated < 200, "{repeated}");
 }
 
-/// Nobody could end one that does not end by itself. It would keep one leader after the other from
-/// serving, if its client tries again.
+/// Otherwise an endless script could not be killed, and a retrying client would stall one leader
+/// after another.
 #[test]
 fn a_script_in_a_large_transaction_is_suspended() {
     let mut t = gated();
@@ -218,7 +218,7 @@ fn a_script_in_a_large_transaction_is_suspended() {
     assert_eq!(journal(&mut t).entries.len(), 1, "it is one unit");
 }
 
-/// Its effects are in the same entry, right behind the long word.
+/// The unblocked client's effects are in the same entry, directly after the large argument.
 #[test]
 fn who_has_waited_for_a_large_write_is_served_behind_it() {
     let mut t = gated();
@@ -241,7 +241,8 @@ fn who_has_waited_for_a_large_write_is_served_behind_it() {
     assert!(repeated < 500, "{repeated}");
 }
 
-/// They are more than one step serves. What is logged meanwhile comes behind all of them.
+/// There are more blocked clients than one step can serve. A write that is logged in the meantime
+/// runs after all of them.
 #[test]
 fn who_has_waited_is_served_before_a_large_write_that_came_later() {
     let mut t = gated();
@@ -257,7 +258,7 @@ fn who_has_waited_is_served_before_a_large_write_that_came_later() {
     assert!(t.read(a).ends_with(":0\n"));
 }
 
-/// It would be parked behind the script, and all of its words logged once more.
+/// Otherwise the write would be parked behind the script, and all its arguments logged again.
 #[test]
 fn a_logged_write_is_executed_before_scripts_that_have_waited() {
     let mut t = gated();
@@ -306,7 +307,7 @@ fn a_client_that_goes_leaves_nothing() {
     t.commit_all();
     assert_eq!(t.read(b), "+OK\n");
     assert_eq!(strlen(&mut t, c, "k"), ":0\n");
-    // One that is being closed does not write any more, either.
+    // A client that is being closed does not write either.
     t.send(b, &set("m", 2));
     t.ex.core.close_client(b, Close::AfterReplies);
     commit_all_parts(&mut t);
@@ -320,7 +321,7 @@ fn a_silent_quorum_is_told_and_nothing_was_executed() {
     t.send(a, &(set("k", 9) + "PING\n"));
     t.pass(900);
     commit_parts(&mut t);
-    // It goes on, if slowly.
+    // Slow progress resets the timeout.
     t.pass(900);
     assert_eq!(t.read(a), "");
     t.pass(200);
@@ -331,14 +332,14 @@ fn a_silent_quorum_is_told_and_nothing_was_executed() {
     assert_eq!(strlen(&mut t, b, "k"), ":0\n");
 }
 
-/// Its words would be logged again and again, for as long as others write more than the quorum
-/// takes.
+/// Otherwise its arguments would be logged repeatedly, for as long as other clients write faster
+/// than the quorum commits.
 #[test]
 fn a_large_write_waits_no_more_once_its_words_are_logged() {
     let mut t = gated();
     let (a, b) = (t.connect(), t.connect());
     t.send(a, &set("k", 2));
-    // Others have written so much meanwhile.
+    // Simulate a large backlog from other clients.
     journal(&mut t).position.0 += 200 << 20;
     t.send(b, "SET small 1\n");
     commit_all_parts(&mut t);
@@ -351,7 +352,7 @@ fn a_large_write_waits_no_more_once_its_words_are_logged() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// They would take it for the reply of a later command.
+/// The client would mistake the error for the reply to a later command.
 #[test]
 fn who_wants_no_replies_does_not_hear_of_a_silent_quorum() {
     for mode in ["OFF", "SKIP"] {
@@ -366,7 +367,7 @@ fn who_wants_no_replies_does_not_hear_of_a_silent_quorum() {
     }
 }
 
-/// Its keys may have changed.
+/// The watched keys may have changed.
 #[test]
 fn a_write_that_was_not_logged_ends_no_watch() {
     let mut t = gated();

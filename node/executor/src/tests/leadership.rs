@@ -1,4 +1,4 @@
-//! The executor beside a group that has gone on.
+//! Tests of an executor that lags behind its group's leadership changes.
 
 use super::Test;
 use crate::durable::journal::{GroupCell, QuorumJournal};
@@ -14,8 +14,8 @@ fn replica() -> Replica {
     Replica::new(ME, ShardSlots::new(ShardId([9; 20])))
 }
 
-/// The executor was busy while another node was elected and sent its data. The end of the process
-/// would be the answer to what is written in the old leadership.
+/// Another node was elected and sent a snapshot while the executor was busy. A write under the old
+/// leadership would terminate the process.
 #[test]
 fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_news() {
     let cell = GroupCell::default();
@@ -28,7 +28,7 @@ fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_
     let words = [&b"SET"[..], b"k", b"v"].map(Box::<[u8]>::from);
     t.ex.park(client, words.into());
 
-    // This node does not lead it.
+    // This node is not the group's leader.
     assert!(cell.set(Group::default()).is_ok());
     let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
     assert!(t.ex.install_state(engine, replica()).is_some());
@@ -38,8 +38,8 @@ fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_
     assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
 }
 
-/// Clients have waited while this node rebuilt its memory. If it leads no longer, what they write
-/// is lost, and the memory would have to be rebuilt again.
+/// Clients have waited while this node rebuilt its state. If it has lost leadership since, their
+/// writes would be lost and force another rebuild.
 #[test]
 fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     let serving = |t: &mut Test| t.ex.quorum().and_then(|it| it.replica().serving());
@@ -52,17 +52,17 @@ fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     t.ex.take_leadership(leadership);
     assert!(serving(&mut t).is_some());
 
-    // This node does not lead it.
+    // This node is not the group's leader.
     assert!(cell.set(Group::default()).is_ok());
     let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
     assert!(t.ex.install_state(engine, replica()).is_some());
     assert_eq!(serving(&mut t), None);
-    // The news of it may come as late.
+    // A stale leadership notification may also arrive this late.
     t.ex.take_leadership(leadership);
     assert_eq!(serving(&mut t), None);
 }
 
-/// The data come with an engine that was made with other settings.
+/// The new state comes with an engine that was created with different settings.
 #[test]
 fn payloads_are_made_as_configured_in_another_engine() {
     for is_new_shard in [false, true] {
@@ -82,7 +82,7 @@ fn payloads_are_made_as_configured_in_another_engine() {
             false => assert!(t.ex.install_state(engine, replica()).is_some()),
         }
         t.ex.take_leadership(leadership);
-        // Nobody commits here.
+        // Use an async journal, because nothing is committed in this test.
         t.ex.set_journal(Box::new(AsyncJournal::default()));
         let client = t.connect();
         let long = "a".repeat(200);
@@ -92,7 +92,7 @@ fn payloads_are_made_as_configured_in_another_engine() {
     }
 }
 
-/// Whoever watches a node would take it for one that has started again.
+/// Otherwise monitoring would conclude that the node had restarted.
 #[test]
 fn what_was_counted_stays_when_memory_is_replaced() {
     let mut t = Test::new(false);
@@ -107,7 +107,7 @@ fn what_was_counted_stays_when_memory_is_replaced() {
     assert_eq!(t.ex.core.engine.stats().keyspace_misses, 2);
 }
 
-/// What is there may be old, incomplete, or never be committed.
+/// In these states the data may be stale, incomplete or never committed.
 #[test]
 fn nobody_uses_what_are_not_surely_the_shards_data() {
     type Build = fn(QuorumJournal) -> QuorumJournal;

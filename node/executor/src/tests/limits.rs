@@ -1,10 +1,10 @@
-//! What is refused as long as a limit is exceeded, in every way in which a command can be called.
+//! Tests that limits are enforced on every path that executes a command.
 
 use super::Test;
 use crate::connection::AcceptInfo;
 use crate::followers::Stage;
 
-/// Otherwise the system would end the process, and with it all data that are nowhere else.
+/// Otherwise the kernel would kill the process, losing all data that exists nowhere else.
 #[test]
 fn a_full_memory_takes_no_more() {
     let script = |command: &str| {
@@ -47,7 +47,7 @@ fn a_full_memory_takes_no_more() {
             let told = t.read(id);
             assert_eq!(told.contains("OOM "), is_refused, "{command} {way}: {told}");
             assert!(!t.ex.core.key_exists(0, b"n"), "{command} {way}");
-            // With room again it goes on.
+            // Writes succeed again once memory is available.
             t.send(id, "CONFIG SET maxmemory 1gb\nSET n v\n");
             assert_eq!(t.read(id), "+OK\n+OK\n", "{command} {way}");
         }
@@ -66,7 +66,7 @@ fn no_more_clients_are_let_in_than_there_may_be() {
     t.connect();
 }
 
-/// What is written with no replica near is lost with the primary.
+/// A write that no up-to-date replica receives is lost with the primary.
 #[test]
 fn writes_need_replicas_that_have_answered_lately() {
     let directives = [

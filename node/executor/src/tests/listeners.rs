@@ -1,4 +1,4 @@
-//! Those who listen are told of changes, whatever their cause and wherever they are executed.
+//! Tests that `WATCH` and client tracking see every key change, whatever its cause.
 
 use super::Test;
 use super::replication::File;
@@ -44,7 +44,8 @@ fn send(t: &mut Test, lines: &str) {
     t.send(client, lines);
 }
 
-/// A cause, a node where it can happen, how it does, and what clients with a cache are told.
+/// A cause of a key change: its name, a function that sets up the node, one that triggers the
+/// change, and the expected invalidation.
 type Cause = (&'static str, fn() -> Test, fn(&mut Test), &'static str);
 
 const CAUSES: [Cause; 10] = [
@@ -111,7 +112,7 @@ const CAUSES: [Cause; 10] = [
         ALL,
     ),
     (
-        // Nobody has read any key before.
+        // No invalidation is sent, because no client can have read a key before the load.
         "a file",
         || Test::new(false),
         |t| {
@@ -154,7 +155,7 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
     }
 }
 
-/// A transaction of any length breaks the watches of its own keys only.
+/// A transaction of any length breaks only the watches on its own keys.
 #[test]
 fn listeners_are_told_after_each_command_of_a_transaction() {
     let mut t = plain();

@@ -1,4 +1,5 @@
-//! The leader of a durable shard that follows a primary ([`crate::following`]).
+//! Tests of a durable shard's leader that replicates from an external primary
+//! ([`crate::following`]).
 
 use super::Test;
 use crate::config;
@@ -21,7 +22,7 @@ use holdfast_shard::state::ShardState;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::sync::Arc;
 
-/// The number of the first link.
+/// The id of the first replication link.
 pub(crate) const LINK: u64 = 1;
 const INCR: &[u8] = b"*2\r\n$4\r\nINCR\r\n$1\r\nk\r\n";
 
@@ -31,12 +32,12 @@ pub(crate) fn leader(level: Level) -> Test {
     t
 }
 
-/// Has the node lead a shard whose log is empty.
+/// Makes the node the leader of a shard with an empty log.
 fn lead(t: &mut Test, level: Level, term: u64) {
     lead_with(t, ShardSlots::new(ShardId([9; 20])), level, term);
 }
 
-/// The same where the log has decided about slots.
+/// Like [`lead`], with the given slot state in the log.
 fn lead_with(t: &mut Test, slots: ShardSlots, level: Level, term: u64) {
     let replica = Replica::new(MemberId([1; 20]), slots).at_level(level);
     let journal = QuorumJournal::new(replica, Default::default());
@@ -45,7 +46,7 @@ fn lead_with(t: &mut Test, slots: ShardSlots, level: Level, term: u64) {
     t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
 }
 
-/// The leader of a shard of a cluster, which has these slots and nothing else.
+/// Returns the leader of a cluster shard that owns `slots` and has no data.
 fn leader_with_slots(slots: Option<SlotRanges>) -> Test {
     let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
     let mut t = Test::with(false, &settings);
@@ -58,7 +59,7 @@ fn leader_with_slots(slots: Option<SlotRanges>) -> Test {
     t
 }
 
-/// The next leader of a shard whose log says that it follows this server.
+/// Returns the next leader of a shard whose log records `origin` as its primary.
 fn next_leader(origin: Origin) -> Test {
     let mut t = Test::with(false, &[("durability", "quorum")]);
     let shard = ShardSlots::new(ShardId([9; 20]));
@@ -75,14 +76,14 @@ fn next_leader(origin: Origin) -> Test {
     t
 }
 
-/// What a client is told that has just come.
+/// Sends `line` on a new connection and returns the reply.
 pub(crate) fn ask(t: &mut Test, line: &str) -> String {
     let id: ConnId = t.connect();
     t.send(id, line);
     t.read(id)
 }
 
-/// Takes a piece of the primary's file, behind which the stream is at 100.
+/// Feeds one chunk of the primary's RDB file, after which the stream resumes at offset 100.
 pub(crate) fn take(t: &mut Test, piece: Loaded) -> Taken {
     let start = StreamStart {
         id: "s".repeat(40),
@@ -91,7 +92,7 @@ pub(crate) fn take(t: &mut Test, piece: Loaded) -> Taken {
     t.ex.log_file_piece(LINK, piece, &start)
 }
 
-/// A piece of the primary's file with one key, whose value is so long.
+/// Returns an RDB chunk with one key whose value has the given length.
 fn key_of(t: &Test, bytes: usize) -> Loaded {
     let mut batch = LoadBatch::new(t.ex.core.engine.placer());
     let head = LoadHead {
@@ -131,7 +132,7 @@ fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
     assert_eq!(ask(&mut t, "GET k\n"), "", "it waits for the commit");
     assert!(ask(&mut t, "INFO replication\n").contains("master_host:primary\n"));
 
-    // The next leader goes on.
+    // After losing leadership, this node leaves replication to the next leader.
     let (leader, term) = (None, 2);
     t.ex.take_leadership(Leadership::Follower { leader, term });
     assert_eq!(t.ex.apply_stream(LINK, INCR), None);
@@ -139,7 +140,7 @@ fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
     assert!(matches!(taken, Taken::End(SyncEnd::GivenUp)), "{taken:?}");
 }
 
-/// The command does not say that it writes. The primary's file may have the same keys.
+/// `DEBUG POPULATE` is not flagged as a write. The primary's RDB file may contain the same keys.
 #[test]
 fn no_key_is_made_for_tests_in_a_shard_that_follows_a_primary() {
     let settings = [("durability", "quorum"), ("enable-debug-command", "yes")];
@@ -150,8 +151,8 @@ fn no_key_is_made_for_tests_in_a_shard_that_follows_a_primary() {
     assert!(refused.starts_with("-READONLY "), "{refused}");
 }
 
-/// The leadership would end if more came at once than the log takes in flight. The next leader would
-/// get the same file.
+/// Exceeding the log's in-flight limit would end the leadership, and the next leader would receive
+/// the same file.
 #[test]
 fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     let mut t = leader(Level::NEWEST);
@@ -166,8 +167,8 @@ fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     assert!(in_flight < 10 << 20, "{in_flight}");
 }
 
-/// The log refused something, and this node leads on in the same term. What the log has of the value
-/// counts no longer. The copy would never come to an end.
+/// The log rejected a proposal, and this node starts a new leadership in the same term. The parts
+/// already logged are void, so without logging them again the sync would never finish.
 #[test]
 fn a_long_value_is_logged_anew_in_another_leadership() {
     let mut t = leader(Level::NEWEST);
@@ -202,7 +203,8 @@ fn a_long_value_is_logged_anew_in_another_leadership() {
     assert!(logs(&mut t));
 }
 
-/// The leadership would end before the log has any of it, and the next leader would get the same.
+/// Otherwise the leadership would end before anything was logged, and the next leader would receive
+/// the same chunk.
 #[test]
 fn a_piece_of_the_stream_that_takes_long_is_executed_little_by_little() {
     let mut t = leader(Level::NEWEST);
@@ -222,7 +224,7 @@ fn a_piece_of_the_stream_that_takes_long_is_executed_little_by_little() {
     assert_eq!((ended.executed, ended.is_held), (end, false));
 }
 
-/// Nothing else may be written to the stream for long.
+/// The stream key may not be written again for a long time.
 #[test]
 fn a_reader_gets_what_has_come_with_the_file() {
     let mut primary = Test::new(false);
@@ -254,7 +256,7 @@ fn a_reader_gets_what_has_come_with_the_file() {
     assert!(t.ex.listeners.waiting.is_empty());
 }
 
-/// The other members know no names of `rename-command`. The primary may know none either.
+/// The other members do not know the names from `rename-command`, and the primary may not either.
 #[test]
 fn a_script_of_the_primary_may_call_renamed_commands() {
     let renames = ["--rename-command", "INCR", "bump"];
@@ -275,7 +277,7 @@ fn a_script_of_the_primary_may_call_renamed_commands() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 0);
 }
 
-/// Other members may lack the script, and their clocks go otherwise.
+/// Other members may lack the script, and their clocks differ.
 #[test]
 fn a_script_of_the_primary_is_logged_as_what_it_writes() {
     let mut t = leader(Level::NEWEST);
@@ -294,7 +296,7 @@ fn a_script_of_the_primary_is_logged_as_what_it_writes() {
     );
     assert!(!logged.contains("redis.call"), "{logged}");
 
-    // Its place in the stream is reached when its effects are there.
+    // The offset advances past the script only once its effects are complete.
     t.slice_scripts();
     let mut long = Vec::new();
     let script = "for i = 1, 10000 do end redis.call('set', 'late', 1)";
@@ -307,7 +309,7 @@ fn a_script_of_the_primary_is_logged_as_what_it_writes() {
     assert!(t.ex.core.key_exists(0, b"late"));
 }
 
-/// Whoever leads next asks the primary for it again.
+/// The next leader requests the script from the primary again.
 #[test]
 fn a_script_that_is_cut_off_with_the_leadership_does_not_count() {
     let mut t = leader(Level::NEWEST);
@@ -325,13 +327,13 @@ fn a_script_that_is_cut_off_with_the_leadership_does_not_count() {
     t.ex.end_script_of_other_leadership(leadership);
     t.finish_scripts();
     assert!(!t.ex.core.key_exists(0, b"b"));
-    // Nor does it begin anew before the executor hears of the leadership.
+    // The script also does not restart before the executor learns of the leadership change.
     assert_eq!(t.ex.apply_stream(LINK, b""), None);
     assert!(!t.ex.scripts.is_paused());
     assert_eq!(t.ex.following.executed_offset(&t.ex.core), begun.executed);
 }
 
-/// The other members know no names of `rename-command`. They would stop at the entry.
+/// The other members do not know the names from `rename-command`, and would stop at such an entry.
 #[test]
 fn what_a_script_of_the_primary_calls_is_logged_by_its_own_name() {
     let names = ["--rename-command", "INCR", "bump"];
@@ -355,7 +357,8 @@ fn what_a_script_of_the_primary_calls_is_logged_by_its_own_name() {
     );
 }
 
-/// Not one write before the end may be missing, and none of another history may be there.
+/// The shard must have every write up to the end of the stream, and none from another replication
+/// history.
 #[test]
 fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
     let mut t = leader(Level::NEWEST);
@@ -376,12 +379,12 @@ fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
 
     let record = proposed.expect("it can").expect("it has all");
     assert!(t.ex.awaits_outcome(record));
-    // Another leader's entry has taken its place, and this node leads again.
+    // Another leader's entry has replaced the record, and this node is leader again.
     lead(&mut t, Level::NEWEST, 3);
     assert!(!t.ex.awaits_outcome(record));
 }
 
-/// They would be staged. That deletes the keys of these slots, also those that the primary has sent.
+/// Staging the slots would delete their keys, including those received from the primary.
 #[test]
 fn no_slots_come_to_a_shard_that_follows_or_is_about_to() {
     let stage = SlotRecord::Stage {
@@ -406,7 +409,8 @@ fn no_slots_come_to_a_shard_that_follows_or_is_about_to() {
     assert!(t.ex.kept_from_slots(&assign).is_some());
 }
 
-/// It would say OK to all that follows, and refuse clients in the end.
+/// Otherwise every later step of the migration would succeed, and the shard would then refuse all
+/// clients.
 #[test]
 fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     let mut t = leader_with_slots(None);
@@ -424,7 +428,8 @@ fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     assert!(refused.is_some_and(|why| why.contains("REPLICAOF NO ONE")));
 }
 
-/// Clients would not find them. The old server would copy the shard next, and lose them, too.
+/// Clients would not find those keys. The old server would then replicate from the shard, and lose
+/// them too.
 #[test]
 fn a_shard_with_keys_of_slots_that_it_lacks_does_not_lead_unless_that_is_meant() {
     let slot = holdfast_engine::key_slot(b"k");
@@ -442,7 +447,7 @@ fn a_shard_with_keys_of_slots_that_it_lacks_does_not_lead_unless_that_is_meant()
     }
 }
 
-/// If this node is lost, the next leader may not have heard of it.
+/// Until the commit, the next leader may not know of the change if this node is lost.
 #[test]
 fn who_asks_again_waits_for_the_commit_as_well() {
     let mut t = leader(Level::NEWEST);
@@ -454,7 +459,7 @@ fn who_asks_again_waits_for_the_commit_as_well() {
     }
 }
 
-/// The old server would copy an empty shard next, and lose all its keys.
+/// The old server would then replicate from an empty shard, and lose all its keys.
 #[test]
 fn a_shard_without_its_primarys_data_does_not_lead_unless_that_is_meant() {
     let mut t = leader(Level::NEWEST);
@@ -463,7 +468,7 @@ fn a_shard_without_its_primarys_data_does_not_lead_unless_that_is_meant() {
         if has_a_part {
             take(&mut t, Loaded::Accepted);
         }
-        // Whoever is too early says it again.
+        // Retrying a premature command must fail in the same way.
         for _ in 0..2 {
             let refused = ask(&mut t, "REPLICAOF NO ONE\n");
             assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
@@ -474,8 +479,8 @@ fn a_shard_without_its_primarys_data_does_not_lead_unless_that_is_meant() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// The old server would copy the shard next, and get what the shard had before in place of its own
-/// data.
+/// The old server would then replicate from the shard, and its data would be replaced by the
+/// shard's earlier data.
 #[test]
 fn a_shard_with_data_of_another_history_does_not_lead_unless_that_is_meant() {
     let mut t = leader(Level::NEWEST);
@@ -490,10 +495,10 @@ fn a_shard_with_data_of_another_history_does_not_lead_unless_that_is_meant() {
     assert!(t.ex.continue_stream(link, None));
     assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
 
-    // It may be lost for good.
+    // The primary may be lost permanently, so promotion is allowed.
     t.ex.following.on_link_down(&mut t.ex.core, link);
     assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
-    // It was only started again, and has begun another history.
+    // The primary was only restarted, and has begun a new replication history.
     assert!(
         t.ex.following
             .note_link(&t.ex.core, link, LinkStage::Handshake)
@@ -510,7 +515,7 @@ fn a_shard_with_data_of_another_history_does_not_lead_unless_that_is_meant() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// The leader may change before the right server is reached.
+/// The leader may change before the correct server is reached.
 #[test]
 fn the_next_leader_knows_that_the_data_are_of_another_history() {
     let mut t = leader(Level::NEWEST);
@@ -532,14 +537,14 @@ fn the_next_leader_knows_that_the_data_are_of_another_history() {
     assert_eq!(ex.following.kept_from_leading(&ex.core), None);
 }
 
-/// The old server would copy the shard next, and lose what could not be executed here.
+/// The old server would then replicate from the shard, and lose the writes that failed here.
 #[test]
 fn a_shard_that_has_refused_commands_does_not_lead_unless_that_is_meant() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     take(&mut t, Loaded::Accepted);
     take(&mut t, Loaded::End);
-    // That of a module which is not here.
+    // A command from a module that is not available here.
     let unknown = b"*3\r\n$6\r\nMY.ADD\r\n$1\r\nf\r\n$1\r\nv\r\n";
     let at = t.ex.apply_stream(LINK, unknown);
     assert_eq!(at.map(|at| at.executed), Some(100 + unknown.len() as u64));
@@ -550,7 +555,8 @@ fn a_shard_that_has_refused_commands_does_not_lead_unless_that_is_meant() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// Nobody could reach them here, and whoever follows the shard would not get them.
+/// Keys in that database would be unreachable here, and the shard's replicas would not receive
+/// them.
 #[test]
 fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
     let command = |line: &str| {
@@ -568,7 +574,7 @@ fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
         let known = [INCR, &command("SELECT 15"), INCR].concat();
         let lacking: Vec<u8> = lines.iter().flat_map(|line| command(line)).collect();
         let reached = 100 + known.len() as u64;
-        // The second part comes again with the next connection.
+        // The second part is sent again on the next connection.
         for stream in [[&known[..], &lacking].concat(), lacking] {
             assert_eq!(t.ex.apply_stream(LINK, &stream), None, "{lines:?}");
             assert_eq!(
@@ -582,7 +588,7 @@ fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
     }
 }
 
-/// The other members know commands for keys only.
+/// The other members can apply only per-key commands.
 #[test]
 fn a_shard_without_a_cluster_empties_a_slot_like_its_primary() {
     let mut t = leader(Level::NEWEST);
@@ -601,7 +607,8 @@ fn a_shard_without_a_cluster_empties_a_slot_like_its_primary() {
     );
 }
 
-/// The next leader may never have heard of it, and has written as much meanwhile.
+/// The position alone is not enough. The next leader may lack the entry, but have written just as
+/// much.
 #[test]
 fn a_shard_follows_once_its_log_says_so() {
     let mut t = leader(Level::NEWEST);
@@ -624,8 +631,8 @@ fn a_shard_follows_once_its_log_says_so() {
     }
 }
 
-/// Clients that have waited go on before that. The log would say that the shard follows, and its
-/// leader would take writes. The next one would replace them by the primary's data.
+/// Parked clients resume before the leader serves. The log would record a primary while the leader
+/// accepted writes, and the next leader would overwrite them with the primary's data.
 #[test]
 fn nobody_has_a_shard_follow_before_its_leader_serves() {
     let mut t = leader(Level::NEWEST);
@@ -647,13 +654,13 @@ fn nobody_has_a_shard_follow_before_its_leader_serves() {
     assert!(t.ex.install_state(engine, replica).is_some());
     let told = t.read(client);
     assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
-    // From now on it does.
+    // Now the leader is serving.
     assert_eq!(ask(&mut t, "REPLICAOF other 6379\n"), "", "not committed");
     assert!(t.ex.following.has_primary());
 }
 
-/// Others that were removed as well may follow it. They ask elsewhere only once it is silent, and
-/// all that the primary sends would be a word from it.
+/// Other removed members may still follow this leader. They check their membership only once it
+/// goes silent, and logging the primary's stream would prevent that.
 #[test]
 fn a_leader_that_was_removed_follows_nobody() {
     let mut t = next_leader(Origin {
@@ -678,7 +685,7 @@ fn a_leader_that_was_removed_follows_nobody() {
     }
 }
 
-/// It would have old data for good.
+/// Otherwise the replica would serve stale data forever.
 #[test]
 fn nobody_follows_a_leader_that_was_removed() {
     let mut t = leader(Level::NEWEST);
@@ -688,7 +695,8 @@ fn nobody_follows_a_leader_that_was_removed() {
     assert_eq!(t.ex.core.conns[outside].close, Close::Now);
 }
 
-/// It would take the shard for a replica that has what is written next (`WAIT`).
+/// Otherwise the new primary would count the shard as having writes that it has not received
+/// (`WAIT`).
 #[test]
 fn a_primary_is_not_told_how_far_the_one_before_it_was() {
     let reached = Reached::Place {
@@ -710,7 +718,7 @@ fn a_primary_is_not_told_how_far_the_one_before_it_was() {
     assert_eq!((at.executed, at.offset), (100, 0));
 }
 
-/// The log has no other word for "nobody": the next leader would serve what has come so far.
+/// The log encodes "no primary" as an empty host, so the next leader would serve the partial data.
 #[test]
 fn a_shard_follows_no_server_without_a_name() {
     let mut t = leader(Level::NEWEST);
@@ -721,7 +729,7 @@ fn a_shard_follows_no_server_without_a_name() {
     assert_eq!(t.ex.followed(), Some(("primary".into(), 6379)));
 }
 
-/// Two that follow each other would send each other the same for ever.
+/// Two servers that replicate from each other would exchange the same commands forever.
 #[test]
 fn nobody_follows_a_shard_that_follows() {
     let mut t = leader(Level::NEWEST);
@@ -730,7 +738,7 @@ fn nobody_follows_a_shard_that_follows() {
     assert!(refused.starts_with("-NOMASTERLINK "), "{refused}");
 }
 
-/// If the primary is lost, its clients would wait for a shard that refuses to take over.
+/// If the primary were lost, its clients would wait for a shard that refuses to take over.
 #[test]
 fn no_sentinel_chooses_a_shard_that_follows() {
     let mut t = leader(Level::NEWEST);
@@ -739,7 +747,7 @@ fn no_sentinel_chooses_a_shard_that_follows() {
     assert!(info.contains("\nslave_priority:0\n"), "{info}");
 }
 
-/// A Sentinel that watches the shard commands all replicas that it finds there.
+/// A Sentinel that monitors the shard reconfigures all the replicas that it lists.
 #[test]
 fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
     let mut t = leader(Level::NEWEST);
@@ -751,7 +759,7 @@ fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
     assert!(!info.contains("\nslave0:"), "{info}");
 }
 
-/// As in a cluster, where it has slots.
+/// The same rule applies in a cluster, to a shard that owns slots.
 #[test]
 fn a_shard_without_a_cluster_gives_up_no_keys_to_follow() {
     let mut t = leader(Level::NEWEST);
@@ -762,7 +770,7 @@ fn a_shard_without_a_cluster_gives_up_no_keys_to_follow() {
     assert!(t.ex.following.has_primary());
 }
 
-/// They have been deleted where they came from.
+/// Manually migrated keys have already been deleted from their source.
 #[test]
 fn a_shard_gives_up_no_keys_that_come_by_hand_to_follow() {
     let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
@@ -777,7 +785,7 @@ fn a_shard_gives_up_no_keys_that_come_by_hand_to_follow() {
     assert_eq!(t.ex.kept_from_following(None), None);
 }
 
-/// Whoever leads next would find another server there, and copy that one.
+/// On the next leader, a local address would refer to a different server.
 #[test]
 fn a_shard_on_several_machines_follows_no_local_address() {
     let mut t = leader(Level::NEWEST);
@@ -800,14 +808,14 @@ fn a_shard_on_several_machines_follows_no_local_address() {
     let apart = ["10.0.0.1", "10.0.0.2"];
     for host in ["127.0.0.1", "localhost", "::1"] {
         assert!(is_refused(apart, host), "{host}");
-        // Both are on this machine, whatever they call it.
+        // Both nodes are on this machine, whichever address they use for it.
         assert!(!is_refused(["127.0.0.1"; 2], host), "{host}");
         assert!(!is_refused(["10.0.0.1", "127.0.0.1"], host), "{host}");
     }
     assert!(!is_refused(apart, "10.0.0.1"));
 }
 
-/// Its data are safe with a quorum, and not with whoever follows it.
+/// The data is durable on the quorum, but not on an external replica.
 #[test]
 fn a_durable_shard_is_not_handed_to_a_follower() {
     let mut t = leader(Level::NEWEST);
@@ -815,7 +823,7 @@ fn a_durable_shard_is_not_handed_to_a_follower() {
     assert!(refused.contains("durability quorum"), "{refused}");
 }
 
-/// The next leader may not get it. Then this node's memory has to be built anew.
+/// The next leader may not receive the entry, which would force this node to rebuild its state.
 #[test]
 fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     let mut t = leader(Level::NEWEST);
@@ -837,7 +845,7 @@ fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     assert!(is_pinged(&mut t));
 }
 
-/// It would take writes once it leads.
+/// The older member would accept writes once it became leader.
 #[test]
 fn a_shard_with_a_member_of_an_older_version_follows_nobody() {
     let mut t = leader(Level::FUNCTIONS);

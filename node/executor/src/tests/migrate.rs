@@ -1,4 +1,5 @@
-//! `MIGRATE`: what it sends and deletes while the leadership, the slots and other commands change.
+//! Tests of what `MIGRATE` sends and deletes under concurrent leadership changes, slot moves and
+//! other commands.
 
 use super::Test;
 use crate::connection::State;
@@ -13,7 +14,8 @@ use holdfast_slot_migration::ShardSlots;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// `MIGRATE` deletes a key here once it has been sent. Another node that has been given the key by then would keep it.
+/// `MIGRATE` deletes a key after sending it. A node that has received the key through a slot
+/// migration in the meantime would miss that deletion.
 #[test]
 fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     let mut t = Test::new(true);
@@ -43,7 +45,8 @@ fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     );
 }
 
-/// A `MIGRATE` whose turn comes when this node has just lost its leadership. What others write until it has it again stays.
+/// The `MIGRATE` starts just after this node has lost leadership. Writes made before it regains
+/// leadership must not be deleted.
 #[test]
 fn a_migrate_that_began_without_leadership_deletes_nothing() {
     let mut t = Test::new(true);
@@ -62,7 +65,7 @@ fn a_migrate_that_began_without_leadership_deletes_nothing() {
     assert_eq!(t.entries(), Vec::<String>::new());
 }
 
-/// If the deletion is lost, the key is on both sides.
+/// If the deletion is lost, the key exists on both nodes.
 #[test]
 fn a_wait_behind_a_migrate_is_about_the_deletion() {
     let mut t = Test::new(true);
@@ -81,7 +84,7 @@ fn a_wait_behind_a_migrate_is_about_the_deletion() {
     );
 }
 
-/// The next primary may have sent the key, and the other side may have changed it since.
+/// The next primary may already have sent the key, and the target may have changed it since.
 #[test]
 fn a_migrate_sends_nothing_without_a_lease() {
     let mut t = Test::new(true);
@@ -97,8 +100,8 @@ fn a_migrate_sends_nothing_without_a_lease() {
     assert_eq!(sent.map(|sent| sent.len()), Ok(1));
 }
 
-/// Both came before writes waited. The other side would get the key again when a client has changed
-/// or deleted it there.
+/// Both commands arrived before writes were paused. A second transfer could overwrite a change or
+/// deletion on the target.
 #[test]
 fn a_key_is_sent_by_one_migrate_at_a_time() {
     let mut t = Test::new(true);
@@ -114,8 +117,8 @@ fn a_key_is_sent_by_one_migrate_at_a_time() {
     assert_eq!(t.ex.collect_keys(second, 0, &keys), Ok(Vec::new()));
 }
 
-/// It came before they did. Another node may know already how this one's stream ends, and is about
-/// to take its place.
+/// The `MIGRATE` arrived before the pause. A node that is about to take over may already have been
+/// given the final offset.
 #[test]
 fn a_migrate_waits_while_writes_do() {
     let mut t = Test::new(true);
@@ -142,7 +145,8 @@ fn a_migrate_waits_while_writes_do() {
     assert!(!t.ex.core.key_exists(0, b"k"));
 }
 
-/// It has waited for another one. Clients may have changed the key at its new place since.
+/// The `MIGRATE` has waited for another one. Clients may have changed the key on its new node
+/// since.
 #[test]
 fn a_migrate_sends_no_key_whose_slot_has_moved() {
     let mut t = Test::new(true);
@@ -155,7 +159,7 @@ fn a_migrate_sends_no_key_whose_slot_has_moved() {
     assert_eq!(sent, Err(Hindrance::Moved));
 }
 
-/// Others may have changed the key since, and what is on its way would come late.
+/// Other clients may have changed the key since, which would make the transfer stale.
 #[test]
 fn a_migrate_hears_that_its_leadership_is_over() {
     let mut t = Test::new(true);
@@ -195,7 +199,7 @@ fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
     assert_eq!(t.read(a), "+NOKEY\n");
 }
 
-/// It would not be logged any more, and this node would have to build its whole memory anew.
+/// Those changes could no longer be logged, and this node would have to rebuild its entire state.
 #[test]
 fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
     let mut t = Test::new(true);
@@ -222,7 +226,7 @@ fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
     assert_eq!(t.entries(), Vec::<String>::new());
     assert!(t.read(client).contains("not deleted here"));
 
-    // It leads on.
+    // The transfer fails, and this node stays leader.
     t.ex.resume_slots(PauseId::HandOver);
     t.pass(1);
     assert!(t.ex.core.key_exists(0, b"k") && t.ex.core.key_exists(0, b"sent"));

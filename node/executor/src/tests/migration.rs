@@ -1,4 +1,4 @@
-//! Slots and keys that leave a durable shard or come to it, while clients use them.
+//! Tests of slots and keys that migrate to or from a durable shard while clients use them.
 
 use super::Test;
 use crate::config;
@@ -26,7 +26,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The control thread says that all keys have come, and does not know yet that they were deleted.
+/// The control thread reports that all keys have arrived, unaware that they have been flushed.
 #[test]
 fn what_was_flushed_is_not_staged() {
     let mut t = Test::new(true);
@@ -42,8 +42,9 @@ fn what_was_flushed_is_not_staged() {
     assert_eq!(records, [staged, SlotRecord::Abort { job }]);
 }
 
-/// Many clients wait for a key. They are served in steps, and a slot may be paused between two of these: its new owner has
-/// been sent all effects then, and would give away again what is taken now.
+/// Many blocked clients are served in several steps, and the slot may be paused between two of
+/// them. The new owner has then received all effects, and would hand out again any element popped
+/// afterwards.
 #[test]
 fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::new(true);
@@ -77,7 +78,7 @@ fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
     }
 }
 
-/// Nor does anything expire there.
+/// Expiry would also change the slot after its new owner has received all effects.
 #[test]
 fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::new(true);
@@ -95,7 +96,8 @@ fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
     assert_eq!(t.entries().len(), 1);
 }
 
-/// The command does not say that it writes. The key would go with the slot here, and stay on copies.
+/// `DEBUG POPULATE` is not flagged as a write. The key would be dropped here with the slot, but
+/// stay on replicas.
 #[test]
 fn no_key_is_made_for_tests_in_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::with(true, &[("enable-debug-command", "yes")]);
@@ -111,7 +113,8 @@ fn no_key_is_made_for_tests_in_a_slot_that_is_about_to_be_handed_over() {
     assert_eq!(t.entries().len(), 1);
 }
 
-/// The log has the commands' own names. For clients here, one of them is another command's.
+/// The log uses original command names. On this node, `rename-command` has given one of those names
+/// to another command.
 #[test]
 fn a_command_moves_as_what_it_is_whatever_clients_call_by_its_name() {
     let names = [["RPUSH", "append_to"], ["LPUSH", "RPUSH"]];
@@ -131,7 +134,7 @@ fn a_command_moves_as_what_it_is_whatever_clients_call_by_its_name() {
     assert!(sent.contains("\r\nrpush\r\n"), "{sent}");
 }
 
-/// Who waits for the outcome of a record knows it by its name alone.
+/// A task that waits for a record's outcome identifies it only by its id.
 #[test]
 fn records_of_a_new_shard_have_new_names() {
     let mut t = Test::new(false);
@@ -149,8 +152,8 @@ fn records_of_a_new_shard_have_new_names() {
     assert!(first.is_some() && first != propose(2));
 }
 
-/// The control thread answers other shards from what it has heard. It may have yet to hear that
-/// another node has led the shard, and that this one leads again.
+/// The control thread answers other shards from its own view. It may not know yet that another node
+/// has led the shard and that this one is leader again.
 #[test]
 fn what_was_known_in_an_earlier_leadership_is_no_answer() {
     let mut t = Test::new(true);
@@ -170,9 +173,9 @@ fn what_was_known_in_an_earlier_leadership_is_no_answer() {
     t.journal().elections = 2;
     let after = told(&mut t);
     assert!(t.ex.speaks_for(after) && !t.ex.speaks_for(before));
-    // Nor does it propose anything.
+    // Nor may the control thread propose anything for the earlier leadership.
     assert!(t.ex.migrate.serves_in(after) && !t.ex.migrate.serves_in(before));
-    // After a hand-over that comes to nothing it serves again in the same term.
+    // After a failed leadership transfer, the node serves again in the same term.
     let slots = t.journal().slots.take();
     assert_eq!(told(&mut t), None);
     t.journal().slots = slots;
@@ -184,8 +187,8 @@ fn what_was_known_in_an_earlier_leadership_is_no_answer() {
     assert!(!t.ex.migrate.serves_in(None), "it has none");
 }
 
-/// The shard was rebuilt without it, and others that were lost as well follow it. It knows no job
-/// that has begun since. Whoever asked it about one would delete the only keys.
+/// The shard was rebuilt without this leader, which other excluded members still follow. It knows
+/// of no newer job, so a node that asked it about one would delete the only copy of the keys.
 #[test]
 fn a_leader_that_was_removed_speaks_for_no_migration() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
@@ -208,8 +211,8 @@ fn a_leader_that_was_removed_speaks_for_no_migration() {
     assert_eq!(leads(), None, "it is elected again");
 }
 
-/// Others that were given up as well may follow it. They ask elsewhere only once it is silent, and
-/// each deletion would be a word from it.
+/// Other excluded members may still follow this leader. They check their membership only once it
+/// goes silent, and logging deletions would prevent that.
 #[test]
 fn nothing_expires_on_a_leader_that_was_removed() {
     for is_removed in [false, true] {
@@ -231,12 +234,13 @@ fn nothing_expires_on_a_leader_that_was_removed() {
     }
 }
 
-/// Each of these deletions would be a word from it as well.
+/// Logging evictions would likewise keep the removed leader from going silent.
 #[test]
 fn nothing_is_evicted_on_a_leader_that_was_removed() {
     for is_removed in [false, true] {
         let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
-        // As if it were committed: what waits for the quorum does not count.
+        // Apply the write as if committed, because uncommitted data does not count towards
+        // `maxmemory`.
         let (words, mut state) = ([&b"SET"[..], b"k", b"v"], ApplyState::default());
         assert!(t.ex.core.engine.apply_one(&words, &mut state, 0).is_ok());
         if is_removed {
@@ -252,7 +256,7 @@ fn nothing_is_evicted_on_a_leader_that_was_removed() {
     }
 }
 
-/// The news that this node leads no longer is on its way to the control thread, which has the link's data taken.
+/// The control thread starts an import before it has learned that this node lost leadership.
 #[test]
 fn no_data_is_taken_without_leadership() {
     let mut t = Test::new(false);
@@ -271,7 +275,7 @@ fn no_data_is_taken_without_leadership() {
     assert!(!t.ex.core.key_exists(0, b"k"));
 }
 
-/// It has waited for the end of a script. So has the news that this node leads no longer.
+/// Both the data and the notification of the lost leadership have waited for a script to end.
 #[test]
 fn data_that_has_waited_is_not_taken_without_leadership() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
@@ -302,7 +306,7 @@ fn an_import_ends_where_memory_does() {
     t.send(link, "SET k v\n");
     assert!(t.ex.core.key_exists(0, b"k"));
     t.send(client, "SET other v\nCONFIG SET maxmemory 1\n");
-    // What waits for the quorum does not count.
+    // Uncommitted data does not count towards `maxmemory`.
     t.commit_all();
     t.send(link, "SET k{k} v\n");
     assert!(!t.ex.core.key_exists(0, b"k{k}"));
@@ -315,7 +319,7 @@ fn keys_that_come_at_once_are_logged_as_all_who_follow_read_them() {
         (false, false, "RESTORE"),
         (true, true, "RESTORE"),
     ] {
-        // Keys have slots in a cluster only.
+        // Keys have slots only in cluster mode.
         let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
         let mut t = Test::with(true, &directives);
         let (link, follower) = (t.connect(), t.connect());
@@ -333,8 +337,8 @@ fn keys_that_come_at_once_are_logged_as_all_who_follow_read_them() {
     }
 }
 
-/// The slot may have been here before. Clients have changed the key on its way, and it comes without
-/// a command that says so.
+/// The slot may have been here before. The key may have changed elsewhere since, and arrives
+/// without a command that would break the watch.
 #[test]
 fn watches_break_when_a_slot_comes_from_another_shard() {
     let mut t = Test::new(true);
@@ -363,7 +367,7 @@ fn watches_break_when_a_slot_comes_from_another_shard() {
     assert_eq!(t.read(b), format!("{queued}*1\n$-1\n"));
 }
 
-/// It gathers behind an entry that is under way.
+/// The data is batched behind an in-flight entry.
 #[test]
 fn data_that_is_not_logged_yet_is_not_committed() {
     let mut t = Test::new(true);
@@ -393,7 +397,7 @@ fn data_that_is_not_logged_yet_is_not_committed() {
     assert!(is_committed());
 }
 
-/// Over a slow network that takes longer than a target waits for its source.
+/// On a slow network, one command can take longer than the target's timeout for its source.
 #[test]
 fn a_long_command_of_a_link_is_heard_of_while_it_comes() {
     let mut t = Test::new(true);
@@ -421,7 +425,8 @@ fn a_long_command_of_a_link_is_heard_of_while_it_comes() {
     assert!(!is_heard(), "nothing has come");
 }
 
-/// With `timeout 1` no slot would ever come: its source has nothing to say for as long at times.
+/// Otherwise no import could succeed with `timeout 1`, since a source is sometimes silent for that
+/// long.
 #[test]
 fn a_link_is_no_idle_client() {
     let mut t = Test::with(true, &[("timeout", "1")]);
@@ -434,7 +439,7 @@ fn a_link_is_no_idle_client() {
     assert_eq!(t.ex.core.conns[idle].close, crate::connection::Close::Now);
 }
 
-/// What clients write would wait behind all that the source has sent.
+/// Otherwise client writes would queue behind everything that the source has sent.
 #[test]
 fn a_link_waits_while_much_of_its_data_is_not_committed() {
     let mut t = Test::new(true);
@@ -451,7 +456,7 @@ fn a_link_waits_while_much_of_its_data_is_not_committed() {
     t.pass(1);
     t.pass(1);
     assert!(!t.entries().is_empty());
-    // Now it waits for another leader, and no turn begins for that.
+    // The link now waits for a leadership transfer, which must not cause busy polling.
     send(&mut t);
     t.ex.pause_slots(PauseId::HandOver, &SlotRanges::all());
     t.commit_all();
@@ -459,7 +464,7 @@ fn a_link_waits_while_much_of_its_data_is_not_committed() {
     assert!(t.ex.next_deadline_ms() > t.ex.core.now.mono_ms());
 }
 
-/// This node leads a shard with these slots.
+/// Returns the leader of a shard with the given slot state.
 fn leader_of(shard: ShardSlots) -> Test {
     let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
     let mut t = Test::with(false, &directives);
@@ -472,7 +477,7 @@ fn leader_of(shard: ShardSlots) -> Test {
     t
 }
 
-/// The bus says that node 3 has the slots of these keys, and this node all others.
+/// Installs a routing table in which node 3 owns the slots of these keys, and this node all others.
 fn show_owners(t: &mut Test, keys_of_other: &[&str]) {
     let end = |n: u8| Endpoint {
         node: NodeId([n; 20]),
@@ -490,7 +495,7 @@ fn show_owners(t: &mut Test, keys_of_other: &[&str]) {
     t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
 }
 
-/// This leader proposes records, and all of them are committed at once. Nothing was written before.
+/// Proposes `records` and commits them in one batch. The log must be empty.
 fn commit_together(t: &mut Test, records: impl IntoIterator<Item = SlotRecord>) {
     t.ex.begin_turn(t.now);
     let mut entries = VecDeque::new();
@@ -509,7 +514,8 @@ fn commit_together(t: &mut Test, records: impl IntoIterator<Item = SlotRecord>) 
     t.ex.end_turn();
 }
 
-/// This node leads a shard that owns the slot of `a`. That of `b` comes by hand.
+/// Returns the leader of a shard that owns the slot of `a`, and is importing that of `b` through
+/// `SETSLOT`.
 fn leader_with_an_open_slot() -> Test {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
     let [own, slot] = [b"a", b"b"].map(|key| key_slot(key));
@@ -521,8 +527,8 @@ fn leader_with_an_open_slot() -> Test {
     leader_of(shard)
 }
 
-/// The control thread may have yet to hear that the leadership is over. When it does, it lets writes go
-/// on. Behind the decision they would be lost.
+/// The control thread may not know yet that the leadership has ended. Once it does, it resumes
+/// writes, which would be lost if they followed the hand-off record.
 #[test]
 fn a_job_of_an_earlier_leadership_is_not_handed_off() {
     for is_over in [false, true] {
@@ -549,7 +555,7 @@ fn a_job_of_an_earlier_leadership_is_not_handed_off() {
     }
 }
 
-/// Their writes have waited for the decisions.
+/// The clients' writes were paused until the hand-off records were committed.
 #[test]
 fn who_waits_for_slots_that_leave_together_is_sent_to_their_new_owner() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -585,7 +591,7 @@ fn who_waits_for_slots_that_leave_together_is_sent_to_their_new_owner() {
     }
 }
 
-/// Clients may change the key there, and whoever watches it here is sent on.
+/// The key may change on the other shard, to which the watching client will be redirected.
 #[test]
 fn watches_break_when_a_slot_goes_to_another_shard() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -610,7 +616,8 @@ fn watches_break_when_a_slot_goes_to_another_shard() {
     assert_eq!(are_broken, [true, false]);
 }
 
-/// Nobody would tell them of later changes: `DELSLOTS`, and `ADDSLOTS` elsewhere.
+/// After `DELSLOTS` here and `ADDSLOTS` elsewhere, no invalidation for later changes would reach
+/// the clients.
 #[test]
 fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
     let mut t = leader_with_an_open_slot();
@@ -622,7 +629,7 @@ fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
     assert_eq!(t.read(client), ">2\n$10\ninvalidate\n_\n");
 }
 
-/// It would have keys that the shard's own clients do not see.
+/// Otherwise the replica would keep keys that are hidden from the shard's own clients.
 #[test]
 fn who_follows_a_shard_begins_anew_when_slots_are_put_aside() {
     let mut t = leader_with_an_open_slot();
@@ -647,7 +654,7 @@ fn who_follows_a_shard_begins_anew_when_slots_are_put_aside() {
     assert_eq!(t.ex.core.conns[outside].close, Close::Now);
 }
 
-/// The move was given up. Whoever has the slot gets what others push.
+/// The migration was aborted, so new elements are pushed on the slot's owner.
 #[test]
 fn who_waits_for_a_key_that_comes_no_more_is_sent_to_its_owner() {
     let mut t = leader_with_an_open_slot();
@@ -660,7 +667,7 @@ fn who_waits_for_a_key_that_comes_no_more_is_sent_to_its_owner() {
     assert_eq!(t.read(client), format!("-MOVED {slot} 10.0.0.1:7003\n"));
 }
 
-/// A restore leaves such keys, and the slot cannot come here while they are there.
+/// A restore can leave such keys, and they prevent the slot from being migrated here.
 #[test]
 fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
     let mut t = leader_with_an_open_slot();
@@ -686,11 +693,12 @@ fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
         "others hear of it"
     );
     assert!(t.ex.held_slots().is_some_and(|held| held.is_empty()));
-    // The record behind the deletions has no outcome yet.
+    // The record that follows the deletions has no outcome yet.
     assert_eq!(t.ex.drop_foreign(&all, next), DropStep::Later);
 }
 
-/// `SETSLOT … NODE` was given up by an operator, who wants the keys gone. They came before it.
+/// An operator has aborted a `SETSLOT … NODE`, and wants to drop the keys that were migrated before
+/// it.
 #[test]
 fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     let (job, slot) = (JobId([1; 20]), key_slot(b"b"));
@@ -723,7 +731,7 @@ fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     }
 }
 
-/// An operator would drop keys of which an empty file had been written.
+/// Otherwise an operator might drop the keys after exporting an empty file.
 #[test]
 fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     let mut t = leader_with_an_open_slot();
@@ -737,13 +745,13 @@ fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     drop(t.ex.drop_state(empty));
     assert!(t.ex.held_slots().is_none());
     assert!(begin_held_export(&mut t.ex.core, &slots, sink()).is_none());
-    // Another snapshot may have begun by now.
+    // Another snapshot may have started by now.
     let all = SlotFilter::All;
     t.ex.core.engine.snapshot_begin(all, Box::new(sink()));
     assert!(export_held_step(&mut t.ex.core, id).is_none());
 }
 
-/// Clients would wait for as long as that takes.
+/// Otherwise clients would be blocked for the whole deletion.
 #[test]
 fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
     let mut t = leader_with_an_open_slot();
@@ -760,7 +768,8 @@ fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }
 
-/// Staging deletes them. Those that come by hand are not listed as keys that can go.
+/// Staging would delete those keys. Manually migrated keys get a different error, because they are
+/// not listed as held keys.
 #[test]
 fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     let mut t = leader_with_an_open_slot();
@@ -782,7 +791,7 @@ fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     }
 }
 
-/// Whatever becomes of its leadership meanwhile.
+/// This holds across leadership changes.
 #[test]
 fn a_shard_that_ends_takes_no_writes() {
     let mut t = Test::new(true);
@@ -795,7 +804,7 @@ fn a_shard_that_ends_takes_no_writes() {
     assert_eq!(t.entries(), Vec::<String>::new());
 }
 
-/// Their only keys would be lost with it.
+/// The only copy of their keys would be lost with the shard.
 #[test]
 fn a_shard_that_ends_takes_no_slots() {
     let mut t = Test::new(true);
@@ -823,7 +832,7 @@ fn a_shard_that_ends_takes_no_slots() {
     assert_eq!(t.ex.end_shard(true), Err(Lasts::Moves));
 }
 
-/// An operator would be told OK, and the slots would go with the log.
+/// Otherwise the operator would get OK, and the slots would be lost with the log.
 #[test]
 fn a_shard_that_ends_is_given_no_slots() {
     let assign = || SlotRecord::Assign {
@@ -844,8 +853,8 @@ fn a_shard_that_ends_is_given_no_slots() {
     assert!(t.ex.propose_record(assign()).is_some());
 }
 
-/// This shard has handed a slot off, and gets it back by hand. That is given up half-way, and what
-/// has come goes to the owner again. It would be on both sides for good.
+/// The shard has handed off a slot, and a manual migration back is aborted halfway. The keys
+/// received so far are returned to the owner, and must not remain on both sides.
 #[test]
 fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -874,7 +883,7 @@ fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
     assert!(!t.ex.core.key_exists(0, b"a"));
 }
 
-/// A client that is sent here by `ASK` says so for each command.
+/// A client that follows an `ASK` redirection sends `ASKING` before each command.
 #[test]
 fn asking_is_about_the_next_command() {
     let mut t = leader_with_an_open_slot();
@@ -885,7 +894,7 @@ fn asking_is_about_the_next_command() {
     assert!(!t.ex.core.conns[client].options.asking());
 }
 
-/// What it has would be gone.
+/// Otherwise its slots or keys would be lost.
 #[test]
 fn a_shard_that_has_something_does_not_end() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -899,7 +908,7 @@ fn a_shard_that_has_something_does_not_end() {
     assert_eq!(t.ex.end_shard(true), Ok(()));
 }
 
-/// They may be the only ones.
+/// They may be the only copies.
 #[test]
 fn keys_that_are_kept_for_the_owner_of_their_slot_are_not_flushed() {
     for is_aside in [false, true] {

@@ -1,4 +1,5 @@
-//! The executor driven by hand: bytes in, bytes out, the journal's answers when the test says so.
+//! Executor tests without sockets or threads. Each test feeds in bytes, reads the output, and
+//! controls when the journal commits.
 
 mod access;
 mod append_only;
@@ -70,7 +71,7 @@ impl Host for TestHost {
     }
 }
 
-/// A journal whose commits and lease the test decides.
+/// A journal whose commits and lease are controlled by the test.
 #[derive(Default)]
 pub(crate) struct ManualJournal {
     pub position: JournalPos,
@@ -80,19 +81,19 @@ pub(crate) struct ManualJournal {
     pub entries: Vec<Vec<u8>>,
     pub entry_bytes_max: Option<usize>,
     pub in_flight: usize,
-    /// Rounds of confirmations that were begun, and those that are complete.
+    /// Number of confirmation rounds started, and number completed.
     pub rounds: (usize, usize),
     pub records: Vec<SlotRecord>,
     pub replicas: Vec<ReplicaView>,
-    /// Up to where this node's disk has the log.
+    /// The position up to which the log is durable on this node.
     pub flushed: Option<JournalPos>,
     pub unled_s: Option<i64>,
     pub told_entries: (u64, u64),
     pub level: Option<Level>,
     pub lacks_modules: bool,
-    /// This node serves its shard if they are there.
+    /// The shard's slot state. If set, this node is the serving leader.
     pub slots: Option<ShardSlots>,
-    /// Terms since the first one.
+    /// Number of terms after the first.
     pub elections: u64,
 }
 
@@ -237,7 +238,7 @@ impl Test {
         self.ex.on_accept(AcceptInfo::default()).unwrap()
     }
 
-    /// One turn in which these lines arrive.
+    /// Runs one turn in which these lines arrive.
     pub fn send(&mut self, id: ConnId, lines: &str) {
         self.send_bytes(id, lines.replace('\n', "\r\n").as_bytes());
     }
@@ -248,12 +249,12 @@ impl Test {
         self.ex.end_turn();
         let waits = !self.ex.core.fx.is_empty() && self.ex.core.shard.journal.in_flight() == 0;
         if waits && !self.ex.scripts.is_paused() {
-            // Nobody else has written: the driver begins the next turn at once.
+            // The driver would start the next turn immediately, which flushes the effects.
             self.ex.end_turn();
         }
     }
 
-    /// What may be written, as text, with `\n` for line ends.
+    /// Takes the output that is ready to send, as text with `\n` line endings.
     pub fn read(&mut self, id: ConnId) -> String {
         let c = &mut self.ex.core.conns[id];
         let bytes = c.out.ready().collect::<Vec<_>>().concat();
@@ -267,8 +268,8 @@ impl Test {
         self.ex.on_durable(upto);
     }
 
-    /// Scripts are set aside at every step from now on. Returns the clock that decides it, in
-    /// nanoseconds. It goes on with each look: by one that stands still no script would get on.
+    /// Makes scripts suspend at every step. Returns the nanosecond clock that measures their
+    /// slices. It advances on every read, since scripts would make no progress with a frozen clock.
     pub fn slice_scripts(&mut self) -> &'static std::sync::atomic::AtomicU64 {
         let clock: &'static std::sync::atomic::AtomicU64 = Box::leak(Box::default());
         self.ex.core.observer.ticks = Ticks::Looks(clock);
@@ -276,7 +277,7 @@ impl Test {
         clock
     }
 
-    /// Turns until no script runs any more. Returns how many there were.
+    /// Runs turns until no script is running, and returns their number.
     pub fn finish_scripts(&mut self) -> usize {
         let mut turns = 0;
         while self.ex.scripts.is_paused() {
@@ -294,7 +295,7 @@ impl Test {
         self.ex.end_turn();
     }
 
-    /// This node leads its shard, which has these slots, or leads it no longer.
+    /// Makes this node the leader of a shard with the given slots, or a follower if `None`.
     pub fn take_leadership(&mut self, slots: Option<ShardSlots>) {
         let role = match slots {
             Some(_) => ShardRole::Primary,

@@ -1,4 +1,4 @@
-//! JSON documents and a durable shard that has a member of an older version: it would stop at them.
+//! Tests of JSON documents in a durable shard with an older member that could not apply them.
 
 use super::Test;
 use super::logged::{LINK, ask, leader, take};
@@ -15,7 +15,7 @@ use holdfast_resp::write;
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::ShardSlots;
 
-/// What `DUMP` answers for a document.
+/// Returns the `DUMP` payload of a JSON document.
 fn payload() -> Vec<u8> {
     let mut t = Test::new(false);
     let id = t.connect();
@@ -83,8 +83,8 @@ fn the_log_takes_documents_from_their_level_on() {
     }
 }
 
-/// A member that knows [`Level::MODULES`] stops at any other type. A type that is added after a
-/// release needs a new level, and `durable/modules.rs` must hold it back until that is in force.
+/// A member that supports only [`Level::MODULES`] stops at any other type. A type added after a
+/// release needs a new level, and `durable/modules.rs` must reject it until that level is active.
 #[test]
 fn the_level_of_modules_stands_for_these_types() {
     use holdfast_example_type as _;
@@ -96,8 +96,8 @@ fn the_level_of_modules_stands_for_these_types() {
     assert_eq!(types.join(" "), known);
 }
 
-/// A query must have a key spec with `Begin::Unknown`. Otherwise it would ignore its user's rights
-/// to keys, and not wait for its index.
+/// A query command must have a key spec with `Begin::Unknown`. Otherwise it would bypass key
+/// permissions and not wait for its index.
 #[test]
 fn commands_of_modules_without_keys_show_none() {
     let tables = boxed::modules().iter().flat_map(|module| module.commands);
@@ -143,7 +143,7 @@ fn slots_with_documents_come_once_all_members_know_them() {
     }
 }
 
-/// The link is tried again until the last member is upgraded. Nothing is left out.
+/// The link is retried until the last member is upgraded, so no command is skipped.
 #[test]
 fn a_primary_is_followed_up_to_its_first_document() {
     let set = command(&[b"SET", b"k", b"v"]);

@@ -1,4 +1,5 @@
-//! [`Output`] and [`Replies`] against plain bytes: whatever is appended, held, replaced, written in part or given to another thread and back.
+//! Model-based tests of [`Output`] and [`Replies`] against a plain byte buffer, covering appends,
+//! holds, replacements, partial writes and hand-offs between threads.
 
 use super::Test;
 use crate::connection::Close;
@@ -12,19 +13,20 @@ use std::sync::Arc;
 
 const ERROR: &[u8] = b"-LATE\r\n";
 
-/// A long string in a reply: bytes in front of it, and its length.
+/// A long string in a reply: the number of bytes before it, and its length.
 type Long = (usize, usize);
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A reply of these long strings and the bytes behind them; whether it is taken back at once.
+    /// Appends a reply: its long strings, its trailing bytes, the position it waits for, its kind,
+    /// and whether it is retracted immediately.
     Reply(Vec<Long>, usize, u64, HeldKind, bool),
-    /// So many thousandths of what is ready are written.
+    /// Writes this many thousandths of the ready bytes.
     Write(usize),
     Release(u64, bool),
-    /// Held replies of this kind become errors.
+    /// Replaces held replies of this kind with errors.
     Replace(HeldKind),
-    /// Another thread writes from now on, or no longer.
+    /// Moves writing to another thread, or back.
     Move,
     Shrink,
     Abandon,
@@ -55,18 +57,18 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What should be there.
+/// The reference model of the output.
 #[derive(Default)]
 struct Model {
     ready: Vec<u8>,
     held: VecDeque<(Vec<u8>, u64, HeldKind)>,
-    /// Given to the other thread and not written.
+    /// Bytes handed to the other thread and not written yet.
     away: Vec<u8>,
 }
 
 impl Model {
     fn hold(&mut self, all: Vec<u8>, needs: u64, kind: HeldKind) {
-        // Nobody counts these one by one.
+        // Adjacent held replies of these kinds are merged.
         let one = matches!(kind, HeldKind::Free | HeldKind::Message);
         match self.held.back_mut() {
             None if kind == HeldKind::Free => self.ready.extend(all),
@@ -81,7 +83,7 @@ impl Model {
     }
 }
 
-/// The thread that writes, if it is not the executor's.
+/// The I/O thread that writes the output, when it is not the executor.
 struct Other {
     flow: Arc<Flow>,
     queue: VecDeque<Replies>,
@@ -225,7 +227,7 @@ proptest! {
     }
 }
 
-/// A string is not copied on its way to the socket, and let go as soon as it is written.
+/// A string reaches the socket without being copied, and is released as soon as it is written.
 #[test]
 fn long_strings_are_not_copied() {
     let text = Arc::new(vec![b'x'; 1000]);
@@ -268,7 +270,7 @@ fn held_strings_do_not_change() {
         "+OK\n$20000\n{text}\n:20001\n*3\n$20001\n{text}y\n$-1\n$20001\n{text}y\n:20001\n:1\n$-1\n"
     );
     assert_eq!(t.read(id), expected);
-    // An error in place of one, with others in front and behind.
+    // Replace a held reply with an error while other replies precede and follow it.
     t.send(id, &format!("SET k {text}\nGET k\n"));
     t.pass(500);
     t.send(id, "GET k\n");
@@ -281,7 +283,7 @@ fn held_strings_do_not_change() {
     assert_eq!(t.ex.core.conns[id].out.pending_bytes(), 0);
 }
 
-/// Thousands of commands may come at once: those behind the limit are not executed.
+/// Thousands of commands may arrive at once. Those after the limit is exceeded are not executed.
 #[test]
 fn who_asks_for_too_much_at_once_is_closed_in_time() {
     let limit = ("client-output-buffer-limit", "normal 2mb 0 0");

@@ -1,4 +1,5 @@
-//! Nodes that pass commands on in one process, here those of a durable server: what they say to each other is handed over by the test, cut anywhere.
+//! Tests of command forwarding between the nodes of a durable server. The nodes run in one process,
+//! and the test delivers their messages in chunks of any size.
 
 use super::Test;
 use crate::connection::ConnId;
@@ -32,25 +33,25 @@ pub(crate) struct Node {
     pub t: Test,
     links: mpsc::UnboundedReceiver<ToLinks>,
     pub is_alive: bool,
-    /// It takes no links of others.
+    /// Whether the node rejects incoming links.
     pub refuses: bool,
 }
 
-/// Two ends of a link: the node, and how it calls it.
+/// The two ends of a link, each as a node index and that node's link id.
 type Wire = [(usize, LinkId); 2];
 
 pub(crate) struct Server {
     pub nodes: Vec<Node>,
     wires: Vec<Wire>,
     accepted: u64,
-    /// Bytes come in pieces of this length.
+    /// Size of the chunks in which bytes are delivered.
     pub piece: usize,
-    /// Writes are committed at once.
+    /// Whether writes are committed immediately.
     pub commits: bool,
 }
 
 impl Server {
-    /// Three nodes, of which the first one leads.
+    /// Creates three nodes, with the first as leader.
     fn new() -> Server {
         let mut server = Server::starting();
         server.elect(0);
@@ -58,7 +59,7 @@ impl Server {
         server
     }
 
-    /// Three nodes that know no primary yet.
+    /// Creates three nodes that do not know a primary yet.
     fn starting() -> Server {
         let mut server = Server::of(&[("durable-nodes", "a:1 b:1 c:1")]);
         for node in &mut server.nodes {
@@ -67,7 +68,7 @@ impl Server {
         server
     }
 
-    /// Three nodes with these directives, of which each one leads a shard.
+    /// Creates three nodes with the given directives, each the leader of its own shard.
     pub fn of(directives: &[(&str, &str)]) -> Server {
         let node = |_| {
             let common = [("durability", "quorum"), ("durability-timeout", "1000")];
@@ -90,7 +91,7 @@ impl Server {
         }
     }
 
-    /// All living nodes hear that this one leads.
+    /// Notifies all live nodes that `leader` is the leader.
     fn elect(&mut self, leader: usize) {
         for (i, node) in self.nodes.iter_mut().enumerate() {
             if !node.is_alive {
@@ -111,7 +112,7 @@ impl Server {
         }
     }
 
-    /// A node's process is gone.
+    /// Simulates the death of a node's process.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node].is_alive = false;
         for wire in self.wires.clone() {
@@ -144,7 +145,7 @@ impl Server {
         Some((*wire, *other))
     }
 
-    /// Turns of all nodes until nothing is on its way.
+    /// Runs turns on all nodes until no message is in flight.
     pub fn run(&mut self) {
         for _ in 0..1000 {
             let mut is_done = true;
@@ -227,7 +228,7 @@ impl Server {
         self.nodes[node].t.read(id)
     }
 
-    /// What these commands are answered.
+    /// Sends commands and returns their replies.
     pub fn ask(&mut self, client: (usize, ConnId), lines: &str) -> String {
         self.send(client, lines);
         self.run();
@@ -259,7 +260,7 @@ fn passed_commands_are_answered_in_order_however_links_cut_them() {
         );
         let guests = server.nodes[0].t.ex.passing.guests();
         assert_eq!((guests, server.nodes[0].t.ex.core.engine.dbsize(1)), (2, 1));
-        // The primary hears of it.
+        // The primary is notified when the client disconnects.
         server.nodes[1].t.ex.on_closed(a.1);
         server.run();
         assert_eq!(server.nodes[0].t.ex.passing.guests(), 1);
@@ -290,7 +291,7 @@ fn a_transaction_is_kept_until_it_is_whole() {
     assert_eq!(server.ask(a, "SELECT 0\nGET k\n"), "+OK\n$1\n2\n");
 }
 
-/// Two halves of them would take turns for ever, with an entry of the log for each.
+/// Otherwise the clients would split into two alternating groups, each needing its own log entry.
 #[test]
 fn the_primary_waits_for_clients_of_other_nodes_that_it_has_answered_together() {
     let mut server = Server::new();
@@ -341,7 +342,7 @@ fn watched_keys_are_watched_at_the_primary() {
         server.ask(a, ends);
         assert!(server.ask(a, exec).contains("*1\n"), "{ends}");
     }
-    // Nobody knows what has become of the key.
+    // After a failover the watched key's state is unknown, so the transaction aborts.
     server.ask(a, "WATCH k\n");
     server.kill(0);
     server.elect(2);
@@ -361,7 +362,7 @@ fn clients_wait_for_keys_at_the_primary() {
     assert_eq!(server.read(a), "");
     server.pass(200);
     assert_eq!(server.read(a), "*-1\n");
-    // Whoever hangs up takes nothing.
+    // A client that disconnects pops nothing.
     server.ask(a, "BLPOP l 0\n");
     assert!(!server.nodes[1].t.ex.on_input_over(a.1));
     server.run();
@@ -397,7 +398,7 @@ fn who_hangs_up_gets_the_answers_to_what_it_has_sent() {
     assert!(!server.nodes[1].t.ex.is_over(a.1));
     assert_eq!(server.read(a), "+OK\n$1\n1\n+PONG\n$1\n1\n");
     assert!(server.nodes[1].t.ex.is_over(a.1));
-    // More than is passed on at a time.
+    // Send more commands than are forwarded at once.
     let a = server.connect(1);
     server.send(a, &"INCR n\n".repeat(3000));
     server.nodes[1].t.ex.on_input_over(a.1);
@@ -417,7 +418,7 @@ fn replies_that_nobody_wants_do_not_come() {
     assert_eq!(told, "+OK\n$1\n2\n");
 }
 
-/// What the last primary may have begun is never sent again if it may write.
+/// A write that the old primary may have started is never retried.
 #[test]
 fn when_the_primary_dies_each_command_has_the_fate_it_should() {
     let uncertain = "-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\n";
@@ -436,7 +437,7 @@ fn when_the_primary_dies_each_command_has_the_fate_it_should() {
         ("INCR k\nPING\nINCR k\n", format!("{uncertain}+PONG\n:1\n")),
     ] {
         let mut server = Server::new();
-        // Nothing is confirmed.
+        // Neither writes nor reads are confirmed.
         server.commits = false;
         server.nodes[0].t.lease.store(false, Ordering::Relaxed);
         let (a, b) = (server.connect(1), server.connect(1));
@@ -449,12 +450,13 @@ fn when_the_primary_dies_each_command_has_the_fate_it_should() {
         server.elect(2);
         server.pass(30);
         assert_eq!(early + &server.read(a), told, "{lines}");
-        // Others know what a lost connection means, and no other word for it.
+        // Clients without `CLIENT DURABILITY` do not know `-UNCERTAIN`, so their connection is
+        // closed instead.
         assert_eq!(server.is_closed(b), told.contains("-UNCERTAIN "));
     }
 }
 
-/// The link to a primary that is cut off is closed in the turn in which the next command comes.
+/// The link to a partitioned primary is closed in the same turn in which the next command arrives.
 #[test]
 fn an_unanswered_write_is_not_sent_again_with_the_next_command() {
     let mut server = Server::new();
@@ -484,7 +486,7 @@ fn a_write_that_may_be_lost_has_no_copies() {
         let [own, idle, waiting] = clients;
         assert_eq!(server.ask(waiting, "WAIT 1 0\n"), "");
         if elected == 1 {
-            // Otherwise it says that it is deposed.
+            // A live old primary would report that it has been deposed.
             server.nodes[0].is_alive = false;
         }
         server.elect(elected);
@@ -494,7 +496,7 @@ fn a_write_that_may_be_lost_has_no_copies() {
         }
         server.pass(130);
         assert_eq!(server.read(waiting), ":0\n", "{elected}");
-        // The next write counts. Nodes have no copies in this test.
+        // `WAIT` applies to the next write again, and blocks because this test has no replicas.
         assert_eq!(server.ask(idle, "SET k v\nWAIT 1 0\n"), "+OK\n");
     }
 }
@@ -506,7 +508,7 @@ fn a_committed_write_is_not_in_doubt_after_a_planned_failover() {
     server.ask(a, "CLIENT DURABILITY async\nSET k v\n");
     server.elect(2);
     server.pass(30);
-    // It waits for copies, which nodes do not have in this test.
+    // `WAIT` blocks, because this test has no replicas.
     assert_eq!(server.ask(a, "WAIT 1 0\n"), "");
 }
 
@@ -527,7 +529,8 @@ fn a_client_without_replies_is_told_once_that_a_write_may_be_lost() {
     assert_eq!(told, "+OK\n+OK\n");
 }
 
-/// It says so before it is gone: whatever it has not begun goes to the next one, writes too.
+/// The old primary reports which commands it has started. All others, including writes, are retried
+/// on the next primary.
 #[test]
 fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
     let mut server = Server::new();
@@ -548,14 +551,14 @@ fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
         "*2\n$1\nl\n$1\nv\n",
         "it waits at the next primary"
     );
-    // No longer than it would have.
+    // The failover does not extend the timeout.
     server.ask(a, "BLPOP l 10\n");
     server.pass(6000);
     server.elect(0);
     server.pass(30);
     server.pass(4100);
     assert_eq!(server.read(a), "*-1\n");
-    // That says nothing of the next command.
+    // The shortened timeout does not carry over to the next command.
     server.ask(a, "BLPOP l 10\n");
     server.pass(6000);
     server.elect(2);
@@ -580,7 +583,7 @@ fn who_has_waited_at_its_own_node_waits_no_longer_elsewhere() {
     assert_eq!(server.read(a), "*-1\n");
 }
 
-/// Nobody can say whether an element was taken, and an error may end a worker.
+/// It is unknown whether an element was popped, and an error reply might terminate a worker.
 #[test]
 fn who_waits_at_a_primary_that_dies_is_closed() {
     let mut server = Server::new();
@@ -617,7 +620,7 @@ fn commands_wait_for_the_next_primary_as_long_as_they_may() {
     );
 }
 
-/// Load balancers send clients to a node as soon as it has started again.
+/// Load balancers send clients to a node as soon as it has restarted.
 #[test]
 fn commands_wait_until_a_node_that_starts_finds_the_primary() {
     let mut server = Server::starting();
@@ -639,13 +642,13 @@ fn commands_wait_until_a_node_that_starts_finds_the_primary() {
     server.ask(a, "MULTI\nSET k 1\nEXEC\n");
     server.pass(1200);
     assert_eq!(server.read(a), "-LOADING One node is missing\n");
-    // Nobody knows how much longer that takes.
+    // The next command waits only briefly, since the remaining delay is unknown.
     assert_eq!(server.ask(a, "GET k\n"), "");
     server.pass(100);
     assert_eq!(server.read(a), "-LOADING One node is missing\n");
 }
 
-/// The primary makes none that nobody wants.
+/// The primary generates no events without subscribers.
 #[test]
 fn keyspace_events_go_to_the_nodes_that_have_subscribers() {
     let mut server = Server::new();
@@ -669,7 +672,7 @@ fn keyspace_events_go_to_the_nodes_that_have_subscribers() {
     }
 }
 
-/// Its clients' commands are on their way to the last primary.
+/// The new leader's clients have commands in flight to the previous primary.
 #[test]
 fn a_node_that_is_elected_goes_on_with_its_clients() {
     let mut server = Server::new();
@@ -706,7 +709,8 @@ fn a_client_that_does_not_read_holds_nobody_up() {
     assert_eq!(read, 2 * (len + "$5242880\n\n".len()));
 }
 
-/// The primary stops when its replies fill the window. They become short errors, since the quorum does not confirm them.
+/// The primary stops executing when replies fill the flow-control window. Without quorum
+/// confirmation those replies become short errors, which must reopen the window.
 #[test]
 fn commands_behind_unconfirmed_replies_are_executed() {
     let mut server = Server::new();
@@ -732,7 +736,7 @@ fn messages_come_while_a_client_waits_at_the_primary() {
     server.ask(a, "HELLO 3\nSUBSCRIBE c\nBLPOP l 0\n");
     assert_eq!(server.ask(b, "PUBLISH c m\n"), ":1\n");
     assert_eq!(server.read(a), ">3\n$7\nmessage\n$1\nc\n$1\nm\n");
-    // An error of this node waits for its turn, and so does what stands behind it.
+    // A local error waits for its turn in the reply order, as do the replies after it.
     server.send(a, "NOSUCH\nPING\n");
     server.ask(b, "PUBLISH c m\n");
     assert!(server.read(a).ends_with("$1\nm\n"));
@@ -750,12 +754,13 @@ fn who_wants_to_read_here_does() {
     let a = server.connect(1);
     server.nodes[1].t.journal().slots = Some(ShardSlots::new(ShardId([9; 20])));
     server.ask(a, "SET k 1\nREADONLY\n");
-    // In this test nodes do not have each other's data.
+    // Data is not replicated in this test, so a local read finds nothing.
     assert_eq!(server.ask(a, "GET k\nSET k 2\nGET k\n"), "$-1\n+OK\n$-1\n");
     assert_eq!(server.ask(a, "READWRITE\nGET k\n"), "+OK\n$1\n2\n");
 }
 
-/// The client would keep the old value for ever: this node hears of a change before the answer comes that is older.
+/// This node may learn of a change before an older forwarded reply arrives. Without a second
+/// invalidation, the client would cache the old value forever.
 #[test]
 fn a_cached_answer_that_is_too_old_is_forgotten_behind_it() {
     let mut server = Server::new();
@@ -777,7 +782,7 @@ fn a_cached_answer_that_is_too_old_is_forgotten_behind_it() {
         server.run();
         assert_eq!(server.read(a), told);
     }
-    // A script may read any key that it names.
+    // A script may read any key that it declares.
     let script = "EVAL_RO \"return redis.call('GET', KEYS[1])\" 1 k\n";
     assert_eq!(server.ask(a, script), "$1\n1\n");
     let ex = &mut server.nodes[1].t.ex;
@@ -787,7 +792,7 @@ fn a_cached_answer_that_is_too_old_is_forgotten_behind_it() {
     assert_eq!(server.read(a), forgets);
 }
 
-/// What it would be told later comes from its own node.
+/// Subscriptions live on the client's own node, so they cannot be part of a forwarded transaction.
 #[test]
 fn nobody_listens_within_a_transaction_that_is_passed_on() {
     let mut server = Server::new();
@@ -817,7 +822,7 @@ fn clients_that_can_be_sent_on_are() {
     assert!(told.ends_with(redirect), "{told}");
 }
 
-/// It is without a quorum, or was elected and knows it later than others.
+/// The primary has no quorum, or learns of its own election later than the other nodes.
 #[test]
 fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
     let mut server = Server::new();
@@ -830,7 +835,7 @@ fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
     assert!(server.read(a).starts_with("-LOADING "));
 }
 
-/// Its answer crosses with what this node says of the same client.
+/// The primary's refusal crosses in flight with this node's next messages for the same client.
 #[test]
 fn what_a_primary_has_given_up_is_not_executed_later() {
     let mut server = Server::new();
@@ -838,7 +843,7 @@ fn what_a_primary_has_given_up_is_not_executed_later() {
     assert_eq!(server.ask(a, "INCR x\nSELECT 0\n"), ":1\n+OK\n");
     let primary = &mut server.nodes[0].t.ex;
     primary.on_role(ShardRole::Replica, 1);
-    // It leads again before it hears anything.
+    // The primary regains leadership before it receives any message.
     primary.on_role(ShardRole::Primary, 2);
     server.ask(a, "CLIENT NO-TOUCH on\nINCR x\n");
     server.pass(30);
@@ -881,20 +886,20 @@ fn a_client_has_its_users_rights_at_the_primary() {
     let told = server.ask(a, "GET a\n");
     assert!(told.starts_with("-NOPERM "), "{told}");
     server.ask(b, user);
-    // It has another rule for this key.
+    // The primary has a different rule for this key.
     let told = server.ask(a, "GET b\n");
     assert!(told.starts_with("-NOPERM "), "{told}");
     assert_eq!(server.ask(a, "GET a\n"), "$-1\n");
     let told = server.ask(a, "EVAL \"return redis.call('get','b')\" 0\n");
     assert!(told.contains("No permissions"), "{told}");
-    // The default user needs a password there alone.
+    // The default user needs a password only on the primary.
     server.ask(b, "CONFIG SET requirepass secret\n");
     let c = server.connect(1);
     let told = server.ask(c, "GET a\n");
     assert!(told.starts_with("-NOPERM "), "{told}");
 }
 
-/// What is said to a debugger is no command.
+/// Debugger input is not made of commands, so it cannot be forwarded.
 #[test]
 fn scripts_are_debugged_at_the_primary_only() {
     let mut server = Server::new();

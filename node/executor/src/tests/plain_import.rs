@@ -1,4 +1,5 @@
-//! Slots that come to a node without a log: who sees their keys, and when they go.
+//! Tests of slot imports on a plain node (one without a replicated log): when the keys are visible,
+//! and when they are deleted.
 
 use super::Test;
 use crate::connection::{ConnId, State};
@@ -18,7 +19,7 @@ use std::sync::Arc;
 const JOB: JobId = JobId([1; 20]);
 const SOURCE: NodeId = NodeId([2; 20]);
 
-/// A node of a cluster on whose link `foo` has come, and a client.
+/// Returns a cluster node that has imported the key `foo`, its import link, and a client.
 fn importing() -> (Test, ConnId, ConnId) {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     let (link, client) = (t.connect(), t.connect());
@@ -69,7 +70,7 @@ fn the_bytes_of_slots_are_counted() {
     assert_eq!(t.ex.core.stats.slots_out, bytes);
 }
 
-/// It may have been here before, and left with its watchers' keys.
+/// The slot may have been here before, and its watched keys may have changed elsewhere.
 #[test]
 fn watches_break_when_a_slot_begins_to_come() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -84,7 +85,7 @@ fn watches_break_when_a_slot_begins_to_come() {
     );
 }
 
-/// Tests stop a job half-way.
+/// Other tests rely on this delay to stop a job halfway.
 #[test]
 fn a_snapshot_keeps_to_the_delay_between_keys() {
     let (mut t, _, _) = importing();
@@ -116,7 +117,7 @@ fn keys_are_seen_once_the_slot_is_ours() {
     assert!(matches!(t.ex.core.conns[link].state, State::Ready));
 }
 
-/// A Valkey sends them between its keys.
+/// A Valkey source sends such commands between keys.
 #[test]
 fn what_brings_no_keys_ends_no_import() {
     let (mut t, link, _) = importing();
@@ -138,7 +139,7 @@ fn keys_of_a_job_that_has_failed_go() {
     assert!(t.ex.known_imports().is_empty());
 }
 
-/// As a replica this node has kept what its primary had in databases that are not configured here.
+/// As a replica, this node kept its primary's keys in databases that are not configured here.
 #[test]
 fn keys_go_from_all_databases() {
     let value = || Value::Str(StrValue::new(b"v"));
@@ -149,7 +150,8 @@ fn keys_go_from_all_databases() {
     assert!(steps.any(|step| step == Dropping::Done));
     assert!(t.ex.core.engine.is_empty());
 
-    // All that it has in the others is in the slot that it has lost.
+    // The lost slot holds all keys of the configured databases, but other databases must not be
+    // flushed.
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     t.ex.core.engine.make_database(1);
     let [foo, bar] = [b"foo", b"bar"].map(|key| key_slot(key));
@@ -158,11 +160,11 @@ fn keys_go_from_all_databases() {
     t.ex.lose_slots([foo].into_iter().collect());
     let left = [foo, bar].map(|slot| t.ex.core.engine.slot_count(slot));
     assert_eq!(left, [0, 1]);
-    // A crash would bring it back.
+    // The deletion must count as unsaved, or a crash would restore the key.
     assert_eq!(t.ex.persist.unsaved_changes(&t.ex.core), 1);
 }
 
-/// Its own replicas have them still. They delete them as soon as the slot is claimed here.
+/// The source's replicas still have the keys, but delete them as soon as this node claims the slot.
 #[test]
 fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     for waits_long in [false, true] {
@@ -187,13 +189,13 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
         assert_eq!(t.read(link), "");
         match waits_long {
             false => t.ex.on_follower_ack(replica, 100, None),
-            // It may never come so far.
+            // The replica may never catch up, so the wait times out.
             true => t.pass(10_000),
         }
         t.pass(1);
         assert!(t.read(link).contains("REQUEST-PAUSE"));
     }
-    // Nobody has to be waited for.
+    // Without replicas, the request is sent immediately.
     let (mut t, link, _) = importing();
     t.ex.migrate.send_on_import(
         &mut t.ex.core,
@@ -205,14 +207,14 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     assert!(t.read(link).contains("REQUEST-PAUSE"));
 }
 
-/// Once all data are here the source may give the slot away, and delete its keys.
+/// Once all data has arrived, the source may hand over the slot and delete its own keys.
 #[test]
 fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
     let (mut t, link, client) = importing();
     t.send(link, "CLUSTER SYNCSLOTS PAUSED\n");
     t.send(client, "FLUSHALL\n");
     assert!(t.read(client).starts_with("-TRYAGAIN"));
-    // Also without the link.
+    // This also holds after the link has closed.
     t.ex.close_import(JOB);
     t.send(client, "FLUSHALL\n");
     assert!(t.read(client).starts_with("-TRYAGAIN"));
@@ -222,7 +224,7 @@ fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// The target has the keys already, and would keep them.
+/// The target already has the keys, and would keep them.
 #[test]
 fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -236,7 +238,8 @@ fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// The replica that takes over waits for the end of the stream, which it was told.
+/// The replica that takes over waits for the final offset it was given, so the stream must not
+/// grow.
 #[test]
 fn keys_of_lost_slots_go_when_a_takeover_is_over() {
     let (mut t, _, _) = importing();
@@ -253,7 +256,8 @@ fn keys_of_lost_slots_go_when_a_takeover_is_over() {
     assert!(t.ex.may_grant_slots());
 }
 
-/// The replica would claim slots that another node may claim, and delete keys of those that come.
+/// Otherwise the replica would claim slots that another node may claim too, and delete the keys of
+/// importing slots.
 #[test]
 fn no_replica_is_to_take_over_before_it_is_known_whose_slots_are() {
     let options = ShutdownOptions {
@@ -282,7 +286,7 @@ fn no_replica_is_to_take_over_before_it_is_known_whose_slots_are() {
     assert_eq!(t.ex.core.ending(), Ending::Done);
 }
 
-/// Whoever led meanwhile may have changed the key that was sent.
+/// An interim primary may have changed the key that was sent.
 #[test]
 fn a_migrate_deletes_nothing_once_this_node_has_had_a_primary() {
     for follows in [false, true] {
@@ -302,7 +306,7 @@ fn a_migrate_deletes_nothing_once_this_node_has_had_a_primary() {
     }
 }
 
-/// Its files are closed, and the next start would find the key.
+/// The data files are already closed, so the key would reappear at the next startup.
 #[test]
 fn a_migrate_deletes_nothing_once_the_process_ends() {
     let mut t = Test::new(false);
@@ -315,7 +319,7 @@ fn a_migrate_deletes_nothing_once_the_process_ends() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// Nobody could tell them from those of the job, and it may fail.
+/// They would be indistinguishable from the job's keys, which are deleted if it fails.
 #[test]
 fn keys_that_are_here_already_are_not_mixed_with_others() {
     let (mut t, _, _) = importing();
@@ -327,7 +331,7 @@ fn keys_that_are_here_already_are_not_mixed_with_others() {
     assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 1);
 }
 
-/// The replica that takes over knows nothing of it, and will not say that it is over.
+/// The replica that takes over does not know of the job, and will never report its end.
 #[test]
 fn a_job_that_comes_during_a_takeover_is_over_at_once() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -339,7 +343,7 @@ fn a_job_that_comes_during_a_takeover_is_over_at_once() {
     assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::Done);
 }
 
-/// The primary's stream says which keys are hidden.
+/// On a replica, the primary's stream determines which slots are hidden.
 #[test]
 fn notices_hide_slots() {
     let (mut t, _, client) = importing();

@@ -1,4 +1,5 @@
-//! Clients of a durable shard: what becomes one entry of its log, and which replies wait for it.
+//! Tests of a durable shard's clients: how writes are batched into log entries, and which replies
+//! wait for their commit.
 
 use super::Test;
 use crate::connection::ConnId;
@@ -38,7 +39,7 @@ fn writes_are_timed_until_the_quorum_has_them() {
         entries.map(|e| (e.value, e.argv.len())).collect::<Vec<_>>()
     };
     assert_eq!(slow(&t), []);
-    // The quorum is lost.
+    // The quorum becomes unreachable.
     t.send(id, "SET x 2\n");
     t.send(id, "SET x 3\n");
     t.pass(1200);
@@ -46,8 +47,8 @@ fn writes_are_timed_until_the_quorum_has_them() {
     assert_eq!(slow(&t), [(1_200_000, 3)]);
 }
 
-/// Clients that one commit has answered write again at the same time: that becomes one entry, for
-/// which nobody waits who takes his time.
+/// Clients released by one commit write again at about the same time. Their writes are batched into
+/// one entry, which does not wait for a slow client.
 #[test]
 fn who_was_answered_together_shares_the_next_entry() {
     let mut t = Test::new(true);
@@ -78,8 +79,9 @@ fn who_was_answered_together_shares_the_next_entry() {
     assert_eq!(t.entries().len(), 1, "nobody else is to be waited for");
 }
 
-/// While an entry is on its way, effects of several turns become one entry: at the next task of the control thread,
-/// or after a moment. Their replies wait for that entry and for no earlier one.
+/// While an entry is in flight, the effects of several turns are batched into one entry. It is
+/// proposed at the control thread's next request, or after a short delay. Their replies are
+/// released by that entry, not by an earlier one.
 #[test]
 fn effects_gather_behind_an_entry_under_way() {
     let mut t = Test::new(true);
@@ -113,7 +115,7 @@ fn effects_gather_behind_an_entry_under_way() {
     );
 }
 
-/// To wake up ten times a second is most of what an idle node would do.
+/// Ten wakeups per second would be most of an idle node's work.
 #[test]
 fn a_node_at_rest_sleeps_until_a_key_expires() {
     let mut t = Test::new(true);
@@ -134,7 +136,7 @@ fn a_node_at_rest_sleeps_until_a_key_expires() {
     assert_eq!(t.ex.core.engine.dbsize(0), 0);
 }
 
-/// The next leader's entries may come before the news that it leads.
+/// The next leader's entries may arrive before the notification of its election.
 #[test]
 fn nobody_is_served_by_a_leader_whose_successor_has_written() {
     let me = MemberId([1; 20]);
@@ -164,7 +166,7 @@ fn nobody_is_served_by_a_leader_whose_successor_has_written() {
     assert_eq!(t.ex.quorum().unwrap().replica().pending_len(), 0);
 }
 
-/// They may never be committed.
+/// The function changes may never be committed.
 #[test]
 fn a_former_leader_does_not_show_its_last_functions() {
     let me = MemberId([1; 20]);
@@ -186,7 +188,8 @@ fn a_former_leader_does_not_show_its_last_functions() {
     }
 }
 
-/// Subscribers would know of what never was. Others may count on it, as on the number of a message.
+/// Otherwise subscribers could learn of a write that is later lost, such as the increment of a
+/// message counter.
 #[test]
 fn what_a_unit_publishes_leaves_with_what_it_has_written() {
     let mut t = Test::new(true);
@@ -204,7 +207,7 @@ fn what_a_unit_publishes_leaves_with_what_it_has_written() {
     t.commit_all();
     assert_eq!(t.read(subscriber), message("1"));
 
-    // Also if it writes only then.
+    // This also applies if the write comes after the `PUBLISH`.
     let script = "local n = redis.call('GET', 'n') + 1 redis.call('PUBLISH', 'c', n) \
                   redis.call('SET', 'n', n)";
     t.send(a, &format!("EVAL \"{script}\" 0\n"));
@@ -218,7 +221,7 @@ fn what_a_unit_publishes_leaves_with_what_it_has_written() {
     t.send(a, "MULTI\nPUBLISH c alone\nEXEC\n");
     assert_eq!(t.read(subscriber), message("alone"));
 
-    // Also what others have written.
+    // It also applies if the script only reads an uncommitted write.
     t.send(a, "SET k w\n");
     let script = "redis.call('PUBLISH', 'c', redis.call('GET', 'k'))";
     t.send(a, &format!("EVAL \"{script}\" 0\n"));
@@ -233,7 +236,7 @@ fn what_a_unit_publishes_leaves_with_what_it_has_written() {
     assert_eq!(t.read(subscriber), "");
 }
 
-/// Whoever loads much data takes the answer for the end of that.
+/// Bulk loaders treat this reply as confirmation of all earlier writes.
 #[test]
 fn who_wants_replies_again_hears_of_what_was_written_without_them() {
     let ways = [("CLIENT REPLY ON\n", "+OK\n"), ("RESET\n", "+RESET\n")];
@@ -245,7 +248,7 @@ fn who_wants_replies_again_hears_of_what_was_written_without_them() {
         if is_lost {
             t.ex.fail_held_writes();
             assert!(t.read(a).starts_with("-UNCERTAIN "));
-            // Also if it asks later.
+            // The error is also reported if the client asks later.
             t.send(a, "CLIENT REPLY OFF\n");
             t.send(a, on);
             assert!(t.read(a).starts_with("-UNCERTAIN "));
@@ -258,7 +261,7 @@ fn who_wants_replies_again_hears_of_what_was_written_without_them() {
     }
 }
 
-/// What it has to say to the client of that command would part its reply.
+/// Output that it sends to the current client would split that client's reply.
 #[test]
 fn a_command_that_has_waited_is_not_executed_within_another() {
     let mut t = Test::new(true);
@@ -274,7 +277,8 @@ fn a_command_that_has_waited_is_not_executed_within_another() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// That a key is in the way there is what a read says. `MOVE` is used as a lock.
+/// A reply that the key exists in the target database is effectively a read. `MOVE` is used as a
+/// lock.
 #[test]
 fn a_key_of_another_database_is_shown_once_it_is_committed() {
     let mut t = Test::new(true);
@@ -289,7 +293,7 @@ fn a_key_of_another_database_is_shown_once_it_is_committed() {
     assert_eq!(t.read(b), ":0\n:0\n");
 }
 
-/// `CLUSTER SLOTS` lists members that say more than 0, and clients read there.
+/// `CLUSTER SLOTS` lists members with a nonzero offset, and clients read from them.
 #[test]
 fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     let member = |is_loading| {
@@ -327,7 +331,7 @@ fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     assert!(facts.offset() > 1);
 }
 
-/// The next primary's clock may be behind. Fields go by themselves up to 64 ms after their end.
+/// The next primary's clock may be behind. Background expiry removes fields up to 64 ms late.
 #[test]
 fn a_field_that_a_client_has_missed_is_gone_for_good() {
     for time_ms in [51, 200] {
@@ -349,7 +353,8 @@ fn a_field_that_a_client_has_missed_is_gone_for_good() {
     }
 }
 
-/// A thousand are looked at when none is named.
+/// A read deletes the expired fields that it names, even if the hash has more of them than one
+/// expiry step handles.
 #[test]
 fn a_field_that_a_client_has_missed_is_gone_for_good_however_many_others_are() {
     let mut t = Test::new(true);
@@ -373,7 +378,7 @@ fn a_field_that_a_client_has_missed_is_gone_for_good_however_many_others_are() {
     assert!(!t.ex.core.key_exists(0, b"h"));
 }
 
-/// The next primary's clock may be behind.
+/// The next primary's clock may be behind, so the key could otherwise reappear.
 #[test]
 fn a_key_that_a_waiting_client_has_found_expired_is_gone_once_that_is_committed() {
     let mut t = Test::new(true);
@@ -401,7 +406,8 @@ fn a_write_is_answered_when_it_is_committed() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// What is noted of keys must not grow with the square of what one unit has written.
+/// Tracking of uncommitted keys must not grow quadratically with the size of a transaction or
+/// script.
 #[test]
 fn each_key_of_a_unit_is_noted_once() {
     const COUNT: usize = 300;
@@ -525,7 +531,7 @@ fn without_a_lease_no_read_is_answered() {
     assert_eq!(t.read(a), "$-1\n+PONG\n");
 }
 
-/// That nothing has come is what a read says as well.
+/// A timeout reply states that the key is empty, so it is a read as well.
 #[test]
 fn a_wait_for_a_key_ends_like_a_read() {
     let mut t = Test::new(true);
@@ -545,7 +551,7 @@ fn a_wait_for_a_key_ends_like_a_read() {
     assert_eq!(t.read(a), "*-1\n");
 }
 
-/// Positions of the log are used again behind what was lost.
+/// Log positions are reused after a lost write, so `WAIT` must not match them.
 #[test]
 fn a_lost_write_has_no_copies() {
     let mut t = Test::new(true);
@@ -556,7 +562,7 @@ fn a_lost_write_has_no_copies() {
     assert_eq!(t.ex.core.conns[id].last_write, JournalPos(u64::MAX));
 }
 
-/// Its quorum may have elected another primary long ago, which serves the key.
+/// The quorum may long since have elected another primary, which serves the key.
 #[test]
 fn nobody_waits_for_ever_at_a_primary_without_its_quorum() {
     let mut t = Test::new(true);
@@ -586,7 +592,7 @@ fn nobody_waits_for_ever_at_a_primary_without_its_quorum() {
     assert_eq!(t.read(a), "");
 }
 
-/// It would be answered `-UNCERTAIN`, and nobody would know what becomes of it.
+/// Otherwise the write would get `-UNCERTAIN`, and its outcome would be unknown.
 #[test]
 fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {
     let directives = [("durability", "quorum"), ("durability-timeout", "3000")];
@@ -613,7 +619,7 @@ fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {
     t.send(a, "MULTI\nSET k 1\nEXEC\n");
     let aborted = "-EXECABORT Transaction discarded because of previous errors.\n";
     assert_eq!(t.read(a), format!("+OK\n{refused}{aborted}"));
-    // What was queued before is refused as a whole.
+    // A transaction that was queued earlier is rejected as a whole.
     t.send(b, "EXEC\nEXEC\n");
     assert_eq!(t.read(b), format!("{refused}-ERR EXEC without MULTI\n"));
     assert!(t.entries().is_empty());
@@ -630,14 +636,14 @@ fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {
 
     t.send(a, "CLIENT DURABILITY async\nSET k 1\n");
     assert_eq!(t.read(a), "+OK\n+OK\n", "it waits for no quorum");
-    // Nobody has to write, nor any time to pass, before the end of the silence is noticed.
+    // The quorum's return is detected immediately, without a prior write or timer.
     t.lease.store(true, Ordering::Relaxed);
     t.send(b, "SET k 2\n");
     t.commit_all();
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// All of them would be given up before they are committed, and so would all that come later.
+/// Without backpressure, these writes and all later ones would time out before being committed.
 #[test]
 fn clients_that_write_more_than_the_quorum_takes_wait() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
@@ -651,7 +657,7 @@ fn clients_that_write_more_than_the_quorum_takes_wait() {
         }
         ends.clone()
     };
-    // The first one is committed at once, and the next one has to wait for two megabytes.
+    // The first write commits immediately. The next timed write is queued behind two megabytes.
     let first = write(&mut t, 41)[0];
     t.ex.on_durable(first);
     let timed = write(&mut t, 1)[41];
@@ -671,7 +677,7 @@ fn clients_that_write_more_than_the_quorum_takes_wait() {
     assert_eq!(t.read(b), "+OK\n+OK\n$1\n1\n", "nobody is refused");
 }
 
-/// The others answer heartbeats, but their disks hang.
+/// The other members respond to heartbeats, but their disks hang.
 #[test]
 fn no_write_is_executed_once_nothing_has_been_committed_for_long() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
@@ -692,7 +698,7 @@ fn no_write_is_executed_once_nothing_has_been_committed_for_long() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// Pauses and elections are over sooner. The write is committed then.
+/// Process pauses and elections end within this time, after which the write commits.
 #[test]
 fn a_short_silence_of_the_quorum_refuses_no_write() {
     let mut t = Test::with(true, &[("durability-timeout", "500")]);
@@ -707,7 +713,7 @@ fn a_short_silence_of_the_quorum_refuses_no_write() {
         assert_eq!(t.read(a), "+OK\n");
     };
     write_after_a_while(&mut t);
-    // The commit was a word of the quorum.
+    // The commit counts as contact with the quorum, and resets the timer.
     write_after_a_while(&mut t);
     for _ in 0..20 {
         t.pass(100);
@@ -717,7 +723,7 @@ fn a_short_silence_of_the_quorum_refuses_no_write() {
     write_after_a_while(&mut t);
 }
 
-/// Its answers take longer than a lease. Writes are committed all the same.
+/// The quorum's responses take longer than a lease, but writes still commit.
 #[test]
 fn a_quorum_that_answers_late_is_not_silent() {
     let mut t = Test::with(true, &[("durability-timeout", "2000")]);
@@ -733,7 +739,8 @@ fn a_quorum_that_answers_late_is_not_silent() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// `durability-reads quorum`: whatever the lease says, a read waits for a round that began after it, with others.
+/// With `durability-reads quorum`, a read ignores the lease and waits for a confirmation round that
+/// started after it. Concurrent reads share a round.
 #[test]
 fn reads_share_a_round_of_confirmations() {
     let mut t = Test::new(true);
@@ -755,7 +762,7 @@ fn reads_share_a_round_of_confirmations() {
     assert_eq!(t.read(b), "$-1\n");
     t.pass(1);
     assert_eq!(t.journal().rounds, (2, 2), "nobody waits, nobody is asked");
-    // A round of a leadership that is over confirms nothing.
+    // A round from a leadership that has ended confirms nothing.
     t.send(a, "GET k\n");
     t.ex.on_role(ShardRole::Replica, 2);
     t.journal().rounds.1 = 3;
@@ -763,7 +770,7 @@ fn reads_share_a_round_of_confirmations() {
     assert!(t.read(a).starts_with("-CLUSTERDOWN"));
 }
 
-/// Its answers take longer than a lease, for as long as the network is slow.
+/// On a slow network, the quorum's responses consistently take longer than a lease.
 #[test]
 fn without_a_lease_reads_wait_for_the_next_answer_of_the_quorum() {
     let mut t = Test::new(true);
@@ -795,7 +802,7 @@ fn losing_leadership_fails_reads_and_keeps_writes_waiting() {
     t.ex.on_role(ShardRole::Replica, 2);
     assert!(t.read(b).starts_with("-CLUSTERDOWN"));
     assert_eq!(t.read(a), "");
-    // The next leader had the entry: the write did happen.
+    // The next leader had the entry, so the write is committed.
     t.commit_all();
     assert_eq!(t.read(a), "+OK\n");
     t.send(a, "SET k w\n");
@@ -860,7 +867,7 @@ fn a_connection_may_choose_not_to_wait() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// The quorum may be this node and a witness, which has no data.
+/// The quorum may consist of this node and a witness, which stores no data.
 #[test]
 fn writes_wait_for_replicas_if_an_operator_wants_some() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
@@ -885,7 +892,8 @@ fn writes_wait_for_replicas_if_an_operator_wants_some() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// Clients have waited for it, and go on at once.
+/// Clients that waited for the election resume immediately, so the replica count must already be
+/// current.
 #[test]
 fn a_new_leader_refuses_no_write_for_want_of_replicas_that_are_there() {
     let directives = [("durability", "quorum"), ("min-replicas-to-write", "1")];
@@ -904,7 +912,7 @@ fn a_new_leader_refuses_no_write_for_want_of_replicas_that_are_there() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// Clients look there before they send anything, and scripts for backups compare the time.
+/// Clients check `loading` before sending commands, and backup scripts compare `LASTSAVE`.
 #[test]
 fn a_node_that_reads_its_log_says_so_as_one_that_reads_a_file() {
     let mut t = Test::with(false, &[("durability", "quorum")]);
@@ -916,7 +924,7 @@ fn a_node_that_reads_its_log_says_so_as_one_that_reads_a_file() {
     assert!(t.read(a).contains("\nloading:1\n"));
 }
 
-/// Clients would take them for lost.
+/// Clients would consider the keys in those databases lost.
 #[test]
 fn a_node_with_fewer_databases_than_its_shard_notices() {
     let mut t = Test::with(true, &[("durability", "quorum"), ("databases", "2")]);

@@ -1,9 +1,10 @@
-//! Whatever a user may not do is refused in every way in which a command can be called, and what it may do is not.
+//! Tests that ACL rules give the same result for direct commands, transactions and scripts.
 
 use super::Test;
 use crate::connection::ConnId;
 
-/// Rules, a command, and what comes of it: `.` it is permitted, or the word that the refusal has.
+/// Test cases of ACL rules, a command, and the expected result: `.` if permitted, otherwise a
+/// fragment of the error.
 const CASES: &[(&str, &str, &str)] = &[
     ("~* &* +@read", "GET a", "."),
     ("~* &* +@read", "SET a 1", "'set' command"),
@@ -61,7 +62,7 @@ fn log_in(t: &mut Test, admin: ConnId, rules: &str) -> ConnId {
     user
 }
 
-/// Asserts that a reply has the refusal that is expected, or none.
+/// Asserts that a reply contains the expected denial, or none.
 fn check(reply: &str, expect: &str, how: &str) {
     let refused = reply.contains("NOPERM") || reply.contains("no permissions");
     let refused = refused || reply.contains("No permissions");
@@ -79,8 +80,8 @@ fn clients_transactions_and_scripts_are_refused_the_same() {
         t.send(user, &format!("{command}\n"));
         check(&t.read(user), expect, &how("alone"));
 
-        // Transactions and scripts are commands themselves. Where one selector refuses the command
-        // and another one the database, the command is named.
+        // `MULTI` and `EVAL` need a selector of their own. If one selector denies the command and
+        // another the database, the error names the command.
         let expect = match *expect {
             "database" => "' command",
             expect => expect,
@@ -105,7 +106,7 @@ fn clients_transactions_and_scripts_are_refused_the_same() {
     }
 }
 
-/// Channels that are listened to, which no script and no effect has.
+/// Subscriptions are tested separately, because they cannot occur in scripts or effects.
 #[test]
 fn nobody_listens_to_what_is_forbidden() {
     let mut t = Test::new(false);
@@ -134,7 +135,7 @@ fn nobody_listens_to_what_is_forbidden() {
     }
 }
 
-/// A password that is taken away lets nobody in any more, whatever was said before.
+/// A removed password no longer authenticates, regardless of earlier rules.
 #[test]
 fn who_has_no_password_any_more_stays_out() {
     let mut t = Test::new(false);

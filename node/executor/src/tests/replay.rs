@@ -1,4 +1,4 @@
-//! Scripts that come from a primary, or stand in an append-only file ([`crate::following`]).
+//! Tests of scripts replayed from a primary's stream or an append-only file ([`crate::following`]).
 
 use super::Test;
 use super::replication::File;
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-/// The number of the first link.
+/// The id of the first replication link.
 const LINK: u64 = 1;
 const COUNT: &str = "return redis.call('incr', 'n')";
 
@@ -83,7 +83,7 @@ fn sha_of(script: &str) -> String {
     hex(&sha1(script.as_bytes()))
 }
 
-/// Executes all of this. Returns how many turns scripts have taken.
+/// Executes the whole stream, and returns the number of turns that scripts took.
 fn execute(t: &mut Test, stream: &[u8]) -> usize {
     let mut turns = 0;
     let mut at = t.ex.apply_stream(LINK, stream);
@@ -95,7 +95,7 @@ fn execute(t: &mut Test, stream: &[u8]) -> usize {
     turns
 }
 
-/// What a client is told that has just come.
+/// Sends `lines` on a new connection and returns the replies.
 fn ask(t: &mut Test, lines: &str) -> String {
     let id = t.connect();
     t.send(id, lines);
@@ -128,7 +128,7 @@ fn a_script_does_here_what_it_has_done_at_the_primary() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 0);
 }
 
-/// Clients do not see half of what it does, and others are not told that it is done.
+/// Clients never see a partial result of the script, and the offset does not advance until it ends.
 #[test]
 fn everything_waits_for_a_script_of_the_primary() {
     let mut t = replica();
@@ -165,7 +165,7 @@ fn a_transaction_may_bring_a_script_and_call_it() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n2\n");
 }
 
-/// This node has been started again, and the primary goes on where it was.
+/// This node has restarted and lost its scripts, while the primary continues its stream.
 #[test]
 fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
     let mut t = replica();
@@ -195,7 +195,7 @@ fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 1);
 }
 
-/// To clients a server that has started has none, as with Valkey.
+/// As in Valkey, a restarted server that is not a replica has an empty script cache.
 #[test]
 fn scripts_of_a_file_are_kept_for_the_stream_behind_it() {
     for follows in [false, true] {
@@ -227,7 +227,7 @@ fn files_of_commands_have_scripts() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n1\n");
 }
 
-/// Whoever reads it may lack the script, or do otherwise.
+/// A server that loads the file may lack the script, or get a different result from it.
 #[test]
 fn the_append_only_file_has_what_scripts_have_written() {
     let mut t = replica();
@@ -260,7 +260,7 @@ fn the_append_only_file_has_what_scripts_have_written() {
     assert_eq!(values, "+OK\n$1\n4\n+OK\n*2\n$1\n2\n$1\n2\n");
 }
 
-/// Redis before 7 says for how long a key is to live. With each start that time would begin anew.
+/// Redis before 7 replicates relative TTLs, which would restart with each load of the file.
 #[test]
 fn the_append_only_file_says_when_a_key_goes() {
     let mut t = replica();
@@ -291,7 +291,8 @@ fn the_append_only_file_says_when_a_key_goes() {
     assert_eq!(ask(&mut t, times), wanted);
 }
 
-/// RedisJSON writes numbers anew. The append-only file does not say whose module the primary had.
+/// RedisJSON reformats numbers, and the append-only file does not record which module the primary
+/// used.
 #[test]
 fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
     use holdfast_modules as _;
@@ -315,8 +316,8 @@ fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
     }
 }
 
-/// The primary does not select its database again for a replica that was started anew, and goes on
-/// behind its file.
+/// The primary does not repeat `SELECT` for a restarted replica that resumes the stream from its
+/// RDB file.
 #[test]
 fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
     let mut t = Test::new(false);
@@ -350,8 +351,8 @@ fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
     assert_eq!(ask(&mut t, "SELECT 3\nGET n\n"), "+OK\n$1\n1\n");
 }
 
-/// A file names the selected database also when that has no keys. The primary does not select it
-/// again, and may have more databases than the replica.
+/// An RDB file records the selected database even if it has no keys. The primary does not repeat
+/// `SELECT`, and may have more databases than the replica.
 #[test]
 fn a_stream_goes_on_in_a_database_of_which_the_file_has_no_keys() {
     let mut t = replica_with(&[("databases", "2")]);
@@ -361,7 +362,8 @@ fn a_stream_goes_on_in_a_database_of_which_the_file_has_no_keys() {
     assert_eq!([1, 3].map(|db| t.ex.core.engine.dbsize(db)), [0, 1]);
 }
 
-/// A later version's primary may send such. This node would not start with the file.
+/// A newer primary may send unknown commands. This node could not start from a file that contains
+/// them.
 #[test]
 fn the_append_only_file_has_no_unknown_commands() {
     let mut t = replica();
@@ -386,7 +388,7 @@ fn the_append_only_file_has_no_unknown_commands() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n3\n");
 }
 
-/// The primary has gone on, and does not send the other half again.
+/// The primary has already completed the script, and would not resend the remainder.
 #[test]
 fn nobody_can_end_a_script_of_the_primary() {
     let mut t = replica();
@@ -405,7 +407,7 @@ fn nobody_can_end_a_script_of_the_primary() {
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
 }
 
-/// It has ended at the primary, where time went on.
+/// The script finished on the primary, where the clock kept advancing.
 #[test]
 fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
     let mut t = replica();
@@ -424,7 +426,8 @@ fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
     assert!(message.contains("later"), "{message}");
 }
 
-/// The control thread may wait for the executor. That would wait for the script.
+/// The control thread may be waiting for the executor, which waits for the script, so this would
+/// deadlock.
 #[test]
 fn a_script_of_the_primary_waits_for_no_other_thread() {
     let mut t = replica_with(&[("cluster-enabled", "yes")]);
@@ -434,7 +437,7 @@ fn a_script_of_the_primary_waits_for_no_other_thread() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// Redis has refused it there.
+/// Redis rejected that write on the primary too.
 #[test]
 fn a_script_writes_nothing_behind_what_is_random() {
     let mut t = replica();
@@ -444,7 +447,7 @@ fn a_script_writes_nothing_behind_what_is_random() {
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
 }
 
-/// Whoever knows the command would have done something.
+/// The command had an effect on the primary, so the error is reported even under `pcall`.
 #[test]
 fn a_script_with_an_unknown_command_is_refused() {
     let mut t = replica();

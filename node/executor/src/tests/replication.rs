@@ -1,4 +1,4 @@
-//! Replication under `durability async`, as far as no file is sent.
+//! Tests of replication under `durability async` that need no real RDB transfer.
 
 use super::Test;
 use crate::connection::{Close, ConnId};
@@ -19,7 +19,7 @@ use holdfast_resp::{Limits, write};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A file that has been read.
+/// A mock RDB file that has already been parsed.
 pub(crate) struct File(pub(crate) VecDeque<Loaded>);
 
 impl RdbIn for File {
@@ -36,7 +36,7 @@ impl RdbIn for File {
     }
 }
 
-/// The node's data end at offset 100 of a stream. Returns its name.
+/// Puts the node's data at offset 100 of a replication stream. Returns the replication id.
 fn adopt_stream(t: &mut Test) -> String {
     let id = "s".repeat(40);
     let start = StreamStart {
@@ -47,8 +47,8 @@ fn adopt_stream(t: &mut Test) -> String {
     id
 }
 
-/// The node starts, and begins to load these keys. They end at offset 100 of a stream. Returns its
-/// name.
+/// Starts loading an RDB file with these keys, saved at offset 100 of a replication stream. Returns
+/// the replication id.
 pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
     let stream = "s".repeat(40);
     let aux = |name: &str, value: &str| Loaded::Aux(name.into(), value.into());
@@ -68,7 +68,7 @@ pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
     stream
 }
 
-/// Whether a replica that lacks 100 bytes takes over when its primary asks it to.
+/// Returns whether a replica that is 100 bytes behind accepts its primary's failover request.
 fn takes_over(has_stream: bool) -> bool {
     let mut t = Test::new(false);
     t.ex.replica_of("primary".into(), 6379);
@@ -82,15 +82,16 @@ fn takes_over(has_stream: bool) -> bool {
     !t.ex.core.follows()
 }
 
-/// Its primary would give up newer data for those.
+/// Otherwise the old primary would replace its newer data with the replica's.
 #[test]
 fn a_replica_that_has_started_from_an_old_file_does_not_take_over() {
     assert!(!takes_over(false));
-    // One that was slow does, if an operator says `FORCE`.
+    // A connected replica that merely lags does take over, as with `FAILOVER … FORCE`.
     assert!(takes_over(true));
 }
 
-/// The bus would still call it a replica, and take its old data for the primary's.
+/// Otherwise the cluster bus would still list the node as a replica, and treat its stale data as
+/// the primary's.
 #[test]
 fn only_the_cluster_ends_that_its_node_follows() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -105,7 +106,8 @@ fn only_the_cluster_ends_that_its_node_follows() {
     assert!(t.ex.core.follows());
 }
 
-/// A replica that has missed the end of a primary hears of it from the next one, which goes on.
+/// A replica that missed its primary's shutdown receives the final `CLUSTER FAILOVER` from the next
+/// primary, whose stream continues after it.
 #[test]
 fn a_primarys_last_will_counts_only_if_it_ends_there() {
     let (mut will, mut incr) = (Vec::new(), Vec::new());
@@ -151,7 +153,7 @@ fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
         t.ex.on_follower_ack(replica, end, None);
         t.pass(1000);
         assert!(t.ex.core.follows());
-        // It was started anew meanwhile.
+        // The target was restarted in the meantime.
         let start = StreamStart {
             id: "t".repeat(40),
             offset: end - lacking,
@@ -161,8 +163,8 @@ fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
     }
 }
 
-/// A Valkey says where it was before the question. So a client that says `GET` and `WAIT` again
-/// and again would have the writes of all others wait for ever.
+/// A Valkey replica acknowledges the offset from before the `GETACK`. A client that repeats `GET`
+/// and `WAIT` could therefore stall the failover, and all writes, forever.
 #[test]
 fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     let mut t = Test::new(false);
@@ -181,7 +183,8 @@ fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     assert!(t.ex.core.follows());
 }
 
-/// It would miss a replica that says once a second that it has everything.
+/// Otherwise periodic pings would always keep the stream ahead of a replica that acknowledges once
+/// per second.
 #[test]
 fn a_primary_looks_whether_it_can_hand_over_before_it_sends_more() {
     let mut t = Test::with(false, &[("repl-ping-replica-period", "1")]);
@@ -198,7 +201,7 @@ fn a_primary_looks_whether_it_can_hand_over_before_it_sends_more() {
     assert!(t.ex.core.follows());
 }
 
-/// Until then both are replicas, and would send clients to and fro.
+/// Until then both nodes are replicas, and would redirect clients back and forth.
 #[test]
 fn clients_are_redirected_once_the_next_primary_has_accepted() {
     let mut t = Test::new(false);
@@ -222,7 +225,7 @@ fn clients_are_redirected_once_the_next_primary_has_accepted() {
     assert!(told.starts_with("-REDIRECT "), "{told}");
 }
 
-/// What a client is given when it has waited for it is gone from the list by its own command.
+/// The pop that serves a blocked client counts as that client's own write.
 #[test]
 fn a_wait_is_also_about_what_its_client_has_waited_for() {
     let mut t = Test::new(false);
@@ -242,7 +245,7 @@ fn a_wait_is_also_about_what_its_client_has_waited_for() {
     assert_eq!(t.read(client), ":1\n");
 }
 
-/// To look at all of them at once would take longer than a turn may.
+/// Checking all of them at once would take too long for one turn.
 #[test]
 fn many_who_wait_for_copies_are_answered_in_steps() {
     let mut t = Test::new(false);
@@ -269,7 +272,7 @@ fn many_who_wait_for_copies_are_answered_in_steps() {
     assert!(clients.iter().all(|id| t.read(*id) == ":1\n"));
 }
 
-/// They would wait for ever, or for offsets of another history.
+/// They would wait forever, or for offsets of another replication history.
 #[test]
 fn nobody_waits_for_copies_at_a_replica() {
     for is_clustered in ["no", "yes"] {
@@ -284,7 +287,8 @@ fn nobody_waits_for_copies_at_a_replica() {
     }
 }
 
-/// The stream is kept for it: all of it, where `client-output-buffer-limit` has no limit.
+/// The stream is buffered for the replica, without bound if `client-output-buffer-limit` is
+/// disabled.
 #[test]
 fn a_replica_that_hangs_behind_its_file_is_given_up() {
     for is_loading in [true, false] {
@@ -302,7 +306,7 @@ fn a_replica_that_hangs_behind_its_file_is_given_up() {
     }
 }
 
-/// What was written since the file was begun may be nowhere else.
+/// Writes made since the RDB transfer started may exist nowhere else.
 #[test]
 fn a_primary_ends_behind_a_replica_that_loads_its_file() {
     for stage in [followers::Stage::Ending, followers::Stage::Loading] {
@@ -320,7 +324,7 @@ fn a_primary_ends_behind_a_replica_that_loads_its_file() {
     }
 }
 
-/// Nothing more may come from it that would have it looked at.
+/// The client may send no further input that would trigger its processing.
 #[test]
 fn who_has_waited_for_an_end_that_is_given_up_goes_on() {
     let mut t = Test::new(false);
@@ -336,7 +340,7 @@ fn who_has_waited_for_an_end_that_is_given_up_goes_on() {
     assert!(told.ends_with("\n+PONG\n"), "{told}");
 }
 
-/// `valkey-cli --cluster reshard` says thousands of them, one after the other.
+/// `valkey-cli --cluster reshard` sends thousands of `SETSLOT` commands sequentially.
 #[test]
 fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
     let mut t = Test::new(false);
@@ -353,7 +357,7 @@ fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
     assert!(t.ex.core.shard.journal.position().0 >= upto + asked);
 }
 
-/// One that comes back goes on with the stream, and may be elected later.
+/// A returning replica resumes the stream, and may be elected later.
 #[test]
 fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
     let mut t = Test::new(false);
@@ -364,7 +368,8 @@ fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
     assert_eq!((upto > 100, count), (true, 0));
 }
 
-/// It may have come just before the replica asked to take over, which waits for exactly that end.
+/// The command may have arrived just before a replica requested a takeover. That replica waits for
+/// exactly the final offset.
 #[test]
 fn no_setslot_is_put_behind_the_end_of_the_stream() {
     let mut t = Test::new(false);
@@ -378,8 +383,8 @@ fn no_setslot_is_put_behind_the_end_of_the_stream() {
     assert!(t.ex.send_setslot(&argv).is_some());
 }
 
-/// Sentinel has the replica with the greatest offset take over. All others give up their data for
-/// its own, such as those of a server that was a primary elsewhere.
+/// Sentinel promotes the replica with the highest offset, and all others then copy its data. An
+/// offset from an unrelated history, such as that of a former primary elsewhere, must not win.
 #[test]
 fn a_replica_counts_nothing_of_another_history() {
     for (name, counted) in [("s", 100), ("t", 0)] {
@@ -404,13 +409,14 @@ fn a_replica_counts_nothing_of_another_history() {
             t.ex.followers.shown_offset(&t.ex.core, &t.ex.following),
             counted
         );
-        // The file is loaded in place of what was there, and breaks off.
+        // The RDB load discards the old data, and then fails.
         t.ex.empty_for_sync();
         assert_eq!(t.ex.followers.shown_offset(&t.ex.core, &t.ex.following), 0);
     }
 }
 
-/// What its own replicas are sent is what the primary has sent, and nothing else.
+/// A replica's own replicas must receive exactly the primary's stream, so the cardinality cached by
+/// `PFCOUNT` stays local.
 #[test]
 fn a_replica_keeps_an_estimate_for_itself() {
     let mut t = Test::new(false);
@@ -429,8 +435,8 @@ fn a_replica_keeps_an_estimate_for_itself() {
     assert_eq!(t.ex.core.shard.journal.position().0, 100);
 }
 
-/// The link was lost while a file was being loaded beside the data. Whoever is reached at the
-/// primary's address by now may be another server, whose stream these data are of.
+/// The link was lost while an RDB file was loading alongside the existing data. The server now at
+/// the primary's address may be a different one, whose stream matches only the old data.
 #[test]
 fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
     for is_loaded in [false, true] {
@@ -460,7 +466,8 @@ fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
     }
 }
 
-/// It would be asked for again and again. What was damaged on its way comes right the next time.
+/// Otherwise the same bad data would be requested forever. Data that was only damaged in transit is
+/// correct on the first retry.
 #[test]
 fn a_stream_that_stays_garbled_is_given_up_for_the_file() {
     let mut t = Test::new(false);
@@ -483,7 +490,7 @@ fn a_stream_that_stays_garbled_is_given_up_for_the_file() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 2);
 }
 
-/// By default it goes on, as a Valkey does.
+/// By default the replica continues, as Valkey does.
 #[test]
 fn a_replica_ends_instead_of_having_other_data_if_it_may_not() {
     for (behavior, ending) in [
@@ -507,7 +514,7 @@ fn a_replica_ends_instead_of_having_other_data_if_it_may_not() {
     }
 }
 
-/// Its files are closed. What it acknowledged now would end with the process.
+/// Its files are already closed, so anything acknowledged now would be lost on exit.
 #[test]
 fn a_replica_that_ends_takes_nothing_more() {
     let mut t = Test::new(false);
@@ -525,7 +532,7 @@ fn a_replica_that_ends_takes_nothing_more() {
     assert!(t.ex.plan_link(link).is_none());
 }
 
-/// This node would give the file up to lead, and has nothing else.
+/// To become primary, this node would have to abandon the file, and it has no other data.
 #[test]
 fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
     for is_kept in [true, false] {
@@ -539,7 +546,7 @@ fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
         };
         let mut load = SyncLoad::new(start, false, Box::new(|_, _| {}));
         load.kept = is_kept.then(|| "dump.rdb".into());
-        // The rest is still to be read.
+        // The rest of the file has not been read yet.
         let file = File([Loaded::Accepted].into());
         t.ex.load_sync(t.ex.following.last_link(), Box::new(file), load);
         t.pass(1);
@@ -550,7 +557,7 @@ fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
     }
 }
 
-/// The stream of a primary is at 0 until it has something to send.
+/// A primary's offset is 0 until it has something to send.
 #[test]
 fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -578,7 +585,7 @@ fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
     assert_eq!(shown(), (0, false, false));
 }
 
-/// `holdfast migrate` takes equal offsets in one stream for equal data.
+/// `holdfast migrate` assumes that equal offsets under one replication id mean equal data.
 #[test]
 fn a_stream_ends_when_nobody_counts_it_any_more() {
     let mut t = Test::with(false, &[("repl-backlog-ttl", "1")]);
@@ -587,8 +594,8 @@ fn a_stream_ends_when_nobody_counts_it_any_more() {
     assert_ne!(t.ex.followers.id(), stream);
 }
 
-/// They go on where it has stopped, and have the hash still. What the primary makes of that key
-/// next may be of another type.
+/// Replicas resume the stream and still have the hash. The primary may next create that key with
+/// another type.
 #[test]
 fn followers_hear_of_fields_that_have_expired_while_their_primary_was_down() {
     let mut t = Test::new(false);
@@ -615,8 +622,8 @@ fn followers_hear_of_fields_that_have_expired_while_their_primary_was_down() {
     assert!(told.ends_with("$4\nHDEL\n$1\nh\n$1\nf\n"), "{told}");
 }
 
-/// It hears of its slots one after the other, and in the end whom it follows. The stream goes on
-/// behind its file, and would not bring the keys again.
+/// The node first learns of its lost slots, and only then of its new primary. The stream resumes at
+/// the file's offset, and would not resend deleted keys.
 #[test]
 fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -635,7 +642,7 @@ fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream()
     while t.ex.is_loading() {
         t.pass(1);
     }
-    // The news may also come behind that of the primary.
+    // The loss of the slots may also be reported after the new primary.
     t.ex.lose_slots(lost());
     assert_eq!(t.ex.core.engine.dbsize(0), 1);
     let plan =
@@ -644,8 +651,8 @@ fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream()
     assert_eq!((&plan.stream, plan.next), (&stream, 101));
 }
 
-/// It hears late whom it follows. The primary would have to send all of its data, and until they
-/// are here this node could not take its place.
+/// The node learns its primary late. Expiring keys before that would force a full sync, during
+/// which it could not take over.
 #[test]
 fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -668,7 +675,7 @@ fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
             .expect("the link is wanted");
     assert_eq!((&plan.stream, plan.next), (&stream, 101));
 
-    // A primary deletes it.
+    // The key is deleted only once this node is a primary.
     assert_eq!(t.ex.core.engine.dbsize(0), 1);
     t.ex.lead_in_cluster(false);
     let mut table = Routing::empty(NodeId([1; 20]));
@@ -678,7 +685,7 @@ fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
     assert_eq!(t.ex.core.engine.dbsize(0), 0);
 }
 
-/// Older ones are told of each key.
+/// Older replicas receive a deletion for each key instead.
 #[test]
 fn replicas_hear_in_one_word_that_a_slot_was_emptied() {
     for (version, word) in [("9.0.0", "FLUSHSLOT"), ("8.1.0", "UNLINK")] {
@@ -702,7 +709,8 @@ fn replicas_hear_in_one_word_that_a_slot_was_emptied() {
     }
 }
 
-/// SIGTERM waits for that, and `min-replicas-to-write` counts those that were heard lately.
+/// A shutdown waits for acknowledgements, and `min-replicas-to-write` counts only replicas with
+/// recent ones.
 #[test]
 fn replicas_say_how_far_they_are_during_a_pause() {
     let mut t = Test::new(false);
@@ -716,7 +724,7 @@ fn replicas_say_how_far_they_are_during_a_pause() {
     assert_eq!(acked.collect::<Vec<u64>>(), [100]);
 }
 
-/// A replica that takes writes may have one of the same name.
+/// A writable replica may have its own library with the same name.
 #[test]
 fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
     let mut t = Test::new(false);
@@ -735,7 +743,7 @@ fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
     }
 }
 
-/// Their primary is in one. It names no keys, and may have more databases.
+/// The primary is in a cluster. Its `FLUSHSLOT` lists no keys, and it may have more databases.
 #[test]
 fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
     let mut t = Test::new(false);
@@ -759,18 +767,18 @@ fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
     assert_eq!([0, 20].map(|db| t.ex.core.engine.dbsize(db)), [1, 0]);
     assert!(t.ex.core.key_exists(0, b"b"));
     assert_eq!(t.ex.core.stats.unexpected_errors, 1, "`x` is no slot");
-    // A client may not say so.
+    // Clients may not use the command outside a cluster.
     let client = t.connect();
     t.send(client, &format!("CLUSTER FLUSHSLOT {}\n", key_slot(b"b")));
     assert!(t.read(client).starts_with('-') && t.ex.core.key_exists(0, b"b"));
 }
 
-/// Memory is fetched for the keys of several commands at a time.
+/// Keys are prefetched for several commands at a time, which must cope with incomplete input.
 #[test]
 fn a_stream_may_be_cut_anywhere() {
     let mut t = Test::new(false);
     let mut stream = Vec::new();
-    // The memory of fewer keys is in the cache anyway.
+    // Enough keys to enable prefetching.
     for n in 0..3000 {
         write::command(&mut stream, &["SET", &n.to_string(), "v"]);
         write::command(&mut stream, &["INCR", "count"]);
@@ -787,7 +795,7 @@ fn a_stream_may_be_cut_anywhere() {
     assert_eq!(t.ex.fetch_ahead(0, cut, &Limits::default()), 14);
 }
 
-/// Nobody else knows of them, so nobody else says when their time has passed.
+/// The primary does not know these keys, so it never sends their deletion.
 #[test]
 fn a_replica_expires_what_clients_have_written_there() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);
@@ -806,7 +814,7 @@ fn a_replica_expires_what_clients_have_written_there() {
     t.pass(200);
     assert_eq!((tracked(&mut t), t.ex.core.engine.dbsize(0)), (1, 2));
 
-    // A primary expires all keys alike.
+    // A primary treats them like any other key.
     t.ex.replica_of_nobody();
     t.ex.core.switches.active_expire = false;
     t.pass(200);
@@ -815,7 +823,7 @@ fn a_replica_expires_what_clients_have_written_there() {
     t.pass(200);
     assert_eq!(tracked(&mut t), 0);
 
-    // What comes under the same name behind `FLUSHALL` is the primary's.
+    // After `FLUSHALL`, a key with the same name belongs to the primary.
     t.ex.replica_of("primary".into(), 6379);
     t.send(writer, "SET b 1 PX 100000\n");
     assert_eq!(tracked(&mut t), 1);
@@ -823,7 +831,7 @@ fn a_replica_expires_what_clients_have_written_there() {
     assert_eq!(tracked(&mut t), 0);
 }
 
-/// What clients write there is no matter of its primary's, nor of its own replicas.
+/// Client writes on a replica reach neither its primary nor its own replicas.
 #[test]
 fn a_replica_that_takes_writes_needs_no_replicas() {
     let directives = [("replica-read-only", "no"), ("min-replicas-to-write", "1")];
@@ -837,8 +845,8 @@ fn a_replica_that_takes_writes_needs_no_replicas() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// It would be deleted here by this node's own clock. What the primary does with it next would find
-/// nothing.
+/// Otherwise the key would be expired by this node's clock, and the primary's next command on it
+/// would find nothing.
 #[test]
 fn no_key_of_a_primarys_file_is_taken_for_a_clients() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);
@@ -850,7 +858,7 @@ fn no_key_of_a_primarys_file_is_taken_for_a_clients() {
         id: "s".repeat(40),
         offset: 100,
     };
-    // Beside the data that are there.
+    // Load the file alongside the existing data.
     let load = SyncLoad::new(start, true, Box::new(|_, _| {}));
     let file = File([Loaded::Accepted, Loaded::End].into());
     t.ex.load_sync(t.ex.following.last_link(), Box::new(file), load);
@@ -860,7 +868,7 @@ fn no_key_of_a_primarys_file_is_taken_for_a_clients() {
     assert_eq!(t.ex.following.own_keys(), 0);
 }
 
-/// Whoever has a replica pause counts on data that stay as they are.
+/// A client that pauses a replica expects its data not to change.
 #[test]
 fn the_primarys_stream_waits_while_clients_do() {
     let mut t = Test::new(false);
@@ -914,7 +922,7 @@ fn monitors_see_what_the_primary_sends() {
     assert_eq!(t.read(monitor), format!("+OK\n{}", expected.concat()));
 }
 
-/// A replica of the earlier stream would go on with this one, and lack what was written in between.
+/// Otherwise a replica of the earlier stream would resume this one, and miss the writes in between.
 #[test]
 fn a_stream_that_begins_anew_has_another_name() {
     let mut t = Test::new(false);

@@ -1,4 +1,5 @@
-//! A replica loads its primary's file: what becomes of its data, and what clients hear meanwhile.
+//! Tests of a replica's full sync: what happens to its data, and which replies clients get in the
+//! meantime.
 
 use super::Test;
 use super::replication::{File, start_with};
@@ -10,7 +11,7 @@ use holdfast_engine::{LoadBatch, LoadHead};
 use holdfast_ids::NodeId;
 use std::collections::VecDeque;
 
-/// This replica has begun to load its primary's file.
+/// Starts loading `file` as the primary's RDB file.
 fn load(t: &mut Test, file: impl Into<VecDeque<Loaded>>) {
     let start = StreamStart {
         id: "s".repeat(40),
@@ -24,7 +25,7 @@ fn load(t: &mut Test, file: impl Into<VecDeque<Loaded>>) {
     );
 }
 
-/// The replica may have heard of others before it was away, and they have been closed since.
+/// The replica may remember open slots that were closed while it was offline.
 #[test]
 fn a_primarys_file_says_which_slots_are_open() {
     let id = |n| NodeId([n; 20]);
@@ -55,8 +56,9 @@ fn a_primarys_file_says_which_slots_are_open() {
     }
 }
 
-/// A replica gets such keys with the stream, and writes them into its own files. It would not start
-/// with these. Nor could it get a new copy: it would give up the old one again and again.
+/// A replica receives such keys through the stream, and saves them in its own files. If it rejected
+/// them, it could neither restart nor complete a full sync, and would discard its data on each
+/// attempt.
 #[test]
 fn a_replica_loads_files_with_more_databases_than_it_has() {
     for is_own in [true, false] {
@@ -85,7 +87,7 @@ fn a_replica_loads_files_with_more_databases_than_it_has() {
     }
 }
 
-/// Valkey reads some of a file before it serves anybody.
+/// Valkey reads part of a file before it serves any client, so a short load causes no `-LOADING`.
 #[test]
 fn nobody_hears_of_a_short_load() {
     let mut t = Test::new(false);
@@ -114,7 +116,7 @@ fn nobody_waits_long_for_a_load() {
     let clients: [_; 2] = std::array::from_fn(|_| t.connect());
     t.send(clients[0], "MULTI\nGET k\n");
     assert_eq!(t.read(clients[0]), "+OK\n+QUEUED\n");
-    // The rest does not come.
+    // The rest of the file never arrives.
     load(&mut t, [Loaded::Accepted]);
     t.send(clients[0], "EXEC\n");
     t.send(clients[1], "PING\n");
@@ -127,7 +129,7 @@ fn nobody_waits_long_for_a_load() {
     let refused = format!("-{loading}");
     let replies = clients.map(|client| t.read(client));
     assert_eq!(replies, [aborted, refused.clone()]);
-    // Those who come now do not wait at all.
+    // New commands now fail immediately.
     t.send(clients[1], "PING\n");
     assert_eq!(t.read(clients[1]), refused);
     t.ex.fail_sync();
@@ -135,7 +137,7 @@ fn nobody_waits_long_for_a_load() {
     assert_eq!(t.read(clients[1]), "+PONG\n");
 }
 
-/// Half of the primary's data would be taken for all of them, here or by who follows this node.
+/// Otherwise this node or its replicas would mistake partial data for the complete data set.
 #[test]
 fn nothing_is_left_of_a_file_that_breaks_off() {
     for (is_begun, left) in [(false, 1), (true, 0)] {

@@ -1,4 +1,4 @@
-//! What goes with a slot when a new routing table gives it to nobody.
+//! Tests of what happens when a new routing table takes a slot away from this node.
 
 use super::Test;
 use crate::core::control::DeferredToken;
@@ -20,7 +20,7 @@ fn end(node: NodeId) -> Endpoint {
     }
 }
 
-/// This node has these slots, and nobody has the others.
+/// Returns a routing update in which this node owns `slots`, and the rest are unassigned.
 fn owns(slots: Range<u16>) -> ToExecutor {
     let me = NodeId([1; 20]);
     let mut routing = Routing::new(me, vec![end(me)], slots.map(|slot| (slot, 0)));
@@ -53,7 +53,8 @@ fn subscribers_hear_that_a_slot_has_no_owner_any_more() {
     assert_eq!(t.read(client), "*3\n$12\nsunsubscribe\n$1\nk\n:0\n");
 }
 
-/// `SETSLOT` gives a slot away that has no keys. The table says so once `nodes.conf` is written.
+/// `SETSLOT` gives away an empty slot. The routing table reflects that only once `nodes.conf` is
+/// written.
 #[test]
 fn no_key_comes_to_a_slot_that_is_about_to_be_given_away() {
     let mut t = in_cluster();
@@ -69,13 +70,13 @@ fn no_key_comes_to_a_slot_that_is_about_to_be_given_away() {
     assert_eq!(t.ex.core.keys_in_slot(7629), 0);
 }
 
-/// The next owner of a paused slot has been sent its keys, and would keep them. And before another
-/// node leads a durable shard, nothing more is logged.
+/// A paused slot's next owner has already received its keys, and would keep them. During a
+/// leadership transfer, nothing more may be logged.
 #[test]
 fn what_may_change_all_keys_waits_while_any_slot_is_paused() {
     let code = "#!lua name=lib\\nserver.register_function('f', function() end)";
     for pause in [PauseId::Job(JobId([1; 20])), PauseId::HandOver] {
-        // Its log decides whose the slots are.
+        // Use a durable shard, in which the log determines slot ownership.
         let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
         t.ex.on_message(owns(0..16384));
         let (a, b) = (t.connect(), t.connect());
@@ -93,7 +94,7 @@ fn what_may_change_all_keys_waits_while_any_slot_is_paused() {
     }
 }
 
-/// A client that is sent on would begin its transaction anew without the watch.
+/// Otherwise a redirected client would retry its transaction without the watch.
 #[test]
 fn a_watch_breaks_when_its_slot_goes_to_another_node() {
     let mut t = in_cluster();
@@ -113,7 +114,7 @@ fn a_watch_breaks_when_its_slot_goes_to_another_node() {
     assert_eq!(t.read(b), format!("{queued}*1\n+PONG\n"));
 }
 
-/// It is over already, wherever its keys are.
+/// The transaction is already aborted, wherever its keys are.
 #[test]
 fn a_transaction_with_a_refused_command_is_not_routed() {
     let mut t = in_cluster();
@@ -145,8 +146,8 @@ fn a_slot_that_comes_back_is_counted_anew() {
     assert_eq!(bytes_in(&mut t).as_deref(), Some("0"));
 }
 
-/// `valkey-cli --cluster fix` would add the slot here if most of its keys were counted here. The
-/// log of the shard that has it does not agree, and clients would find none of these keys.
+/// If most of the slot's keys were counted here, `valkey-cli --cluster fix` would assign it to this
+/// node. The owning shard's log would disagree, and clients would find none of these keys.
 #[test]
 fn keys_that_come_to_a_durable_shard_by_hand_are_counted_with_their_slot() {
     let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
@@ -158,7 +159,7 @@ fn keys_that_come_to_a_durable_shard_by_hand_are_counted_with_their_slot() {
     assert_eq!(t.read(client), "+OK\n");
 
     let [me, other] = [1, 2].map(|n| NodeId([n; 20]));
-    // The last time, the node that sends them has been forgotten.
+    // In the last case, the source node has been forgotten.
     for (is_open, by_log, count) in [(true, true, 0), (false, false, 1), (false, true, 0)] {
         let owned = (0..16384).map(|slot| (slot, 1));
         let mut routing = Routing::new(me, vec![end(me), end(other)], owned);

@@ -1,4 +1,4 @@
-//! Scripts as clients see them, above all those that take long.
+//! Tests of scripts from the client's point of view, especially long-running ones.
 
 use super::{Test, logged};
 use crate::connection::ConnId;
@@ -13,21 +13,21 @@ use holdfast_resp::write;
 use holdfast_shard::entry::Level;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// An executor that sets scripts aside at every step, and its clock: nanoseconds.
+/// Returns an executor that suspends scripts at every step, and its nanosecond clock.
 fn stepwise() -> (Test, &'static AtomicU64) {
     let mut t = Test::new(false);
     let clock = t.slice_scripts();
     (t, clock)
 }
 
-/// So many steps and more.
+/// A loop that takes many time slices.
 const LONG: &str = "for i = 1, 1000000 do end";
 
 fn eval(t: &mut Test, id: ConnId, script: &str, rest: &str) {
     t.send(id, &format!("EVAL \"{script}\" {rest}\n"));
 }
 
-/// Whoever reads at a replica is counted, and a script is nobody.
+/// `READONLY` clients are counted, and a script's pseudo-connection must not affect that count.
 #[test]
 fn scripts_do_not_change_how_their_client_reads() {
     let mut t = Test::new(false);
@@ -114,7 +114,7 @@ fn scripts_may_write_for_this_node_only() {
     }
 }
 
-/// What it says may depend on old data, whatever it calls.
+/// A script's result may depend on stale data, whichever commands it calls.
 #[test]
 fn scripts_run_on_old_data_only_if_they_say_so() {
     let mut t = Test::with(false, &[("replica-serve-stale-data", "no")]);
@@ -155,7 +155,7 @@ fn a_long_script_is_one_unit_and_others_wait() {
     assert!(t.ex.core.switches.cron_paused);
     assert_eq!((t.read(a), t.read(b)), (":2\n".into(), "$1\n2\n".into()));
 
-    // One that takes longer than `busy-reply-threshold`.
+    // A script that exceeds `busy-reply-threshold`.
     eval(&mut t, a, "while true do end", "0");
     t.send(b, "GET x\n");
     clock.fetch_add(6_000_000_000, Ordering::Relaxed);
@@ -184,7 +184,7 @@ fn a_long_script_is_one_unit_and_others_wait() {
     assert!(t.read(b).starts_with("-UNKILLABLE"));
 }
 
-/// Scripts are short, and Valkey reads nothing meanwhile. So it would execute this, too.
+/// Valkey reads no input while a short script runs, so it would execute this command too.
 #[test]
 fn who_hangs_up_while_a_script_runs_gets_his_replies() {
     let (mut t, _) = stepwise();
@@ -198,7 +198,8 @@ fn who_hangs_up_while_a_script_runs_gets_his_replies() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// The clock stands still for a script, but not for one that takes too long: it may wait for time to pass.
+/// Time is frozen for a script until it exceeds `busy-reply-threshold`, since it may be polling the
+/// clock.
 #[test]
 fn a_script_that_waits_by_the_clock_ends() {
     let (mut t, clock) = stepwise();
@@ -214,7 +215,7 @@ fn a_script_that_waits_by_the_clock_ends() {
     assert_eq!(t.read(a), "$4\ndone\n");
 }
 
-/// Who asks for a debugger that there is not does not have the script run instead.
+/// If the requested debugging session cannot start, the script must not run without it.
 #[test]
 fn a_session_that_cannot_begin_is_over_at_once() {
     let mut t = Test::new(false);
@@ -302,7 +303,7 @@ fn functions() {
     assert_eq!(t.read(id), format!("{read_only}+OK\n{gone}"));
 }
 
-/// Copies, and the next start, know them by what is logged.
+/// Replicas and the next startup get the functions from the logged effects.
 #[test]
 fn functions_that_are_restored_are_logged() {
     let mut t = Test::new(true);
@@ -345,7 +346,7 @@ fn functions_that_are_restored_are_logged() {
     assert!(refused.starts_with("-READONLY "), "{refused}");
 }
 
-/// Users may be permitted these alone.
+/// A user may be permitted only the read-only variants.
 #[test]
 fn read_only_scripts_write_nothing() {
     let mut t = Test::new(false);
@@ -438,7 +439,8 @@ fn what_follows_a_reply_does_so_behind_a_long_script() {
     assert_eq!(t.read(a), message);
 }
 
-/// What its client is told of a key that it has read again must not part them.
+/// An invalidation for a key that the script wrote and then read must not separate the reply from
+/// its commit.
 #[test]
 fn a_long_scripts_reply_waits_for_its_commit() {
     let mut t = Test::new(true);
@@ -455,7 +457,8 @@ fn a_long_scripts_reply_waits_for_its_commit() {
     assert!(told.starts_with("$1\n7\n"), "{told}");
 }
 
-/// Wherever it is set aside. Otherwise its client would hear of a write that may be lost.
+/// This must hold wherever the script is suspended. Otherwise its client could observe a write that
+/// may be lost.
 #[test]
 fn a_long_script_that_looks_at_all_keys_waits_for_writes_of_its_turn() {
     for steps in (0..8000).step_by(500) {
@@ -513,7 +516,7 @@ fn whatever_a_script_does_it_can_be_ended() {
     assert_eq!(t.read(a), "*2\n$-1\n$3\nE x\n");
 }
 
-/// Nobody else may be there who could lead.
+/// There may be no other member that could become leader.
 #[test]
 fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     let leader_in = |term| {
@@ -522,7 +525,7 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     };
     for leads in [true, false] {
         let mut t = logged::leader(Level::NEWEST);
-        // Others can lead instead.
+        // Other members exist that could take over.
         t.ex.core.settings.mode = NodeMode::DurableCluster;
         t.slice_scripts();
         if !leads {
@@ -533,7 +536,7 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
         eval(&mut t, a, LONG, "0");
         assert!(t.ex.scripts.is_paused());
         assert_eq!(t.ex.end_script_of_replica(leader_in(1)), leads);
-        // It has not heard of this one yet.
+        // The executor has not been notified of this leadership yet.
         assert!(!t.ex.end_script_of_replica(leader_in(3)));
         t.finish_scripts();
         let was_killed = t.read(a).contains("Script killed by user");
@@ -556,8 +559,8 @@ fn a_follower_changes_no_functions() {
     }
 }
 
-/// A script that had to wait begins at the end of another one, in the midst of a turn. The rest of that turn must not
-/// write anything: it would be logged before what the script has written already.
+/// A waiting script starts in mid-turn, when another one ends. The rest of that turn must not
+/// write, because those writes would be logged before the script's earlier ones.
 #[test]
 fn nothing_is_evicted_behind_a_scripts_back() {
     let (mut t, _) = stepwise();
@@ -575,7 +578,7 @@ fn nothing_is_evicted_behind_a_scripts_back() {
     }
     assert!(t.ex.scripts.is_paused(), "the other one has begun");
     let left = t.ex.core.engine.dbsize(0);
-    // One step before it, as before every command.
+    // One eviction step runs before the script, as before every command.
     assert!(
         left + crate::path::eviction::EVICT_KEYS as usize >= 1000,
         "{left}"

@@ -1,4 +1,4 @@
-//! Clients' sessions: what they may say, under which names, and what they are sent.
+//! Tests of client sessions: permitted commands, renamed commands, replies and messages.
 
 use super::Test;
 use crate::config;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// They would take the answer for that of a later command.
+/// The client would mistake the reply for that of a later command.
 #[test]
 fn who_wants_no_replies_gets_none_from_the_control_thread() {
     for (mode, later) in [("OFF", ""), ("SKIP", "+PONG\n")] {
@@ -43,7 +43,7 @@ fn who_wants_no_replies_gets_none_from_the_control_thread() {
     }
 }
 
-/// Over a slow network that takes minutes.
+/// Receiving a long reply can take minutes on a slow network.
 #[test]
 fn who_takes_a_long_reply_is_not_idle() {
     let mut t = Test::with(false, &[("timeout", "10")]);
@@ -60,7 +60,7 @@ fn who_takes_a_long_reply_is_not_idle() {
     assert_eq!(t.ex.core.conns[id].close, Close::Now);
 }
 
-/// A worker that has waited long for its job would lose its connection while it is at work.
+/// Otherwise a worker that waited long for its job would lose its connection while processing it.
 #[test]
 fn who_waits_for_an_answer_is_not_idle_and_has_time_behind_it() {
     let directives = [("timeout", "3"), ("durability-timeout", "60000")];
@@ -84,8 +84,8 @@ fn who_waits_for_an_answer_is_not_idle_and_has_time_behind_it() {
     }
 }
 
-/// What others tell its client meanwhile would come in the midst of the reply. And if this node
-/// ceased to lead, an error would take the place of a part of it.
+/// With a partial reply, push messages would be interleaved with it, and a loss of leadership would
+/// replace only part of it with an error.
 #[test]
 fn a_transaction_that_waits_for_the_control_thread_has_one_reply() {
     let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
@@ -120,8 +120,8 @@ fn a_transaction_that_waits_for_the_control_thread_has_one_reply() {
     }
 }
 
-/// The next leader's entries come to the same place in the log. An operator would take a shard for
-/// promoted that goes on following.
+/// The next leader's entries reuse the same log positions. A false confirmation would report the
+/// shard as promoted while it keeps following its primary.
 #[test]
 fn a_transaction_that_waits_is_not_told_that_a_lost_change_is_committed() {
     let settings = [("cluster-enabled", "yes"), ("durability", "quorum")];
@@ -146,8 +146,8 @@ fn a_transaction_that_waits_is_not_told_that_a_lost_change_is_committed() {
     assert!(reply.starts_with("-UNCERTAIN "), "{reply}");
 }
 
-/// `valkey-cli --cluster fix` sends such transactions. Other nodes must not hear that the slot is
-/// nobody's: one to which its keys come by hand would take it.
+/// `valkey-cli --cluster fix` sends such transactions. Other nodes must never see the slot as
+/// unassigned, because one that is importing it would claim it.
 #[test]
 fn slots_that_a_transaction_changes_are_changed_together() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -197,7 +197,7 @@ fn watch_sees_other_clients_only_when_they_change_the_key() {
     assert_eq!(t.read(a), "+OK\n+OK\n+QUEUED\n*-1\n$1\n2\n");
 }
 
-/// Whoever has read that it is absent may have missed what another client has seen there.
+/// A client that saw the key as absent may have missed a value that another client observed.
 #[test]
 fn watch_sees_a_key_that_was_there_for_a_moment() {
     let mut t = Test::new(false);
@@ -214,7 +214,7 @@ fn watch_sees_a_key_that_was_there_for_a_moment() {
     }
 }
 
-/// Only that it is deleted is no change.
+/// Deleting an already expired key is not a change, but anything else is.
 #[test]
 fn watch_sees_what_becomes_of_an_expired_key() {
     for (change, reply) in [
@@ -249,7 +249,7 @@ fn who_monitors_may_not_ask_for_keys() {
     assert!(t.read(id).ends_with("+RESET\n$-1\n"));
 }
 
-/// As long as other nodes have not been sent them.
+/// Messages count until they have been sent to the other nodes.
 #[test]
 fn info_counts_what_is_published_to_other_nodes() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -326,8 +326,8 @@ fn strangers_authenticate_first() {
     );
 }
 
-/// Keyspace events of a write leave when it is committed, in order with what else the subscriber is sent, and not at all
-/// when nobody can say whether it was.
+/// A write's keyspace events are sent once it is committed, in order with the subscriber's other
+/// output. They are dropped if the outcome is uncertain.
 #[test]
 fn keyspace_events_wait_for_the_commit() {
     let mut t = Test::new(true);
@@ -361,7 +361,7 @@ fn keyspace_events_wait_for_the_commit() {
     assert_eq!(t.read(b), "*2\n$4\npong\n$0\n\n");
 }
 
-/// A client that hears of its own command gets the reply first.
+/// A client that is notified of its own command gets the reply first.
 #[test]
 fn messages_do_not_come_in_the_midst_of_a_reply() {
     let mut t = Test::new(false);
@@ -386,8 +386,8 @@ fn renaming(pairs: &[[&str; 2]]) -> Config {
     config::from_args(&words).expect("commands that there are")
 }
 
-/// The other members have configurations of their own. They stop at an entry that they do not
-/// understand.
+/// The other members have their own configurations, and would stop at an entry with an unknown
+/// command.
 #[test]
 fn renamed_commands_are_logged_by_their_own_names() {
     let names = [["INCR", "bump"], ["XADD", "note"], ["XGROUP", "readers"]];
@@ -412,7 +412,7 @@ fn renamed_commands_are_logged_by_their_own_names() {
     assert!(other.read(id).starts_with("$1\n1\n:1\n*1\n"));
 }
 
-/// Under another name this would be `CLUSTER ADDSLOTS`.
+/// Under the wrong name, these arguments would be interpreted as `CLUSTER ADDSLOTS`.
 #[test]
 fn the_control_thread_hears_the_commands_own_names() {
     let mut t = Test::of(false, renaming(&[["MIGRATE", "carry"]]));
@@ -426,7 +426,7 @@ fn the_control_thread_hears_the_commands_own_names() {
     assert_eq!(&argv[0][..], b"migrate");
 }
 
-/// What a server does by itself is in the file under the commands' own names.
+/// Server-generated commands appear in the file under their original names.
 #[test]
 fn a_file_may_have_commands_that_clients_may_not_use() {
     let mut t = Test::of(false, renaming(&[["FLUSHALL", ""], ["SET", "put"]]));
@@ -439,7 +439,7 @@ fn a_file_may_have_commands_that_clients_may_not_use() {
     assert_eq!(t.read(id), "+OK\n$-1\n$1\nb\n");
 }
 
-/// Nobody could select them.
+/// No client could select such databases.
 #[test]
 fn who_imports_data_makes_no_databases() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
@@ -450,7 +450,7 @@ fn who_imports_data_makes_no_databases() {
     assert_eq!(t.read(id), format!("+OK\n+OK\n{refused}:1\n"));
 }
 
-/// Only the clock does not count.
+/// Only expiry is disabled for an import source.
 #[test]
 fn who_imports_data_is_checked_as_others_are() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
@@ -468,10 +468,10 @@ fn who_imports_data_is_checked_as_others_are() {
     assert_eq!(t.read(id), refused);
 }
 
-/// Its system lets nobody say how soon a process is to end, and allows few open files.
+/// A host that forbids changing the OOM score and limits the number of open files.
 #[derive(Default)]
 struct StrictHost {
-    /// How often it was asked.
+    /// Number of attempts to set the OOM score.
     asked: Arc<AtomicU32>,
 }
 
@@ -520,7 +520,8 @@ fn what_the_system_refuses_stays_as_it_was() {
     assert_eq!(t.ex.core.settings.maxclients, 20_000);
 }
 
-/// The shard's log has all data, and would go over the cluster port in the clear.
+/// Otherwise the shard's log, with all its data, would cross the cluster port unencrypted despite
+/// the setting.
 #[test]
 fn a_guard_that_would_do_nothing_cannot_be_set() {
     let directives = [("durability", "quorum"), ("cluster-enabled", "yes")];
@@ -535,7 +536,7 @@ fn a_guard_that_would_do_nothing_cannot_be_set() {
     assert!(!t.ex.core.config.has_append_only_file());
 }
 
-/// Each slot that moves brings a table, and the log has a line for each refusal.
+/// Each slot move produces a new routing table, and each failed attempt is logged.
 #[test]
 fn the_system_is_asked_again_only_for_another_role() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);

@@ -1,4 +1,4 @@
-//! Snapshots: what they wait for, and what they must not cover.
+//! Tests of snapshots: what they wait for, and what they must not include.
 
 use super::Test;
 use crate::core::files::{RdbOut, SaveRequest};
@@ -23,16 +23,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A host on whose processor so many microseconds pass from one look at its clock to the next. Its files go nowhere.
+/// A host whose CPU clock advances by `look_us` on every read, and whose files are discarded.
 #[derive(Default)]
 struct SlowHost {
     look_us: u64,
-    /// Its disk takes nothing.
+    /// Whether the disk accepts no data.
     is_stuck: bool,
-    /// Its disk takes something at every other try.
+    /// Whether the disk accepts data only on every other attempt.
     is_slow: bool,
     passed_us: AtomicU64,
-    /// Memory in use beside the engine's own.
+    /// Memory in use in addition to the engine's own.
     used_memory: Arc<AtomicU64>,
 }
 
@@ -72,7 +72,7 @@ impl Host for SlowHost {
     }
 }
 
-/// Takes a file and makes nothing of it.
+/// An RDB output that discards its data.
 struct Nowhere {
     is_stuck: bool,
     is_slow: bool,
@@ -101,7 +101,8 @@ impl RdbOut for Nowhere {
     }
 }
 
-/// When their primary is back, the last one would wait until all others have a file each.
+/// Otherwise, after a primary restarts, the last replica would wait for a separate transfer to each
+/// of the others.
 #[test]
 fn replicas_that_come_within_seconds_share_a_long_file() {
     for (gib, is_shared) in [(0, false), (4, true)] {
@@ -121,7 +122,7 @@ fn replicas_that_come_within_seconds_share_a_long_file() {
     }
 }
 
-/// A virtual machine may have gone by a wrong clock.
+/// A virtual machine's wall clock may be set back.
 #[test]
 fn a_replica_gets_its_file_although_the_clock_was_put_back() {
     let mut t = Test::new(false);
@@ -138,7 +139,7 @@ fn a_replica_gets_its_file_although_the_clock_was_put_back() {
     assert!(t.ex.followers.transfer().is_some());
 }
 
-/// A node that leads a durable shard.
+/// Returns the leader of a durable shard.
 fn shard_leader(directives: &[(&str, &str)]) -> Test {
     let mut t = Test::with(false, directives);
     let leader = MemberId([1; 20]);
@@ -158,7 +159,7 @@ fn shard_leader(directives: &[(&str, &str)]) -> Test {
     t
 }
 
-/// What they overwrite would all gather in memory until the disk takes it.
+/// Otherwise the overwritten values would accumulate in memory until the disk accepts them.
 #[test]
 fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
     for hangs in [false, true] {
@@ -175,7 +176,7 @@ fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
         }
         assert!(!t.ex.takes_input());
         if hangs {
-            // The log goes on without this disk.
+            // The log can continue without this disk, so clients resume.
             t.pass(2000);
             assert!(t.ex.takes_input());
         }
@@ -189,7 +190,7 @@ fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
     }
 }
 
-/// Each of its steps gives keys to the targets, too, which take them more slowly than a disk.
+/// Each snapshot step also sends keys to the migration targets, which are slower than a disk.
 #[test]
 fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
     let mut t = shard_leader(&[("cluster-enabled", "yes")]);
@@ -215,8 +216,8 @@ fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
     assert!(is_done());
 }
 
-/// The log cannot be cut before it is done. And the target would be given all keys at once, which
-/// would gather in memory.
+/// The log cannot be compacted until the snapshot is done. Keeping the export would queue all its
+/// keys in memory at once.
 #[test]
 fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_written() {
     let directives = [
@@ -235,7 +236,7 @@ fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_writte
     assert_eq!(begun, Some(1));
     assert_eq!(t.ex.begin_shard_snapshot(), Some(()));
     let is_done = |t: &mut Test| {
-        // So much is on its way to the target.
+        // Simulate a large backlog to the target.
         flow.streamed.store(100 << 20, Ordering::Relaxed);
         let mut steps = (0..100).map(|_| t.ex.step_shard_snapshot());
         steps.any(|step| matches!(step, SnapshotStep::Done(..)))
@@ -254,7 +255,7 @@ fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_writte
     assert!(is_done(&mut t) && flow.ended.load(Ordering::Relaxed));
 }
 
-/// Its own disk is the slow one, and takes what clients overwrite.
+/// Here the snapshot's own disk is the bottleneck, because of the values that clients overwrite.
 #[test]
 fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
     let directives = [
@@ -292,7 +293,8 @@ fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
     assert!(!flow.ended.load(Ordering::Relaxed));
 }
 
-/// It passes them all the same. With millions of keys, pauses would add up.
+/// The scan still visits keys that were already saved on write. With millions of keys, pauses would
+/// add up.
 #[test]
 fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
     let mut t = shard_leader(&[]);
@@ -317,7 +319,8 @@ fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
     }
 }
 
-/// Nobody takes them meanwhile. All data would be in memory a second time.
+/// Nothing drains the other snapshot during a synchronous save, so it would duplicate all data in
+/// memory.
 #[test]
 fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
     for command in ["PSYNC ? -1\n", "BGREWRITEAOF\n"] {
@@ -327,13 +330,13 @@ fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
         t.pass(5000);
         let (transfer, rewriting) = (t.ex.followers.transfer(), t.ex.aof.rewriting());
         assert!(transfer.is_some() || rewriting.is_some());
-        // As at the end of the process.
+        // Save synchronously, as on shutdown.
         assert!(t.ex.save_now().is_ok());
         assert!(t.ex.core.engine.snapshots_pending() < 8 << 20);
     }
 }
 
-/// Little gathers for it. It would have to begin anew.
+/// Little data accumulates for the replica, and aborting would restart its sync.
 #[test]
 fn a_replica_keeps_its_file_while_little_is_saved_at_once() {
     let (mut t, _) = on_slow_disk(8);
@@ -345,7 +348,7 @@ fn a_replica_keeps_its_file_while_little_is_saved_at_once() {
     assert!(t.ex.followers.transfer().is_some());
 }
 
-/// The next start would go on behind what the snapshot covers, without the entry.
+/// Otherwise the next startup would continue after the snapshot, without that entry's effects.
 #[test]
 fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
     let mut t = Test::new(false);
@@ -374,7 +377,7 @@ fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
     }
 }
 
-/// However cheap the steps of a save are thought to be: when they turn out to be dear, the turn ends.
+/// The turn ends on measured CPU time, however cheap the save's steps were estimated to be.
 #[test]
 fn a_turn_of_a_save_ends_when_steps_take_longer_than_thought() {
     let keys_of_a_turn = |look_us| {
@@ -394,12 +397,12 @@ fn a_turn_of_a_save_ends_when_steps_take_longer_than_thought() {
     assert!(dear > 0 && 2 * dear < cheap, "{dear}, {cheap} keys");
 }
 
-/// A node with 80 keys of a megabyte, whose disk takes nothing, and its memory in use.
+/// Returns a node with 80 keys of 1 MiB and a stuck disk, and its memory usage counter.
 fn with_much_on_slow_disk() -> (Test, Arc<AtomicU64>) {
     on_slow_disk(80)
 }
 
-/// The same with so many keys of a megabyte.
+/// Like [`with_much_on_slow_disk`], with the given number of keys.
 fn on_slow_disk(keys: u32) -> (Test, Arc<AtomicU64>) {
     let mut t = Test::new(false);
     let used_memory = Arc::<AtomicU64>::default();
@@ -417,7 +420,8 @@ fn on_slow_disk(keys: u32) -> (Test, Arc<AtomicU64>) {
     (t, used_memory)
 }
 
-/// What they overwrite would all gather in memory. And others have to hear that nobody is served.
+/// Otherwise the overwritten values would accumulate in memory. The stall must also be reported to
+/// other nodes.
 #[test]
 fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
     for command in ["BGSAVE\n", "BGREWRITEAOF\n"] {
@@ -432,7 +436,7 @@ fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
     }
 }
 
-/// The snapshot gets it before it changes. Nobody would be served for as long as that takes.
+/// The snapshot must copy the value before it changes, which would otherwise block all clients.
 #[test]
 fn only_who_changes_a_huge_value_waits_until_a_snapshot_has_it() {
     let mut t = Test::new(false);
@@ -453,7 +457,7 @@ fn only_who_changes_a_huge_value_waits_until_a_snapshot_has_it() {
     assert_eq!(t.read(writer), ":25165824\n+PONG\n");
 }
 
-/// There may be many huge values, and clients that change each of them.
+/// There may be many huge values, each with a client that changes it.
 #[test]
 fn who_changes_a_huge_value_does_not_wait_for_another_one() {
     let mut t = Test::new(false);
@@ -478,8 +482,8 @@ fn who_changes_a_huge_value_does_not_wait_for_another_one() {
     assert_eq!(answered, [1, 1]);
 }
 
-/// Their old values have a place in the file behind the long one. If the save waited until they are
-/// taken, it would wait for itself, and more and more would gather in memory. Nor do clients wait.
+/// The overwritten values come after the long one in the file. If the save waited for them to
+/// drain, it would deadlock while memory kept growing. Clients are not blocked either.
 #[test]
 fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
     let mut t = Test::new(false);
@@ -492,7 +496,7 @@ fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
         let value = Value::Str(StrValue::new(&vec![b'v'; bytes]));
         assert!(t.ex.core.engine.load_key(db, key.as_bytes(), None, value));
     };
-    // The first database comes first.
+    // Database 0 is saved first.
     load(0, "long", 8 << 20);
     (0..80).for_each(|n| load(1, &format!("k{n}"), 1 << 20));
     let id = t.connect();
@@ -507,25 +511,25 @@ fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
     assert!(t.ex.persist.saving().unwrap().has_all_keys());
 }
 
-/// A disk that hangs would stop a node which needs it for nothing else.
+/// Otherwise a hung disk would stop a node that does not need it for anything else.
 #[test]
 fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
     let (mut t, _) = with_much_on_slow_disk();
     let id = t.connect();
     t.send(id, "BGSAVE\n");
-    // One turn took long. Nobody has waited for the disk meanwhile.
+    // One slow turn does not count as time spent waiting for the disk.
     t.now.mono_us += 3_000_000;
     let pairs: String = (0..80).map(|n| format!(" k{n} v")).collect();
     t.send(id, &format!("MSET{pairs}\n"));
     assert!(!t.ex.takes_input());
     t.pass(2000);
     assert!(t.ex.takes_input() && !is_full(&t.ex.core.engine));
-    // No other one begins before its writer has ended.
+    // No new save starts until this one's writer has finished.
     assert!(t.ex.persist.is_saving());
 }
 
-/// No snapshot goes on while a script is set aside. The disk would stay behind, and other nodes
-/// would take this one for lost.
+/// Snapshots make no progress while a script is suspended. The disk backlog would never clear, and
+/// other nodes would consider this one failed.
 #[test]
 fn a_script_can_be_ended_while_the_disk_is_slow() {
     let (mut t, _) = with_much_on_slow_disk();
@@ -547,7 +551,7 @@ fn a_script_can_be_ended_while_the_disk_is_slow() {
     assert!(!t.ex.takes_input());
 }
 
-/// They would do so until the file is whole, since the primary goes on.
+/// They would be blocked until the save completed, because the primary keeps writing.
 #[test]
 fn clients_of_a_replica_do_not_wait_for_its_disk() {
     let (mut t, _) = with_much_on_slow_disk();
@@ -563,13 +567,13 @@ fn clients_of_a_replica_do_not_wait_for_its_disk() {
         t.pass(0);
     }
     assert!(is_full(&t.ex.core.engine) && t.ex.takes_input());
-    // It takes the primary's place.
+    // The replica takes over.
     t.ex.replica_of_nobody();
     t.pass(1);
     assert!(is_full(&t.ex.core.engine) && t.ex.takes_input());
 }
 
-/// The values of keys that go would wait there as well, and no memory be free.
+/// The evicted values would be queued for the file too, so no memory would be freed.
 #[test]
 fn no_key_is_evicted_for_what_waits_for_a_file() {
     let (mut t, used_memory) = with_much_on_slow_disk();
@@ -590,7 +594,7 @@ fn no_key_is_evicted_for_what_waits_for_a_file() {
     assert_eq!(t.read(id), "+OK\n:81\n");
 }
 
-/// Each deletion would wait there as well: while nothing is committed, all keys would go.
+/// Each deletion would wait for the quorum too, so all keys would be evicted while nothing commits.
 #[test]
 fn no_key_is_evicted_for_what_waits_for_the_quorum() {
     let mut t = Test::new(true);
@@ -616,7 +620,8 @@ fn no_key_is_evicted_for_what_waits_for_the_quorum() {
     assert!(t.ex.core.engine.dbsize(0) < 41);
 }
 
-/// It is given their keys. Without that they would all gather in memory.
+/// The save also receives the keys that other snapshots scan, which would otherwise accumulate in
+/// memory.
 #[test]
 fn other_snapshots_wait_for_a_save_whose_disk_is_slow() {
     let (mut t, _) = with_much_on_slow_disk();

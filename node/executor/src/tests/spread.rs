@@ -1,6 +1,7 @@
-//! Nodes of a cluster that pass commands on, as those of a durable server do.
+//! Tests of command forwarding between cluster nodes, which works as in a durable server.
 //!
-//! The slots of `b`, `k` and `a` are in the first, the second and the last third.
+//! The slots of the keys `b`, `k` and `a` are in the first, second and last third of the slot
+//! range.
 
 use super::passing::{Server, endpoints, name};
 use crate::connection::guest::Parting;
@@ -17,14 +18,14 @@ fn third_of(slot: u16) -> usize {
     usize::from(slot / (SLOTS / 3 + 1))
 }
 
-/// Each node has a third of the slots.
+/// Returns a cluster in which each node owns a third of the slots.
 fn cluster() -> Server {
     let mut cluster = Server::of(&[("cluster-enabled", "yes"), ("cluster-pass-on", "yes")]);
     show(&mut cluster, 1, |_| {});
     cluster
 }
 
-/// All nodes are shown the table of this version.
+/// Installs a routing table with the given version on all nodes.
 fn show(cluster: &mut Server, version: u64, change: impl Fn(&mut Routing)) {
     show_owners(cluster, version, third_of, change);
 }
@@ -45,7 +46,7 @@ fn show_owners(
     cluster.run();
 }
 
-/// The slot of `k` begins to move by hand from the second node to the third.
+/// Starts a manual migration of the slot of `k` from the second node to the third.
 fn open_slot(cluster: &mut Server) {
     show(cluster, 2, |routing| {
         if routing.me == name(1) {
@@ -56,7 +57,7 @@ fn open_slot(cluster: &mut Server) {
     });
 }
 
-/// Nothing that the node executes is confirmed, so that its clients wait for their answers.
+/// Withholds all confirmations on `node`, so that its replies are held.
 fn hold_answers(cluster: &mut Server, node: usize) {
     cluster.commits = false;
     cluster.nodes[node].t.lease.store(false, Ordering::Relaxed);
@@ -111,7 +112,7 @@ fn a_watch_holds_wherever_its_key_is() {
     for key in ["k", "b"] {
         let exec = format!("MULTI\nINCR {key}\nEXEC\n");
         let done = |n: u8| format!("+OK\n+QUEUED\n*1\n:{n}\n");
-        // Whichever node has them.
+        // While keys are watched, other slots are rejected, whichever node owns them.
         let told = cluster.ask(client, &format!("WATCH {key}\nGET a\nWATCH a\nGET {key}\n"));
         assert_eq!(told, format!("+OK\n{CROSSSLOT}{CROSSSLOT}$-1\n"));
         assert_eq!(cluster.ask(client, &exec), done(1));
@@ -122,14 +123,14 @@ fn a_watch_holds_wherever_its_key_is() {
         cluster.ask(client, &format!("WATCH {key}\nUNWATCH\n"));
         assert_eq!(cluster.ask(client, "GET a\n"), "$-1\n");
     }
-    // Nobody can say what has become of the key.
+    // After the slot has moved, the watched key's state is unknown, so the transaction aborts.
     cluster.ask(client, "WATCH k\n");
     show_owners(&mut cluster, 2, |_| 0, |_| {});
     let told = cluster.ask(client, "MULTI\nPING\nEXEC\nMULTI\nPING\nEXEC\n");
     assert_eq!(told, "+OK\n+QUEUED\n*-1\n+OK\n+QUEUED\n*1\n+PONG\n");
 }
 
-/// Each shard has scripts of its own.
+/// Each shard has its own script cache.
 #[test]
 fn a_script_that_one_node_knows_runs_at_all() {
     let mut cluster = cluster();
@@ -176,7 +177,7 @@ fn a_message_about_a_moved_channel_does_not_part_a_reply() {
     assert_eq!(message, ">3\n$12\nsunsubscribe\n$1\nb\n:0\n");
 }
 
-/// The time at the other node is none without a primary.
+/// Time spent blocked on the other node does not count towards the timeout for finding a primary.
 #[test]
 fn a_client_that_waits_for_a_key_goes_on_when_its_slot_moves() {
     let mut cluster = cluster();
@@ -211,7 +212,7 @@ fn clients_that_know_clusters_are_sent_to_the_right_node() {
             format!("+OK\n{moved}")
         );
     }
-    // An earlier version takes no commands of others' clients.
+    // An older version does not accept forwarded commands.
     cluster.nodes[1].refuses = true;
     let client = cluster.connect(0);
     let told = cluster.ask(client, "GET k\nPING\n");
@@ -223,7 +224,6 @@ fn clients_that_know_clusters_are_sent_to_the_right_node() {
     cluster.nodes[1].refuses = false;
     cluster.pass(1001);
     assert_eq!(cluster.ask(client, "GET k\n"), "$-1\n");
-    // Nobody has the slot.
     show(&mut cluster, 2, |_| {});
 }
 
@@ -254,7 +254,7 @@ fn what_a_dead_primary_has_begun_is_not_sent_to_the_next_one() {
     let told = cluster.read(a);
     assert!(told.starts_with("-UNCERTAIN "), "{told}");
     assert!(cluster.is_closed(b));
-    // This one waits for the next primary.
+    // A new command waits for the next primary.
     assert_eq!(cluster.ask(c, "INCR k\nGET a\n"), "");
     cluster.pass(500);
     show_owners(
@@ -267,7 +267,8 @@ fn what_a_dead_primary_has_begun_is_not_sent_to_the_next_one() {
     assert_eq!(cluster.read(c), ":1\n$-1\n");
 }
 
-/// This node does not hear of changes in other shards.
+/// This node is not notified of changes in other shards, so it invalidates forwarded reads
+/// immediately.
 #[test]
 fn nobody_keeps_keys_of_other_shards() {
     let mut cluster = cluster();
@@ -290,7 +291,7 @@ fn a_watch_holds_when_its_slot_begins_to_move() {
     assert_eq!(told, "+OK\n+QUEUED\n*-1\n$5\nother\n$-1\n");
 }
 
-/// What is answered with an error leaves nothing behind that later commands notice.
+/// A failed `WATCH` leaves no state that affects later commands.
 #[test]
 fn a_client_can_go_on_after_a_watch_that_failed() {
     let next = "GET b\nMULTI\nGET b\nEXEC\n";
@@ -305,12 +306,12 @@ fn a_client_can_go_on_after_a_watch_that_failed() {
     let told = cluster.ask(client, "WATCH k\n");
     assert!(told.starts_with("-NOPERM "), "{told}");
     assert_eq!(cluster.ask(client, next), done);
-    // A transaction that is refused ends its watches.
+    // An aborted transaction clears its watches.
     let client = cluster.connect(0);
     let told = cluster.ask(client, "WATCH k\nMULTI\nCLIENT ID\nGET k\nEXEC\n");
     assert!(told.contains("-EXECABORT "), "{told}");
     assert_eq!(cluster.ask(client, next), done);
-    // Nobody has the slot.
+    // The slot's owner is unreachable.
     cluster.kill(1);
     assert_eq!(cluster.ask(client, "WATCH k\n"), "");
     cluster.pass(1100);
@@ -323,7 +324,7 @@ fn a_client_can_go_on_after_a_watch_that_failed() {
 fn what_may_have_been_done_is_not_done_again() {
     for line in ["SPUBLISH k m\n", "FCALL f 1 k\n"] {
         let mut cluster = cluster();
-        // Each shard has functions of its own.
+        // Each shard has its own functions, possibly with different flags.
         for (node, flags) in [(0, "flags={'no-writes'},"), (1, "")] {
             let client = cluster.connect(node);
             let body = "callback=function(keys) return redis.call('get',keys[1]) end";
@@ -343,7 +344,7 @@ fn what_may_have_been_done_is_not_done_again() {
     }
 }
 
-/// It may be what has ended them.
+/// The read may be what crashed those primaries.
 #[test]
 fn a_read_is_not_sent_to_one_primary_after_the_other() {
     let mut cluster = cluster();
@@ -366,7 +367,7 @@ fn a_read_is_not_sent_to_one_primary_after_the_other() {
     assert_eq!(cluster.read(client), unread);
 }
 
-/// Keys that the node that had the slot has no more are at the other one, or nowhere.
+/// Keys that the source no longer has are either on the target or do not exist.
 #[test]
 fn a_command_waits_while_its_keys_are_on_two_nodes() {
     let mut cluster = cluster();
@@ -417,7 +418,7 @@ fn a_replica_refuses_writes_if_its_primary_takes_none_of_it() {
         cluster.ask(client, "SET k 1\nFLUSHALL\nGET k\n"),
         "+OK\n+OK\n$-1\n"
     );
-    // Its scripts are not the primary's.
+    // The replica's script cache is separate from the primary's.
     let script = "#!lua\\nreturn redis.call('incr','k')";
     let told = cluster.ask(client, &format!("SCRIPT LOAD \"{script}\"\n"));
     let sha = told.lines().nth(1).expect("a hash").to_owned();

@@ -1,4 +1,4 @@
-//! Who is let in, and what is only for clients of the same machine.
+//! Tests of connection admission, and of commands restricted to local clients.
 
 use super::Test;
 use crate::config;
@@ -6,7 +6,7 @@ use crate::connection::{AcceptInfo, ConnId};
 use crate::table::Table;
 use holdfast_engine::Flags;
 
-/// Where clients come from, and whether that is this machine. The first one uses a Unix socket.
+/// Client addresses, each with whether it is local. `None` is a Unix socket.
 const PEERS: [(Option<&str>, bool); 5] = [
     (None, true),
     (Some("127.0.0.1:5"), true),
@@ -37,7 +37,7 @@ fn without_a_password_only_this_machine_is_let_in() {
             assert_eq!(accepted.is_ok(), is_local || takes_all, "{what}");
         }
     }
-    // The password can be that of the user, and go again.
+    // The password can also be set on the default user, and removed again.
     let mut t = Test::new(false);
     let admin = t.connect();
     for (line, is_let_in) in [
@@ -84,7 +84,8 @@ fn guarded_commands_are_for_whom_the_configuration_says() {
     }
 }
 
-/// Before it has said who it is, and once it has taken that back: a pool of connections does so between two users.
+/// This applies before authentication, and after `RESET`, which connection pools send between
+/// users.
 #[test]
 fn strangers_can_only_log_in() {
     let mut t = Test::with(false, &[("requirepass", "x")]);
@@ -110,7 +111,7 @@ fn strangers_can_only_log_in() {
         let told = t.read(id);
         assert_eq!(told.matches("-NOAUTH ").count(), 2, "{told}");
     }
-    // Nor is much read for it.
+    // Unauthenticated clients also have lower input limits.
     for (line, refusal) in [
         ("*11\n", "unauthenticated multibulk length"),
         ("*1\n$16385\n", "unauthenticated bulk length"),
@@ -125,7 +126,7 @@ fn strangers_can_only_log_in() {
     }
 }
 
-/// Operators take dangerous commands from everybody.
+/// Operators use `rename-command` to disable dangerous commands for all users.
 #[test]
 fn a_command_that_was_taken_away_can_be_called_in_no_way() {
     let config = config::from_args(&["--rename-command", "FLUSHALL", ""]);

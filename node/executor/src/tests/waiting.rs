@@ -1,4 +1,5 @@
-//! Commands that wait, for the end of a pause, a key or a commit: what was said for them, and who is there, when they go on.
+//! Tests of commands that wait for the end of a pause, a key or a commit, and of the client's state
+//! when they resume.
 
 use super::Test;
 use crate::connection::{Close, ConnId};
@@ -18,7 +19,7 @@ fn a_pause_that_a_transaction_ends_lets_nobody_into_it() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// Sentinel has a replica take over in a transaction.
+/// Sentinel promotes a replica inside a transaction.
 #[test]
 fn a_replica_that_a_transaction_promotes_lets_nobody_into_it() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);
@@ -27,13 +28,13 @@ fn a_replica_that_a_transaction_promotes_lets_nobody_into_it() {
     t.send(a, "CLIENT PAUSE 100000 WRITE\n");
     t.send(b, "SET y 1\n");
     assert_eq!((t.read(a).as_str(), t.read(b).as_str()), ("+OK\n", ""));
-    // The pause is over, and whoever has waited for its end is to go on in this turn.
+    // The pause ends, so the waiting client is due to resume in this turn.
     t.send(a, "CLIENT UNPAUSE\nMULTI\nREPLICAOF NO ONE\nGET y\nEXEC\n");
     assert_eq!(t.read(a), "+OK\n+OK\n+QUEUED\n+QUEUED\n*2\n+OK\n$-1\n");
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// The files are closed by then. It would be acknowledged and lost.
+/// The data files are closed by then, so the write would be acknowledged and lost.
 #[test]
 fn what_has_waited_for_a_pause_is_not_executed_behind_the_end() {
     let mut t = Test::new(false);
@@ -92,8 +93,8 @@ fn nor_when_another_node_leads() {
     assert_eq!(t.read(a), "+PONG\n");
 }
 
-/// Only some are served in a turn. When it is the others' turn this node may lead no longer, and
-/// nobody knows whether the entry will ever be committed.
+/// Only some readers are served per turn. By the time the rest are served, this node may have lost
+/// leadership, and the entry may never be committed.
 #[test]
 fn readers_are_not_served_what_a_former_leader_has_written() {
     let mut t = Test::new(true);
@@ -182,7 +183,8 @@ fn waiting_clients_take_nothing_during_a_pause() {
     assert_eq!(t.read(a), "*2\n$1\nk\n$1\nv\n");
 }
 
-/// However many clients one command serves, a turn serves some of them only, and nobody's command comes in between.
+/// However many clients a command unblocks, each turn serves only some of them, and no other
+/// command runs in between.
 #[test]
 fn many_waiting_clients_are_served_in_steps() {
     const CLIENTS: usize = 300;
@@ -210,10 +212,10 @@ fn many_waiting_clients_are_served_in_steps() {
     assert_eq!(t.read(b), "$-1\n");
 }
 
-/// The step before has ended with the last one of those that have made it ready.
+/// The previous step ended with the last of the clients that filled the key.
 #[test]
 fn who_waits_for_a_key_that_another_waiting_client_has_filled_is_served_before_others_go_on() {
-    // One look more finds that nothing is left, and is the last of the second step.
+    // Chosen so that the check that finds the list empty is the last one of the second step.
     const ELEMENTS: usize = 255;
     let mut t = Test::new(false);
     for _ in 0..=ELEMENTS {
@@ -231,7 +233,7 @@ fn who_waits_for_a_key_that_another_waiting_client_has_filled_is_served_before_o
     assert_eq!(t.read(a), ":255\n:254\n");
 }
 
-/// Where they may not wait, they answer as `LMOVE` does.
+/// Inside a transaction, where they cannot block, they reply like `LMOVE`.
 #[test]
 fn all_who_have_waited_in_vain_are_answered_alike() {
     let mut t = Test::new(false);
@@ -250,7 +252,7 @@ fn all_who_have_waited_in_vain_are_answered_alike() {
     }
 }
 
-/// What is due by the clock serves some as well, and lets nobody else go on.
+/// The periodic timer also serves blocked clients, but does not itself resume postponed commands.
 #[test]
 fn commands_go_on_whoever_serves_the_last_waiting_client() {
     let mut t = Test::new(false);
@@ -287,8 +289,8 @@ fn a_pause_keeps_commands_for_later() {
     assert_eq!(t.read(b), "+PONG\n");
 }
 
-/// Otherwise each try of a client would take an element for nobody, and keep a connection. In the
-/// end there would be none left for whoever is to end the pause.
+/// Otherwise each retry would pop an element that no client receives, and hold a connection.
+/// Eventually none would be left for the client that ends the pause.
 #[test]
 fn who_hangs_up_during_a_pause_has_given_up() {
     let mut t = Test::new(false);
@@ -302,7 +304,7 @@ fn who_hangs_up_during_a_pause_has_given_up() {
     assert_eq!(t.read(a), ":1\n+OK\n+OK\n:1\n");
 }
 
-/// Nobody would tell the server that this is over. It would look for copies every 2 ms for good.
+/// Nothing would ever end the wait, and the server would poll for replicas every 2 ms forever.
 #[test]
 fn who_has_hung_up_waits_for_no_copies() {
     let mut t = Test::new(false);
@@ -313,8 +315,8 @@ fn who_has_hung_up_waits_for_no_copies() {
     assert!(t.ex.next_deadline_ms() > t.now.mono_ms() + 2);
 }
 
-/// Sentinel has a primary hand over during a pause. A write that waits does not hear that this node
-/// is a replica by then.
+/// Sentinel fails a primary over during a pause. A paused write gets no error until the pause ends,
+/// although this node is a replica by then.
 #[test]
 fn a_pause_of_clients_outlives_a_handover() {
     let mut t = Test::new(false);
@@ -333,7 +335,8 @@ fn a_pause_of_clients_outlives_a_handover() {
     assert!(t.read(b).starts_with("-READONLY "));
 }
 
-/// Who waits in a group is told when there is no such group any more, however the key was lost; a plain reader goes on waiting.
+/// A blocked `XREADGROUP` fails when its group disappears, however that happens. A plain `XREAD`
+/// keeps waiting.
 #[test]
 fn readers_in_a_group_hear_of_the_end_of_their_stream() {
     for end in [
@@ -367,7 +370,7 @@ fn readers_in_a_group_hear_of_the_end_of_their_stream() {
     }
 }
 
-/// All others would wait with it.
+/// Blocking there would block all other clients.
 #[test]
 fn nothing_waits_within_a_transaction_or_a_script() {
     let mut t = Test::new(false);
@@ -382,7 +385,7 @@ fn nothing_waits_within_a_transaction_or_a_script() {
     assert_eq!(t.read(id), "$-1\n+PONG\n");
 }
 
-/// A majority may have the write while this node's disk is slow.
+/// A majority may have committed the write while this node's disk is slow.
 #[test]
 fn who_asks_for_this_nodes_disk_waits_until_it_has_the_write() {
     let mut t = Test::new(true);
@@ -400,7 +403,7 @@ fn who_asks_for_this_nodes_disk_waits_until_it_has_the_write() {
     assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }
 
-/// Nobody pushes anything here any more.
+/// No client will push to the key on this node any more.
 #[test]
 fn who_waits_for_a_key_is_sent_to_the_new_primary_or_told_and_closed() {
     let mut t = Test::new(false);

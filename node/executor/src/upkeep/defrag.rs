@@ -1,38 +1,39 @@
-//! `activedefrag`: while too much of the memory that has been taken for entries is not used, the engine moves together what lies apart, in
-//! steps that take about the part of the time that the configuration allows.
+//! Active defragmentation (`activedefrag`). While too much of the memory allocated for entries is
+//! unused, the engine compacts it in small steps, paced to use about the configured share of CPU
+//! time.
 
 use crate::core::Core;
 
-/// About how long a step takes: a quarter of a millisecond.
+/// Steps per millisecond. One step takes about a quarter of a millisecond.
 const STEPS_A_MS: u64 = 4;
 
-/// A run under way, and what there was of them.
+/// The state of the current defragmentation run, and statistics of earlier ones.
 #[derive(Debug, Default)]
 pub(crate) struct Defrag {
-    /// Percent of the time; 0 while nothing is done.
+    /// Share of CPU time in percent, or 0 while idle.
     effort: u64,
-    /// Milliseconds of the runs before this one.
+    /// Total duration of the completed runs, in milliseconds.
     total_ms: u64,
     since_ms: u64,
     next_ms: u64,
     /// Unused bytes when the run began.
     unused_before: usize,
-    /// There has been a run that gave little back: none begins before more than this is unused.
+    /// After a run that freed little, no new run starts until more than this many bytes are unused.
     resigned_at: usize,
 }
 
 impl Defrag {
-    /// Percent of the time; 0 while nothing is done.
+    /// Returns the share of CPU time in percent, or 0 while idle.
     pub(crate) fn effort(&self) -> u64 {
         self.effort
     }
 
-    /// Milliseconds of the runs before this one.
+    /// Returns the total duration of the completed runs, in milliseconds.
     pub(crate) fn total_ms(&self) -> u64 {
         self.total_ms
     }
 
-    /// Begins a run when one is due, and says how much effort is to be made.
+    /// Starts a run if one is due, and updates the effort.
     pub(crate) fn plan(&mut self, core: &mut Core) {
         let Some(limits) = core.settings.defrag else {
             core.engine.defrag_end();
@@ -55,7 +56,7 @@ impl Defrag {
         self.effort = limits.effort(percent);
     }
 
-    /// For how long the run under way has been.
+    /// Returns how long the current run has lasted, or 0 while idle.
     pub(crate) fn running_ms(&self, core: &Core) -> u64 {
         match self.effort {
             0 => 0,
@@ -63,19 +64,19 @@ impl Defrag {
         }
     }
 
-    /// When the next step is due.
+    /// Returns when the next step is due.
     pub(crate) fn deadline_ms(&self) -> Option<u64> {
         (self.effort > 0).then_some(self.next_ms)
     }
 
-    /// Makes a step of a run, if it is time.
+    /// Performs the next steps of the current run, if they are due.
     pub(crate) fn step(&mut self, core: &mut Core) {
         let now = core.now.mono_ms();
         let effort = self.effort;
         if effort == 0 || now < self.next_ms {
             return;
         }
-        // No turn takes much of a millisecond: above 75 % nothing more is done.
+        // Keep each turn under a millisecond, so an effort above 75 % adds no further steps.
         let steps = 1 + effort.min(75) / 26;
         let begin_ns = core.observer.now_ns();
         let more = (0..steps).all(|_| core.engine.defrag_step());

@@ -1,42 +1,44 @@
-//! Time for [derived state](holdfast_engine::derived), such as search indexes: a slice of each turn.
+//! Gives a time slice of each turn to updating [derived state](holdfast_engine::derived), such as
+//! search indexes.
 
 use crate::core::Core;
 
-/// Steps in a turn, and how long they may take.
+/// Maximum number of steps per turn. [`TURN_US`] limits their CPU time.
 const STEPS_A_TURN: usize = 8;
 const TURN_US: u64 = 500;
-/// Commands that wait are tried again so often, even if work is left: it may be for others.
+/// Retry interval for waiting commands while work remains, since that work may not concern them.
 const RETRY_MS: u64 = 10;
 
-/// How far the derived state is.
+/// The progress of updates to derived state.
 #[derive(Debug, Default)]
 pub(crate) struct Deriving {
-    /// The last turn has left work.
+    /// Whether work remained after the last turn.
     has_more: bool,
-    /// That work is so much that commands would wait for it.
+    /// Whether enough work remains that commands would have to wait for it.
     is_building: bool,
-    /// When commands that wait are tried again, by the monotonic clock.
+    /// Monotonic time at which waiting commands are retried.
     retry_at_ms: Option<u64>,
 }
 
 impl Deriving {
-    /// Whether the next turn should begin at once.
+    /// Returns whether the next turn should start immediately.
     pub fn is_busy(&self) -> bool {
         self.has_more || self.retry_at_ms.is_some()
     }
 
-    /// Whether an index is being built, as of the last turn.
+    /// Returns whether an index was being built as of the last turn.
     pub fn is_building(&self) -> bool {
         self.is_building
     }
 
-    /// A command waits until the state has caught up.
+    /// Records that a command is waiting for the derived state to catch up.
     pub fn await_one(&mut self, core: &Core) {
         self.retry_at_ms
             .get_or_insert(core.now.mono_ms() + RETRY_MS);
     }
 
-    /// Lets the state catch up for a moment. During a load only if a command waits: keys keep coming.
+    /// Updates the derived state for one time slice. During a load, keys keep arriving, so it does
+    /// so only if a command is waiting.
     pub fn step(&mut self, core: &mut Core, is_loading: bool) {
         let may_work = core.engine.derives() && (self.retry_at_ms.is_some() || !is_loading);
         let now_ms = core.now.unix_ms();

@@ -1,39 +1,40 @@
-//! Changes of huge values while a snapshot is under way.
+//! Handles writes to huge values during a snapshot.
 //!
-//! A snapshot gets each value before that changes. With millions of elements this takes seconds,
-//! and nobody would be served meanwhile. So the command waits, the value is given in pieces, and
-//! other clients go on.
+//! A snapshot must copy each value before it changes. With millions of elements this takes seconds,
+//! which would block all clients. The command therefore waits while the value is copied in chunks,
+//! and other clients continue.
 
 use crate::core::Core;
 
-/// Pieces given in a turn, and how long they may take.
+/// Maximum number of chunks copied per turn. [`TURN_US`] limits their CPU time.
 const PIECES_A_TURN: usize = 8;
 const TURN_US: u64 = 500;
 
-/// After so long without room more is given all the same: the disk may hang.
+/// After this long without capacity, copying continues anyway, since the disk may be hung.
 const PATIENCE_MS: u64 = 2000;
 
-/// See the module's description.
+/// Paces the copying of huge values to snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct HugeValues {
-    /// While commands wait: when there was room for their values last, by the monotonic clock.
+    /// Set while commands are waiting: the monotonic time at which the snapshots last had capacity.
     had_room_ms: Option<u64>,
 }
 
 impl HugeValues {
-    /// A command waits for one.
+    /// Records that a command is waiting for a huge value to be copied.
     pub fn await_one(&mut self, core: &Core) {
         self.had_room_ms.get_or_insert(core.now.mono_ms());
     }
 
-    /// Whether more is to be given now. `has_room`: whether the disks take more.
+    /// Returns whether more chunks should be copied now. `has_room` tells whether the disks can
+    /// accept more.
     pub fn is_due(&self, core: &Core, has_room: impl FnOnce() -> bool) -> bool {
         self.had_room_ms.is_some_and(|had_room_ms| {
             has_room() || core.now.mono_ms().saturating_sub(had_room_ms) >= PATIENCE_MS
         })
     }
 
-    /// Gives snapshots the pieces of one turn.
+    /// Copies one turn's worth of chunks to the snapshots.
     pub fn give(&mut self, core: &mut Core, has_room: bool) {
         if has_room {
             self.had_room_ms = Some(core.now.mono_ms());

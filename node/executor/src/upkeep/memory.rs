@@ -1,32 +1,32 @@
-//! What was seen of the memory in use, and of what eviction takes.
+//! Tracks memory usage, including the temporary overhead of eviction.
 
 use crate::core::Core;
 use tracing::warn;
 
-/// For so long what is noted of evicted keys is no reason to evict more: by then clients have been
-/// sent what they hear of it, also behind a commit.
+/// How long the overhead of eviction is excluded from the memory usage. By then, clients have been
+/// sent their notifications, including those that wait for a commit.
 const NOTES_MS: u64 = 10;
 
-/// Memory that eviction itself has taken lately.
+/// Memory recently allocated by eviction itself.
 #[derive(Debug, Default)]
 struct EvictionNotes {
-    /// Less than nothing, if it has given some back.
+    /// Negative if the overhead has shrunk.
     bytes: i64,
     until_ms: u64,
 }
 
-/// What was seen of the memory in use.
+/// Observed memory usage.
 #[derive(Debug, Default)]
 pub struct MemoryUse {
-    /// Bytes before the first key.
+    /// Bytes in use before the first key was stored.
     at_start: u64,
-    /// The most bytes that were seen at the end of a turn, ten times a second.
+    /// Peak usage in bytes, sampled at the end of a turn ten times per second.
     peak: u64,
-    /// Without `maxmemory`, more memory than this is worth a warning.
+    /// The threshold for low-memory warnings when `maxmemory` is not set.
     watch: Option<Watch>,
-    /// Above `maxmemory`, as the last command that could tell has found.
+    /// Whether usage exceeded `maxmemory` at the last check by a command.
     is_full: bool,
-    /// Memory is above `maxmemory`, and there were keys to evict still.
+    /// Whether usage exceeds `maxmemory` and evictable keys remain.
     evicts_more: bool,
     notes: EvictionNotes,
 }
@@ -39,17 +39,17 @@ impl MemoryUse {
         }
     }
 
-    /// Bytes in use before the first key.
+    /// Returns the bytes in use before the first key was stored.
     pub fn at_start(&self) -> u64 {
         self.at_start
     }
 
-    /// The most bytes in use that were seen.
+    /// Returns the peak observed usage in bytes.
     pub fn peak(&self) -> u64 {
         self.peak
     }
 
-    /// Whether the last command that could tell has found more than `maxmemory` in use.
+    /// Returns whether usage exceeded `maxmemory` at the last check by a command.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full
     }
@@ -58,7 +58,7 @@ impl MemoryUse {
         self.is_full = is_full;
     }
 
-    /// Whether there are keys to evict still.
+    /// Returns whether eviction should continue.
     pub(crate) fn evicts_more(&self) -> bool {
         self.evicts_more
     }
@@ -67,7 +67,7 @@ impl MemoryUse {
         self.evicts_more = evicts_more;
     }
 
-    /// Bytes that eviction itself has taken lately.
+    /// Returns the bytes recently allocated by eviction itself.
     pub(crate) fn eviction_bytes(&self, now_ms: u64) -> u64 {
         match now_ms < self.notes.until_ms {
             true => self.notes.bytes.max(0) as u64,
@@ -93,8 +93,8 @@ impl MemoryUse {
         }
     }
 
-    /// So many bytes more are in use for what is noted of evicted keys, and for what clients hear
-    /// of it.
+    /// Records `bytes` of eviction overhead: bookkeeping for the evicted keys, and notifications to
+    /// clients.
     pub(crate) fn note_eviction(&mut self, core: &Core, bytes: i64) {
         let now_ms = core.now.mono_ms();
         if now_ms >= self.notes.until_ms {
@@ -106,18 +106,18 @@ impl MemoryUse {
         self.notes.bytes += bytes;
     }
 
-    /// Whether memory was full when the last command of a client came.
+    /// Returns whether `maxmemory` is set and was exceeded when the last client command arrived.
     pub(crate) fn is_out_of_memory(&self, core: &Core) -> bool {
         core.settings.memory_bytes_max > 0 && self.is_full()
     }
 }
 
-/// When to warn that data may outgrow the machine.
+/// Decides when to warn that the data may outgrow the available memory.
 #[derive(Debug)]
 struct Watch {
-    /// Bytes that the process may have.
+    /// The process's memory limit in bytes.
     limit: u64,
-    /// Bytes at which the next warning is due.
+    /// Usage in bytes at which the next warning is due.
     next: u64,
 }
 
@@ -130,7 +130,8 @@ impl Watch {
         Watch { limit, next }
     }
 
-    /// Whether so many bytes are worth a warning. The next one comes when half of the rest is used.
+    /// Returns whether `used` bytes warrant a warning. The next one is due once half of the
+    /// remaining memory is used.
     fn is_due(&mut self, used: u64) -> bool {
         let is_due = used > self.next;
         if is_due {
@@ -140,8 +141,8 @@ impl Watch {
     }
 }
 
-/// Bytes of memory that are there until the quorum has committed them, or for members that are a
-/// little behind, and what is noted of the keys they are about.
+/// Returns the memory held for replication: entries that are uncommitted or cached for slightly
+/// lagging members, and the tracking of their keys.
 pub(crate) fn bytes_for_quorum(core: &Core) -> u64 {
     if !core.shard.gated {
         return 0;

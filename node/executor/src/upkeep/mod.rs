@@ -1,4 +1,4 @@
-//! How far the work is that the clock asks for: when it is due, and where it goes on.
+//! Scheduling and progress of the executor's periodic background work.
 
 pub(crate) mod defrag;
 pub(crate) mod deriving;
@@ -10,24 +10,24 @@ pub(crate) mod shutdown;
 use crate::core::control::ControlOut;
 use crate::core::host::Now;
 
-/// See the module's description.
+/// The schedule and progress of the periodic work.
 #[derive(Debug)]
 pub(crate) struct Upkeep {
-    /// When it is due, by the monotonic clock in milliseconds.
+    /// When the periodic work is next due, in monotonic milliseconds.
     next_ms: u64,
-    /// The last turn has done it.
+    /// Whether the last turn ran the periodic work.
     is_done: bool,
-    /// Where the next look at some of the clients begins.
+    /// Index at which the next incremental scan of the clients starts.
     next_client: usize,
-    /// There is more to expire or to free, which does not wait for the clock.
+    /// Whether more keys must be expired or freed without waiting for the next cycle.
     expires_more: bool,
-    /// When hash fields are due, by the monotonic clock in milliseconds.
+    /// When hash fields are next due to expire, in monotonic milliseconds.
     fields_due_ms: Option<u64>,
-    /// Commands executed until the last look at expiry and freeing.
+    /// The command count at the start of the last expiry cycle.
     commands_seen: u64,
-    /// The queue to the control thread has been full, and clients have yet to go on.
+    /// Whether the queue to the control thread was full, and clients have not been resumed yet.
     was_congested: bool,
-    /// The disk is so far behind that clients wait.
+    /// Whether clients are blocked because the disk has fallen behind.
     is_disk_behind: bool,
 }
 
@@ -53,12 +53,12 @@ impl Upkeep {
         now_ms >= self.next_ms
     }
 
-    /// It is due `hz` times a second.
+    /// Schedules the next run, at a rate of `hz` per second.
     pub fn plan_next(&mut self, now_ms: u64, hz: u64) {
         self.next_ms = now_ms + 1000 / hz;
     }
 
-    /// Whether the turn has done it.
+    /// Returns whether this turn ran the periodic work.
     pub fn is_done(&self) -> bool {
         self.is_done
     }
@@ -67,7 +67,7 @@ impl Upkeep {
         self.is_done = is_done;
     }
 
-    /// Where the next look at some of the clients begins.
+    /// Returns the index at which the next incremental scan of the clients starts.
     pub fn next_client(&self) -> usize {
         self.next_client
     }
@@ -76,14 +76,15 @@ impl Upkeep {
         self.next_client = next;
     }
 
-    /// A look at expiry and freeing begins, after so many commands. Returns whether there were any since the last one.
+    /// Starts an expiry cycle. `commands` is the total command count. Returns whether any commands
+    /// ran since the last cycle.
     pub fn begin_expiry(&mut self, commands: u64) -> bool {
         self.expires_more = false;
         self.fields_due_ms = None;
         std::mem::replace(&mut self.commands_seen, commands) != commands
     }
 
-    /// It has more to do than one turn may take.
+    /// Records that the expiry cycle has more work than fits in one turn.
     pub fn go_on_expiring(&mut self) {
         self.expires_more = true;
     }
@@ -99,7 +100,7 @@ impl Upkeep {
         self.fields_due_ms = left_ms.map(|left_ms| now.mono_ms() + left_ms);
     }
 
-    /// When hash fields are due, by the monotonic clock in milliseconds.
+    /// Returns when hash fields are next due to expire, in monotonic milliseconds.
     pub fn fields_due_ms(&self) -> u64 {
         self.fields_due_ms.unwrap_or(u64::MAX)
     }
@@ -108,7 +109,7 @@ impl Upkeep {
         self.expires_more
     }
 
-    /// Whether the disk is so far behind that clients wait.
+    /// Returns whether clients are blocked because the disk has fallen behind.
     pub fn is_disk_behind(&self) -> bool {
         self.is_disk_behind
     }
@@ -117,7 +118,8 @@ impl Upkeep {
         self.is_disk_behind = is_behind;
     }
 
-    /// Sends the control thread what waits for room, while no client may go on.
+    /// Retries the messages queued for the control thread, at a time when clients cannot be
+    /// resumed.
     pub fn relieve(&mut self, control: &mut ControlOut) {
         if control.is_congested() {
             self.was_congested = true;
@@ -125,9 +127,10 @@ impl Upkeep {
         }
     }
 
-    /// The same where they may. Returns whether clients have waited for that, and may go on now.
+    /// Like [`Upkeep::relieve`], when clients can be resumed. Returns whether they were waiting for
+    /// the queue and may now continue.
     pub fn is_relieved(&mut self, control: &mut ControlOut) -> bool {
-        // It may have been emptied while a script ran, when nobody could go on.
+        // The queue may have drained during a script, when no client could be resumed.
         self.was_congested |= control.is_congested();
         let is_relieved = self.was_congested && control.retry();
         self.was_congested &= !is_relieved;

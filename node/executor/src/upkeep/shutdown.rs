@@ -1,29 +1,29 @@
-//! How the process is to end, and what its end waits for.
+//! Shutdown options, and the state of a shutdown that waits for other nodes.
 
 use crate::connection::{ConnId, State};
 use crate::core::{Core, Pause};
 
-/// A leader waits for its successor for so long at most. It takes longer only if the control thread
-/// waits for a disk. Some service managers kill a process after 10 s.
+/// Maximum time for which a leader waits for its successor. The transfer takes longer only if the
+/// control thread is blocked on a disk. Some service managers kill a process after 10 s.
 pub(crate) const SUCCESSOR_MS: u64 = 5000;
 
-/// How to end: the options of `SHUTDOWN`, or of the directive for the signal.
+/// The options of `SHUTDOWN`, or of the `shutdown-on-*` directive for a signal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShutdownOptions {
-    /// Whether to save whatever `save` says; if nothing is said here, `save` decides.
+    /// Forces or prevents a final save. If `None`, the `save` directive decides.
     pub save: Option<bool>,
-    /// Nobody is waited for.
+    /// Do not wait for other nodes.
     pub now: bool,
-    /// Not even a failed save keeps the process alive.
+    /// Exit even if the final save fails.
     pub force: bool,
-    /// A primary with slots stays: without it the cluster may be down.
+    /// Refuse to exit as a primary with slots, since the cluster could go down.
     pub safe: bool,
-    /// In a cluster, a replica that has everything takes over.
+    /// In a cluster, fail over to a caught-up replica.
     pub failover: bool,
 }
 
 impl ShutdownOptions {
-    /// As `shutdown-on-sigint` and `shutdown-on-sigterm` have them.
+    /// Parses the value of `shutdown-on-sigint` or `shutdown-on-sigterm`.
     pub(crate) fn from_directive(words: &str) -> Self {
         let mut options = ShutdownOptions::default();
         for word in words.split_whitespace() {
@@ -41,31 +41,31 @@ impl ShutdownOptions {
     }
 }
 
-/// An end that waits for other nodes.
+/// A shutdown that is waiting for other nodes.
 #[derive(Debug)]
 pub(crate) struct Pending {
     awaited: Awaited,
     options: ShutdownOptions,
     until_ms: u64,
-    /// Who waits for it, and is told when it comes to nothing.
+    /// The clients that requested the shutdown, which get an error if it is aborted.
     clients: Vec<ConnId>,
 }
 
-/// Which nodes an end waits for.
+/// What a shutdown is waiting for.
 #[derive(Debug)]
 pub(crate) enum Awaited {
-    /// Followers, until they have everything. Writes wait with it.
+    /// Replicas to catch up. Writes are paused in the meantime.
     Followers {
-        /// What `CLIENT PAUSE` has asked for.
+        /// The pause requested by `CLIENT PAUSE`, restored if the shutdown is aborted.
         pause: Option<Pause>,
     },
-    /// The next leader of this node's durable shard, until all know it. Clients are served
-    /// meanwhile, or redirected.
+    /// The durable shard's next leader to be known to all nodes. Clients are served or redirected
+    /// in the meantime.
     Successor,
 }
 
 impl Pending {
-    /// What `CLIENT PAUSE` has asked for, if writes wait anyhow.
+    /// Returns the saved `CLIENT PAUSE` state, if this shutdown is pausing writes.
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         match &mut self.awaited {
             Awaited::Followers { pause } => Some(pause),
@@ -73,7 +73,7 @@ impl Pending {
         }
     }
 
-    /// `timeout_ms`: what `shutdown-timeout` says.
+    /// Creates a pending shutdown. `timeout_ms` is the value of `shutdown-timeout`.
     pub(crate) fn new(
         core: &Core,
         awaited: Awaited,
@@ -105,17 +105,17 @@ impl Pending {
         matches!(self.awaited, Awaited::Successor)
     }
 
-    /// For how long other nodes are waited for yet.
+    /// Returns the remaining time to wait for other nodes.
     pub(crate) fn left_ms(&self, core: &Core) -> u64 {
         self.until_ms.saturating_sub(core.now.mono_ms())
     }
 
-    /// They are waited for no longer.
+    /// Stops waiting for other nodes.
     pub(crate) fn end_now(&mut self, core: &Core) {
         self.until_ms = core.now.mono_ms();
     }
 
-    /// The process goes on running.
+    /// Aborts the shutdown, so that the process keeps running.
     pub(crate) fn abort(self, core: &mut Core) {
         if let Awaited::Followers { pause } = self.awaited {
             core.end_own_pause(pause);
@@ -139,11 +139,12 @@ pub(crate) fn tell_of_shutdown(core: &mut Core, id: ConnId) {
     }
     core.reply_error(id, "ERR Errors trying to SHUTDOWN. Check logs.");
     core.mark_dirty(id);
-    // It may have sent more behind that.
+    // The client may have pipelined more commands after `SHUTDOWN`.
     core.postponed.unblock(id);
 }
 
-/// Whether the cluster can do without this node, or has to. A durable shard's primary hands leadership over.
+/// Returns whether the `SAFE` option allows this node to exit, or `FORCE` overrides it. A durable
+/// shard's primary may always exit, because it transfers leadership.
 pub(crate) fn may_leave_slots(core: &Core, options: ShutdownOptions) -> bool {
     let routing = core
         .shard

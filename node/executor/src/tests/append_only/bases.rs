@@ -1,11 +1,11 @@
-//! Who waits for the first base of an append-only file.
+//! Tests of what must wait for the first base of an append-only file.
 
 use super::*;
 use holdfast_engine::key_slot;
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 
-/// A replica has loaded its primary's file as it came, and takes the primary's place. A start would
-/// find what was here before that file.
+/// A replica has loaded its primary's RDB file without storing it, and then takes over. Until a new
+/// base exists, a restart would load the data from before that sync.
 #[test]
 fn writes_wait_for_a_base_that_has_the_primarys_data() {
     let (mut t, files, dir) = node(&[
@@ -55,7 +55,7 @@ fn writes_wait_for_a_base_that_has_the_primarys_data() {
     assert!(incr.contains("$3\r\nSET\r\n$1\r\nk\r\n"), "{incr}");
 }
 
-/// The disk may be full for long, and nobody would say so.
+/// The disk may stay full for a long time, and waiting clients would never learn why.
 #[test]
 fn writes_are_refused_once_such_a_base_has_failed() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -78,7 +78,7 @@ fn writes_are_refused_once_such_a_base_has_failed() {
     assert_eq!(t.read(other), "$-1\n+OK\n");
 }
 
-/// Should the primary be lost, a replica that has less would take its place otherwise.
+/// Otherwise a replica with less data would take over if the primary were lost.
 #[test]
 fn a_replica_without_a_base_counts_for_elections() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -98,7 +98,7 @@ fn a_replica_without_a_base_counts_for_elections() {
     t.ex.stop_log();
     t.ex.resume_log();
     t.pass(1);
-    // The primary is told nothing, and an operator's failover waits.
+    // The replica acknowledges nothing to the primary, and a manual failover waits.
     assert_eq!((facts.offset(), facts.can_take_over()), (100, false));
     let at = t.ex.stream_at(link).expect("the link is wanted");
     assert_eq!(at.offset, 0);
@@ -107,7 +107,7 @@ fn a_replica_without_a_base_counts_for_elections() {
     assert_eq!((facts.offset(), facts.can_take_over()), (100, true));
 }
 
-/// Nobody counts what is written before the base is begun.
+/// Writes made before the base is started are not tracked, so `WAITAOF` must wait for the base.
 #[test]
 fn nothing_is_on_the_disk_without_a_base() {
     let (mut t, files, _) = node(&[]);
@@ -121,7 +121,7 @@ fn nothing_is_on_the_disk_without_a_base() {
     assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }
 
-/// They may fail for a reason of their own.
+/// Saves may fail for a reason that does not affect the base.
 #[test]
 fn a_first_base_does_not_wait_for_saves_that_fail() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -137,7 +137,7 @@ fn a_first_base_does_not_wait_for_saves_that_fail() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// Otherwise a crash would leave this node the slots without their keys.
+/// Otherwise a crash would leave this node with the slots but without their keys.
 #[test]
 fn keys_of_slots_that_come_wait_for_such_a_base() {
     let (mut t, files, _) = node(&[
@@ -160,7 +160,7 @@ fn keys_of_slots_that_come_wait_for_such_a_base() {
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }
 
-/// A slow one would hold the base up, and clients' writes with it.
+/// A slow replica would delay the base, and with it all client writes.
 #[test]
 fn followers_get_no_file_before_such_a_base_is_there() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -176,7 +176,7 @@ fn followers_get_no_file_before_such_a_base_is_there() {
     assert!(t.read(follower).starts_with("+FULLRESYNC "));
 }
 
-/// It may take minutes, and before the command nothing was promised.
+/// Writing it may take minutes, and no durability was promised before `appendonly` was enabled.
 #[test]
 fn nobody_waits_for_a_first_base() {
     let (mut t, ..) = node(&[("appendfsync", "always")]);

@@ -1,4 +1,4 @@
-//! A disk that is a map, one that is slow, and nodes on them.
+//! Mock disks for tests, one in memory and one with delayed syncs, and nodes that use them.
 
 use crate::core::files::{LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy};
 use crate::core::host::Host;
@@ -15,12 +15,12 @@ use std::time::Duration;
 
 pub(crate) type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Where the disk has something else than reads show. A power failure brings that out.
+/// Differences between the durable state and what reads return. A power failure exposes them.
 #[derive(Default)]
 pub(crate) struct Doubts {
-    /// What files have whose directory was not synced since they were replaced.
+    /// The old content of files whose directory has not been synced since they were replaced.
     pub(crate) names: Contents,
-    /// Bytes that the system calls written although a sync of them has failed.
+    /// Byte ranges that the kernel treats as written although their sync failed.
     pub(crate) bytes: BTreeMap<PathBuf, Range<usize>>,
 }
 
@@ -28,17 +28,17 @@ pub(crate) struct Doubts {
 pub(crate) struct Files {
     pub(crate) contents: Arc<Mutex<Contents>>,
     doubts: Arc<Mutex<Doubts>>,
-    /// Nothing gets to the disk, and no further file can be saved or appended to.
+    /// If set, nothing is synced, and no further file can be saved or opened for appending.
     pub(crate) is_stuck: Arc<AtomicBool>,
-    /// Nothing new can be written, but for what is saved.
+    /// If set, all writes except RDB saves fail as on a full disk.
     pub(crate) is_full: Arc<AtomicBool>,
-    /// What is saved in the background is whole at once, and not only when somebody waits for it.
+    /// If set, background saves complete immediately rather than only when awaited.
     pub(crate) completes: Arc<AtomicBool>,
-    /// What is appended is not synced.
+    /// Whether syncing of appended data is turned off.
     pub(crate) rests: Arc<AtomicBool>,
-    /// Memory in use beside the engine's own.
+    /// Memory in use in addition to the engine's own.
     pub(crate) used_memory: Arc<AtomicU64>,
-    /// Where the file is by now that is appended to. It may be renamed meanwhile.
+    /// The current path of the file being appended to, which may be renamed while open.
     appended: Arc<Mutex<PathBuf>>,
 }
 
@@ -191,11 +191,11 @@ impl Host for Files {
     }
 }
 
-/// A file that is there as soon as somebody waits for it.
+/// An RDB output whose file is created when the save is awaited.
 pub(crate) struct Saved {
     pub(crate) files: Files,
     pub(crate) path: PathBuf,
-    /// All of it has been given.
+    /// Whether all data has been submitted.
     pub(crate) is_over: bool,
 }
 
@@ -277,12 +277,12 @@ impl LogOut for Appended {
     fn close(&mut self) {}
 }
 
-/// How many bytes a disk has, and how many it has been told to sync.
+/// A slow disk's progress: the bytes synced, and the bytes for which a sync was requested.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) synced: AtomicU64,
     pub(crate) syncing: AtomicU64,
-    /// Seconds that it has been told of.
+    /// Number of once-per-second ticks received.
     pub(crate) ticks: AtomicU64,
 }
 
@@ -296,7 +296,7 @@ impl Disk {
     }
 }
 
-/// A file on a disk that takes its time.
+/// An append-only file on a slow [`Disk`].
 pub(crate) struct Behind {
     pub(crate) given: u64,
     pub(crate) disk: Arc<Disk>,
@@ -358,7 +358,7 @@ impl LogIn for Commands {
     }
 }
 
-/// A node where replies wait for the append-only file, and the disk that this is on.
+/// Returns a node whose replies wait for the append-only file, and its slow disk.
 pub(crate) fn node_on_slow_disk() -> (Test, Arc<Disk>) {
     let (mut t, ..) = node(&[("appendfsync", "always")]);
     let disk = Arc::<Disk>::default();
@@ -370,7 +370,7 @@ pub(crate) fn node_on_slow_disk() -> (Test, Arc<Disk>) {
     (t, disk)
 }
 
-/// A node with these directives, its files, and where its append-only file is.
+/// Returns a node with the given directives, its files, and the path of its append-only directory.
 pub(crate) fn node(directives: &[(&str, &str)]) -> (Test, Files, PathBuf) {
     let mut t = Test::with(false, directives);
     let files = Files::default();

@@ -1,4 +1,5 @@
-//! The process ends, the next one goes on from what it reads, and then the power fails.
+//! Tests in which the process exits, the next one continues from the files it reads, and then the
+//! power fails.
 
 use super::disk::Files;
 use super::*;
@@ -6,12 +7,12 @@ use super::*;
 const FIRST: &[u8] = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n";
 const SECOND: &[u8] = b"*3\r\n$3\r\nSET\r\n$1\r\nb\r\n$1\r\n2\r\n";
 
-/// A node that has loaded these files.
+/// Returns a node that has loaded these files.
 fn started(files: &Files) -> Test {
     started_with(files, "always")
 }
 
-/// The same with this `appendfsync`.
+/// Like [`started`], with the given `appendfsync` policy.
 fn started_with(files: &Files, policy: &str) -> Test {
     let (mut t, ..) = node(&[("appendonly", "yes"), ("appendfsync", policy)]);
     t.ex.core.host = Box::new(files.clone());
@@ -23,7 +24,7 @@ fn started_with(files: &Files, policy: &str) -> Test {
     t
 }
 
-/// What is acknowledged behind a start is there after the next one, with all that was read.
+/// Checks that both the loaded data and a write acknowledged after startup survive a power failure.
 fn check_what_is_left(files: &Files) {
     let mut t = started(files);
     let id = t.connect();
@@ -36,11 +37,11 @@ fn check_what_is_left(files: &Files) {
     assert_eq!(t.read(id), "*3\n$1\n1\n$1\n2\n$1\n3\n");
 }
 
-/// The next sync says that all is well, and there would be a hole in the file.
+/// After a failed sync, the next one reports success, which would leave a hole in the file.
 #[test]
 fn what_a_sync_has_left_out_is_written_again() {
     let alone = "file a seq 1 type i\n";
-    // A rewrite has made the next file, and could not open it.
+    // A rewrite created the next file but could not open it.
     let followed = "file a seq 1 type i\nfile b seq 2 type i\n";
     for manifest in [alone, followed] {
         let (_, files, dir) = node(&[]);
@@ -53,7 +54,8 @@ fn what_a_sync_has_left_out_is_written_again() {
     }
 }
 
-/// Otherwise the old manifest would be back, and name no file with what was logged since.
+/// Otherwise a power failure would restore the old manifest, which omits the file with the newer
+/// writes.
 #[test]
 fn the_manifest_that_a_start_reads_is_on_the_disk() {
     let (_, files, dir) = node(&[]);
@@ -66,7 +68,7 @@ fn the_manifest_that_a_start_reads_is_on_the_disk() {
     check_what_is_left(&files);
 }
 
-/// To write a long file once more would take minutes.
+/// Rewriting a whole large file would take minutes.
 #[test]
 fn no_more_is_written_again_than_may_be_missing() {
     for is_synced in [true, false] {
@@ -89,7 +91,8 @@ fn no_more_is_written_again_than_may_be_missing() {
     }
 }
 
-/// Then nobody has synced the file since it was begun, and it may be as long as the data.
+/// With `appendfsync no`, the unsynced part is the entire file, which may be as large as the data
+/// set.
 #[test]
 fn without_syncs_a_start_writes_no_more_than_the_end_again() {
     for (policy, is_whole) in [("always", true), ("everysec", true), ("no", false)] {

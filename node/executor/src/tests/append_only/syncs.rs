@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Each time something more is logged before the thread says what it has begun to sync.
+/// In each round, more is appended before the sync thread reports what it has started to sync.
 #[test]
 fn what_is_on_the_disk_is_known_however_much_comes() {
     let (mut t, disk) = node_on_slow_disk();
@@ -14,7 +14,7 @@ fn what_is_on_the_disk_is_known_however_much_comes() {
     assert_eq!(t.ex.aof.synced(), Some(JournalPos(900)));
 }
 
-/// A client with so many replies that wait for the disk that its next command has to wait as well.
+/// Returns a client with so many replies waiting for the disk that its next command is blocked.
 fn client_with_many_replies(t: &mut Test) -> ConnId {
     let id = t.connect();
     let c = &mut t.ex.core.conns[id];
@@ -43,7 +43,7 @@ fn a_client_that_goes_on_is_not_answered_before_the_disk_has_its_write() {
     assert_eq!(t.read(id), "+OK\n");
 }
 
-/// A part of what has been said since would leave with the sync of an earlier write.
+/// Otherwise part of the later output would be released by the sync of an earlier write.
 #[test]
 fn a_message_behind_a_reply_does_not_let_it_leave_before_its_sync() {
     let (mut t, disk) = node_on_slow_disk();
@@ -60,7 +60,7 @@ fn a_message_behind_a_reply_does_not_let_it_leave_before_its_sync() {
     }
 }
 
-/// Whoever pipes commands into a connection closes his side behind the last one.
+/// A client that pipes in commands half-closes its connection after the last one.
 #[test]
 fn a_client_that_sends_nothing_more_goes_on_all_the_same() {
     let (mut t, disk) = node_on_slow_disk();
@@ -81,7 +81,8 @@ fn a_client_that_sends_nothing_more_goes_on_all_the_same() {
     assert!(t.ex.is_over(id));
 }
 
-/// Otherwise they would take turns for good: some write while the others wait for a sync.
+/// Otherwise the clients would split into two alternating groups, one writing while the other waits
+/// for a sync.
 #[test]
 fn clients_that_one_sync_has_answered_share_the_next_one() {
     let (mut t, disk) = node_on_slow_disk();
@@ -111,7 +112,7 @@ fn clients_that_one_sync_has_answered_share_the_next_one() {
     assert_eq!((t.read(a), t.read(b)), ("+OK\n".into(), "+OK\n".into()));
 }
 
-/// There is always one more that writes.
+/// A new client writes in every turn.
 #[test]
 fn a_sync_waits_for_further_clients_only_for_a_moment() {
     let (mut t, disk) = node_on_slow_disk();
@@ -128,7 +129,7 @@ fn a_sync_waits_for_further_clients_only_for_a_moment() {
     assert_eq!(turns, Some(4));
 }
 
-/// Nothing else limits what waits for the disk.
+/// Nothing else limits the data waiting to be written to disk.
 #[test]
 fn a_replica_takes_no_more_than_its_disk() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -143,14 +144,14 @@ fn a_replica_takes_no_more_than_its_disk() {
     assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
 }
 
-/// More than may wait for a disk.
+/// Returns a write that exceeds the limit on data waiting for the disk.
 fn long_write() -> String {
     let value = "v".repeat(65 << 20);
     let len = value.len();
     format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${len}\r\n{value}\r\n")
 }
 
-/// What a full disk does not take stays in memory.
+/// Data that a full disk cannot accept stays in memory.
 #[test]
 fn a_replica_takes_no_more_than_its_disk_has_room_for() {
     let (mut t, ..) = node(&[]);
@@ -169,7 +170,7 @@ fn a_replica_takes_no_more_than_its_disk_has_room_for() {
     assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
 }
 
-/// The deletion of each key that goes would wait there as well.
+/// Each eviction would add its own deletion to the pending data.
 #[test]
 fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
     let (mut t, files, _) = node(&[]);
@@ -190,7 +191,7 @@ fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
     assert_eq!(t.read(id), "+OK\n+OK\n+OK\n:2\n");
 }
 
-/// It would take the place of the primary's file, and be loaded as if it were that.
+/// A save would overwrite the primary's RDB file, and then be loaded in its place.
 #[test]
 fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     let (mut t, ..) = node(&[("save", "1 1")]);
@@ -208,13 +209,13 @@ fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     t.send(id, "BGSAVE\nSAVE\n");
     let loading = "-LOADING Valkey is loading the dataset in memory\n";
     assert_eq!(t.read(id), format!("+OK\n{loading}{loading}"));
-    // The file cannot be loaded.
+    // The file is never loaded, because the link fails.
     t.ex.following.on_link_down(&mut t.ex.core, link);
     t.pass(5000);
     assert!(t.ex.persist.is_saving());
 }
 
-/// The system would keep for half a minute what the operator wants on the disk each second.
+/// Otherwise the kernel would buffer for half a minute what the operator wants synced every second.
 #[test]
 fn a_running_node_syncs_as_it_is_told() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
@@ -227,7 +228,7 @@ fn a_running_node_syncs_as_it_is_told() {
     }
 }
 
-/// With the power goes what only the system's memory has.
+/// Data that is only in the page cache is lost in a power failure.
 #[test]
 fn a_write_counts_as_logged_once_it_is_synced() {
     let (mut t, ..) = node(&[("appendfsync", "everysec")]);

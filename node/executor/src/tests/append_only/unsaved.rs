@@ -1,4 +1,4 @@
-//! What is saved, and when, although no client changes anything; and what is not.
+//! Tests of when RDB files are, and are not, saved without any client write.
 
 use super::*;
 use crate::core::files::Failure;
@@ -6,8 +6,8 @@ use crate::tests::logged::leader;
 use disk::Files;
 use holdfast_shard::entry::Level;
 
-/// Nothing may be written for days, also if this node takes the primary's place. A crash would
-/// bring back what was here before.
+/// There may be no writes for days, even if this node takes over. A crash would then restore the
+/// data from before the sync.
 #[test]
 fn a_primarys_data_are_saved_unless_its_file_stays() {
     for (is_kept, appendonly) in [(true, "no"), (true, "yes"), (false, "no")] {
@@ -33,8 +33,7 @@ fn a_primarys_data_are_saved_unless_its_file_stays() {
     }
 }
 
-/// The RDB file may be older than the append-only file, and is all that is left if that is switched
-/// off.
+/// The RDB file may be older than the append-only file, and is the only copy if that is turned off.
 #[test]
 fn what_a_start_has_read_of_the_append_only_file_is_saved() {
     let mut t = starting(&[&["SET", "k", "v"]]);
@@ -47,7 +46,7 @@ fn what_a_start_has_read_of_the_append_only_file_is_saved() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// Its primary is lost while it sends its data. The RDB file may be the last that has any.
+/// The primary is lost during a full sync. The existing RDB file may be the last copy of the data.
 #[test]
 fn nobody_saves_that_there_are_no_data_any_more() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -78,7 +77,7 @@ fn nobody_saves_that_there_are_no_data_any_more() {
     assert_eq!(files.get(&path).expect("a file"), b"k");
 }
 
-/// Nobody might notice for months that there is no new file.
+/// Otherwise failing saves could go unnoticed for months.
 #[test]
 fn writes_are_refused_once_no_save_can_begin() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -92,7 +91,7 @@ fn writes_are_refused_once_no_save_can_begin() {
     assert!(refused.starts_with("-MISCONF "), "{refused}");
 }
 
-/// A restore from it would bring back what clients were told has failed.
+/// Otherwise a restore would bring back writes that were reported to clients as failed.
 #[test]
 fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
     let mut t = Test::new(true);
@@ -111,7 +110,7 @@ fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
     }
 }
 
-/// The file would have a part of the data, and take the place of a good one.
+/// The file would hold partial data, and replace a good one.
 #[test]
 fn a_shard_saves_nothing_while_a_primarys_data_come() {
     let mut t = leader(Level::NEWEST);

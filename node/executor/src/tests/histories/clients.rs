@@ -14,7 +14,7 @@ impl World {
         });
     }
 
-    /// A word that was never written, for a client to write.
+    /// Creates a new mark for a client to write, and adds its index to `marks`.
     pub(super) fn mark(&mut self, place: Place, marks: &mut Vec<usize>) -> String {
         let n = self.marks.len();
         self.marks.push(Mark {
@@ -27,12 +27,12 @@ impl World {
         format!("~{n:06}~")
     }
 
-    /// A list for which others may wait.
+    /// Returns the key of a list on which other clients may block.
     pub(super) fn queue(&mut self) -> String {
         format!("{{t}}{}{}", CommandGroup::List as u8, self.below(2))
     }
 
-    /// A client does something, unless it waits.
+    /// Makes a random client send a command, unless it is blocked.
     pub(super) fn act(&mut self) {
         let i = self.words.rng.index(self.clients.len());
         let client = &self.clients[i];
@@ -41,13 +41,13 @@ impl World {
             return;
         }
         if !c.is_ready() || !c.input.is_empty() {
-            // Some wait for ever.
+            // Some clients would block forever.
             if self.below(20) == 0 {
                 self.hang_up(i);
             }
             return;
         }
-        // Registers of other databases have other marks.
+        // Only database 0's register is checked. Those in other databases hold other marks.
         let (in_multi, is_first_db) = (c.transaction.is_open(), c.next_db() == 0);
         if !self.t.ex.takes_input() {
             return;
@@ -102,7 +102,7 @@ impl World {
         };
         self.ask(i, asked, &words, marks);
         if self.below(6) == 0 {
-            // It goes on when the other command is over.
+            // Pipeline a command that runs once the previous one has finished.
             self.ask(i, Asked::Command, &line("PING"), Vec::new());
         }
     }
@@ -115,7 +115,7 @@ impl World {
         self.words.send(&mut self.t.ex, id, words);
     }
 
-    /// A client closes its connection, or says only that it sends nothing more.
+    /// Closes or half-closes a client's connection.
     fn hang_up(&mut self, i: usize) {
         let id = self.clients[i].id;
         self.note(format!("{} hangs up", shown_id(id)));
@@ -127,7 +127,7 @@ impl World {
         self.connect();
     }
 
-    /// The clients take their replies.
+    /// Reads and checks all clients' replies.
     pub(super) fn receive(&mut self) {
         let mut i = 0;
         while let Some(client) = self.clients.get(i) {
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    /// A client gets its next reply.
+    /// Checks a client's next reply.
     fn hear(&mut self, i: usize, reply: &[u8]) {
         let client = &mut self.clients[i];
         let name = shown_id(client.id);
@@ -161,7 +161,7 @@ impl World {
             panic!("{name} has not asked for {}", shown_effects(reply));
         };
         let is_error = reply.starts_with(b"-");
-        // Whether its marks are written.
+        // Whether the command's marks were written, or `None` if that is uncertain.
         let mut outcome = match is_error {
             false => Some(true),
             true if reply.starts_with(b"-UNCERTAIN ") => None,
@@ -180,7 +180,7 @@ impl World {
                 marks = std::mem::take(&mut client.queued);
                 outcome = Some(false);
             }
-            // It may have ended between its writes.
+            // The script may have been killed between its writes.
             Asked::Script if is_error => outcome = None,
             _ => {}
         }
@@ -200,7 +200,8 @@ impl World {
         marks.into_iter().for_each(|n| self.tell(n, outcome));
     }
 
-    /// A client is told whether its mark was written. `None`: nobody knows.
+    /// Checks the outcome reported to a client for mark `n` against the log. `None` means
+    /// uncertain.
     pub(super) fn tell(&mut self, n: usize, is_written: Option<bool>) {
         let mark = &mut self.marks[n];
         match is_written {
@@ -218,7 +219,7 @@ impl World {
         }
     }
 
-    /// Each was committed as a whole, or not at all.
+    /// Checks that each transaction was committed entirely or not at all.
     pub(super) fn check_transactions(&self) {
         for marks in &self.transactions {
             let mut times = marks.iter().map(|n| self.marks[*n].times);
@@ -228,7 +229,7 @@ impl World {
         }
     }
 
-    /// The process ends. Another node leads before that, if all goes well.
+    /// Shuts the process down, which normally transfers leadership first.
     pub(super) fn end(&mut self) {
         self.note("the process is to end".into());
         let interrupted = false;
@@ -242,8 +243,8 @@ impl World {
         panic!("the process does not end");
     }
 
-    /// Nothing more happens. So nobody waits any longer, but for keys that are not there. Memory
-    /// has what the log has.
+    /// Lets the system settle without further events. Then checks that clients are blocked only on
+    /// missing keys, and that memory matches the log.
     pub(super) fn come_to_rest(&mut self) {
         self.note("nothing more happens".into());
         if self.hands_over {
@@ -293,12 +294,13 @@ impl World {
         let waits_in_vain = match &c.state {
             State::Ready => !client.asked.is_empty() || client.is_leaving,
             State::Blocked(blocked) => {
-                // Whether a stream has something new is not to be seen from here.
+                // Skip streams, since it cannot be determined here whether they have new entries.
                 let wanted = blocked.wanted.filter(|it| *it != Type::Stream);
                 let found = |key: &[u8]| ex.core.engine.key_type(c.db, key, ex.core.now.unix_ms());
                 wanted.is_some() && blocked.keys.iter().any(|key| found(key) == wanted)
             }
-            // Its fan-out asks another node, which is not played here, and has a time-out.
+            // The client's fan-out waits for another node that this test does not simulate, and
+            // must have a timeout.
             State::Deferred(seq) => {
                 let due_ms = ex.fan_outs.due_ms_of((client.id, *seq));
                 due_ms.is_none_or(|it| it > ex.core.now.mono_ms() + 60_000)
@@ -310,9 +312,9 @@ impl World {
     }
 }
 
-/// How long the first of some replies is.
+/// Returns the length of the first reply in `bytes`.
 fn reply_len(bytes: &[u8]) -> usize {
-    // So many values are to come yet, one within the other.
+    // `values` counts the values still to be read, including nested ones.
     let (mut at, mut values) = (0, 1);
     while values > 0 {
         let rest = &bytes[at..];
