@@ -1,11 +1,11 @@
-//! Tells the program which commit it is built from, where that is known: `HOLDFAST_COMMIT` is its
-//! name and its date, or empty.
+//! Sets `HOLDFAST_COMMIT` to the hash and date of the commit being built, or to an empty string if
+//! it is unknown.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// `git archive` writes the commit into this file.
+/// The file into which `git archive` substitutes the commit.
 const ARCHIVED: &str = "commit.txt";
 
 fn main() {
@@ -14,14 +14,15 @@ fn main() {
     let archived = fs::read_to_string(ARCHIVED).unwrap_or_default();
     let commit = match archived.trim() {
         name if !name.starts_with('$') => name.to_owned(),
-        // Other builds would be compiled anew with each commit.
+        // Only release builds query git, since otherwise every commit would trigger a rebuild.
         _ if std::env::var("PROFILE").as_deref() == Ok("release") => of_clone(),
         _ => String::new(),
     };
     println!("cargo::rustc-env=HOLDFAST_COMMIT={commit}");
 }
 
-/// The commit that is checked out. Empty without git, or if the clone is not one of this project.
+/// Returns the checked-out commit, or an empty string if git is unavailable or the project root is
+/// not a git checkout.
 fn of_clone() -> String {
     let root = Path::new("../..");
     if !root.join(".git").exists() {
@@ -32,7 +33,7 @@ fn of_clone() -> String {
         let text = output.ok().filter(|it| it.status.success())?.stdout;
         Some(String::from_utf8(text).ok()?.trim().to_owned())
     };
-    // Each commit and each checkout adds a line to it.
+    // Every commit and checkout appends to the reflog, so watch it for changes.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         let log = root.join(log);
         if log.exists() {

@@ -151,7 +151,7 @@ impl Eq for Keep {}
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     pub shard: ShardId,
-    /// This node's name in the cluster.
+    /// This node's cluster ID.
     pub name: NodeId,
     /// This node's identity in the group: that of its log ([`crate::identity_of`]), or a new one.
     pub me: MemberId,

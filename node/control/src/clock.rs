@@ -6,7 +6,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     start: Instant,
-    /// How far the wall clock is off, in ms: the simulator's nodes do not agree about the time.
+    /// Wall-clock skew in milliseconds, which lets simulated nodes disagree about the time.
     #[cfg(madsim)]
     skew_ms: Option<&'static std::sync::atomic::AtomicI64>,
 }
@@ -22,7 +22,7 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// A clock whose wall time is off by so many milliseconds at any moment.
+    /// Creates a clock whose wall time is offset by the current value of `skew_ms`.
     #[cfg(madsim)]
     pub fn skewed(skew_ms: &'static std::sync::atomic::AtomicI64) -> Clock {
         Clock {
@@ -31,7 +31,7 @@ impl Clock {
         }
     }
 
-    /// Microseconds since 1970. Before 1970 it is always 1970.
+    /// Returns the microseconds since the Unix epoch. Earlier times are clamped to zero.
     fn unix_us(&self) -> u64 {
         let us = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -44,7 +44,7 @@ impl Clock {
         us
     }
 
-    /// The time now. The monotonic part begins at the clock's making.
+    /// Returns the current time. The monotonic part counts from the clock's creation.
     pub fn now(&self) -> Now {
         Now {
             unix_us: self.unix_us(),

@@ -1,30 +1,31 @@
-//! `server-cpulist` and its kind: on which processors the parts of the server run.
+//! CPU affinity of the server's threads, as set by `server-cpulist` and related directives.
 
 use holdfast_config::Config;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::sync::OnceLock;
 
-/// Some threads of the server, named by their directive.
+/// A group of threads whose affinity is set by one directive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// `server-cpulist`: those that serve clients.
+    /// `server-cpulist`: threads that serve clients.
     Server,
-    /// `bio-cpulist`: those beside them.
+    /// `bio-cpulist`: background threads.
     Beside,
-    /// `bgsave-cpulist`: those that write files of the data.
+    /// `bgsave-cpulist`: threads that write data files.
     Save,
 }
 
-/// Where each [`Part`] runs. Not set if the configuration says nothing of that.
+/// The CPU set of each [`Part`]. Unset if no CPU list is configured.
 static PLACES: OnceLock<[CpuSet; 3]> = OnceLock::new();
 
-/// Reads the directives. To be called before other threads are started.
+/// Reads the CPU list directives. Must be called before other threads are spawned.
 pub fn prepare(config: &Config) {
     let names = ["server", "bio", "bgsave"].map(|it| format!("{it}-cpulist"));
     if names.iter().all(|name| config.get(name).is_empty()) {
         return;
     }
-    // A part without a list runs wherever this process may. Otherwise it would have its creator's.
+    // A group without a list gets the process's full CPU set, rather than inheriting the affinity
+    // of the thread that spawned it.
     let Ok(all) = sched_getaffinity(None) else {
         return;
     };
@@ -40,7 +41,7 @@ pub fn prepare(config: &Config) {
     let _ = PLACES.set(places);
 }
 
-/// The calling thread belongs to this part from now on, and so do those that it starts.
+/// Pins the calling thread to the CPUs of `part`. Threads that it spawns inherit the affinity.
 pub fn join(part: Part) {
     if let Some(places) = PLACES.get()
         && let Err(error) = sched_setaffinity(None, &places[part as usize])
@@ -51,7 +52,7 @@ pub fn join(part: Part) {
     }
 }
 
-/// `8`, `0-3` and `0-7:2`, with commas between them.
+/// Parses a comma-separated list of items such as `8`, `0-3` and `0-7:2`.
 fn cpus(list: &str) -> Option<CpuSet> {
     let mut set = CpuSet::new();
     for item in list.split(',') {

@@ -1,7 +1,8 @@
-//! `daemonize`: the server runs in the background.
+//! Implements `daemonize`.
 //!
-//! The process starts the program once more, shows what that says, and ends when it listens. A `fork`
-//! would leave the other threads behind, and errors of the start would be seen by nobody.
+//! The process spawns the program again as a child, relays the child's output, and exits once the
+//! child is listening. A plain `fork` would lose the other threads and hide startup errors from the
+//! user.
 
 use holdfast_executor::config::Config;
 use holdfast_os::supervised::Manager;
@@ -10,26 +11,26 @@ use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 
-/// In the environment of the process in the background.
+/// Environment variable that marks the daemon process.
 const MARK: &str = "HOLDFAST_IN_BACKGROUND";
 
-/// What that process says last where its start is shown.
+/// The byte that the daemon writes to its startup output once it is listening.
 const LISTENS: u8 = 0;
 
 fn is_behind() -> bool {
     std::env::var_os(MARK).is_some()
 }
 
-/// Whether the server is to run in the background, and this process does not. As in Valkey, it stays
-/// where a service manager looks after it.
+/// Returns whether this process should spawn a daemon. As in Valkey, the server stays in the
+/// foreground when a service manager supervises it.
 pub fn is_wanted(config: &Config) -> bool {
     config.yes("daemonize") && Manager::of(config) == Manager::None && !is_behind()
 }
 
-/// Starts the server in the background. Returns once it listens or has ended.
+/// Spawns the daemon and waits until it is listening or has exited.
 ///
 /// # Errors
-/// It cannot be started.
+/// Fails if the daemon cannot be spawned.
 pub fn start(options: &[String]) -> io::Result<ExitCode> {
     if options.first().is_some_and(|first| first == "-") {
         return Err(io::Error::other(
@@ -44,13 +45,13 @@ pub fn start(options: &[String]) -> io::Result<ExitCode> {
     command.stdin(Stdio::null());
     command.stdout(out.try_clone()?).stderr(out);
     let mut child = command.spawn()?;
-    // It has the only other ends of the pipe then.
+    // Close our write ends of the pipe, so that reading sees EOF when the child exits.
     drop(command);
     let mut buffer = [0; 4096];
     loop {
         let n = said.read(&mut buffer)?;
         let listens = buffer[..n].ends_with(&[LISTENS]);
-        // Where nobody reads it, the server runs all the same.
+        // The server keeps running even if stdout is closed.
         let _ = io::stdout().write_all(&buffer[..n - usize::from(listens)]);
         if listens {
             return Ok(ExitCode::SUCCESS);
@@ -65,15 +66,16 @@ pub fn start(options: &[String]) -> io::Result<ExitCode> {
     }
 }
 
-/// Leaves the terminal and its session, if this process is the one in the background.
+/// Detaches from the terminal and its session if this process is the daemon.
 pub fn leave_session() {
     if is_behind() {
-        // A program that has begun anew has left it before.
+        // This fails harmlessly after a re-exec, when the process already has its own session.
         let _ = rustix::process::setsid();
     }
 }
 
-/// The server listens. What the process in the background says from now on is for its log's file.
+/// Notifies the parent that the daemon is listening, and redirects stdout and stderr to
+/// `/dev/null`. Later output only goes to the log file.
 pub fn on_listening() {
     if !is_behind() {
         return;
@@ -82,7 +84,7 @@ pub fn on_listening() {
     let _ = io::stdout().flush();
     if let Ok(null) = std::fs::File::options().write(true).open("/dev/null") {
         for fd in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
-            // SAFETY: both descriptors stay open, and nobody counts on what they lead to.
+            // SAFETY: both descriptors remain open, and no code relies on which file they refer to.
             unsafe { libc::dup2(null.as_raw_fd(), fd) };
         }
     }

@@ -50,7 +50,8 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
     std::thread::Builder::new()
         .name("control".into())
         .spawn(move || {
-            // Heartbeats, votes and the log wait for this thread, and it is rarely busy.
+            // Raise the priority: heartbeats, votes and the log depend on this thread, and it is
+            // rarely busy.
             holdfast_os::resources::run_first();
             if is_needed(&parts.config) {
                 let unix = std::time::SystemTime::UNIX_EPOCH.elapsed();
@@ -59,8 +60,8 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
             ticks::begin();
             let runtime = match tokio::runtime::Builder::new_current_thread()
                 .enable_all()
-                // Disks are used on other threads. If none were left, and the system had no more for
-                // this process, tokio would end it.
+                // Keep the blocking threads for disk I/O alive. If none were left and the OS
+                // refused to create another, tokio would bring down the process.
                 .thread_keep_alive(Duration::MAX)
                 .build()
             {
@@ -70,7 +71,8 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
                     std::process::abort();
                 }
             };
-            // As a task: what wakes the future of `block_on` itself costs a system call each time.
+            // Run as a spawned task, because each wakeup of the `block_on` future itself costs a
+            // system call.
             let task = runtime.spawn(run(parts, inbox));
             let failure = match runtime.block_on(task) {
                 Ok(Ok(())) => return,

@@ -1,14 +1,16 @@
-//! The append-only file beside Valkey's: writes a second, and what a rewrite costs.
+//! Benchmarks the append-only file against Valkey: write throughput and the cost of a rewrite.
 //!
 //! `cargo bench -p holdfast-server --bench append_only`
 //!
-//! `PART` chooses one of these, or several with commas:
-//! - `writes`: `SET` of 100 bytes with `appendfsync always` and `everysec`, 1 and 50 clients. The
-//!   servers take turns. Medians of `ROUNDS` (3) with `MILLIS` (2000) each.
-//! - `rewrite`: `BGREWRITEAOF` of `KEYS` (5000000) keys, beside `WRITES` (20000) writes a second.
+//! `PART` is a comma-separated list of the parts to run:
+//! - `writes`: `SET` of 100 bytes with `appendfsync always` and `everysec`, with 1 and 50 clients.
+//!   The servers are measured alternately. Reports the median of `ROUNDS` (3) rounds of `MILLIS`
+//!   (2000) ms.
+//! - `rewrite`: `BGREWRITEAOF` of `KEYS` (5000000) keys under a load of `WRITES` (20000) writes per
+//!   second.
 //!
-//! All of it takes some three minutes. The files are on the workspace's disk. Prints tables, and
-//! writes `append_only.svg`: all ratios.
+//! A full run takes about three minutes. Data files are stored on the workspace's disk. Prints
+//! tables and plots all ratios in `append_only.svg`.
 
 use holdfast_benchmarks as support;
 use std::path::PathBuf;
@@ -36,7 +38,7 @@ fn main() {
     figures.draw("append_only");
 }
 
-/// Adds a server without a cluster that rewrites its file only when it is told to.
+/// Adds a standalone server with automatic AOF rewrites disabled.
 fn add(cluster: &mut Cluster, program: PathBuf) -> NodeRef {
     let config = [
         "cluster-enabled no",
@@ -130,7 +132,8 @@ fn rewrite(figures: &mut Figures) {
         let (took, [longest]) = while_loaded(&plan, || {
             while_pinged([port], || rewrite_once(&cluster, node, || {}))
         });
-        // To look at a process's memory stops it for milliseconds: that is another rewrite's.
+        // Sampling a process's memory stalls it for milliseconds, so memory is measured during a
+        // second rewrite.
         progress("rewriting again, for the memory");
         let resting = proportional_bytes(pid);
         let mut peak = resting;
@@ -152,7 +155,7 @@ fn rewrite(figures: &mut Figures) {
     );
 }
 
-/// Has the append-only file rewritten, and looks at something meanwhile. Returns how long it takes.
+/// Runs `BGREWRITEAOF` and returns its duration. Calls `look` on each poll for completion.
 fn rewrite_once(cluster: &Cluster, node: NodeRef, mut look: impl FnMut()) -> Duration {
     let mut client = cluster.client(node);
     let begin = Instant::now();

@@ -1,15 +1,15 @@
-//! What a cluster costs its nodes beside Valkey's: processor time, without clients.
+//! Benchmarks the CPU time that cluster nodes use without clients, compared with Valkey.
 //!
 //! `cargo bench -p holdfast-server --bench cluster`
 //!
-//! `PART` chooses one of these, or several with commas:
-//! - `meet`: `NODES` (100) empty nodes meet, until all of them know each other. Then they are at
-//!   rest for `REST_SECONDS` (20).
-//! - `move`: `MOVES` (20) slots move from one shard to another, one at a time. Once each of two
-//!   shards has one range of slots, and once they have every other slot, as after many moves.
+//! `PART` is a comma-separated list of the parts to run:
+//! - `meet`: `NODES` (100) empty nodes form a cluster with `CLUSTER MEET`, then idle for
+//!   `REST_SECONDS` (20).
+//! - `move`: migrates `MOVES` (20) slots between shards, one at a time. Runs once with two shards
+//!   that each own a contiguous range, and once with alternating slots, as after many migrations.
 //!   Holdfast's shards are durable.
 //!
-//! Prints tables, and writes `cluster.svg`: all ratios.
+//! Prints tables and plots all ratios in `cluster.svg`.
 
 use holdfast_benchmarks as support;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use support::harness::client::words;
 use support::process::cpu_time;
 use support::{is_wanted, programs, progress, setting, until, valkey_server, version};
 
-/// Between two looks at a node. Each look takes processor time as well.
+/// Interval between polls of a node. Polling adds to the measured CPU time.
 const PAUSE: Duration = Duration::from_millis(200);
 
 fn main() {
@@ -37,7 +37,7 @@ fn main() {
     figures.draw("cluster");
 }
 
-/// Processor time of all nodes so far, in seconds.
+/// Returns the total CPU time used by all nodes so far, in seconds.
 fn used(cluster: &Cluster) -> f64 {
     let each = cluster.nodes().map(|node| cpu_time(cluster.pid(node)));
     each.sum::<Duration>().as_secs_f64()
@@ -58,7 +58,8 @@ fn meet(figures: &mut Figures) {
     });
 }
 
-/// Seconds until all know each other, and which part of a core one of them takes at rest.
+/// Forms a cluster of `count` nodes. Returns the CPU seconds used until all nodes know each other,
+/// and the fraction of a core that one idle node uses.
 fn met(program: PathBuf, count: usize, seconds: u64) -> [f64; 2] {
     let mut cluster = Cluster::in_dir(&support::output_dir());
     let config = ["save \"\"", "cluster-node-timeout 15000"];
@@ -82,7 +83,7 @@ fn met(program: PathBuf, count: usize, seconds: u64) -> [f64; 2] {
         }
     }
     let met = used(&cluster);
-    // What is left to do is over.
+    // Let the cluster settle.
     sleep(Duration::from_secs(3));
     let before = used(&cluster);
     sleep(Duration::from_secs(seconds));
@@ -105,7 +106,8 @@ fn move_slots(figures: &mut Figures) {
     }
 }
 
-/// The first shards have these slots, and a third one gets some of the first one's.
+/// Returns the cluster's mean CPU time per migrated slot. The first two shards own `slots`, and
+/// slots migrate from the first shard to a third.
 fn moved(program: PathBuf, directive: &str, slots: &[Vec<u16>; 2]) -> Duration {
     let count = setting("MOVES", 20) as usize;
     let mut cluster = Cluster::in_dir(&support::output_dir());

@@ -1,8 +1,9 @@
-//! How long a shard takes no writes when its primary is killed: last acknowledged write to the next one.
+//! Measures write downtime when a shard's primary is killed: the gap between the last acknowledged
+//! write and the next one.
 //!
 //! `cargo bench -p holdfast-server --bench failover`
 //!
-//! `KILLS` (20) changes the length. Every acknowledged write is read back in the end.
+//! `KILLS` (20) sets the number of failovers. Every acknowledged write is read back and verified.
 
 use std::time::Duration;
 

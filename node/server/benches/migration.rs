@@ -1,9 +1,9 @@
-//! Moving 1,000 slots with 1,000,000 keys from one shard to another while clients write to them.
+//! Benchmarks migrating 1,000 slots with 1,000,000 keys between shards while clients write to them.
 //!
 //! `cargo bench -p holdfast-server --bench migration`
 //!
-//! `KEYS` (1000000), `SLOTS` (1000) and `WRITERS` (8) change the size. Every acknowledged write is
-//! read back in the end. With `WRITERS=0` nobody writes, and the rate of keys is measured.
+//! `KEYS` (1000000), `SLOTS` (1000) and `WRITERS` (8) set the size. Every acknowledged write is
+//! read back at the end. `WRITERS=0` measures keys migrated per second without a write load.
 
 use holdfast_benchmarks as support;
 use std::time::{Duration, Instant};
@@ -74,7 +74,7 @@ fn main() {
     println!("{count} acknowledged writes read back, {left} keys on the target");
 }
 
-/// Moves the first slots, and says how long that took.
+/// Migrates the first `slots` slots and returns the elapsed time.
 fn move_slots(cluster: &mut Cluster, (source, target): (NodeRef, NodeRef), slots: u16) -> Duration {
     let (id, last) = (cluster.id(target), slots - 1);
     let begin = Instant::now();
@@ -89,7 +89,7 @@ fn move_slots(cluster: &mut Cluster, (source, target): (NodeRef, NodeRef), slots
     begin.elapsed()
 }
 
-/// A hash tag for each of the slots.
+/// Returns a hash tag for each slot in `0..slots`.
 fn tags(slots: u16) -> Vec<String> {
     let mut tags: Vec<Option<String>> = vec![None; usize::from(slots)];
     let mut missing = tags.len();

@@ -1,12 +1,14 @@
-//! What it costs when a client of a durable server is not connected to the primary: GET and SET, direct and passed on.
+//! Measures the cost of forwarding GET and SET when clients of a durable server are not connected
+//! to the primary.
 //!
 //! `cargo bench -p holdfast-server --bench passing`
 //!
-//! Two data nodes and a witness. The clients connect to the primary, and then to the other data node, which passes their
-//! commands on. `cpu` is what the two data nodes used for a command.
+//! Runs two data nodes and a witness. Clients connect first to the primary, then to the other data
+//! node, which forwards their commands. The `cpu` column is the CPU time of both data nodes per
+//! command.
 //!
-//! `CLIENTS` (50), `SECONDS` (5) and `ROUNDS` (3) change the load. `THREADS=1` also says what each thread took for a
-//! command in the last round: microseconds of processor time, and how often it slept and was woken up again.
+//! `CLIENTS` (50), `SECONDS` (5) and `ROUNDS` (3) set the load. `THREADS=1` also prints each
+//! thread's CPU time (in microseconds) and number of sleeps per command.
 
 use holdfast_benchmarks as support;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use support::{median_by, ms, percentile, setting};
 
 struct Run {
     figures: Figures,
-    /// Microseconds of both nodes for a command.
+    /// CPU time of both nodes per command, in microseconds.
     cpu: f64,
 }
 
@@ -48,7 +50,7 @@ fn run(cluster: &Cluster, data: [NodeRef; 2], at: NodeRef, spec: &Spec) -> Run {
     Run { figures, cpu }
 }
 
-/// Writes the command with this number.
+/// Encodes the command with the given sequence number.
 type Request<'a> = &'a dyn Fn(&mut Vec<u8>, u64);
 
 fn main() {

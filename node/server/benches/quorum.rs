@@ -1,15 +1,18 @@
-//! Durable writes beside Valkey: SET at 1, 50 and 500 clients, every write on two disks before it is acknowledged.
+//! Benchmarks durable writes against Valkey: SET with 1, 50 and 500 clients, where every write is
+//! on two disks before it is acknowledged.
 //!
 //! `cargo bench -p holdfast-server --bench quorum`
 //!
-//! Holdfast: two data nodes and a witness, `durability quorum`. Valkey: a primary and a replica, both with
-//! `appendonly yes` and `appendfsync always`, and after each SET a `WAIT 1` in the same packet. The same load generator,
-//! the same disk. `cpu` is what all servers of one side used for a write, the replica and the witness among them; with
-//! one client each write is a log entry of its own. `SECONDS` (5) and `ROUNDS` (3) change the length. `CLIENTS=1` measures
-//! with so many only.
+//! Holdfast runs two data nodes and a witness with `durability quorum`. Valkey runs a primary and a
+//! replica, both with `appendonly yes` and `appendfsync always`, and each SET is followed by
+//! `WAIT 1` in the same packet. Both use the same load generator and disk.
 //!
-//! For one client it also says what each thread of our nodes took for a write in the last round:
-//! microseconds of processor time, and how often it slept and was woken up again.
+//! The `cpu` column is the CPU time per write of all servers on one side, including the replica and
+//! the witness. With one client, each write is a separate log entry. `SECONDS` (5) and `ROUNDS` (3)
+//! set the duration. `CLIENTS=1` runs only the case with that number of clients.
+//!
+//! For the single-client case, also prints each Holdfast thread's CPU time (in microseconds) and
+//! number of sleeps per write in the last round.
 
 use holdfast_benchmarks as support;
 use std::collections::BTreeMap;
@@ -118,8 +121,7 @@ fn main() {
     println!("chart: {}", path.display());
 }
 
-/// What each thread of a node took for one of so many writes. Those that hardly ever ran are left
-/// out.
+/// Formats the per-write cost of each of a node's threads. Omits threads that rarely ran.
 fn shares_of(
     role: &str,
     before: &BTreeMap<String, Thread>,

@@ -1,8 +1,9 @@
-//! How fast a node reads its log when it starts, and how much memory a witness takes beside a large data set.
+//! Measures how fast a node replays its log at startup, and how much memory a witness uses in a
+//! shard with a large data set.
 //!
 //! `cargo bench -p holdfast-server --bench recovery`
 //!
-//! `MIB` (1024) is the size of the log to read, and of the data beside the witness.
+//! `MIB` (1024) sets the size of both the log and the data set.
 
 use holdfast_benchmarks as support;
 use std::path::Path;

@@ -1,19 +1,20 @@
-//! Copies of the data beside Valkey's: how a replica gets them, what they cost, how old they are,
-//! and how a replica takes over.
+//! Benchmarks replication against Valkey: full synchronization, CPU cost, replica lag and planned
+//! failover.
 //!
 //! `cargo bench -p holdfast-server --bench replication`
 //!
-//! `PART` chooses one of these, or several with commas:
-//! - `sync`: a full synchronization of `KEYS` (5000000) keys, and the longest `PING` meanwhile.
-//! - `cpu`: a replica's processor time for a write of the primary's clients. Medians of `ROUNDS`
-//!   (3) with `REQUESTS` (400000) writes each. The mix: `SET`, `INCR`, `HSET`, `LPUSH`, `ZADD`.
-//! - `lag`: how long after its acknowledgement a write is seen on the replica, measured for
-//!   `SECONDS` (4) at a time. A `GET` on the replica is part of that.
-//! - `handover`: from the command for a planned failover to the first write at the new primary,
-//!   `HANDOVERS` (6) times.
-//! - `idle`: processor time of a cluster's nodes without clients, for `IDLE_SECONDS` (60).
+//! `PART` is a comma-separated list of the parts to run:
+//! - `sync`: a full synchronization of `KEYS` (5000000) keys, and the highest `PING` latency during
+//!   it.
+//! - `cpu`: the replica's CPU time per replicated write. Reports the median of `ROUNDS` (3) rounds
+//!   of `REQUESTS` (400000) writes. The mixed load is `SET`, `INCR`, `HSET`, `LPUSH` and `ZADD`.
+//! - `lag`: the time from a write's acknowledgement until it is visible on the replica, including
+//!   the `GET` that observes it. Each case runs for `SECONDS` (4).
+//! - `handover`: the time from a planned failover command to the first write on the new primary,
+//!   measured `HANDOVERS` (6) times.
+//! - `idle`: the CPU time of cluster nodes without clients, over `IDLE_SECONDS` (60).
 //!
-//! All of it takes some five minutes. Prints tables, and writes `replication.svg`: all ratios.
+//! A full run takes about five minutes. Prints tables and plots all ratios in `replication.svg`.
 
 use holdfast_benchmarks as support;
 use std::path::PathBuf;
@@ -34,7 +35,7 @@ use support::{
     is_wanted, loads, percentile, programs, progress, setting, until, valkey_server, version,
 };
 
-/// Measures a part, and notes its figures.
+/// Runs one part of the benchmark and records its results.
 type Part = fn(&mut Figures);
 
 fn main() {
@@ -59,20 +60,20 @@ fn connect(port: u16) -> Client {
     Client::connect_within(port, PATIENCE).expect("a connection")
 }
 
-/// Waits until a replica has all data and its primary's stream.
+/// Waits until the replica has finished synchronizing and its link to the primary is up.
 fn wait_linked(replica: u16) {
     let mut client = connect(replica);
     until(|| client.info("replication", "master_link_status").as_deref() == Some("up"));
 }
 
-/// A primary and a replica without a cluster.
+/// A standalone primary and its replica.
 struct Pair {
     cluster: Cluster,
     nodes: [NodeRef; 2],
 }
 
 impl Pair {
-    /// Two servers that do not know each other yet.
+    /// Starts two servers without setting up replication.
     fn start(program: PathBuf) -> Pair {
         let config = [
             "cluster-enabled no",
@@ -86,12 +87,12 @@ impl Pair {
         Pair { cluster, nodes }
     }
 
-    /// The primary's, and the replica's.
+    /// Returns the ports of the primary and the replica, in that order.
     fn ports(&self) -> [u16; 2] {
         self.nodes.map(|node| self.cluster.port(node))
     }
 
-    /// Has the second follow the first, and waits until it does.
+    /// Makes the second server a replica of the first and waits until the link is up.
     fn link(&self) {
         let [primary, replica] = self.ports();
         connect(replica).ok(&format!("REPLICAOF 127.0.0.1 {primary}"));
@@ -99,7 +100,7 @@ impl Pair {
     }
 }
 
-/// A durable shard: its primary, its replica and its witness.
+/// Starts a durable shard. The nodes are returned as primary, replica, witness.
 fn durable_shard() -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::in_dir(&support::output_dir());
     let [a, b, witness] = cluster.add_durable_shard();
@@ -108,7 +109,8 @@ fn durable_shard() -> (Cluster, [NodeRef; 3]) {
     (cluster, [primary, replica, witness])
 }
 
-/// A cluster without a quorum: a primary with all slots, its replica, and a node without slots.
+/// Starts a non-durable cluster of a primary that owns all slots, its replica, and a node without
+/// slots.
 fn plain_shard(program: PathBuf) -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::in_dir(&support::output_dir());
     let config = ["save \"\"", "appendonly no"];
@@ -205,7 +207,8 @@ fn cpu(figures: &mut Figures) {
     }
 }
 
-/// Processor time of the replica for each command of a load, until it has executed them all.
+/// Runs a load on the primary and waits for the replica to catch up. Returns the replica's CPU time
+/// per command, in microseconds.
 fn replica_cpu_us(pair: &Pair, load: &Load, work: &Work, live: &mut Live) -> f64 {
     let [primary, replica] = pair.nodes;
     let port = pair.cluster.port(primary);
@@ -256,12 +259,12 @@ fn lag(figures: &mut Figures) {
     }
 }
 
-/// Writes to the first, and reads from the second until it has the write. Returns how long each
-/// write took to get there, in order.
+/// Repeatedly writes to the primary and polls the replica until the write is visible. Returns the
+/// sorted lags.
 fn lags([primary, replica]: [u16; 2]) -> Vec<Duration> {
     let mut writer = connect(primary);
     let mut reader = connect(replica);
-    // Nodes without a cluster answer with an error, and need not be told.
+    // Standalone nodes do not need `READONLY`, so their error reply is ignored.
     reader.run("READONLY");
     let end = Instant::now() + Duration::from_secs(setting("SECONDS", 4));
     let mut lags = Vec::new();
@@ -306,7 +309,7 @@ fn handover(figures: &mut Figures) {
     }
 }
 
-/// Has two nodes change their roles again and again. How long each time took, in order.
+/// Fails over back and forth between two nodes. Returns the sorted failover durations.
 fn handovers([mut primary, mut replica]: [u16; 2], command: &str) -> Vec<Duration> {
     let is_in_cluster = command.starts_with("CLUSTER");
     let mut times = Vec::new();
@@ -314,7 +317,7 @@ fn handovers([mut primary, mut replica]: [u16; 2], command: &str) -> Vec<Duratio
         let mut writer = connect(replica);
         let mut operator = connect(if is_in_cluster { replica } else { primary });
         let mut begin = Instant::now();
-        // It may be refused so shortly after the last one.
+        // Retry, because a failover may be refused right after the previous one.
         until(|| {
             begin = Instant::now();
             operator.run(command).is_ok()
@@ -327,7 +330,7 @@ fn handovers([mut primary, mut replica]: [u16; 2], command: &str) -> Vec<Duratio
         (primary, replica) = (replica, primary);
         wait_linked(replica);
         if is_in_cluster {
-            // A primary hands over only to a node that it knows as its replica.
+            // A primary only fails over to a node that it already knows as its replica.
             let address = format!(":{replica}@");
             until(|| {
                 let nodes = writer.ask("CLUSTER NODES");
@@ -344,7 +347,7 @@ fn idle(figures: &mut Figures) {
     let seconds = setting("IDLE_SECONDS", 60);
     figures.table("Processor time of a node without clients");
     let shards = [durable_shard(), plain_shard(valkey_server())];
-    // What forming the clusters has left to do is over.
+    // Let the newly formed clusters settle.
     sleep(Duration::from_secs(3));
     progress(&format!("nothing for {seconds} s"));
     let used = || {

@@ -13,11 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 
-/// Events of connections that may wait for the executor.
+/// Capacity of the queue of connection events to the executor.
 const EVENTS_MAX: usize = 1024;
-/// Events taken in one turn.
+/// Maximum number of events handled per turn.
 const TURN_EVENTS_MAX: usize = 256;
-/// Bytes read, or handed out to be written, at once.
+/// Maximum size of a read, or of an output chunk.
 const PIECE_BYTES: usize = 64 * 1024;
 
 enum Event {
@@ -31,23 +31,23 @@ enum Event {
     Closed(ConnId),
 }
 
-/// Something to be written, and whether the connection ends behind it.
+/// A chunk of output, and whether to close the connection after writing it.
 struct Piece {
     bytes: Vec<u8>,
     close: bool,
 }
 
-/// What the executor's task knows of a connection's task.
+/// The executor task's handle to a connection task.
 struct Peer {
     out: mpsc::Sender<Piece>,
-    /// A piece is on its way.
+    /// Whether a chunk is in flight.
     busy: bool,
 }
 
-/// Runs an executor and its listener until the executor is done, and gives the executor back.
+/// Runs an executor and its listener until the executor has shut down, then returns the executor.
 ///
 /// # Errors
-/// None at present; accepting goes on after errors.
+/// Currently never fails. Accept errors are logged and retried.
 pub async fn run(
     mut executor: Executor,
     mut inbox: ExecutorInbox,
@@ -117,7 +117,7 @@ fn on_event(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, event: 
                 }
             }
             Err(text) => {
-                // If its task has gone nobody wants to know.
+                // The connection task may already have exited.
                 let _ = id.send(Err(text.to_vec()));
             }
         },
@@ -165,7 +165,7 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
     if n == 0 && !close {
         return;
     }
-    // There is room: a piece is on its way only while `busy`.
+    // The channel has capacity, because a chunk is only in flight while `busy` is set.
     peer.busy = peer.out.try_send(Piece { bytes, close }).is_ok();
 }
 
@@ -193,7 +193,7 @@ async fn accept(listener: TcpListener, events: mpsc::Sender<Event>) {
 }
 
 async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Event>) {
-    // A connection that refuses the option works without it.
+    // The connection still works if the option cannot be set.
     let _ = stream.set_nodelay(true);
     let (out, mut pieces) = mpsc::channel::<Piece>(1);
     let (tx, rx) = oneshot::channel();
@@ -241,6 +241,6 @@ async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Eve
             }
         }
     }
-    // If the executor has ended there is nobody to tell.
+    // The executor may already have stopped.
     let _ = events.send(Event::Closed(id)).await;
 }

@@ -1,4 +1,4 @@
-//! `nodes.conf` on its disk. A disk can hang, so whoever writes says how long to wait.
+//! Writes `nodes.conf`. Because a disk can hang, callers choose how long to wait for a write.
 
 use bytes::Bytes;
 use holdfast_raft_log::disk::{self, Disk};
@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-/// See the module's description. There is one write at a time, so that the last one counts.
+/// A handle to `nodes.conf`. Writes are serialized, so the most recent one always wins.
 pub(super) struct ConfFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// The outcome of a write that goes on, though nobody has waited for its end.
+    /// The result of a write that timed out but is still in progress.
     writing: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
@@ -22,7 +22,7 @@ impl std::fmt::Debug for ConfFile {
     }
 }
 
-/// The error of a disk that has not answered in time.
+/// Returns the error for a disk operation that timed out.
 pub(super) fn hangs() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer")
 }
@@ -36,7 +36,7 @@ impl ConfFile {
         }
     }
 
-    /// Whether a write goes on that took too long.
+    /// Returns whether a timed-out write is still in progress.
     pub fn is_busy(&mut self) -> bool {
         if let Some(writing) = &mut self.writing
             && !matches!(writing.try_recv(), Err(TryRecvError::Empty))
@@ -46,7 +46,8 @@ impl ConfFile {
         self.writing.is_some()
     }
 
-    /// Waits for such a write. The next one replaces whatever has come of it.
+    /// Waits for a timed-out write to finish. Its result is ignored, since the next write
+    /// supersedes it.
     async fn end(&mut self) {
         if let Some(writing) = &mut self.writing {
             let _ = writing.await;
@@ -54,7 +55,8 @@ impl ConfFile {
         }
     }
 
-    /// Replaces the file, however long that takes; with `waits_for_room` also if the disk is full.
+    /// Replaces the file without a timeout. If `waits_for_room` is set and the disk is full, waits
+    /// for free space.
     pub async fn replace(&mut self, text: Bytes, waits_for_room: bool) -> io::Result<()> {
         self.end().await;
         match waits_for_room {
@@ -63,15 +65,15 @@ impl ConfFile {
         }
     }
 
-    /// Replaces the file. If that takes longer than `limit`, the error is [`hangs`], and the write
-    /// goes on by itself.
+    /// Replaces the file. After `limit`, returns the [`hangs`] error and lets the write continue in
+    /// the background.
     pub async fn replace_within(&mut self, text: Bytes, limit: Duration) -> io::Result<()> {
         let (disk, path) = (self.disk.clone(), self.path.clone());
         let write = async {
             self.end().await;
             let (tell, told) = oneshot::channel();
             tokio::task::spawn(async move {
-                // Nobody may wait for it any more.
+                // The receiver may have been dropped.
                 let _ = tell.send(disk::replace(&*disk, &path, text).await);
             });
             let written = self.writing.insert(told).await;
@@ -82,10 +84,10 @@ impl ConfFile {
         written.unwrap_or_else(|_| Err(hangs()))
     }
 
-    /// Which step of a write has failed.
+    /// Returns the name of the step at which a write failed, for the log.
     pub async fn failed_step(&self) -> &'static str {
         match self.disk.stat(&self.path).await {
-            // No file can take its place.
+            // A file cannot be renamed over a directory.
             Ok(Some(entry)) if entry.is_dir => "rename",
             _ => "write",
         }

@@ -1,4 +1,4 @@
-//! A connection of the bus, as a task.
+//! Cluster bus connections. Each link runs as its own task.
 
 use super::{Accepted, BusEvent};
 use bytes::{Buf, Bytes, BytesMut};
@@ -26,44 +26,47 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tracing::debug;
 
-/// Room that a connection has at least for what comes next.
+/// Minimum spare buffer capacity for a read.
 const READ_BYTES_MIN: usize = 4 << 10;
-/// The same while a long message comes.
+/// Upper bound on the spare capacity required for a read while a long message arrives.
 const READ_BYTES_MAX: usize = 64 << 10;
-/// Until a node is known, its messages may not be longer: what a greeting needs in a cluster of thousands.
+/// Maximum message size from an unknown peer. Large enough for a handshake in a cluster of
+/// thousands of nodes.
 const UNKNOWN_PEERS_MESSAGE_MAX: usize = 1 << 20;
-/// What is kept of such a message without further ado.
+/// Number of bytes buffered for an unknown peer before it needs a permit.
 const UNKNOWN_PEERS_BYTES: usize = 64 << 10;
-/// Unknown peers that may send a longer one at the same time.
+/// Maximum number of unknown peers that may exceed `UNKNOWN_PEERS_BYTES` at the same time.
 const LONG_WINDED_MAX: usize = 16;
-/// Connections at one time that have yet to show what they are. Of more the oldest is closed.
+/// Maximum number of connections that have not identified themselves. Beyond this, the oldest is
+/// closed.
 pub(super) const UNKNOWN_PEERS_MAX: usize = 256;
-/// How long one may take for that.
+/// Time allowed for a new connection to identify its protocol.
 const UNKNOWN_PEER_LIMIT: Duration = Duration::from_secs(10);
-/// A pause after an accept that failed (no more file descriptors, say), so that the loop does not spin.
+/// Delay after a failed accept (for example, out of file descriptors), so that the loop does not
+/// spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A message that waits to be sent.
+/// A message in a link's send queue.
 #[derive(Debug)]
 struct Waiting {
     packet: Bytes,
     _counted: CountedBytes,
 }
 
-/// The handle of a connection's task. Dropping it closes the connection.
+/// A handle to a connection's task. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct LinkTask {
     to_send: mpsc::UnboundedSender<Waiting>,
     queued: Arc<AtomicU64>,
-    /// The node at the other end is known.
+    /// Whether the peer is a known node.
     trusted: Arc<AtomicBool>,
     task: JoinHandle<()>,
     inbound: bool,
-    /// Since when somebody who is not known is at the other end.
+    /// When the connection was accepted, or `None` once the peer is known.
     unknown_peer_since: Option<Instant>,
 }
 
-/// Lets few unknown peers at a time send long messages.
+/// Limits how many unknown peers may send long messages concurrently.
 #[derive(Clone, Debug)]
 pub(super) struct Patience(Arc<Semaphore>);
 
@@ -90,7 +93,7 @@ impl LinkTask {
             let Accepted { stream, head, .. } = accepted;
             let other = (id, trusted, patience);
             let end = match serve(other, stream, &head, sends, queued, &events).await {
-                // Anybody can connect.
+                // Anyone can connect, so TLS errors on inbound links are not reported.
                 BusEvent::Distrusted(id, _) => BusEvent::Closed(id),
                 end => end,
             };
@@ -98,7 +101,7 @@ impl LinkTask {
         })
     }
 
-    /// `by_ipv6`: see [`in_order`].
+    /// Spawns a task for an outbound link. See [`in_order`] for `by_ipv6`.
     pub fn connect(
         id: LinkId,
         (host, port): (String, u16),
@@ -152,10 +155,12 @@ impl LinkTask {
         F: FnOnce(mpsc::UnboundedReceiver<Waiting>, Arc<AtomicU64>, Arc<AtomicBool>) -> R,
         R: Future<Output = ()> + Send + 'static,
     {
-        // Unbounded in number, bounded in bytes: by the bus (`cluster-link-sendbuf-limit`) and by the driver.
+        // The channel is unbounded, but the bus (`cluster-link-sendbuf-limit`) and the driver limit
+        // the queued bytes.
         let (to_send, sends) = mpsc::unbounded_channel();
         let queued = Arc::new(AtomicU64::new(0));
-        // We connect to nodes that are known, or that an operator has named.
+        // Outbound links are trusted, because they go to known nodes or to addresses given by an
+        // operator.
         let trusted = Arc::new(AtomicBool::new(!inbound));
         let task = tokio::task::spawn(run(sends, queued.clone(), trusted.clone()));
         LinkTask {
@@ -171,14 +176,14 @@ impl LinkTask {
     pub fn send(&self, packet: Bytes, counted: CountedBytes) {
         self.queued
             .fetch_add(packet.len() as u64, Ordering::Relaxed);
-        // If the task has ended, its last event is on the way.
+        // If the task has ended, its final event is already in flight.
         let _ = self.to_send.send(Waiting {
             packet,
             _counted: counted,
         });
     }
 
-    /// Long messages are taken from now on.
+    /// Marks the peer as known, which lifts the message size limits for unknown peers.
     pub fn trust(&mut self) {
         self.trusted.store(true, Ordering::Relaxed);
         self.unknown_peer_since = None;
@@ -192,21 +197,21 @@ impl LinkTask {
         self.inbound
     }
 
-    /// Since when somebody who is not known is at the other end.
+    /// Returns when the connection was accepted, or `None` if the peer is known.
     pub fn unknown_peer_since(&self) -> Option<Instant> {
         self.unknown_peer_since
     }
 }
 
-/// Connects to a node. `by_ipv6`: see [`in_order`].
+/// Resolves `host` and connects to it. See [`in_order`] for `by_ipv6`.
 #[cfg(not(madsim))]
 async fn reach(tls: &Tls, host: &str, port: u16, by_ipv6: bool) -> io::Result<TcpStream> {
     let places = lookup_host((host, port)).await?;
     tls.reach_any(&in_order(places, by_ipv6)).await
 }
 
-/// A name may have addresses of both kinds. Those of the kind that is asked for come first: the one
-/// that answers is where clients are sent, and these may know no other kind.
+/// Sorts addresses so that the preferred family (IPv6 if `by_ipv6`) comes first. Clients are
+/// redirected to the address that answers, and they may support only that family.
 #[cfg(not(madsim))]
 fn in_order(places: impl Iterator<Item = SocketAddr>, by_ipv6: bool) -> Vec<SocketAddr> {
     let mut places: Vec<SocketAddr> = places.collect();
@@ -220,8 +225,8 @@ async fn reach(tls: &Tls, host: &str, port: u16, _by_ipv6: bool) -> io::Result<T
     tls.reach(host, port).await
 }
 
-/// What an error means for its connection. One of this kind is TLS's: this node does not trust the
-/// other one, or is told that it is not trusted itself.
+/// Maps a connection error to an event. `InvalidData` comes from TLS: either this node rejected the
+/// peer, or the peer rejected this node.
 fn end_of(id: LinkId, error: &io::Error) -> BusEvent {
     match error.kind() {
         io::ErrorKind::InvalidData => BusEvent::Distrusted(id, error.to_string()),
@@ -229,7 +234,8 @@ fn end_of(id: LinkId, error: &io::Error) -> BusEvent {
     }
 }
 
-/// Reads and writes until the end of the connection; returns the event that reports it. `head` has been read.
+/// Serves the connection until it ends, and returns the event that reports why. `head` holds the
+/// bytes that were already read.
 async fn serve(
     (id, trusted, patience): (LinkId, Arc<AtomicBool>, Patience),
     stream: PeerStream,
@@ -268,31 +274,33 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
         }
         let mut room = READ_BYTES_MIN;
         if trusted.load(Ordering::Relaxed) {
-            // The buffer grows with what has come, never by what a header promises.
+            // Grow the buffer based on the bytes received, never on the length claimed by a header.
             room = buffer.len().clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         } else {
             if buffer.len() > UNKNOWN_PEERS_BYTES && long_winded.is_none() {
                 long_winded = match patience.0.try_acquire() {
                     Ok(permit) => Some(permit),
-                    // A node will try again.
+                    // A legitimate node will reconnect.
                     Err(_) => return BusEvent::Closed(id),
                 };
             }
         }
-        // The messages before may still be in use, and the buffer with them. So it is for a few.
+        // Earlier messages may still reference the buffer, which forces a new allocation. Reserve
+        // enough for several messages.
         if buffer.capacity() - buffer.len() < room {
             buffer.reserve(2 * room);
         }
         match from.read_buf(&mut buffer).await {
             Ok(0) => return BusEvent::Closed(id),
-            // With TLS 1.3 this node's certificate is judged when it speaks already.
+            // With TLS 1.3, the peer checks this node's certificate after our side of the handshake
+            // completes, so a rejection surfaces here.
             Err(error) => return end_of(id, &error),
             Ok(_) => {}
         }
     }
 }
 
-/// Cuts the first message off, if it is whole.
+/// Splits the first message off the buffer if it is complete.
 fn take_packet(buffer: &mut BytesMut, trusted: &AtomicBool) -> Result<Option<Bytes>, DropReason> {
     Ok(match frame_len(buffer)? {
         Some(len) if len > UNKNOWN_PEERS_MESSAGE_MAX && !trusted.load(Ordering::Relaxed) => {
@@ -325,7 +333,7 @@ async fn write<W: tokio::io::AsyncWrite + Unpin>(
     Ok(())
 }
 
-/// Tells connections apart by their first bytes, and sends each where it belongs.
+/// Dispatches inbound connections to the bus or the Raft server, based on their first bytes.
 #[derive(Clone)]
 pub(super) struct Door {
     tls: Tls,
@@ -349,13 +357,14 @@ impl Door {
     }
 
     pub fn serve_shards(&self, server: RaftServer) {
-        // There is one for the life of the process.
+        // There is only one Raft server per process.
         let _ = self.shards.set(server);
     }
 
     async fn open(self, stream: TcpStream, peer: IpAddr) -> io::Result<()> {
         hasten(&stream);
-        // A caller that is gone without a word is never heard of again: it makes a new connection.
+        // Keepalive detects a peer that vanished without closing. Such a peer opens a new
+        // connection and never uses this one again.
         #[cfg(not(madsim))]
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&holdfast_net::listen::KEEPALIVE);
         let local = stream.local_addr().ok().map(|addr| addr.ip());
@@ -377,7 +386,7 @@ impl Door {
             peer,
             local,
         };
-        // The bus ends with the process.
+        // The receiver is only dropped when the process exits.
         let _ = self
             .events
             .send(BusEvent::Accepted(Box::new(accepted)))
@@ -386,7 +395,7 @@ impl Door {
     }
 }
 
-/// Listens on an address of `bind`, as for clients.
+/// Listens on a `bind` address, in the same way as the client listener.
 #[cfg(not(madsim))]
 pub(super) async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     TcpListener::from_std(listen_tcp(host, port, BACKLOG)?)
@@ -398,7 +407,7 @@ pub(super) async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((host, port)).await
 }
 
-/// Takes connections in until the bus ends.
+/// Accepts connections until the bus shuts down.
 pub(super) async fn accept(listener: TcpListener, door: Door) {
     let mut unknown_peers: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
@@ -414,7 +423,7 @@ pub(super) async fn accept(listener: TcpListener, door: Door) {
                 unknown_peers.push_back(tokio::task::spawn(async move {
                     let opened =
                         tokio::time::timeout(UNKNOWN_PEER_LIMIT, door.open(stream, peer.ip()));
-                    // Valkey says so at this level, too: anybody can connect as often as they like.
+                    // Log at debug level, as Valkey does, because anyone can connect repeatedly.
                     match opened.await {
                         Ok(Ok(())) => {}
                         Ok(Err(error)) => {
@@ -429,7 +438,7 @@ pub(super) async fn accept(listener: TcpListener, door: Door) {
     }
 }
 
-/// Ticks until the bus ends. A control thread that is late gets one tick, not many.
+/// Sends tick events until the bus shuts down. Missed ticks are coalesced into one.
 pub(super) async fn tick(events: mpsc::Sender<BusEvent>) {
     loop {
         ticks::next().await;

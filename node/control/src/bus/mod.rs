@@ -1,23 +1,23 @@
-//! Drives the cluster bus: listener, links, ticks and `nodes.conf`, on the control thread.
+//! Drives the cluster bus on the control thread: the listener, links, ticks and `nodes.conf`.
 //!
-//! [`BusNode`] owns the [`Bus`]. Its owner runs one loop:
+//! [`BusNode`] owns the [`Bus`] state machine. The caller runs this loop:
 //!
 //! ```text
 //! loop {
 //!     select! {
 //!         event = node.next_event() => node.on_event(event),
-//!         …                         => a CLUSTER command, the Raft group's news: through `node.bus`
+//!         …                         => apply a CLUSTER command or a Raft update to `node.bus`
 //!     }
 //!     for output in node.carry_out().await? { … }
 //! }
 //! ```
 //!
-//! The port is one for all that nodes say to each other. What a connection begins with tells the bus's messages
-//! from a shard's members, which go to the Raft server (see [`link::Door`]).
+//! All traffic between nodes shares one port. The first bytes of a connection distinguish bus links
+//! from connections between shard members, which go to the Raft server (see [`link::Dispatcher`]).
 //!
-//! Each connection is a task of its own that cuts the stream into messages; all of them feed one bounded queue, so a
-//! flood of messages slows its senders down and nobody else. What is to be sent waits in a queue per link, bounded by
-//! `cluster-link-sendbuf-limit` and by [`queue_max`].
+//! Each connection has a task that splits the stream into messages. All tasks feed one bounded
+//! queue, so a flood of messages applies backpressure only to the senders. Outgoing messages wait
+//! in a per-link queue, bounded by `cluster-link-sendbuf-limit` and [`queue_max`].
 
 mod conf_file;
 mod link;
@@ -46,72 +46,75 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::{debug, info, warn};
 
-// The bus is told of each tick.
+// Every tick is passed to the bus, so the two intervals must match.
 const _: () = assert!(ticks::TICK.as_millis() == TICK_MS as u128);
-/// Events that wait for the control thread before the links stop reading.
+/// Capacity of the control thread's event queue. Links stop reading while it is full.
 const EVENTS_MAX: usize = 1024;
-/// So many of them are taken at once: what follows from them is written, and shown to the executor,
-/// once for all. Together they take some milliseconds.
+/// Maximum number of events handled in one batch. The resulting changes are persisted and published
+/// to the executor once per batch. A full batch takes a few milliseconds.
 const EVENTS_AT_ONCE: usize = 64;
-/// Accepted connections at one time: two for each node of the largest cluster, and then some.
+/// Maximum number of inbound connections: two per node of the largest cluster, plus headroom.
 const ACCEPTED_MAX: usize = 4096;
-/// How long somebody who speaks the bus's protocol may stay unknown. A node that is met is known long before.
+/// How long a peer that speaks the bus protocol may remain unknown. A normal handshake completes
+/// much sooner.
 const UNKNOWN_LIMIT: Duration = Duration::from_secs(60);
-/// A link is closed when so many bytes wait to be sent on it, whatever `cluster-link-sendbuf-limit` says.
+/// A link is closed when its send queue exceeds this size, regardless of
+/// `cluster-link-sendbuf-limit`.
 pub const LINK_QUEUE_MAX_BYTES: u64 = 1 << 30;
-/// The same for a link that another node has made. It is sent answers only, and a node waits for
-/// one before it asks again. One with news of all nodes of the largest cluster is shorter.
+/// Send queue limit for an inbound link. Such a link carries only replies, and a node waits for a
+/// reply before its next request. A reply with gossip about every node of the largest cluster fits.
 const ANSWERS_MAX_BYTES: u64 = 4 << 20;
-/// The same for somebody who is not known, and may ask again and again without reading.
+/// Send queue limit for an unknown peer, which might keep sending requests without reading the
+/// replies.
 const UNKNOWN_PEERS_ANSWERS_MAX_BYTES: u64 = 1 << 20;
-/// A dropped message of each reason is logged so often at most.
+/// Minimum interval between log messages about dropped messages, per reason.
 const DROP_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// That `nodes.conf` cannot be written is explained so often at most.
+/// Minimum interval between warnings that `nodes.conf` cannot be written.
 const UNSAVED_LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// How often a `nodes.conf` is tried again for which there was no room, or whose disk hangs.
+/// Retry interval for writing `nodes.conf` while the disk is full or hung.
 const CONF_RETRY: Duration = Duration::from_secs(1);
-/// A node counts as gone when its loop has waited for a disk for `cluster-node-timeout`, but not
-/// sooner than this.
+/// Lower bound of the absence limit. A node counts as absent once its loop has been blocked for
+/// `cluster-node-timeout` or this long, whichever is greater.
 const ABSENCE_MIN: Duration = Duration::from_secs(1);
-/// What can wait for its disk, or go on without it, waits for this part of that time.
+/// Disk writes that the loop can continue without time out after the absence limit divided by this.
 const DISK_PART: u32 = 4;
-/// The largest `nodes.conf` that is read.
+/// Maximum size of a `nodes.conf` that can be loaded.
 pub const CONF_MAX_BYTES: u64 = 64 << 20;
-/// Where the monotonic clock begins, so that "long ago" is a number.
+/// Initial value of the monotonic clock, so that times before startup are representable.
 const CLOCK_ORIGIN_MS: u64 = 1_000_000_000;
 
-/// What has happened on the bus's side; made by [`BusNode::next_event`], taken by [`BusNode::on_event`].
+/// An event returned by [`BusNode::next_event`] and handled by [`BusNode::on_event`].
 #[derive(Debug)]
 pub enum BusEvent {
-    /// [`TICK_MS`] have passed.
+    /// [`TICK_MS`] milliseconds have elapsed.
     Tick,
-    /// Somebody has connected and speaks the bus's protocol.
+    /// A peer connected and speaks the bus protocol.
     Accepted(Box<Accepted>),
-    /// A connection of ours stands; the addresses of the other end and of ours.
+    /// An outbound connection was established. Holds the remote and local addresses.
     Connected(LinkId, Option<IpAddr>, Option<IpAddr>),
     Packet(LinkId, Bytes),
     Foreign(LinkId, DropReason),
-    /// A connection has ended, or could not be made.
+    /// A connection closed or could not be established.
     Closed(LinkId),
-    /// The same for a connection of ours, since the two nodes do not agree about TLS: where the
-    /// other one is, and what is wrong.
+    /// An outbound connection failed with a TLS error. Holds the peer's address and the cause.
     Distrusted(LinkId, String),
 }
 
-/// A connection that began as the bus's do.
+/// An inbound connection that was dispatched to the bus.
 #[derive(Debug)]
 pub struct Accepted {
     stream: PeerStream,
-    /// What was read of it.
+    /// The bytes already read from the stream.
     head: [u8; 4],
     peer: IpAddr,
     local: Option<IpAddr>,
 }
 
-/// What the bus asks of the rest of the server.
+/// A request from the bus to the rest of the server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BusOutput {
-    /// Routing depends on something that has changed: publish a new table (see [`crate::cluster::routing_of`]).
+    /// State that affects routing has changed. Publish a new routing table (see
+    /// [`crate::cluster::routing_of`]).
     ViewChanged,
     /// A message for this node's subscribers.
     Publish {
@@ -119,45 +122,46 @@ pub enum BusOutput {
         channel: Bytes,
         message: Bytes,
     },
-    /// Under `durability quorum`: this replica is to be given the leadership.
+    /// Under `durability quorum`: transfer leadership to this replica.
     FailoverRequested(NodeId),
-    /// Under `durability async`: these slots of ours went elsewhere, and their keys must go.
+    /// Under `durability async`: another node now owns these slots, so their keys must be deleted.
     SlotsLost(SlotSet),
     Follow {
         host: String,
-        /// Its port for clients.
+        /// The primary's client port.
         port: u16,
-        /// The data that are here are of another shard.
+        /// Whether the local data belongs to a different shard.
         is_foreign: bool,
     },
     Lead {
-        /// The data that are here are of a shard that this node has left.
+        /// Whether the local data belongs to a shard that this node has left.
         drop_data: bool,
     },
     PauseWrites {
-        /// To be given back to [`Bus::on_writes_paused`].
+        /// The token to pass to [`Bus::on_writes_paused`].
         pause: u64,
-        /// The pause ends by itself after so long.
+        /// Duration after which the pause expires.
         for_ms: u64,
     },
     ResumeWrites,
 }
 
-/// Why the bus did not start.
+/// An error that prevented the bus from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum BusStartError {
     /// `nodes.conf` cannot be read or written.
     #[error("cluster config file {0}: {1}")]
     Io(PathBuf, io::Error),
-    /// `nodes.conf` is not what it should be. It holds this node's name and votes, so it is not made anew.
+    /// `nodes.conf` is malformed. It is not recreated, because it holds this node's ID and votes.
     #[error("cluster config file {0}: {1}")]
     Conf(PathBuf, holdfast_cluster_bus::ConfError),
-    /// The bus port cannot be listened on.
+    /// Listening on the bus port failed.
     #[error("cluster bus port {0}: {1}")]
     Listen(u16, io::Error),
 }
 
-/// A random source for names and seeds, from the operating system (from the simulation's seed, there).
+/// Returns a random value for IDs and seeds. Entropy comes from the operating system, or from the
+/// simulation's seed under the simulator.
 fn random<T>() -> T
 where
     rand::distr::StandardUniform: rand::distr::Distribution<T>,
@@ -165,36 +169,39 @@ where
     rand::random()
 }
 
-/// The bus of this node with everything around it.
+/// This node's bus state machine, together with its links and `nodes.conf`.
 #[derive(Debug)]
 pub struct BusNode {
-    /// The state machine. Change it freely between [`BusNode::next_event`] and [`BusNode::carry_out`].
+    /// The state machine. Callers may mutate it between [`BusNode::next_event`] and
+    /// [`BusNode::carry_out`].
     pub bus: Bus,
     file: ConfFile,
-    /// When the log last heard that this node goes on without a new `nodes.conf`.
+    /// When the last warning about an unsaved `nodes.conf` was logged.
     unsaved_since: Option<Instant>,
-    /// This node's name, as it is in the file.
+    /// The node ID currently stored in `nodes.conf`.
     name: Option<NodeId>,
-    /// When this node last went on without the newest file; see [`BusNode::persist`].
+    /// When this node last continued without the latest `nodes.conf` on disk. See
+    /// [`BusNode::persist`].
     unwritten: Option<Instant>,
-    /// A vote that waits for it. An older one is of no use any more.
+    /// A vote that is held until `nodes.conf` is written. A newer vote supersedes it.
     vote: Option<(LinkId, Bytes)>,
-    /// When this node heard anything last, be it the clock. Its machine may be suspended.
+    /// When the last event, including ticks, was handled. This clock keeps running while the
+    /// machine is suspended.
     heard: Moment,
     events: mpsc::Receiver<BusEvent>,
     events_in: mpsc::Sender<BusEvent>,
-    /// The clock has ticked behind the last events.
+    /// Whether a tick was dequeued after the last batch of events and is still to be delivered.
     ticked: bool,
     links: BTreeMap<LinkId, LinkTask>,
-    /// Those on which something may wait to be sent.
+    /// Links whose send queue may be non-empty.
     sending: BTreeSet<LinkId>,
-    /// What waits to be sent on all of them.
+    /// Total bytes queued for sending on all links.
     pub link_bytes: LinkBytes,
     accepted: usize,
     helpers: Vec<JoinHandle<()>>,
     started: Moment,
     drops: BTreeMap<DropReason, (Instant, u64)>,
-    /// When the log last heard of a node that does not agree with this one about TLS.
+    /// When a TLS failure with another node was last logged.
     distrusted: Option<Instant>,
     tls: Tls,
     door: Door,
@@ -210,8 +217,11 @@ impl Drop for BusNode {
 }
 
 impl BusNode {
-    /// Reads `nodes.conf`, or makes one with new names (`id` is used if it is given, for a node whose log has one already),
-    /// and listens on `listen_port` (which may not be the one announced) of every address in `bind`.
+    /// Loads `nodes.conf`, or creates a new configuration with fresh IDs, and listens on
+    /// `listen_port` on every address in `bind`.
+    ///
+    /// A new configuration uses `id` if given, for a node whose log already has an ID.
+    /// `listen_port` may differ from the announced port.
     pub async fn start(
         cfg: BusConfig,
         disk: Arc<dyn Disk>,
@@ -225,13 +235,14 @@ impl BusNode {
         let now = now_since(started);
         let at_conf = |error| BusStartError::Io(conf_path.clone(), error);
         if let (Some(dir), Some(file)) = (conf_path.parent(), conf_path.file_name()) {
-            // Other nodes may have theirs in the same directory.
+            // Remove only this file's temporary files, since other nodes may share the directory.
             disk::remove_temporary(&*disk, dir, Some(file)).await;
         }
         let text = match disk.stat(&conf_path).await.map_err(at_conf)? {
             Some(_) => {
-                // The process before this one may have been killed between a rename and its sync.
-                // The new file is read all the same, and others hear what it says.
+                // The previous process may have been killed between renaming the file and syncing
+                // the directory. Make the rename durable before announcing the file's contents to
+                // other nodes.
                 if let Some(dir) = conf_path.parent() {
                     disk.sync_dir(dir).await.map_err(at_conf)?;
                 }
@@ -283,7 +294,8 @@ impl BusNode {
         };
         let mut listening = 0;
         for address in bind {
-            // As in `valkey.conf`: an address with "-" in front may be missing on this machine.
+            // As in `valkey.conf`, a "-" prefix marks an address that may be unavailable on this
+            // machine.
             let (host, optional) = match address.strip_prefix('-') {
                 Some(host) => (host, true),
                 None => (address.as_str(), false),
@@ -307,28 +319,29 @@ impl BusNode {
         Ok(node)
     }
 
-    /// From now on connections of shards' members are served.
+    /// Starts dispatching connections from shard members to `server`.
     pub fn serve_shards(&self, server: RaftServer) {
         self.door.serve_shards(server);
     }
 
-    /// The clocks, as the bus wants them.
+    /// Returns the current time in the bus's representation.
     pub fn now(&self) -> Now {
         now_since(self.started)
     }
 
-    /// For so long others wait for a node whose loop waits for its disk. Then it is gone for them.
+    /// Returns how long this node's loop may be blocked before other nodes consider the node
+    /// failed.
     pub fn absence_limit(&self) -> Duration {
         Duration::from_millis(self.bus.config().node_timeout_ms).max(ABSENCE_MIN)
     }
 
-    /// For so long the loop waits for a disk if it can go on without it.
+    /// Returns the timeout for disk writes that the loop can continue without.
     fn disk_limit(&self) -> Duration {
         self.absence_limit() / DISK_PART
     }
 
-    /// The loop goes on. It may have waited for the disk, or for the executor, or the process was
-    /// stopped.
+    /// Reports an absence to the bus if the loop was blocked for too long. Call this after the loop
+    /// may have waited for the disk or the executor, or the process may have been stopped.
     pub fn end_wait(&mut self) {
         let moment = Clock::here().now();
         if moment.since(self.heard) >= self.absence_limit() {
@@ -338,20 +351,20 @@ impl BusNode {
         }
     }
 
-    /// The next thing that happens. May be dropped and called again without loss.
+    /// Waits for the next event. This method is cancel safe.
     pub async fn next_event(&mut self) -> BusEvent {
         if std::mem::take(&mut self.ticked) {
             return BusEvent::Tick;
         }
-        // This node holds a sender itself, so the queue never ends.
+        // The channel never closes, because `self` holds a sender.
         self.events.recv().await.unwrap_or(BusEvent::Tick)
     }
 
-    /// Tells the bus what has come behind the last event, up to the next tick.
-    /// [`BusNode::carry_out`] must follow.
+    /// Handles a batch of queued events, stopping at the next tick. Must be followed by
+    /// [`BusNode::carry_out`].
     ///
-    /// While a large cluster forms, or a part of it fails, each of hundreds of messages changes what
-    /// is in `nodes.conf` and in the routing table.
+    /// Batching matters while a large cluster forms or partly fails, when each of hundreds of
+    /// messages changes `nodes.conf` and the routing table.
     pub fn hear_more(&mut self) {
         for _ in 1..EVENTS_AT_ONCE {
             match self.events.try_recv() {
@@ -365,9 +378,9 @@ impl BusNode {
         }
     }
 
-    /// Tells the bus. [`BusNode::carry_out`] must follow.
+    /// Passes an event to the bus. Must be followed by [`BusNode::carry_out`].
     pub fn on_event(&mut self, event: BusEvent) {
-        // Before it hears anything that was said meanwhile.
+        // Report any absence first, before the bus sees messages that arrived during it.
         self.end_wait();
         if matches!(event, BusEvent::Tick) && !self.bus.config().quorum {
             self.hear_all();
@@ -404,7 +417,7 @@ impl BusNode {
                 self.bus.on_tick(now);
             }
             BusEvent::Accepted(accepted) => {
-                // Whoever opens connections and stays unknown must not keep nodes out.
+                // Evict the oldest unknown peer, so that unknown peers cannot lock out real nodes.
                 if let (Some((oldest, _)), UNKNOWN_PEERS_MAX..) = self.unknown_peers() {
                     self.end_link(oldest);
                     self.bus.on_disconnected(oldest, now);
@@ -455,17 +468,18 @@ impl BusNode {
         }
     }
 
-    /// Tells the bus what has come by now. [`BusNode::carry_out`] must follow.
+    /// Handles all events queued so far. Must be followed by [`BusNode::carry_out`].
     ///
-    /// Under `durability async` writes may wait here for another node to claim their slots. They go
-    /// on when the time for that is over. This node's loop may have waited for its disk for so
-    /// long, and the claim may be there: the writes would be lost. If its machine was suspended, the
-    /// claim may have been lost. Then this node is down until it has heard the others.
+    /// Under `durability async`, writes may be paused until another node claims their slots, and
+    /// they resume when that wait times out. If the loop was blocked on the disk for that long, the
+    /// claim may already be queued, and resuming first would lose the writes. If the machine was
+    /// suspended, the claim may have been lost, so the node stays down until it has received
+    /// messages from the other nodes.
     pub fn hear_all(&mut self) {
         self.end_wait();
         for _ in 0..self.events.len() {
             match self.events.try_recv() {
-                // The clock goes on by itself.
+                // Ticks can be dropped, since more will follow.
                 Ok(BusEvent::Tick) => {}
                 Ok(event) => self.on_event(event),
                 Err(_) => return,
@@ -473,7 +487,7 @@ impl BusNode {
         }
     }
 
-    /// Of the accepted links to nodes that are not known: the oldest, and how many there are.
+    /// Returns the oldest inbound link from an unknown peer, and the number of such links.
     fn unknown_peers(&self) -> (Option<(LinkId, Instant)>, usize) {
         let mut count = 0;
         let unknown_peers = self.links.iter().filter(|(_, link)| link.inbound());
@@ -490,8 +504,8 @@ impl BusNode {
         }
     }
 
-    /// Sends a message. A vote waits until it is on the disk: after a restart this node could give
-    /// another one.
+    /// Sends a message. A vote is held until it is persisted, since otherwise this node could vote
+    /// again after a restart.
     fn send(&mut self, link: LinkId, packet: Bytes) {
         if self.unwritten.is_some() && type_of(&packet) == Some(MessageType::FailoverAuthAck) {
             self.vote = Some((link, packet));
@@ -502,8 +516,10 @@ impl BusNode {
         }
     }
 
-    /// Carries out what the bus asks for, in order. An error is `nodes.conf` that cannot be written: a vote could
-    /// then be given twice, so the process must stop.
+    /// Executes the bus's pending actions in order.
+    ///
+    /// An error means that `nodes.conf` could not be written. The process must then stop, because
+    /// it could otherwise vote twice.
     pub async fn carry_out(&mut self) -> Result<Vec<BusOutput>, io::Error> {
         let mut outputs = Vec::new();
         while let Some(action) = self.bus.poll_action(self.now()) {
@@ -529,7 +545,8 @@ impl BusNode {
                 Action::Close { link } => self.end_link(link),
                 Action::Persist { text, .. } => {
                     self.persist(Bytes::from(text)).await?;
-                    // Before anything else is said, or shown to the executor.
+                    // The write may have blocked. Check for an absence before sending anything else
+                    // or updating the executor.
                     self.end_wait();
                     if let Some((link, vote)) = self.vote.take() {
                         self.send(link, vote);
@@ -573,20 +590,22 @@ impl BusNode {
         Ok(outputs)
     }
 
-    /// Replaces `nodes.conf`. While there is no room for it nothing that depends on it may be said, so this waits.
+    /// Replaces `nodes.conf`. Waits while the disk is full, because no message that depends on the
+    /// file may be sent before it is written.
     ///
-    /// In a durable shard only this node's name and votes depend on it: the shard's log says who
-    /// leads, and which slots are whose. Which shard it is stands beside the log. Others have to
-    /// hear all that, also from a leader whose disk is full, or hangs. So such a node goes on. Its
-    /// votes for other shards' replicas wait for the file.
+    /// In a durable shard, only the node's ID and votes depend on the file. The shard's log
+    /// determines leadership and slot ownership, and the shard ID is stored next to the log. Other
+    /// nodes must learn this state even from a leader whose disk is full or hung, so such a node
+    /// continues without the file. Only its votes for other shards' replicas are held.
     async fn persist(&mut self, text: Bytes) -> io::Result<()> {
         let name = self.bus.my_id();
         let goes_on = self.bus.config().saves_if_possible;
         let has_log = self.bus.config().quorum && self.name == Some(name);
         let limit = self.disk_limit();
-        // The content is always synced before the rename; a file that is cut would stop the next start.
+        // The content is always synced before the rename, because a truncated file would prevent
+        // the next start.
         let written = match has_log {
-            // It is not waited for again and again.
+            // Do not wait again for a write that has already timed out.
             true if self.unwritten.is_some() && self.file.is_busy() => Err(conf_file::hangs()),
             true => self.file.replace_within(text, limit).await,
             false => self.file.replace(text, !goes_on).await,
@@ -621,13 +640,13 @@ impl BusNode {
         Ok(())
     }
 
-    /// `CLUSTER SAVECONFIG`: writes `nodes.conf` now. A disk that hangs is an error, since others
-    /// have to hear this node meanwhile.
+    /// Writes `nodes.conf` immediately, for `CLUSTER SAVECONFIG`. Fails if the disk hangs, because
+    /// this node must stay responsive on the bus.
     pub async fn save_conf(&mut self) -> io::Result<()> {
         let text = self.bus.nodes_conf(self.now());
         let limit = self.disk_limit();
         let saved = match self.file.is_busy() {
-            // Whoever asks again and again must not keep others from hearing this node.
+            // Fail fast, so that repeated calls cannot silence this node on the bus.
             true => Err(conf_file::hangs()),
             false => self.file.replace_within(text.into(), limit).await,
         };
@@ -635,11 +654,11 @@ impl BusNode {
         saved
     }
 
-    /// As [`Bus::take_granted`], but not later than `until`, nor while `nodes.conf` cannot be
-    /// written.
+    /// Like [`Bus::take_granted`], but fails after `until` or if `nodes.conf` cannot be written.
     ///
-    /// Others hear of the claim behind that file. If there is no room, this may be much later. The
-    /// owner of the slots has let writes go on then, and would give them up for the claim.
+    /// The claim is only announced after the file is written, which could be much later if the disk
+    /// is full. By then the current owner would have resumed writes, and it would discard them on
+    /// seeing the claim.
     pub async fn take_granted(&mut self, slots: &SlotSet, until: Moment) -> bool {
         if !self.bus.config().saves_if_possible
             && let Err(error) = self.save_conf().await
@@ -651,8 +670,8 @@ impl BusNode {
         Clock::here().now() <= until && self.bus.take_granted(slots, now)
     }
 
-    /// A shard may have lost its quorum by this: certificates were replaced before all nodes knew
-    /// the new authority.
+    /// Logs a rate-limited warning about a TLS failure. Such failures can cost a shard its quorum,
+    /// for example when certificates are replaced before all nodes trust the new CA.
     fn log_distrust(&mut self, what: &str) {
         let told = self.distrusted.map(|at| at.elapsed());
         if told.is_none_or(|ago| ago >= DROP_LOG_INTERVAL) {
@@ -667,7 +686,7 @@ impl BusNode {
 
     fn log_drop(&mut self, reason: DropReason) {
         if reason == DropReason::UnknownSender {
-            // Part of every greeting: the other node's pings come before it is known here.
+            // Normal during a handshake: the peer's pings arrive before it is known here.
             return debug!("Dropped a message on the cluster bus: {reason}");
         }
         let (last, dropped) = self.drops.entry(reason).or_insert((Instant::now(), 0));
@@ -679,7 +698,7 @@ impl BusNode {
     }
 }
 
-/// How many bytes may wait to be sent on a link.
+/// Returns the maximum size of a link's send queue, in bytes.
 fn queue_max(link: &LinkTask) -> u64 {
     match (link.inbound(), link.unknown_peer_since()) {
         (false, _) => LINK_QUEUE_MAX_BYTES,
@@ -688,14 +707,15 @@ fn queue_max(link: &LinkTask) -> u64 {
     }
 }
 
-/// As the bus wants them. To it a machine that is suspended is a process that is stopped.
+/// Returns the current time in the bus's representation. Time spent suspended counts, so the bus
+/// treats a suspended machine like a stopped process.
 fn now_since(started: Moment) -> Now {
     let unix = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let mono = Clock::here().now().since(started);
-    // Both go on at the same instant. A moment that is past then has the same wall-clock time
-    // whenever it is told.
+    // Make both clocks advance to the next millisecond at the same instant, so that a past
+    // monotonic time always maps to the same wall-clock time.
     let began = unix.saturating_sub(mono);
     Now {
         mono_ms: CLOCK_ORIGIN_MS + mono.as_millis() as u64,
@@ -713,10 +733,10 @@ mod tests {
     use tokio::time::timeout;
 
     const CONF: &str = "/node/nodes.conf";
-    /// Nothing here takes so long.
+    /// A timeout that no passing test reaches.
     const LIMIT: Duration = Duration::from_secs(10);
 
-    /// A node that has said nothing yet.
+    /// Starts a node without executing its initial actions.
     async fn begin(disk: &MemDisk, cfg: BusConfig) -> BusNode {
         let created = disk.create_dir_all(Path::new("/node")).await;
         created.expect("a folder");
@@ -731,7 +751,7 @@ mod tests {
         node
     }
 
-    /// The only member of a durable shard.
+    /// Starts the only member of a durable shard.
     async fn durable_node(disk: &MemDisk) -> BusNode {
         let cfg = BusConfig {
             quorum: true,
@@ -741,11 +761,12 @@ mod tests {
         start(disk, cfg).await
     }
 
-    /// Its log says that it leads, and has all slots. The bus goes on with that.
+    /// Tells the bus that this node leads its shard and owns all slots, and asserts that the bus
+    /// does not block.
     async fn leads(node: &mut BusNode) {
         let now = node.now();
         let truth = ShardTruth {
-            // It may have just joined it.
+            // The node may have just joined this shard.
             shard: ShardId([7; 20]),
             role: ShardRole::Primary,
             primary: None,
@@ -760,13 +781,13 @@ mod tests {
         assert!(outputs.contains(&BusOutput::ViewChanged));
     }
 
-    /// Whether the file says so, too.
+    /// Returns whether `nodes.conf` lists all slots.
     fn has_slots(disk: &MemDisk) -> bool {
         let text = disk.content(Path::new(CONF)).unwrap_or_default();
         String::from_utf8_lossy(&text).contains(" 0-16383")
     }
 
-    /// Lets time pass for the bus until something has happened.
+    /// Drives the bus until `has_happened` returns true.
     async fn run_until(node: &mut BusNode, has_happened: impl Fn(&BusNode) -> bool) {
         let happens = async {
             while !has_happened(node) {
@@ -778,7 +799,7 @@ mod tests {
         timeout(LIMIT, happens).await.expect("it happens");
     }
 
-    /// Others have to hear that it leads, and is there.
+    /// Other nodes must still learn that this node is alive and is the leader.
     #[tokio::test]
     async fn the_bus_of_a_durable_shard_goes_on_while_its_disk_hangs() {
         let disk = MemDisk::new();
@@ -786,7 +807,7 @@ mod tests {
         disk.hold_syncs(true);
         leads(&mut node).await;
         assert!(!has_slots(&disk));
-        // It has waited for that disk already.
+        // A write has already timed out, so saving must fail without waiting.
         let saved = tokio::select! {
             biased;
             saved = node.save_conf() => saved,
@@ -794,7 +815,7 @@ mod tests {
         };
         saved.expect_err("it says so");
 
-        // After a restart this node would know nothing of a vote.
+        // The vote must be held, because a restart would forget it.
         let kind = (MessageType::FailoverAuthAck as u16).to_be_bytes();
         let vote = [&[0; 12][..], &kind].concat();
         node.send(LinkId(0), vote.into());
@@ -804,7 +825,8 @@ mod tests {
         assert!(has_slots(&disk));
     }
 
-    /// Otherwise nobody would hear of a leader whose disk is full, and it would serve nobody.
+    /// Otherwise other nodes would never learn of a leader whose disk is full, and it could not
+    /// serve clients.
     #[tokio::test]
     async fn the_bus_of_a_durable_shard_needs_no_room() {
         let disk = MemDisk::new();
@@ -815,7 +837,7 @@ mod tests {
         disk.set_capacity(None);
         run_until(&mut node, |_| has_slots(&disk)).await;
 
-        // Without its name it could not start again.
+        // A new node ID must be persisted first, since the node could not restart without it.
         disk.set_capacity(Some(0));
         let (id, shard) = (node.bus.new_node_id(), node.bus.new_shard_id());
         let now = node.now();
@@ -824,7 +846,7 @@ mod tests {
         assert!(named.is_err(), "{named:?}");
     }
 
-    /// A node without a log, which has one slot, and is not alone.
+    /// Starts a non-durable node that owns one slot and is meeting another node.
     async fn plain_node(disk: &MemDisk) -> BusNode {
         let cfg = BusConfig {
             node_timeout_ms: 100,
@@ -839,8 +861,8 @@ mod tests {
         node
     }
 
-    /// The owner of the slots would hear of it when there is room again, maybe after hours. It
-    /// would delete their keys, with all that was written meanwhile.
+    /// The current owner would only see the claim once disk space is free, possibly hours later. It
+    /// would then delete the slots' keys, including all writes made in the meantime.
     #[tokio::test]
     async fn no_slots_are_claimed_while_nobody_can_be_told() {
         let disk = MemDisk::new();
@@ -855,8 +877,8 @@ mod tests {
         assert!(node.take_granted(&slots, soon).await);
     }
 
-    /// The process is killed while it replaces the file. The next one tells others what it reads,
-    /// and then the power fails.
+    /// The process is killed while replacing the file. The next process announces what it read, and
+    /// then power fails.
     #[tokio::test]
     async fn the_file_that_a_start_reads_outlives_a_crash() {
         let disk = MemDisk::new();
@@ -883,7 +905,8 @@ mod tests {
         assert_eq!(stays, [false, true], "another node may write the other one");
     }
 
-    /// Writes that have waited for another node's claim go on when a tick says that it is late.
+    /// A tick can time out the wait for another node's claim and resume writes, so queued messages
+    /// must be handled first.
     #[tokio::test]
     async fn what_has_come_is_heard_before_a_tick() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -895,7 +918,7 @@ mod tests {
         assert_eq!(node.bus.stats().dropped[reason.index()], 1);
     }
 
-    /// Anybody is answered, and could have this node keep answers until its memory is full.
+    /// Every peer gets replies, so a peer that never reads them could exhaust this node's memory.
     #[tokio::test]
     async fn who_reads_no_answers_is_left() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -926,7 +949,7 @@ mod tests {
         drop(unknown_peer);
     }
 
-    /// The same if its process was stopped. What it hears first may be as old.
+    /// After the process was stopped, the first messages that it receives may be stale.
     #[tokio::test]
     async fn a_node_that_did_not_run_serves_nobody_at_first() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -935,7 +958,8 @@ mod tests {
         assert_eq!(node.bus.down_reason(), Some(DownReason::Minority));
     }
 
-    /// `Instant` stands still for so long. Nothing has come yet, and writes are about to go on.
+    /// `Instant` does not advance during a suspend. No message has arrived yet, and writes are
+    /// about to resume.
     #[tokio::test]
     async fn a_node_whose_machine_was_suspended_serves_nobody_at_first() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -944,7 +968,8 @@ mod tests {
         assert_eq!(node.bus.down_reason(), Some(DownReason::Minority));
     }
 
-    /// Others may have elected its replica. The first table that the executor gets says so.
+    /// The node's replica may have been elected meanwhile. The first routing table that the
+    /// executor gets must already mark the node as down.
     #[tokio::test]
     async fn a_node_that_has_waited_for_its_disk_serves_nobody_at_first() {
         let disk = MemDisk::new();

@@ -1,4 +1,4 @@
-//! CLUSTER commands that change something.
+//! `CLUSTER` subcommands that modify cluster state.
 
 use super::command::{Aim, Then, Wanted, error, integer, refusal, text};
 use super::{Call, ClusterCtl, Completed, Outcome, ShardControl, ShardError, ShardRequest};
@@ -10,34 +10,35 @@ use holdfast_ids::{NodeId, SLOTS, SlotSet};
 use holdfast_resp::write;
 use tracing::info;
 
-/// How long a command waits for a node that is not known yet, or has not told yet whether its shard
-/// has a log. Or for nodes that have yet to tell which slots they have.
+/// How long a command waits for a node to become known, to report whether its shard is durable, or
+/// to report its slots.
 pub(super) const INTRODUCTION_MS: u64 = 5000;
-/// How long a `SETSLOT` waits for replicas, unless it says so itself.
+/// Default time that `SETSLOT` waits for replicas.
 const SETSLOT_TIMEOUT_MS: u64 = 2000;
-/// Why a slot is not opened towards its owner by a node without a log.
+/// Error text: a non-durable node cannot import a slot from a durable owner.
 const HAS_LOG: &str =
     "is under 'durability quorum', and this node is not: it could not keep the slot";
-/// Why a slot is not opened for keys to come to it.
+/// Error text: a slot cannot be imported while stale keys remain in it.
 const HAS_OLD_KEYS: &str = "was this shard's before. Keys from then are left here, and are about \
                             to be deleted: try again in some seconds";
-/// Why a node without a log does not take a slot.
+/// Error text: a non-durable node cannot take a slot while it may have been failed over.
 const MAY_BE_REPLACED: &str = "This node has just started, or reaches too few primaries, or did \
                                so a moment ago, or a replica is about to take its place. Others \
                                may have elected one: try again in some seconds. If they are lost \
                                for good, say CLUSTER FORGET for them";
-/// Why a durable shard does not take slots that look free.
+/// Error text: a durable shard cannot take slots that only appear to be unassigned.
 const MAY_HAVE_SLOTS: &str = "has not said yet which slots it has, or has just come: try again in \
                               some seconds. If it is down, add the slots on an older shard, which \
                               knows. If it is lost for good, say CLUSTER FORGET for it";
-/// Why a durable shard does not take the place of the primary that it follows.
+/// Error text: a durable shard cannot replace the primary that it follows while another successor
+/// may exist.
 const MAY_HAVE_SUCCESSOR: &str = "This node has just started, or hears too few primaries, or did \
                                   so a moment ago. They may have elected a replica of the one \
                                   that this shard follows: try again in some seconds. If they are \
                                   lost for good, say CLUSTER FORGET for them";
-/// How long the primaries may take to answer before that.
+/// How long to wait for replies from the other primaries before such a takeover.
 const ANSWERS_MS: u64 = 2000;
-/// From the clients' port to the bus port, unless it is given.
+/// Default offset of the bus port from the client port.
 const BUS_PORT_OFFSET: i64 = 10_000;
 
 fn slot_of(arg: &[u8]) -> Option<u16> {
@@ -58,7 +59,8 @@ struct SlotChange<'a> {
     timeout_ms: Option<u64>,
 }
 
-/// How long a `SETSLOT` waits for replicas, by the words behind it; `None` is without limit. Errors are texts.
+/// Parses the `TIMEOUT` option of `SETSLOT`, which limits the wait for replicas. `None` means no
+/// limit. The error is the reply text.
 fn setslot_timeout(args: &[Bytes]) -> Result<Option<u64>, &'static str> {
     let stable = args
         .get(1)
@@ -76,7 +78,7 @@ fn setslot_timeout(args: &[Bytes]) -> Result<Option<u64>, &'static str> {
     Ok((timeout_ms > 0).then_some(timeout_ms))
 }
 
-/// What the primary of this replica has sent of the cluster's commands.
+/// Applies a `CLUSTER` command that this replica received from its primary.
 pub(super) fn follow_command(bus: &mut Bus, argv: &[Bytes], now: Now) {
     if !bus.myself().replica {
         return;
@@ -87,7 +89,7 @@ pub(super) fn follow_command(bus: &mut Bus, argv: &[Bytes], now: Now) {
                 follow_setslot(bus, slot, action, rest);
             }
         }
-        // The primary there has ended, and this replica has everything.
+        // The primary at that address has shut down, and this replica is fully caught up.
         [_, name, force, word, node, host, port]
             if name.eq_ignore_ascii_case(b"failover")
                 && force.eq_ignore_ascii_case(b"force")
@@ -208,7 +210,7 @@ impl ClusterCtl {
         }
     }
 
-    /// `ADDSLOTS`, `DELSLOTS`, `ADDSLOTSRANGE`, `DELSLOTSRANGE`.
+    /// Handles `ADDSLOTS`, `DELSLOTS`, `ADDSLOTSRANGE` and `DELSLOTSRANGE`.
     pub(super) fn change_slots(
         &mut self,
         bus: &mut Bus,
@@ -241,7 +243,8 @@ impl ClusterCtl {
             }
             Ok(())
         };
-        // Every argument is read before the first slot is looked at, except for ranges, which Valkey takes one by one.
+        // As in Valkey, single slots are all parsed before any is checked, whereas ranges are
+        // processed one at a time.
         if !by_range && args.iter().any(|arg| slot_of(arg).is_none()) {
             return fail(reply, "Invalid or out of range slot");
         }
@@ -269,7 +272,7 @@ impl ClusterCtl {
         if shard.is_quorum() {
             return self.take_free_slots(bus, shard, slots, call.now, reply);
         }
-        // Its log would have to give them up, and put the keys aside.
+        // The serving shard would have to give up the slots in its log and quarantine their keys.
         if let Some((slot, node)) = bus.served_elsewhere(&slots, call.now) {
             let why = format!(
                 "Slot {slot} is still served by node {node}. Give it up there with CLUSTER DELSLOTS or, if its shard \
@@ -284,11 +287,11 @@ impl ClusterCtl {
         }
     }
 
-    /// Slots that have no owner in our view.
+    /// Claims slots that are unassigned in this node's view.
     ///
-    /// A node that has just come to its cluster, or started, may have yet to hear whose they are. Its
-    /// claim would be the newest one, and the owner would put all of its keys aside. So the command
-    /// waits until the others were heard.
+    /// A node that has just started or joined may not know their owner yet. Its claim would be the
+    /// newest, so the real owner would quarantine all of its keys. The command therefore waits
+    /// until the other nodes have reported their slots.
     fn take_free_slots(
         &mut self,
         bus: &mut Bus,
@@ -309,7 +312,7 @@ impl ClusterCtl {
         Outcome::Pending(token)
     }
 
-    /// Slots that no other shard's log has.
+    /// Claims slots that no other shard's log owns.
     fn take_slots(
         &mut self,
         bus: &mut Bus,
@@ -324,7 +327,7 @@ impl ClusterCtl {
         }
     }
 
-    /// Asks the shard to take slots that have waited for others to be heard.
+    /// Submits the slot claims that were waiting for other nodes to report their slots.
     fn take_wanted(
         &mut self,
         bus: &mut Bus,
@@ -360,10 +363,11 @@ impl ClusterCtl {
         completed
     }
 
-    /// Slots of the own shard are given up in its log; of others, in our view only.
+    /// Unassigns slots. This shard's slots are released through its log. Other shards' slots are
+    /// only removed from the local view.
     ///
-    /// Also on a replica, whose log refuses that. Another node may lead since a moment ago, and an
-    /// operator who is told OK has others take the slots.
+    /// A replica also goes through the log, which refuses the request. Leadership may have just
+    /// moved, and an operator who got OK would assign the slots to another shard.
     fn drop_slots(
         &mut self,
         bus: &mut Bus,
@@ -438,7 +442,8 @@ impl ClusterCtl {
         };
         let action = text(action).to_ascii_lowercase();
         if me.witness {
-            // Tools take a witness for a primary without slots, and tell every primary where a slot has gone.
+            // Cluster tools treat a witness as a primary without slots, and they notify every
+            // primary of a slot's new owner.
             return match (action.as_str(), rest.first().map(|peer| lookup(bus, peer))) {
                 ("stable", _) => done(reply),
                 ("node", Some(Some(node))) if !node.replica && !node.myself => {
@@ -519,11 +524,11 @@ impl ClusterCtl {
             return fail(reply, "Target node is a witness: it keeps no data");
         }
         if !quorum && !migrating && node.quorum {
-            // It would take the slot for its own as soon as that node gives it to anybody.
+            // This node would claim the slot as soon as the durable owner hands it to any node.
             return fail(reply, format_args!("Node {} {HAS_LOG}", node.id));
         }
         if !migrating && bus.is_vacated(slot) && call.keys_in_slot != 0 {
-            // Those that come would be among them.
+            // Imported keys would be deleted along with the stale ones.
             return fail(reply, format_args!("Slot {slot} {HAS_OLD_KEYS}"));
         }
         let peer = node.id;
@@ -576,7 +581,7 @@ impl ClusterCtl {
             return fail(reply, format_args!("Can't assign hashslot {slot} {why}"));
         }
         if quorum && node.myself && !mine {
-            // Without a log nobody there can hand it off: a claim is enough.
+            // A non-durable owner has no log in which to commit a hand-off, so a claim is enough.
             let Some(from) = owner.filter(|owner| !bus.has_no_log(owner)) else {
                 let slots = [slot].into_iter().collect();
                 return match owner {
@@ -603,11 +608,12 @@ impl ClusterCtl {
                 reply,
             );
         }
-        // Tools tell every primary, also those that are no part of a move.
+        // Cluster tools notify every primary, including those not involved in the migration.
         if !quorum && bus.moved_elsewhere(slot, &node.id) {
             return done(reply);
         }
-        // With the slot comes a new epoch.
+        // Completing an import bumps the config epoch, which is unsafe if this node may have been
+        // failed over.
         let is_coming = node.myself && bus.importing().contains_key(&slot);
         if is_coming && bus.may_have_successor(call.now) {
             return fail(reply, MAY_BE_REPLACED);
@@ -640,8 +646,8 @@ impl ClusterCtl {
             Err(ForgetError::MyPrimary) => return fail(reply, "Can't forget my master!"),
             Ok(()) | Err(ForgetError::Unknown) => {}
         }
-        // Witnesses are members, too, although the bus sees them outside of the shard: the shard knows whether it is one.
-        // Also if the bus has forgotten the node by another's word already: that says nothing about the membership.
+        // Always ask the shard, since only its log knows the membership. The bus does not list
+        // witnesses as shard members, and it may already have forgotten the node through gossip.
         if shard.is_quorum() {
             return self.ask(
                 shard,
@@ -656,7 +662,7 @@ impl ClusterCtl {
         }
     }
 
-    /// Looks after what waits; to be called with every tick of the bus.
+    /// Advances pending commands. Must be called on every bus tick.
     pub fn on_tick(
         &mut self,
         bus: &mut Bus,
@@ -670,8 +676,9 @@ impl ClusterCtl {
         completed
     }
 
-    /// Has the shard take the place of the primary that it follows, once it is known that the others
-    /// have elected nobody. What such a node had acknowledged would be lost.
+    /// Asks the shard to replace the primary that it follows, once the other primaries have
+    /// confirmed that no successor was elected. Writes acknowledged by such a successor would be
+    /// lost.
     fn begin_successions(
         &mut self,
         bus: &Bus,
@@ -744,7 +751,7 @@ impl ClusterCtl {
             return fail(reply, "You should send CLUSTER FAILOVER to a replica");
         }
         if takeover {
-            // It would promote without a majority: an acknowledged write could be lost.
+            // `TAKEOVER` promotes without a majority, which could lose an acknowledged write.
             return fail(
                 reply,
                 "CLUSTER FAILOVER TAKEOVER is not possible in a shard under 'durability quorum'",
@@ -759,7 +766,8 @@ impl ClusterCtl {
                 "Master is down or failed, please use CLUSTER FAILOVER FORCE",
             );
         }
-        // Valkey replies when the failover has begun, not when it is over; tools then watch the roles.
+        // Like Valkey, reply when the failover starts rather than when it completes. Tools then
+        // poll the roles.
         let token = self.new_token();
         match shard.request(token, ShardRequest::TakeLeadership { force }) {
             Ok(()) => {
@@ -787,7 +795,8 @@ impl ClusterCtl {
             [how] if how.eq_ignore_ascii_case(b"hard") => true,
             _ => return fail(reply, "syntax error"),
         };
-        // As for `REPLICATE`: what a node holds whose shard has gone on without it is old.
+        // As with `REPLICATE`, keys on a node marked as failed do not count: its shard has moved
+        // on, so they are stale.
         let me = bus.myself();
         if !me.replica && !me.failed && !call.keyspace_empty {
             return fail(
@@ -809,10 +818,11 @@ impl ClusterCtl {
     }
 }
 
-/// What to ask of the shard for slots that no other shard's log has, or why it cannot have them.
+/// Builds the request to claim slots that no other shard's log owns, or returns why they cannot be
+/// claimed.
 ///
-/// They may have no owner because its nodes were forgotten, which is how an operator gives a lost shard
-/// up. But a shard that answers is not lost.
+/// Slots may be unassigned because an operator wrote off a lost shard by forgetting its nodes. If
+/// that shard still responds, it is not lost, and the claim is refused.
 pub fn own_slots(bus: &mut Bus, slots: SlotSet, now: Now) -> Result<ShardRequest, String> {
     if let Some((slot, node)) = bus.served_elsewhere(&slots, now) {
         return Err(format!(

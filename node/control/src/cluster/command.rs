@@ -1,4 +1,4 @@
-//! Which subcommand it is, and who takes it.
+//! Dispatches `CLUSTER` subcommands and tracks those that are pending.
 
 use super::everywhere::Everywhere;
 use super::{ShardControl, ShardError, ShardRequest, Token, replies};
@@ -14,13 +14,13 @@ pub enum EndpointType {
     /// `ip`.
     #[default]
     Ip,
-    /// `hostname`; nodes without one are shown as `?`.
+    /// `hostname`. Nodes without a hostname are shown as `?`.
     Hostname,
     /// `unknown-endpoint`: clients use the address that they are connected to.
     Unknown,
 }
 
-/// Settings that what clients are told depends on.
+/// Settings that affect cluster replies to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClusterOptions {
     /// `cluster-preferred-endpoint-type`.
@@ -41,87 +41,91 @@ impl Default for ClusterOptions {
     }
 }
 
-/// A forwarded command, with what the executor knows.
+/// A `CLUSTER` command forwarded by the executor, with the executor state that it needs.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
-    /// `CLUSTER`, the subcommand, its arguments.
+    /// `CLUSTER`, followed by the subcommand and its arguments.
     pub argv: &'a [Bytes],
     pub proto: Proto,
-    /// No database holds a key: for `FLUSHSLOTS`, `REPLICATE`, `RESET`.
+    /// Whether all databases are empty. Only set for `FLUSHSLOTS`, `REPLICATE` and `RESET`.
     pub keyspace_empty: bool,
-    /// Keys in the slot that `SETSLOT` names ([`ClusterCtl::setslot_slot`]), over all databases; 0 otherwise.
+    /// For `SETSLOT`, the number of keys in its slot ([`ClusterCtl::setslot_slot`]) across all
+    /// databases. Otherwise 0.
     pub keys_in_slot: u64,
-    /// This node's replicas have taken the command, or it has none.
+    /// Whether all of this node's replicas, if any, have acknowledged the command.
     pub is_replicated: bool,
-    /// Which addresses and ports of nodes the client is told.
+    /// Selects which node addresses and ports are reported to the client.
     pub reach: Reach,
     pub now: Now,
 }
 
-/// What became of a command.
+/// The outcome of dispatching a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The reply is written.
+    /// The reply has been written.
     Done,
-    /// The reply comes from [`ClusterCtl::complete`] or [`ClusterCtl::on_tick`], under this token. The client waits.
+    /// The client waits. [`ClusterCtl::complete`] or [`ClusterCtl::on_tick`] returns the reply
+    /// under this token.
     Pending(Token),
-    /// Under `durability async`: have this node's replicas take the command first, and call again with
-    /// [`Call::is_replicated`]. The client waits for so many milliseconds at most, or without limit.
+    /// Under `durability async`: replicate the command to this node's replicas, then dispatch it
+    /// again with [`Call::is_replicated`] set. Holds the timeout in milliseconds, or `None` for no
+    /// limit.
     ReplicasFirst(Option<u64>),
     /// Write `nodes.conf` now ([`crate::bus::BusNode::save_conf`]) and reply with [`ClusterCtl::saved`].
     SaveConf,
 }
 
-/// A reply that was waited for.
+/// The reply to a pending command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Completed {
     pub token: Token,
     pub reply: Vec<u8>,
 }
 
-/// What to do when the shard has answered.
+/// The action to take when a shard request completes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Then {
-    /// Reply OK; the shard's news comes by `Bus::set_self`.
+    /// Reply OK. The shard's new state reaches the bus through `Bus::set_self`.
     Ok,
-    /// Nobody waits for it.
+    /// Log the outcome. No client is waiting.
     Log(&'static str),
     Forget(NodeId),
-    /// Start anew on the bus.
+    /// Reset this node's bus state.
     Reset(Option<NodeId>, ShardId),
-    /// Slots of other nodes are dropped from our view.
+    /// Remove these slots' owners from the local view.
     DelSlots(SlotSet),
-    /// Slots open, for our view.
+    /// Mark the slot as migrating in the local view.
     Migrating(u16, NodeId),
     Importing(u16, NodeId),
     Stable(u16),
-    /// We have given the slot to this node.
+    /// Record that the slot was handed to the given node.
     Given(u16, NodeId),
-    /// A part of this command: see [`ClusterCtl::replicate_all`].
+    /// The request is one part of the command with this token. See [`ClusterCtl::replicate_all`].
     Everywhere(Token),
 }
 
-/// What a command wants of another shard's primary.
+/// The operation that a command intends for another shard's primary.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Aim {
-    /// `REPLICATE`: to join its shard. If it has no log, this node's shard follows it.
+    /// `REPLICATE`: join the primary's shard. If the primary is not durable, this node's shard
+    /// follows it instead.
     Join,
-    /// `SETSLOT … MIGRATING`: to open this slot towards it.
+    /// `SETSLOT … MIGRATING`: start migrating this slot to the primary.
     Open(u16),
 }
 
-/// A `REPLICATE` of a node that this one does not know yet.
+/// A `REPLICATE` whose target node is not known yet.
 #[derive(Clone, Debug)]
 pub(super) struct Unknown {
     pub token: Token,
     pub primary: NodeId,
     pub keyspace_empty: bool,
-    /// When the other nodes are asked again.
+    /// When to ping the other nodes again.
     pub ask_ms: u64,
     pub until_ms: u64,
 }
 
-/// A command that waits until the primary has told whether it has one.
+/// A command that waits for a primary to report whether it is durable.
 #[derive(Clone, Debug)]
 pub(super) struct Introduction {
     pub token: Token,
@@ -130,7 +134,7 @@ pub(super) struct Introduction {
     pub until_ms: u64,
 }
 
-/// Slots that look free and are to be this shard's, once it is known that nobody has them.
+/// A claim on apparently unassigned slots, pending confirmation that no other node owns them.
 #[derive(Clone, Debug)]
 pub(super) struct Wanted {
     pub token: Token,
@@ -138,24 +142,25 @@ pub(super) struct Wanted {
     pub until_ms: u64,
 }
 
-/// The CLUSTER commands' state: what is pending.
+/// Executes `CLUSTER` commands and tracks the pending ones.
 #[derive(Debug, Default)]
 pub struct ClusterCtl {
-    /// Settings; may be changed at any time.
+    /// The current settings. They may be changed at any time.
     pub options: ClusterOptions,
     last_token: u64,
     pub(super) pending: BTreeMap<Token, Then>,
     pub(super) unknown: Vec<Unknown>,
     pub(super) introductions: Vec<Introduction>,
     pub(super) wanted: Vec<Wanted>,
-    /// `FAILOVER` of a durable shard that follows a primary, and when the others were asked whether
-    /// that is still one.
+    /// Pending `FAILOVER` commands of a durable shard that follows a primary. Each has the time at
+    /// which the other nodes were pinged to confirm that the primary has not been replaced.
     pub(super) successions: Vec<(Token, u64)>,
-    /// `REPLICATE ALL`
+    /// Pending `REPLICATE ALL` commands.
     pub(super) everywhere: Vec<Everywhere>,
 }
 
-/// Subcommands and their arity as in Valkey's tables: the number of words, or if negative the least number.
+/// Subcommands and their arity, as in Valkey's command table: the exact argument count, or the
+/// minimum if negative.
 const ARITIES: [(&str, i64); 27] = [
     ("addslots", -3),
     ("addslotsrange", -4),
@@ -181,7 +186,7 @@ const ARITIES: [(&str, i64); 27] = [
     ("shards", 2),
     ("slaves", 3),
     ("slots", 2),
-    // Answered by the executor; listed so that a wrong number of words is told in the same way.
+    // The executor handles these. They are listed so that arity errors are reported consistently.
     ("keyslot", 3),
     ("countkeysinslot", 3),
     ("getkeysinslot", 4),
@@ -191,7 +196,7 @@ pub(super) fn error(reply: &mut Vec<u8>, text: impl std::fmt::Display) {
     write::error(reply, format!("ERR {text}").as_bytes());
 }
 
-/// An integer as Valkey's `string2ll` takes it: no blanks, no plus sign, no leading zeros.
+/// Parses an integer like Valkey's `string2ll`: no whitespace, plus sign or leading zeros.
 pub(super) fn integer(arg: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(arg).ok()?;
     let value: i64 = text.parse().ok()?;
@@ -215,7 +220,8 @@ impl ClusterCtl {
         Token(self.last_token)
     }
 
-    /// The slot that a `SETSLOT` names, if it names one: whose keys the executor is to count for [`Call::keys_in_slot`].
+    /// Returns the slot argument of a `SETSLOT` command, if valid. The executor counts its keys for
+    /// [`Call::keys_in_slot`].
     pub fn setslot_slot(argv: &[Bytes]) -> Option<u16> {
         let (subcommand, slot) = (argv.get(1)?, argv.get(2)?);
         let slot = u16::try_from(integer(slot)?).ok()?;
@@ -292,7 +298,7 @@ impl ClusterCtl {
             "replicate" => return self.replicate(bus, shard, call, reply),
             "failover" => return self.failover(bus, shard, call, reply),
             "reset" => return self.reset(bus, shard, call, reply),
-            // The executor's own; it does not forward them.
+            // The executor handles the remaining subcommands and does not forward them.
             _ => error(
                 reply,
                 format_args!("unknown subcommand '{name}'. Try CLUSTER HELP."),
@@ -301,7 +307,7 @@ impl ClusterCtl {
         Outcome::Done
     }
 
-    /// The reply to `SAVECONFIG`.
+    /// Writes the reply to `SAVECONFIG`.
     pub fn saved(result: std::io::Result<()>, reply: &mut Vec<u8>) {
         match result {
             Ok(()) => write::ok(reply),
@@ -312,7 +318,7 @@ impl ClusterCtl {
         }
     }
 
-    /// Asks the shard; what follows on its answer is `then`.
+    /// Submits a request to the shard. `then` is applied when it completes.
     pub(super) fn ask(
         &mut self,
         shard: &mut dyn ShardControl,
@@ -333,7 +339,7 @@ impl ClusterCtl {
         }
     }
 
-    /// Asks the shard for something that no client waits for. Its outcome goes to the log.
+    /// Submits a shard request that no client is waiting for. The outcome is logged.
     pub fn ask_silently(
         &mut self,
         shard: &mut dyn ShardControl,
@@ -353,12 +359,12 @@ impl ClusterCtl {
         }
     }
 
-    /// Whether the shard has yet to answer a request.
+    /// Returns whether the shard request is still pending.
     pub fn awaits(&self, token: Token) -> bool {
         self.pending.contains_key(&token)
     }
 
-    /// The shard has answered a request. Returns the reply, if a client waits for it.
+    /// Handles the completion of a shard request. Returns the reply if a client is waiting for it.
     pub fn complete(
         &mut self,
         bus: &mut Bus,
@@ -383,7 +389,7 @@ impl ClusterCtl {
             Ok(()) => {
                 match then {
                     Then::Ok | Then::Log(_) | Then::Everywhere(_) => {}
-                    // It may be gone by now, which is what was asked for.
+                    // The node may already be forgotten, which counts as success.
                     Then::Forget(node) => drop(bus.forget(&node, now)),
                     Then::Reset(id, shard) => bus.reset(id, shard, now),
                     Then::DelSlots(slots) => bus.del_slots(&slots),
@@ -401,7 +407,7 @@ impl ClusterCtl {
 
 pub(super) fn refusal(cause: &ShardError, reply: &mut Vec<u8>) {
     match cause {
-        // The error has a code of its own: a client must not take it for a refusal.
+        // `UNCERTAIN` has its own error code, so that clients do not mistake it for a refusal.
         ShardError::Uncertain(_) => write::error(reply, cause.to_string().as_bytes()),
         ShardError::Refused(_) | ShardError::NotLeader => error(reply, cause),
     }

@@ -1,4 +1,4 @@
-//! `DEBUG` subcommands that are the bus's.
+//! `DEBUG` subcommands that act on the cluster bus.
 
 use super::command::{error, integer, text};
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use holdfast_cluster_bus::{Bus, Hindrance, Now};
 use holdfast_ids::NodeId;
 use holdfast_resp::write;
 
-/// Which way the links go that `CLUSTERLINK KILL` closes: to the node, from it.
+/// Parses the direction argument of `CLUSTERLINK KILL` into `(to, from)` flags.
 fn direction(word: &[u8]) -> Option<(bool, bool)> {
     match &word.to_ascii_lowercase()[..] {
         b"to" => Some((true, false)),
@@ -16,7 +16,7 @@ fn direction(word: &[u8]) -> Option<(bool, bool)> {
     }
 }
 
-/// Carries out one. `words` follow `DEBUG`.
+/// Executes a `DEBUG` subcommand. `words` are the arguments after `DEBUG`.
 pub(super) fn debug(bus: &mut Bus, words: &[Bytes], now: Now, reply: &mut Vec<u8>) {
     let name = words.first().map(|name| name.to_ascii_lowercase());
     let number = words.get(1).and_then(|word| integer(word)).unwrap_or(0);
@@ -25,7 +25,7 @@ pub(super) fn debug(bus: &mut Bus, words: &[Bytes], now: Now, reply: &mut Vec<u8
         b"close-cluster-link-on-packet-drop" => Hindrance::CloseOnDrop(number != 0),
         b"disable-cluster-random-ping" => Hindrance::NoRandomPing(number != 0),
         b"disable-cluster-reconnection" => Hindrance::NoReconnection(number != 0),
-        // Nothing holds a migration up that a log decides.
+        // Accepted as a no-op: a migration that is driven by a log cannot be held back.
         b"slotmigration" => return write::ok(reply),
         _ => return cut_links(bus, words.get(2..).unwrap_or_default(), now, reply),
     };

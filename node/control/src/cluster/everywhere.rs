@@ -1,4 +1,4 @@
-//! `CLUSTER REPLICATE ALL` on a witness: it joins every durable shard that has slots.
+//! `CLUSTER REPLICATE ALL`: makes a witness join every durable shard that owns slots.
 
 use super::changes::INTRODUCTION_MS;
 use super::command::{Then, error, refusal};
@@ -8,29 +8,30 @@ use holdfast_ids::SLOTS;
 use holdfast_resp::write;
 use std::collections::BTreeSet;
 
-/// Why there is nothing to join.
+/// Error text: there is no shard to join.
 const KNOWS_NONE: &str = "This witness knows no durable shard with slots. Introduce it to one of \
                           the cluster's nodes with CLUSTER MEET";
 
-/// One such command.
+/// A pending `REPLICATE ALL` command.
 #[derive(Debug)]
 pub(super) struct Everywhere {
     token: Token,
-    /// Which shards there are is known by then, or there are no more.
+    /// Deadline for discovering shards. After it, the command proceeds with those that are known.
     until_ms: u64,
-    /// What the shards were asked. Empty: they have yet to be.
+    /// The outstanding join requests. Empty until they are submitted.
     asked: BTreeSet<Token>,
-    /// The first one that has not taken this node in.
+    /// The first error from a shard that did not admit this node.
     trouble: Option<ShardError>,
 }
 
-/// The primaries of shards that have slots.
+/// Returns the other primaries that own slots.
 fn owners(bus: &Bus) -> impl Iterator<Item = NodeView> {
     let nodes = bus.nodes().into_iter();
     nodes.filter(|node| !node.slots.is_empty() && !node.replica && !node.myself)
 }
 
-/// Whether each slot has an owner that has said what it is. Right after a `MEET` none has.
+/// Returns whether every slot has an owner that has reported whether it is durable. This is false
+/// right after a `MEET`.
 fn knows_all(bus: &Bus) -> bool {
     let slots: usize = owners(bus).map(|node| node.slots.len()).sum();
     slots == usize::from(SLOTS) && owners(bus).all(|node| bus.has_log(&node.id).is_some())
@@ -48,7 +49,7 @@ impl ClusterCtl {
         Outcome::Pending(token)
     }
 
-    /// Asks the shards of each such command, once they are known.
+    /// Submits the join requests of each pending `REPLICATE ALL`, once the shards are known.
     pub(super) fn join_everywhere(
         &mut self,
         bus: &mut Bus,
@@ -58,7 +59,7 @@ impl ClusterCtl {
         let mut completed = Vec::new();
         for mut it in std::mem::take(&mut self.everywhere) {
             if it.asked.is_empty() && !knows_all(bus) && now.mono_ms < it.until_ms {
-                // By themselves they may not talk for many seconds.
+                // Ping now, since regular gossip could take many seconds.
                 for node in bus.nodes().iter().filter(|node| !node.myself) {
                     bus.ping(&node.id, now);
                 }
@@ -95,7 +96,7 @@ impl ClusterCtl {
         completed
     }
 
-    /// One of the shards has answered. The last answer completes the `whole` command.
+    /// Records one shard's response. The last response completes the command identified by `whole`.
     pub(super) fn joined_one(
         &mut self,
         (token, whole): (Token, Token),

@@ -1,22 +1,24 @@
-//! The cluster's part of the control thread: bus, CLUSTER commands, routing table, messages for subscribers.
+//! The cluster component of the control thread: the bus, `CLUSTER` commands, the routing table and
+//! pub/sub messages.
 //!
-//! [`ClusterHost`] brings [`BusNode`] and [`ClusterCtl`] together with the executor. Its owner runs one loop, handing in
-//! the shard's [`ShardControl`] with each call; see `control`.
+//! [`ClusterHost`] connects [`BusNode`] and [`ClusterCtl`] to the executor. The caller (see
+//! `control`) runs this loop and passes in the shard's [`ShardControl`]:
 //!
 //! ```text
 //! loop {
 //!     select! {
 //!         event = host.next_event() => host.on_event(event, &mut shard),
 //!         ToControl::Command { … }  => host.on_command(token, argv, client, &mut shard),
-//!         a request has an outcome  => host.complete(token, result),
-//!         the log's news            => host.node.bus.set_self(…),
+//!         a shard request completes => host.complete(token, result),
+//!         the log's state changes   => host.node.bus.set_self(…),
 //!     }
 //!     host.settle().await?;
 //! }
 //! ```
 //!
-//! Nothing here waits for the executor: what does not fit into its queue stays in [`ClusterHost`]'s own and is tried again
-//! at the next step, so that a long script does not make this node look dead.
+//! The loop never blocks on the executor, so a long script cannot make this node look dead.
+//! Messages that do not fit into the executor's queue are buffered in [`ClusterHost`] and retried
+//! on the next iteration.
 
 use super::{
     Call, ClusterCtl, ClusterOptions, EndpointType, Outcome, ShardControl, ShardError, Token,
@@ -49,12 +51,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Messages for subscribers that wait for the executor; older ones are dropped, as for a subscriber that is too slow.
+/// Maximum number of pub/sub messages buffered for the executor. The oldest are dropped, as for a
+/// slow subscriber.
 const PUBLISH_WAITING_MAX: usize = 4096;
-/// How often it is looked whether replicas have a command.
+/// Interval for polling whether replicas have acknowledged a command.
 const REPLICAS_ASKED: Duration = Duration::from_millis(1);
 
-/// A command whose client's keyspace has been looked at.
+/// A command together with the keyspace state that it depends on.
 #[derive(Debug)]
 pub struct LookedUp {
     token: DeferredToken,
@@ -62,54 +65,55 @@ pub struct LookedUp {
     client: ClientInfo,
     keyspace_empty: bool,
     keys_in_slot: u64,
-    /// What has become of it on this node's replicas, if they were to take it first.
+    /// Whether the replicas acknowledged the command, or `None` if it has not been sent to them.
     replicated: Option<bool>,
 }
 
-/// What has happened; made by [`ClusterHost::next_event`], taken by [`ClusterHost::on_event`].
+/// An event returned by [`ClusterHost::next_event`] and handled by [`ClusterHost::on_event`].
 #[derive(Debug)]
 pub enum HostEvent {
     Bus(BusEvent),
-    /// The executor has said what a command needs to know.
+    /// The executor has supplied the state that a command needs.
     LookedUp(LookedUp),
-    /// Writes wait for a takeover: which pause it is, and where the stream ends.
+    /// Writes are paused for a takeover. Holds the pause ID and the final replication offset.
     Paused(u64, u64),
 }
 
-/// See the module's description.
+/// Connects the bus and the `CLUSTER` commands to the executor. See the module documentation.
 #[derive(Debug)]
 pub struct ClusterHost {
-    /// The bus. After a change, call [`ClusterHost::settle`].
+    /// The bus. Call [`ClusterHost::settle`] after changing it.
     pub node: BusNode,
     pub ctl: ClusterCtl,
-    /// Under `durability async`: while its jobs run no slot is opened by hand.
+    /// Slot migrations under `durability async`. Slots cannot be opened manually while a job is
+    /// running.
     pub plain: Option<PlainMigration>,
     executor: ExecutorHandle,
     clients: BTreeMap<Token, DeferredToken>,
-    /// Who has said `CLUSTER SAVECONFIG`. Only [`ClusterHost::settle`] may wait for the disk: the
-    /// executor does not serve on for long meanwhile.
+    /// Clients waiting for `CLUSTER SAVECONFIG`. Only [`ClusterHost::settle`] may block on the
+    /// disk, because only then does the executor stop serving if the wait is long.
     saving: Vec<DeferredToken>,
-    /// What must come before the next routing table.
+    /// Messages that must reach the executor before the next routing table.
     first: VecDeque<ToExecutor>,
-    /// Whom the executor is to follow, once it has the next table.
+    /// Requests to follow a primary, sent to the executor after the next routing table.
     follow: VecDeque<ToExecutor>,
     replies: VecDeque<ToExecutor>,
     publishes: VecDeque<ToExecutor>,
-    /// The newest routing table.
+    /// The latest routing table.
     table: Option<Arc<Routing>>,
     routing_due: bool,
     failover_to: Option<NodeId>,
-    /// Where the bus listens.
+    /// The port that the bus listens on.
     listen_port: u16,
     looked_up: mpsc::UnboundedReceiver<LookedUp>,
     looked_up_in: mpsc::UnboundedSender<LookedUp>,
-    /// This node's data and their stream.
+    /// The state of this node's data and replication stream.
     stream: StreamNews,
     paused: mpsc::UnboundedReceiver<(u64, u64)>,
     paused_in: mpsc::UnboundedSender<(u64, u64)>,
 }
 
-/// What the executor says of this node's data, and when it has said something new.
+/// Replication state published by the executor, and when it last showed activity from the primary.
 #[derive(Debug, Default)]
 struct StreamNews {
     facts: Arc<StreamFacts>,
@@ -118,15 +122,15 @@ struct StreamNews {
 }
 
 impl StreamNews {
-    /// Tells the bus. Some times a second.
+    /// Reports the replication state to the bus. Called several times per second.
     fn tell(&mut self, bus: &mut Bus, now: Now) {
         let (offset, heard) = (self.facts.offset(), self.facts.heard());
         if bus.config().quorum || !bus.myself().replica {
-            // Of a durable shard the log knows the rest.
+            // A durable shard gets the rest of its state from the log.
             return bus.set_offset(offset);
         }
         if !self.facts.has_data() {
-            // They are not there yet, or not any more: it may be loading them.
+            // The replica has no data yet, or has dropped it and may be loading.
             self.heard_at_ms = None;
         } else if heard != self.heard {
             (self.heard, self.heard_at_ms) = (heard, Some(now.mono_ms));
@@ -146,12 +150,12 @@ fn first_nonzero(ports: [u16; 2]) -> u16 {
     ports.into_iter().find(|port| *port != 0).unwrap_or(0)
 }
 
-/// The port for other nodes.
+/// Returns the cluster bus port.
 pub(crate) fn listen_port(config: &Config) -> u16 {
     config.cluster_port()
 }
 
-/// The bus's settings from the server's.
+/// Derives the bus settings from the server configuration.
 pub fn bus_config(config: &Config) -> BusConfig {
     let port = port_of(config, "port");
     let text = |name: &str| config.get(name).to_owned();
@@ -176,7 +180,8 @@ pub fn bus_config(config: &Config) -> BusConfig {
         ]),
         hostname: text("cluster-announce-hostname"),
         human_nodename: text("cluster-announce-human-nodename"),
-        // Any text is accepted, also what others could not read in `nodes.conf`.
+        // The directive accepts any text, so ignore values that could not be parsed back from
+        // `nodes.conf`.
         availability_zone: Some(text("availability-zone"))
             .filter(|zone| is_plain(zone))
             .unwrap_or_default(),
@@ -201,7 +206,7 @@ pub fn bus_config(config: &Config) -> BusConfig {
     }
 }
 
-/// The settings of what clients are told.
+/// Derives the [`ClusterOptions`] from the server configuration.
 pub fn cluster_options(config: &Config) -> ClusterOptions {
     ClusterOptions {
         endpoint: match config.get("cluster-preferred-endpoint-type") {
@@ -215,7 +220,8 @@ pub fn cluster_options(config: &Config) -> ClusterOptions {
 }
 
 impl ClusterHost {
-    /// Reads or makes `nodes.conf` and listens on the bus port. `id` is this node's name if its log has given it one.
+    /// Loads or creates `nodes.conf` and listens on the bus port. `id` is the node ID from the
+    /// shard's log, if there is one.
     pub async fn start(
         config: &Config,
         disk: Arc<dyn Disk>,
@@ -271,19 +277,19 @@ impl ClusterHost {
         }
     }
 
-    /// What was said of this node's data until now is true of others.
+    /// Resets the replication state, which no longer describes this node's data.
     fn watch_stream_anew(&mut self) {
         self.stream = StreamNews::default();
         let facts = self.stream.facts.clone();
         self.request(ShowStreamIn(facts));
     }
 
-    /// Has the executor do something once it has the newest routing table.
+    /// Queues a request for the executor, to be delivered after the latest routing table.
     fn request(&mut self, ask: impl Ask) {
         self.replies.push_back(ToExecutor::request(ask));
     }
 
-    /// The next thing that happens. May be dropped and called again without loss.
+    /// Waits for the next event. This method is cancel safe.
     pub async fn next_event(&mut self) -> HostEvent {
         tokio::select! {
             biased;
@@ -315,7 +321,8 @@ impl ClusterHost {
                 let (client, is_last) = (command.token, command.replicated.is_some());
                 self.run(command, shard);
                 if is_last {
-                    // Behind the table that says whose the slot is now.
+                    // Resume writes only after the executor has the table with the slot's new
+                    // owner.
                     self.request(ResumeSlots(PauseId::Command(client)));
                 }
             }
@@ -326,7 +333,8 @@ impl ClusterHost {
         }
     }
 
-    /// A client's CLUSTER command, or an `INFO` with what stands before and behind `# Cluster Info`'s lines.
+    /// Handles a client's `CLUSTER` command, or an `INFO` whose arguments are the text before and
+    /// after the `# Cluster Info` fields.
     pub fn on_command(
         &mut self,
         token: DeferredToken,
@@ -338,7 +346,7 @@ impl ClusterHost {
             token,
             argv,
             keyspace_empty: false,
-            // Before a slot is given away its keys are counted once more.
+            // The keys are counted again before a slot is given away.
             keys_in_slot: client.keys_in_slot,
             client,
             replicated: None,
@@ -352,25 +360,26 @@ impl ClusterHost {
         if !named {
             return self.run(command, shard);
         }
-        // The executor may be busy: this must not hold the bus up.
+        // Query the executor in a task, so that a busy executor does not block the bus.
         let (executor, back) = (self.executor.clone(), self.looked_up_in.clone());
         tokio::task::spawn(async move {
             let is_empty = executor.read(|executor| executor.core.is_known_empty());
             if let Ok(is_empty) = is_empty.await {
                 command.keyspace_empty = is_empty;
-                // The control thread ends only with the process.
+                // The receiver is only dropped when the process exits.
                 let _ = back.send(command);
             }
         });
     }
 
-    /// The primary of this replica has executed a `CLUSTER` command.
+    /// Handles a `CLUSTER` command replicated from this node's primary.
     pub fn on_command_of_primary(&mut self, argv: &[Bytes]) {
         let now = self.node.now();
         super::changes::follow_command(&mut self.node.bus, argv, now);
     }
 
-    /// This replica has loaded its primary's file. Exactly these slots are open there.
+    /// Replaces this replica's migrating and importing slots with those in the snapshot loaded from
+    /// its primary.
     pub fn on_open_slots_of_primary(
         &mut self,
         migrating: &[(u16, NodeId)],
@@ -384,7 +393,7 @@ impl ClusterHost {
 
     fn run(&mut self, mut command: LookedUp, shard: &mut dyn ShardControl) {
         let mut reply = Vec::new();
-        // The rest of the text is the executor's.
+        // The executor supplies the rest of the `INFO` text.
         if let [name, before, behind] = &command.argv[..]
             && name.eq_ignore_ascii_case(b"info")
         {
@@ -412,7 +421,7 @@ impl ClusterHost {
                 bytes: reply,
             });
         }
-        // A job may have begun while the replicas took the command.
+        // A migration job may have started while the command was being replicated.
         let plain = self.plain.as_ref();
         if let Some(refusal) = plain.and_then(|plain| plain.refusal(&command.argv)) {
             return self.replies.push_back(ToExecutor::Reply {
@@ -445,21 +454,22 @@ impl ClusterHost {
                     let keys = keys.unwrap_or_default();
                     command.replicated = Some(keys.is_some());
                     command.keys_in_slot = keys.unwrap_or(0);
-                    // The control thread ends only with the process.
+                    // The receiver is only dropped when the process exits.
                     let _ = back.send(command);
                 });
                 return;
             }
             Outcome::SaveConf => return self.saving.push(command.token),
         }
-        // What a client has been told must be true after a restart, too: `settle` writes nodes.conf before this leaves.
+        // `settle` writes nodes.conf before sending this reply, so an acknowledged change survives
+        // a restart.
         self.replies.push_back(ToExecutor::Reply {
             token: command.token,
             bytes: reply,
         });
     }
 
-    /// A request to the shard has an outcome.
+    /// Handles the completion of a shard request.
     pub fn complete(&mut self, token: Token, result: Result<(), ShardError>) {
         let now = self.node.now();
         if let Some(done) = self.ctl.complete(&mut self.node.bus, token, result, now) {
@@ -473,9 +483,11 @@ impl ClusterHost {
         }
     }
 
-    /// Under `durability async`: takes the slots of a migration that their owner has granted. Their keys are shown
-    /// before clients are sent here. `false`: they are no longer that node's, or this one is no primary, or will
-    /// soon be none, or others would hear of it too late.
+    /// Under `durability async`: claims migrated slots that their owner has granted. The imported
+    /// keys become visible before clients are routed here.
+    ///
+    /// Returns `false` if the source no longer owns the slots, this node is not a primary or is
+    /// about to be replaced, or the claim would be announced too late.
     pub async fn take_over(&mut self, claim: &Claim) -> bool {
         let bus = &self.node.bus;
         let is_its = |slot| bus.slot_owner(slot) == Some(claim.source);
@@ -495,44 +507,45 @@ impl ClusterHost {
         true
     }
 
-    /// Under `durability async`: the writes go on that have waited since a migration was about to
-    /// give their slots away. If the bus has heard who has them, the executor hears of that first.
+    /// Under `durability async`: resumes the writes that a migration paused before handing off its
+    /// slots. If the bus knows the new owner, the executor gets that routing table first.
     pub fn end_pause(&mut self, job: JobId) {
         self.request(ResumeSlots(PauseId::Job(job)));
     }
 
-    /// Under `durability async`: asks the source of a migration to this node to let writes wait.
+    /// Under `durability async`: asks the source of an incoming migration to pause writes.
     pub fn ask_for_pause(&mut self, job: JobId) {
         self.request(SendOnImport(job, LinkMessage::RequestPause));
     }
 
-    /// Under `durability quorum`: the table for the executor until [`ClusterHost::settle`] sends
-    /// another one. The shard's log is read before that, which may take long.
+    /// Under `durability quorum`: returns the routing table that the executor uses until
+    /// [`ClusterHost::settle`] sends a new one. That only happens after the shard's log is
+    /// replayed, which may take a long time.
     pub fn last_known(&self) -> ToExecutor {
         let table = last_known_routing(&self.node.bus, &self.ctl.options);
         ToExecutor::Routing(Arc::new(table))
     }
 
-    /// The newest routing table, once there is one.
+    /// Returns the latest routing table, if one has been built.
     pub fn table(&self) -> Option<Arc<Routing>> {
         self.table.clone()
     }
 
-    /// Whether the executor has been sent the newest routing table.
+    /// Returns whether the latest routing table has been sent to the executor.
     pub fn is_routed(&self) -> bool {
         !self.routing_due
     }
 
-    /// The replica that has asked for the leadership of this node's shard, once: to be looked at after
-    /// [`ClusterHost::settle`].
+    /// Takes the replica that has requested leadership of this node's shard, if any. Call this
+    /// after [`ClusterHost::settle`].
     pub fn take_failover(&mut self) -> Option<NodeId> {
         self.failover_to.take()
     }
 
-    /// `CONFIG SET` has changed directives.
+    /// Applies directives changed by `CONFIG SET`.
     pub fn on_config(&mut self, config: &Config) {
         let mut bus = bus_config(config);
-        // The bus goes on listening where it began to.
+        // The bus keeps listening on its original port.
         bus.bus_port = first_nonzero([
             port_of(config, "cluster-announce-bus-port"),
             self.listen_port,
@@ -542,13 +555,14 @@ impl ClusterHost {
         self.routing_due = true;
     }
 
-    /// Carries out what the bus wants, publishes a new routing table if there is one, and hands replies to the executor.
-    /// An error is `nodes.conf` that cannot be written; the process must stop.
-    /// Returns whether the bus's view has changed.
+    /// Executes the bus's pending actions, publishes a new routing table if needed, and sends
+    /// replies to the executor. Returns whether the bus's view changed.
     ///
-    /// After each new table the thread's other tasks have their turn: the shard's log is among
-    /// them. In a large cluster a table takes milliseconds, and when a zone fails, hundreds are due
-    /// at once. Whoever waits for the next event may hear something else first, and not let them.
+    /// An error means that `nodes.conf` could not be written, and the process must stop.
+    ///
+    /// Yields after each new table, so that the thread's other tasks, including the shard's log,
+    /// can run. In a large cluster a table takes milliseconds to build, and a zone failure triggers
+    /// hundreds in a row. Waiting for the next event does not yield if one is already queued.
     pub async fn settle(&mut self) -> io::Result<bool> {
         for token in std::mem::take(&mut self.saving) {
             let mut bytes = Vec::new();
@@ -592,10 +606,10 @@ impl ClusterHost {
                     }
                 }
                 BusOutput::Lead { drop_data } => {
-                    // Before the table that sends clients here.
+                    // Must precede the table that routes clients here.
                     self.first
                         .push_back(ToExecutor::request(LeadInCluster(drop_data)));
-                    // An older wish, if it still waits.
+                    // Discard any stale follow request that is still queued.
                     self.follow.clear();
                     self.watch_stream_anew();
                 }
@@ -615,7 +629,7 @@ impl ClusterHost {
             self.routing_due = self.executor.try_send(shown).is_err();
             self.table = Some(table);
         }
-        // A reply must not overtake the table that it speaks of.
+        // A reply must not overtake the routing table that it refers to.
         if !self.routing_due {
             send_all(&self.executor, &mut self.follow);
         }
@@ -630,12 +644,12 @@ impl ClusterHost {
     }
 }
 
-/// Has this node's replicas take a `SETSLOT`. Once all have, or if there are none, writes to its
-/// slot wait. Returns how many keys that has then. `None` if not all have it in time, or while one
-/// of them is about to take over.
+/// Replicates a `SETSLOT` to this node's replicas. Once all of them, if any, have acknowledged it,
+/// pauses writes to the slot and returns its key count. Returns `None` on timeout, or if a replica
+/// is about to take over.
 ///
-/// A tool moves slots one by one, with several of these for each. If the machine is busy, each look
-/// at the executor takes long. So there are as few as possible.
+/// Round trips to the executor are kept to a minimum. They are slow on a busy machine, and tools
+/// send several `SETSLOT` commands for each slot that they move.
 async fn replicas_first(
     executor: &ExecutorHandle,
     command: &LookedUp,
@@ -661,7 +675,7 @@ async fn replicas_first(
     }
 }
 
-/// Sends what there is room for.
+/// Sends queued messages until the executor's queue is full.
 fn send_all(executor: &ExecutorHandle, queue: &mut VecDeque<ToExecutor>) {
     while let Some(message) = queue.pop_front() {
         if let Err(message) = executor.try_send(message) {
@@ -681,7 +695,7 @@ mod tests {
     use holdfast_resp::Proto;
     use std::path::Path;
 
-    /// The host of a node that is alone, and what it tells its executor.
+    /// Creates the host of a single node, and the inbox of its executor.
     async fn host(disk: MemDisk) -> (ClusterHost, ExecutorInbox) {
         let dir = Path::new("/node");
         disk.create_dir_all(dir).await.expect("a folder");
@@ -706,8 +720,8 @@ mod tests {
         }
     }
 
-    /// Others may elect this node's replica meanwhile. Only while the node settles is the executor
-    /// told to serve nobody then.
+    /// A replica may be elected while this node waits for its disk, and the executor is only
+    /// stopped from serving during waits inside `settle`.
     #[tokio::test]
     async fn no_command_waits_for_the_disk_before_the_node_settles() {
         let disk = MemDisk::new();
@@ -726,7 +740,8 @@ mod tests {
         assert!(!told.any(|it| matches!(it, ToExecutor::Reply { .. })));
     }
 
-    /// The job's target would take the slot without the keys that have gone elsewhere by hand.
+    /// Otherwise the job's target would take over the slot without the keys that were moved
+    /// elsewhere manually.
     #[tokio::test]
     async fn no_slot_is_opened_once_a_job_has_begun() {
         let (mut host, mut inbox) = host(MemDisk::new()).await;
@@ -753,7 +768,7 @@ mod tests {
         assert!(answer.is_some_and(|answer| answer.starts_with(b"-ERR Slot export")));
     }
 
-    /// When a zone fails, the news of each of its nodes make a table.
+    /// When a zone fails, each failed node triggers a new table.
     #[tokio::test]
     async fn other_tasks_go_on_after_a_new_table() {
         let (mut host, _inbox) = host(MemDisk::new()).await;

@@ -1,4 +1,4 @@
-//! `CLUSTER REPLICATE`, and other commands that wait until this node knows enough of another one.
+//! `CLUSTER REPLICATE`, and other commands that must wait for information about another node.
 
 use super::changes::{INTRODUCTION_MS, done, fail};
 use super::command::{Aim, Introduction, Then, Unknown, error, refusal, text};
@@ -7,13 +7,13 @@ use holdfast_cluster_bus::{Bus, NodeView, Now};
 use holdfast_ids::NodeId;
 use holdfast_resp::write;
 
-/// Why a command that waits for that is given up.
+/// Error text: the node did not report its durability mode in time.
 const NOT_INTRODUCED: &str = "has not said in time whether it is under 'durability quorum': try \
                               again, and if that does not help, see whether it can be reached";
-/// Why a slot is not opened towards a node.
+/// Error text: a slot cannot migrate to a non-durable node.
 const NO_LOG: &str = "is not under 'durability quorum': it could not keep the slot";
 
-/// How often all nodes are asked for one that is not known.
+/// Interval between pings to all nodes while looking for an unknown node.
 const ASK_MS: u64 = 500;
 
 fn is_no_one(no: &[u8], one: &[u8]) -> bool {
@@ -81,8 +81,8 @@ impl ClusterCtl {
         }
     }
 
-    /// Goes on with each `REPLICATE` whose node is known by now. Its `MEET` may be under way here, or
-    /// at any other node.
+    /// Resumes each pending `REPLICATE` whose target has become known. The target's `MEET` may
+    /// still be in progress, on this node or any other.
     fn replicate_unknown(
         &mut self,
         bus: &mut Bus,
@@ -96,7 +96,7 @@ impl ClusterCtl {
             if node.is_none() && now.mono_ms < waiting.until_ms {
                 if now.mono_ms >= waiting.ask_ms {
                     waiting.ask_ms = now.mono_ms + ASK_MS;
-                    // Each answer names some of the nodes that the other one knows.
+                    // Each reply gossips about some of the nodes that the peer knows.
                     for other in bus.nodes().iter().filter(|other| !other.myself) {
                         bus.ping(&other.id, now);
                     }
@@ -125,8 +125,8 @@ impl ClusterCtl {
         completed
     }
 
-    /// Asks the shard for what a command wants of a primary, once that has told all of itself.
-    /// Right after a `MEET`, or this node's start, it has not.
+    /// Submits the shard request for `aim` once the primary has reported whether it is durable.
+    /// That is still unknown right after a `MEET` or a restart of this node.
     pub(super) fn once_introduced(
         &mut self,
         bus: &mut Bus,
@@ -139,7 +139,7 @@ impl ClusterCtl {
             Some(Ok((request, then))) => self.ask(shard, request, then, reply),
             Some(Err(why)) => fail(reply, why),
             None => {
-                // By themselves the two may not talk for many seconds.
+                // Ping now, since regular gossip could take many seconds.
                 bus.ping(&primary.id, now);
                 let token = self.new_token();
                 self.introductions.push(Introduction {
@@ -153,7 +153,7 @@ impl ClusterCtl {
         }
     }
 
-    /// Looks after the commands that wait for other nodes.
+    /// Advances the commands that are waiting for other nodes.
     pub(super) fn introduce(
         &mut self,
         bus: &mut Bus,
@@ -193,7 +193,8 @@ impl ClusterCtl {
     }
 }
 
-/// Has this node replicate another one, or says why it cannot. `None`: its shard has to be asked.
+/// Makes this node a replica of `node`, or returns why it cannot be. Returns `None` if the request
+/// must go through the shard.
 fn replicated(
     bus: &mut Bus,
     shard: &dyn ShardControl,
@@ -215,7 +216,8 @@ fn replicated(
     if !me.witness && bus.has_no_log(&node.id) {
         return None;
     }
-    // What a node holds whose shard has gone on without it is old, also if it led the shard.
+    // Slots and keys on a node marked as failed do not count, even if it was the leader: its shard
+    // has moved on, so they are stale.
     let counts = !me.replica && !me.witness && !me.failed;
     if counts && (!me.slots.is_empty() || !keyspace_empty) {
         return refused("To set a master the node must be empty and without assigned slots.");
@@ -229,8 +231,8 @@ fn replicated(
     None
 }
 
-/// What to ask of the shard for a command, or why that cannot be. `None`: the primary that it is
-/// about has not told yet whether it has a log.
+/// Returns the shard request for `aim`, or why it is refused. Returns `None` if the primary has not
+/// yet reported whether it is durable.
 fn introduced(
     bus: &Bus,
     leads: bool,
@@ -252,8 +254,8 @@ fn introduced(
                 let request = ShardRequest::SetMigrating { slot, to };
                 Ok((request, Then::Migrating(slot, to)))
             }
-            // Its claim would not count against this shard's log. Then it would delete the keys that
-            // it has been sent.
+            // A non-durable target's claim would not override this shard's log, and the target
+            // would then delete the keys that it had received.
             false => Err(format!(
                 "Node {to} {NO_LOG}. If it is open there, say CLUSTER SETSLOT {slot} STABLE there"
             )),
@@ -261,7 +263,8 @@ fn introduced(
     }
 }
 
-/// `REPLICATE` of a primary without a log. One node of a durable shard cannot do that for itself.
+/// Builds the request for `REPLICATE` of a non-durable primary. Only a whole durable shard can
+/// follow one, not a single member.
 fn follow_plainly(bus: &Bus, leads: bool, to: NodeId) -> Result<(ShardRequest, Then), String> {
     if !leads {
         return Err(format!(

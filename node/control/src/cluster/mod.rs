@@ -1,14 +1,16 @@
-//! The CLUSTER commands that need the bus or the shard. They run on the control thread.
+//! The `CLUSTER` commands that need the bus or the shard. They run on the control thread.
 //!
-//! The executor answers `KEYSLOT`, `COUNTKEYSINSLOT`, `GETKEYSINSLOT` and `SLOT-STATS` itself, and the slot migrations have
-//! theirs; it forwards the others here, with what they need to know of the keyspace ([`Call`]), and gets an encoded
-//! reply back, at once or later ([`Outcome::Pending`]).
+//! The executor handles `KEYSLOT`, `COUNTKEYSINSLOT`, `GETKEYSINSLOT` and `SLOT-STATS` itself, and
+//! slot migration has its own subcommands. The executor forwards the rest here with the keyspace
+//! state that they need ([`Call`]), and gets an encoded reply back immediately or later
+//! ([`Outcome::Pending`]).
 //!
-//! - `command`: which subcommand, its arity, and who takes it.
-//! - `changes`: those that change something; under `durability quorum` by way of [`ShardControl`].
-//! - `introductions`: `REPLICATE`, and what else waits until another node is known.
-//! - `everywhere`: how a witness joins all shards at once.
-//! - `replies`: those that only tell.
+//! - `command`: arity checks and dispatch.
+//! - `changes`: subcommands that modify state. Under `durability quorum` they go through
+//!   [`ShardControl`].
+//! - `introductions`: `REPLICATE`, and other commands that wait until another node is known.
+//! - `everywhere`: `REPLICATE ALL`, with which a witness joins all shards at once.
+//! - `replies`: read-only subcommands.
 
 mod changes;
 mod command;

@@ -1,4 +1,4 @@
-//! CLUSTER commands that only tell, such as `CLUSTER SLOTS` and `CLUSTER NODES`.
+//! Read-only `CLUSTER` subcommands, such as `CLUSTER SLOTS` and `CLUSTER NODES`.
 
 use super::command::{error, text};
 use super::{ClusterOptions, EndpointType};
@@ -8,7 +8,8 @@ use holdfast_ids::{NodeId, ShardId};
 use holdfast_resp::{Proto, write};
 use std::collections::BTreeMap;
 
-/// The host that a client is sent to; `None` is "the one that you are connected to".
+/// Returns the host to which clients are redirected for `node`. `None` means the host that the
+/// client is already connected to.
 pub(super) fn endpoint(node: &NodeView, options: &ClusterOptions, reach: Reach) -> Option<String> {
     match options.endpoint {
         EndpointType::Ip => Some(node.ip_for(reach).to_owned()),
@@ -18,9 +19,11 @@ pub(super) fn endpoint(node: &NodeView, options: &ClusterOptions, reach: Reach) 
     }
 }
 
-/// A replica that may be shown as a place to read from. One that has yet to get or to load its data
-/// is not: some clients would wait for it, and others tell the application of its `-LOADING`. Nor is
-/// one in whose place another node answers.
+/// Returns whether a replica may be advertised for reads.
+///
+/// A replica that has not yet received or loaded its data is excluded, because some clients would
+/// wait for it and others would surface its `-LOADING` error. A replica whose address now belongs
+/// to another node is also excluded.
 fn is_available(node: &NodeView) -> bool {
     let is_somewhere = node.port != 0 || node.tls_port != 0;
     !node.failed && !node.witness && node.offset != 0 && is_somewhere
@@ -75,7 +78,7 @@ pub(super) fn slots(
         .into_iter()
         .map(|node| (node.id, node))
         .collect();
-    // There may be thousands of ranges, and hundreds of nodes.
+    // Index the replicas first, since there may be thousands of ranges and hundreds of nodes.
     let mut replicas: BTreeMap<NodeId, Vec<&NodeView>> = BTreeMap::new();
     for node in nodes.values() {
         if let Some(primary) = node.primary
@@ -151,8 +154,8 @@ fn node_of_shards(
     }
 }
 
-/// `CLUSTER SHARDS`. Witnesses are in no shard, nor are nodes that are still greeting us or have
-/// yet to say whether they are witnesses.
+/// `CLUSTER SHARDS`. Omits witnesses, nodes in handshake, and nodes that have not yet declared
+/// whether they are witnesses.
 pub(super) fn shards(
     bus: &Bus,
     options: &ClusterOptions,

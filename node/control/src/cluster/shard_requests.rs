@@ -1,116 +1,136 @@
-//! What the CLUSTER commands ask of the shard: the seam between the command layer and the Raft group.
+//! The interface between the `CLUSTER` commands and the shard's Raft group.
 
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 
-/// Names a request until its completion; made by the command layer, never used twice.
+/// Identifies a request until it completes. Allocated by the command layer and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 
-/// A change of the shard's replicated state that a CLUSTER command asks for.
+/// A change to the shard's replicated state, requested by a `CLUSTER` command.
 ///
-/// All slots and nodes have been checked against the bus's view before; the shard checks them again against its own.
+/// Slots and nodes have already been validated against the bus's view. The shard validates them
+/// again against its own state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ShardRequest {
-    /// The shard takes these slots, which have no owner, or one that cannot be asked (`ADDSLOTS`, `ADDSLOTSRANGE`).
-    /// Complete when committed. Fails on a node that is not the leader, or if one is owned or staged already.
+    /// `ADDSLOTS`, `ADDSLOTSRANGE`: claims slots that have no owner, or whose owner cannot commit a
+    /// hand-off. Completes when committed. Fails if this node is not the leader, or if a slot is
+    /// already owned or staged.
     OwnSlots {
         slots: SlotSet,
-        /// An epoch of the cluster above all that are known, by which an earlier owner learns that it is none any more.
+        /// A cluster epoch higher than any known one, which tells a previous owner that it has lost
+        /// the slots.
         taken: u64,
     },
-    /// The shard gives these slots up without a new owner (`DELSLOTS`, `DELSLOTSRANGE`, `FLUSHSLOTS`).
-    /// Complete when committed. Slots that it does not own are ignored, as the bus forgets those by itself.
+    /// `DELSLOTS`, `DELSLOTSRANGE`, `FLUSHSLOTS`: releases slots without assigning a new owner.
+    /// Completes when committed. Slots that the shard does not own are ignored, since the bus
+    /// unassigns those itself.
     DropSlots(SlotSet),
-    /// `SETSLOT <slot> MIGRATING <node>`: keys that are not here are asked for there. Complete when committed.
+    /// `SETSLOT <slot> MIGRATING <node>`: redirects requests for missing keys to the target.
+    /// Completes when committed.
     SetMigrating {
-        /// The slot, which the shard owns.
+        /// A slot that this shard owns.
         slot: u16,
         /// A primary of another shard.
         to: NodeId,
     },
-    /// `SETSLOT <slot> IMPORTING <node>`: clients that say `ASKING` are served. Complete when committed.
+    /// `SETSLOT <slot> IMPORTING <node>`: serves clients that send `ASKING`. Completes when
+    /// committed.
     SetImporting {
-        /// The slot, which the shard does not own.
+        /// A slot that this shard does not own.
         slot: u16,
-        /// The primary that owns it.
+        /// The primary that owns the slot.
         from: NodeId,
     },
-    /// `SETSLOT <slot> STABLE`: neither of the two. Complete when committed.
+    /// `SETSLOT <slot> STABLE`: clears the migrating or importing state. Completes when committed.
     SetStable(u16),
-    /// `SETSLOT <slot> NODE <node>` with ourselves as the node, while another shard owns the slot: have the source
-    /// shard commit the hand-off (it refuses while it has keys of the slot), then adopt.
-    /// Complete when the adoption is committed. If it fails, its error is the reply; nothing has changed, or the tool repeats it.
+    /// `SETSLOT <slot> NODE <node>` naming this node, for a slot that another shard owns. Asks the
+    /// source shard to commit the hand-off, which it refuses while it has keys in the slot, and
+    /// then adopts the slot.
+    ///
+    /// Completes when the adoption is committed. On failure the error becomes the reply, and either
+    /// nothing has changed or the tool retries.
     TakeSlot {
         slot: u16,
         /// The owner according to the bus.
         from: NodeId,
     },
-    /// `SETSLOT <slot> NODE <node>` for a slot of ours that goes to another shard: commit the hand-off if we hold no key of the slot.
-    /// Complete when committed, or at once if it was handed to that node before.
+    /// `SETSLOT <slot> NODE <node>` naming another shard, for a slot that this shard owns. Commits
+    /// the hand-off if the slot has no keys. Completes when committed, or immediately if the slot
+    /// was already handed to that node.
     GiveSlot { slot: u16, to: NodeId },
-    /// `REPLICATE <node>`: give up the own, empty shard and join that node's as a learner, then as a voter; a witness joins it beside those that it has.
-    /// Complete when the shard's leader has committed us as a learner (voter, for a witness).
+    /// `REPLICATE <node>`: abandons this node's empty shard and joins the target's, first as a
+    /// learner and then as a voter. A witness joins it in addition to its existing shards.
+    /// Completes when the leader has committed this node as a learner (or as a voter, for a
+    /// witness).
     Join {
         shard: ShardId,
-        /// The primary named in the command, which is asked first.
+        /// The primary named in the command. It is contacted first.
         primary: NodeId,
     },
-    /// `REPLICATE <node>` of a primary without a log: the own shard, which is empty, follows it.
-    /// Complete when the shard's log says so. Fails on a node that is not the leader.
+    /// `REPLICATE <node>` of a non-durable primary: this shard, which must be empty, starts
+    /// following it. Completes when recorded in the shard's log. Fails if this node is not the
+    /// leader.
     Follow(NodeId),
-    /// `FAILOVER` where the shard follows such a primary: the shard takes its place. Complete when
-    /// the shard's log has the primary's slots.
+    /// `FAILOVER` on a shard that follows a non-durable primary: the shard replaces that primary.
+    /// Completes when the shard's log owns the primary's slots.
     Succeed,
-    /// `FORGET <node>` for a member of this shard: remove it from the group's membership.
-    /// Complete when committed, or at once if it is no member. A follower passes it on to the leader.
+    /// `FORGET <node>`: removes the node from the group's membership. Completes when committed, or
+    /// immediately if the node is not a member. A follower forwards the request to the leader.
     RemoveMember(NodeId),
-    /// `FAILOVER` on a follower: ask the leader to transfer leadership to us, once we are level.
-    /// Complete when we lead, or failed after the failover's time-out.
+    /// `FAILOVER` on a follower: asks the leader to transfer leadership to this node once it has
+    /// caught up. Completes when this node leads, and fails after the failover timeout.
     TakeLeadership {
-        /// `FORCE`: campaign as well, although the leader does not answer. Never without a majority.
+        /// `FORCE`: also start an election if the leader does not respond. A majority is still
+        /// required.
         force: bool,
     },
-    /// `RESET` and `REPLICATE NO ONE`: leave the group (if others are in it), drop the keyspace and form a new shard of one.
-    /// Complete when the new group has a leader; the node's id changes on a hard reset only.
+    /// `RESET` and `REPLICATE NO ONE`: leaves the group if it has other members, drops the keyspace
+    /// and forms a new single-node shard. Completes when the new group has a leader. The node's ID
+    /// changes only on a hard reset.
     LeaveAndReset {
-        /// The node's id from now on; a new one after a hard reset, since an id that has voted is never used again.
+        /// The node's ID after the reset. A hard reset picks a new one, since an ID that has voted
+        /// is never reused.
         node: NodeId,
-        /// The new shard's name.
+        /// The ID of the new shard.
         shard: ShardId,
     },
 }
 
-/// Why a request was not, or not known to be, carried out. The text is the reply, without the leading `-ERR `.
+/// Why a request failed or has an unknown outcome. The message is the reply text, without the
+/// leading `-ERR `.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ShardError {
     #[error("{0}")]
     Refused(String),
-    /// This node does not lead its shard. Nothing has changed.
+    /// This node is not the shard's leader. Nothing was changed.
     #[error("Not the leader of this shard")]
     NotLeader,
-    /// It may have happened, or may still happen.
+    /// The request may have taken effect, or may still do so.
     #[error("UNCERTAIN {0}")]
     Uncertain(String),
 }
 
-/// How a shard takes requests. Implemented over the Raft group; [`AsyncShard`] is the one without.
+/// Submits requests to a shard. Durable shards implement this on top of their Raft group, and
+/// non-durable shards use [`AsyncShard`].
 ///
-/// `request` never blocks: it queues the work and returns, and the outcome comes back by
-/// [`super::ClusterCtl::complete`] with the same token, in any order, exactly once. An `Err` here is that outcome at once.
+/// `request` never blocks. It queues the work, and the outcome is delivered exactly once, in any
+/// order, through [`super::ClusterCtl::complete`] with the same token. If `request` returns `Err`,
+/// that is the final outcome.
 pub trait ShardControl: Send {
-    /// The shard is under `durability quorum`: its slots and its primary are decided by its log.
+    /// Returns whether the shard uses `durability quorum`, in which case its log determines its
+    /// slots and primary.
     fn is_quorum(&self) -> bool;
 
-    /// Whether this node leads the shard (always, under `durability async`).
+    /// Returns whether this node leads the shard. Always true under `durability async`.
     fn is_leader(&self) -> bool;
 
-    /// Under `durability quorum`: whether this node leads the shard, and has it follow a primary
-    /// without a log.
+    /// Returns whether this node leads a durable shard that follows a non-durable primary.
     fn follows(&self) -> bool {
         false
     }
 
-    /// Whether the shard's log has the node as a member. The bus may know nothing of it any more.
+    /// Returns whether the node is a member according to the shard's log, even if the bus has
+    /// forgotten it.
     fn has_member(&self, _node: &NodeId) -> bool {
         false
     }
@@ -118,7 +138,7 @@ pub trait ShardControl: Send {
     fn request(&mut self, token: Token, request: ShardRequest) -> Result<(), ShardError>;
 }
 
-/// A shard under `durability async`: the bus alone keeps its slots and its replicas.
+/// A shard under `durability async`. Only the bus tracks its slots and replicas.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AsyncShard;
 

@@ -1,4 +1,4 @@
-//! From the bus's view to the executor's routing table.
+//! Builds the executor's routing table from the bus's view.
 
 use super::{ClusterOptions, replies};
 use holdfast_cluster_bus::{Bus, DownReason, NodeView, Reach};
@@ -6,20 +6,21 @@ use holdfast_executor::routing::{Endpoint, Routing};
 use holdfast_ids::{NodeId, ShardRole};
 use std::collections::BTreeMap;
 
-/// The routing table for the bus's view as it is now.
+/// Builds the routing table for the bus's current view.
 pub fn routing_of(bus: &Bus, options: &ClusterOptions) -> Routing {
     next_routing(bus, options, None)
 }
 
-/// The same, which shares with the table `before` what has not changed.
+/// Like [`routing_of`], but shares unchanged parts with the previous table, `before`.
 pub fn next_routing(bus: &Bus, options: &ClusterOptions, before: Option<&Routing>) -> Routing {
     table(bus, options, |_| true, before)
 }
 
-/// The routing table while a node of a durable shard reads its log: what `nodes.conf` says.
+/// Builds the routing table from the state in `nodes.conf`, for use while a durable node replays
+/// its log.
 ///
-/// The bus has yet to hear anybody. A leader of this node's shard that had failed is not named: it
-/// has a successor.
+/// The bus has not received any messages yet. If the leader of this node's shard was marked as
+/// failed, it is omitted, since it has a successor.
 pub fn last_known_routing(bus: &Bus, options: &ClusterOptions) -> Routing {
     let shard = bus.my_shard();
     let named = |owner: &NodeId| {
@@ -29,7 +30,7 @@ pub fn last_known_routing(bus: &Bus, options: &ClusterOptions) -> Routing {
     table(bus, options, named, None)
 }
 
-/// Slots of owners that are not `named` are left without one.
+/// Builds a routing table. Slots whose owner is rejected by `named` are left unassigned.
 fn table(
     bus: &Bus,
     options: &ClusterOptions,
@@ -49,8 +50,8 @@ fn table(
         tls_port: node.tls_port,
     };
     let nodes = bus.nodes();
-    // Clients are never sent to a witness, nor to a node whose name is not known yet. A witness
-    // has no slots of its own, and names itself as its primary.
+    // Clients are never redirected to a witness, or to a node whose ID is not known yet. A witness
+    // owns no slots and lists itself as its primary.
     let shown: Vec<Endpoint> = nodes
         .iter()
         .filter(|node| (!node.witness || node.myself) && !node.handshake)
@@ -64,10 +65,10 @@ fn table(
     (routing.role, routing.primary) = match bus.truth().map(|truth| (truth.role, truth.primary)) {
         _ if me.witness => (ShardRole::Witness, Some(me.id)),
         Some((ShardRole::Witness, _)) => (ShardRole::Witness, Some(me.id)),
-        // Its journal refuses what clients ask of the data.
+        // The journal of a removed node refuses clients' data commands.
         Some((ShardRole::Removed, _)) => (ShardRole::Replica, None),
         Some(of_log) => of_log,
-        // A node of a quorum shard serves nothing before its log has said what it is.
+        // A durable node serves nothing until its log has determined its role.
         None if bus.config().quorum => (ShardRole::Replica, None),
         None if me.replica => (ShardRole::Replica, me.primary),
         None => (ShardRole::Primary, None),

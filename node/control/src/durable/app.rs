@@ -1,4 +1,5 @@
-//! The log's view of the shard's state: it lives in the executor, and this hands entries and snapshots over.
+//! The Raft state machine of a data node. The shard's state lives in the executor, and this module
+//! passes log entries and snapshots to and from it.
 
 use super::exec::payload_bytes;
 use super::journal::GroupCell;
@@ -32,34 +33,35 @@ use std::time::Duration;
 use tokio::sync::{MutexGuard, Notify, oneshot};
 use tracing::{error, info, warn};
 
-/// Effects that are applied in one go: other tasks of the executor wait that long.
+/// Approximate maximum size of a batch of entries. The executor does nothing else while it applies
+/// one.
 const APPLY_BYTES: usize = 256 * 1024;
-/// How long a snapshot that waits sleeps before it is looked at again.
+/// Poll interval while a snapshot step cannot make progress.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 
-/// What the executor has made of a batch: `None` if it is in another shard by now.
+/// The executor's result for a batch, or `None` if it has since moved to another shard.
 type Outcome = Option<Applying>;
 
-/// What the executor was left alone with.
+/// The state of the last batch that was handed to the executor without waiting for its result.
 #[derive(Default)]
 pub enum LeftAlone {
-    /// Nothing: all that was handed over is part of the state.
+    /// All entries that were handed over have been applied.
     #[default]
     Nothing,
-    /// A batch, whose outcome comes here. Mostly it is that the entries were applied. If the
-    /// control thread waited for that, it would be woken up once more for each entry.
+    /// A batch is in flight, and its result arrives on this channel. It nearly always succeeds, so
+    /// the control thread does not wait for it, which saves one wakeup per entry.
     Batch(oneshot::Receiver<Outcome>),
-    /// An entry was not applied, for this reason. Nothing may be applied behind it.
+    /// An entry failed to apply for this reason. No later entry may be applied.
     Failed(Cow<'static, str>),
 }
 
-/// Entries of another leader that are on their way to the executor. What is committed before it
-/// takes them goes with them.
+/// A batch of another leader's entries that is in flight to the executor. Entries committed before
+/// the executor takes the batch are appended to it.
 ///
-/// An executor takes what it is handed once in each turn. While it is busy its turns may be much
-/// longer than those of the leader, which makes an entry with each of its own. With one commit at
-/// a time this node would fall behind without end. Once it was elected, nobody would serve until
-/// it had caught up.
+/// The executor handles its messages once per turn (one iteration of its event loop), and the
+/// leader produces one entry per turn. A busy follower's turns can be much longer than the
+/// leader's, so applying one commit per turn would let it fall behind without bound. If it were
+/// then elected, the shard would be unavailable until it had caught up.
 #[derive(Clone, Default)]
 pub struct Coming(Arc<Mutex<Option<Batch>>>);
 
@@ -75,7 +77,8 @@ impl Coming {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = batch;
     }
 
-    /// Has these entries go along. Gives them back if nothing is on its way, or too much.
+    /// Appends entries to the in-flight batch. Returns them if there is no such batch or it would
+    /// grow too large.
     fn join(&self, entries: Vec<Committed>) -> Result<(), Vec<Committed>> {
         let more: usize = entries.iter().map(payload_bytes).sum();
         let mut coming = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -89,37 +92,36 @@ impl Coming {
         }
     }
 
-    /// They have arrived: nothing goes along any more.
+    /// Takes the in-flight batch, after which no entries can be appended to it.
     fn take(&self) -> VecDeque<Committed> {
         let coming = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         coming.map(|batch| batch.entries).unwrap_or_default()
     }
 }
 
-/// What the shard's state is made of, shared by the log and whoever rebuilds it.
+/// A handle to the shard's state, shared by the log and the tasks that rebuild the state.
 #[derive(Clone)]
 pub struct Shard {
     pub me: MemberId,
     pub shard: ShardId,
-    /// Where the state lives.
+    /// The executor, which owns the state.
     pub executor: ExecutorHandle,
     pub disk: Arc<dyn Disk>,
     pub group: GroupCell,
-    /// Unix time in milliseconds.
+    /// Returns the Unix time in milliseconds.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Entries whose effects are left out, as an operator has decided.
+    /// Indexes of entries whose effects an operator has chosen to skip.
     pub skipped: Arc<BTreeSet<u64>>,
-    /// The newest format level that this node reads.
+    /// The newest log format level that this node can read.
     pub knows: Level,
-    /// What the control loop hears of. Telling it never waits.
+    /// Notifies the control loop of state changes, without blocking.
     pub news: News,
-    /// Whoever applies or replaces the state holds this, across all steps of doing so: see
+    /// Held for the entire duration of applying entries or replacing the state. See
     /// [`Shard::take_turn`].
     pub turn: Arc<tokio::sync::Mutex<LeftAlone>>,
-    /// The executor was left alone with a batch, and somebody has to hear of the outcome:
-    /// [`Shard::settle`].
+    /// Signalled when the result of an unawaited batch needs handling by [`Shard::settle`].
     pub surprise: Arc<Notify>,
-    /// The batch that the executor was left alone with, until it takes it.
+    /// The unawaited batch, until the executor takes it.
     pub coming: Coming,
 }
 
@@ -132,11 +134,11 @@ fn gone(_: ExecutorGone) -> io::Error {
 }
 
 impl Shard {
-    /// Has the executor do something with this shard's state. This node may have gone to another shard meanwhile, while a
-    /// snapshot of the old one was loaded: nothing is done then.
+    /// Runs a request against this shard's state in the executor. Does nothing if the node has
+    /// since moved to another shard, for example while a snapshot of the old one was loading.
     ///
     /// # Errors
-    /// That is so, or the executor has ended.
+    /// Fails if the node has moved to another shard or the executor has stopped.
     pub async fn run<T, A: Ask<Answer = Option<T>>>(
         &self,
         ask: impl FnOnce(GroupCell) -> A,
@@ -145,10 +147,10 @@ impl Shard {
         done.map_err(gone)?.ok_or_else(elsewhere)
     }
 
-    /// As [`Shard::run`], for what may be done beside a script that runs for long.
+    /// Like [`Shard::run`], for requests that may run during a long-running script.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Shard::run`].
     pub async fn run_now<T, A: Ask<Answer = Option<T>>>(
         &self,
         ask: impl FnOnce(GroupCell) -> A,
@@ -157,10 +159,10 @@ impl Shard {
         done.map_err(gone)?.ok_or_else(elsewhere)
     }
 
-    /// Returns what a function finds in this shard's state.
+    /// Calls `f` with read access to this shard's state and returns its result.
     ///
     /// # Errors
-    /// As with [`Shard::run`].
+    /// See [`Shard::run`].
     pub async fn read<T: Send + 'static>(
         &self,
         f: impl FnOnce(&Executor) -> T + Send + 'static,
@@ -177,11 +179,11 @@ impl Shard {
             .ok_or_else(elsewhere)
     }
 
-    /// Returns when nobody else applies or replaces the state, and everything that was handed over
-    /// before is part of it.
+    /// Acquires exclusive access for applying entries or replacing the state, and waits until all
+    /// earlier batches have been applied.
     async fn take_turn(&self) -> io::Result<MutexGuard<'_, LeftAlone>> {
         let mut turn = self.turn.lock().await;
-        // That is so if whoever sees to a batch is stopped on the way.
+        // This value remains if the task is cancelled while it handles the batch.
         let unknown = LeftAlone::Failed("it is not known what became of an entry".into());
         let before = std::mem::replace(&mut *turn, unknown);
         let why = match before {
@@ -203,23 +205,23 @@ impl Shard {
         Ok(turn)
     }
 
-    /// Draws the consequences of what the executor was left alone with.
+    /// Waits for the unawaited batch, if any, and handles its result.
     ///
     /// # Errors
-    /// Those of applying entries: the node must stop.
+    /// Fails if applying an entry failed. The node must then stop.
     pub async fn settle(&self) -> io::Result<()> {
         self.take_turn().await.map(drop)
     }
 
-    /// Hands a batch to the executor, which applies it before it does anything that it is told
-    /// later.
+    /// Sends a batch to the executor, which applies it before any later request.
     async fn hand_over(
         &self,
         batch: VecDeque<Committed>,
         alone: bool,
     ) -> io::Result<oneshot::Receiver<Outcome>> {
         let coming = self.coming.clone();
-        // Otherwise others may come behind it first.
+        // Only an unawaited batch may be extended. Otherwise new entries could overtake those still
+        // queued after it.
         let batch = match alone && self.are_of_others(&batch) {
             true => {
                 coming.begin(batch);
@@ -233,15 +235,15 @@ impl Shard {
         self.executor.begin_now(apply).await.map_err(gone)
     }
 
-    /// Whether another leader has proposed all of these. This node's own need not wait for a script,
-    /// and go by themselves.
+    /// Returns whether all entries are proposals from another leader. This node's own entries are
+    /// batched separately, because they do not have to wait for a running script.
     fn are_of_others<'a>(&self, entries: impl IntoIterator<Item = &'a Committed>) -> bool {
         let mut entries = entries.into_iter();
         entries.all(|entry| entry.leader != self.me && entry.payload.is_some())
     }
 
-    /// Waits until a batch is applied, and draws the consequences. Returns what is left to be
-    /// applied behind a rebuild.
+    /// Waits until a batch is applied and handles its result. If the state had to be rebuilt,
+    /// returns the entries that remain to be applied.
     async fn conclude(
         &self,
         outcome: oneshot::Receiver<Outcome>,
@@ -285,11 +287,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Rebuilds the state from the newest snapshot and all entries below `end`, which were given to this node as
-    /// committed. The caller holds `turn`.
+    /// Rebuilds the state from the latest snapshot and all entries below `end`, which must have
+    /// been delivered as committed. The caller holds `turn`.
     ///
-    /// Returns the index of the next entry to apply. It is above `end` if a leader's snapshot has come
-    /// meanwhile that covers more: the log takes it in while the executor is left alone with a batch.
+    /// Returns the index of the next entry to apply. It exceeds `end` if a newer snapshot has
+    /// arrived from the leader, which the log can accept while an unawaited batch is in flight.
     async fn rebuild_before(&self, end: u64) -> io::Result<u64> {
         info!(
             "rebuilding the keyspace: this node lost its leadership with writes that were never committed"
@@ -316,7 +318,7 @@ impl Shard {
             while next < end {
                 let entries = match group.read_committed(next, end, APPLY_BYTES as u64).await {
                     Ok(entries) => entries,
-                    // A newer snapshot has been made meanwhile.
+                    // A newer snapshot has compacted these entries in the meantime.
                     Err(ReadError::Purged { .. }) => continue 'snapshot,
                     Err(e) => return Err(io::Error::other(e.to_string())),
                 };
@@ -324,7 +326,7 @@ impl Shard {
                     let mut state = ApplyState::default();
                     let now_ms = (self.now_ms)();
                     match apply::apply(&mut engine, &mut replica, entry, now_ms, &mut state) {
-                        // Records that an earlier life applied were told of then.
+                        // Replayed records were already reported when they were first applied.
                         Ok(Effect::Nothing | Effect::Record(_)) => {}
                         Ok(effect) => {
                             return Err(io::Error::other(format!("{effect:?} while rebuilding")));
@@ -347,10 +349,11 @@ impl Shard {
         }
     }
 
-    /// Rebuilds the state up to the last entry applied: for a leadership that begins on memory that is not to be trusted.
+    /// Rebuilds the state up to the last applied entry. Used when this node becomes leader while
+    /// its in-memory state is untrusted.
     ///
     /// # Errors
-    /// Disk and log errors.
+    /// Returns any disk or log error.
     pub async fn rebuild(&self) -> io::Result<()> {
         let _turn = self.take_turn().await?;
         let look = |executor: &Executor| {
@@ -359,7 +362,7 @@ impl Shard {
         };
         let (is_trusted, last) = self.read(look).await?;
         if is_trusted {
-            // A later leader's entry has had it rebuilt meanwhile.
+            // A later leader's entry has already triggered the rebuild.
             return Ok(());
         }
         self.rebuild_before(last.map_or(0, |last: EntryId| last.index + 1))
@@ -367,7 +370,7 @@ impl Shard {
         Ok(())
     }
 
-    /// An empty engine for what is about to be loaded.
+    /// Creates an empty engine to load data into.
     async fn empty_engine(&self) -> io::Result<Engine> {
         self.run_now(NewEngine).await
     }
@@ -401,7 +404,8 @@ impl Shard {
         loop {
             let step = self.run(StepShardSnapshot).await?;
             match step {
-                // There may be millions of such keys.
+                // A step can produce no output, and there may be millions of such steps, so skip
+                // the write.
                 SnapshotStep::Bytes(bytes) if bytes.is_empty() => {}
                 SnapshotStep::Bytes(bytes) => file.append(bytes.into()).await?,
                 SnapshotStep::Waits => tokio::time::sleep(SETTLE_POLL).await,
@@ -417,9 +421,10 @@ impl Shard {
     }
 }
 
-/// A large engine takes long to drop: on a thread of its own, where there are threads.
+/// Drops an engine on a separate thread, since dropping a large one is slow. The simulator drops it
+/// inline.
 pub(crate) fn drop_elsewhere(engine: Option<Engine>) {
-    // If there is no thread to be had, it is dropped here.
+    // If spawning fails, the engine is dropped on this thread.
     #[cfg(not(madsim))]
     let _ = std::thread::Builder::new().spawn(move || drop(engine));
     #[cfg(madsim)]
@@ -429,7 +434,7 @@ pub(crate) fn drop_elsewhere(engine: Option<Engine>) {
 /// The [`App`] of a data node.
 pub struct ShardApp {
     shard: Shard,
-    /// Where the log is, until this node hashes keys as the other members do.
+    /// The log's directory. Taken once this node has adopted the shard's hash secret.
     dir: Option<PathBuf>,
 }
 
@@ -439,15 +444,15 @@ impl ShardApp {
         ShardApp { shard, dir }
     }
 
-    /// Has this node hash keys as the other members do. A node that joins learns how just before the
-    /// first entry comes.
+    /// Adopts the shard's hash secret, so that this node hashes keys like the other members. A
+    /// joining node receives the secret just before its first entry.
     async fn hash_alike(&mut self) -> io::Result<()> {
         let Some(dir) = self.dir.take() else {
             return Ok(());
         };
         let secret = loop {
             match holdfast_raft_log::hash_secret(&*self.shard.disk, &dir, self.shard.shard).await {
-                // As a snapshot that cannot be opened.
+                // Retry, as when a snapshot cannot be opened.
                 Err(StartError::Disk(error)) if is_full(&error) => {
                     warn!("The shard's secret waits to be read: {error}");
                     tokio::time::sleep(OPEN_RETRY).await;
@@ -473,8 +478,8 @@ impl App for ShardApp {
             };
         }
         let mut turn = self.shard.take_turn().await?;
-        // An entry of the group's own may open a leadership, for which everything before must be part
-        // of the state.
+        // A Raft-internal entry may start a new term of leadership, which requires all earlier
+        // entries to be applied, so only batches of proposals go unawaited.
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();
         if bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
@@ -529,7 +534,8 @@ mod tests {
         }
     }
 
-    /// Its turns may be longer than the leader's, which makes an entry with each.
+    /// A follower's turns may be longer than the leader's, and the leader produces one entry per
+    /// turn.
     #[tokio::test]
     async fn what_is_committed_while_the_executor_is_busy_reaches_it_at_once() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
@@ -549,7 +555,8 @@ mod tests {
         }
         assert!(matches!(inbox.try_next(), Some(ToExecutor::Request { .. })));
         assert!(inbox.try_next().is_none(), "it is woken once");
-        // What would keep it for long waits, and so does what is not for it alone.
+        // Entries that are too large, this node's own entries and blank entries do not join the
+        // batch.
         let blank = Committed {
             payload: None,
             ..entry(3, other, 0)
@@ -564,8 +571,8 @@ mod tests {
         assert!(app.shard.coming.join(vec![entry(3, other, 9)]).is_err());
     }
 
-    /// Several tasks may meet the fault, and the first to say so ends the process: its last words
-    /// name the entry.
+    /// Several tasks may hit the fault, and the first to report it ends the process. Each error
+    /// must therefore name the entry.
     #[tokio::test]
     async fn all_who_come_behind_a_fault_hear_what_it_was() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

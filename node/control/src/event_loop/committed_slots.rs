@@ -1,5 +1,5 @@
-//! What the shard's log says and the bus must know. The executor has it, and may be busy for a long time: it is asked by
-//! a task, so that the bus goes on meanwhile.
+//! Fetches the shard's committed state, which the bus needs, from the executor. The executor may be
+//! busy for a long time, so queries run in a task and never block the bus.
 
 use crate::migration::held;
 use crate::requests::outcomes::Outcome;
@@ -10,27 +10,28 @@ use holdfast_slot_migration::{Aside, ShardSlots};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::mpsc;
 
-/// See the module's description.
+/// A report of the shard's committed state.
 #[derive(Default)]
 pub struct Spoken {
-    /// Which shard says so; `None` if there is none.
+    /// The shard that the report describes, or `None` if this node has none.
     pub shard: Option<ShardId>,
-    /// It has keys or functions.
+    /// Whether the shard has keys or functions.
     pub has_data: bool,
-    /// It owns or holds slots, or slots are moving to it.
+    /// Whether the shard owns slots, has quarantined slots, or is receiving slots.
     pub has_slots: bool,
     pub owned: SlotSet,
-    /// Handed off, and to which shards; nobody has confirmed it yet. Until then the bus must not take them for nobody's.
+    /// Slots that were handed off but not yet confirmed, with their target shards. Until
+    /// confirmation, the bus must not treat them as unassigned.
     pub leaving: Vec<(SlotSet, ShardId)>,
-    /// The epochs of its slots, but for the least one.
+    /// The epochs of the shard's slots, except for the lowest one.
     pub claims: Vec<SlotClaim>,
-    /// What is put aside, by its names.
+    /// The quarantined slots (held keys), by ID.
     pub aside: BTreeMap<JobId, Aside>,
-    /// `SETSLOT … MIGRATING`.
+    /// Slots opened by `SETSLOT … MIGRATING`.
     pub migrating: Vec<(u16, NodeId)>,
-    /// `SETSLOT … IMPORTING`.
+    /// Slots opened by `SETSLOT … IMPORTING`.
     pub importing: Vec<(u16, NodeId)>,
-    /// Host and port of the server outside of it that the shard follows, if this node leads it.
+    /// Host and port of the external server that the shard follows. Only set on the leader.
     pub followed: Option<(String, u16)>,
 }
 
@@ -56,7 +57,8 @@ fn spoken_for(slots: &ShardSlots) -> Spoken {
     }
 }
 
-/// Asks the executor, one question at a time. Questions and their answers have numbers.
+/// Queries the executor, with at most one query in flight. Queries and their answers carry sequence
+/// numbers.
 pub struct Truth {
     executor: ExecutorHandle,
     answers: mpsc::Receiver<Result<Spoken, ExecutorGone>>,
@@ -79,7 +81,8 @@ impl Truth {
         }
     }
 
-    /// Asks. The answer with the number returned, and each later one, is true of now or later.
+    /// Requests a report and returns its sequence number. That report and all later ones reflect
+    /// the state at or after this call.
     pub fn ask(&mut self) -> u64 {
         if self.under_way {
             self.again = true;
@@ -105,18 +108,19 @@ impl Truth {
                     }
                 })
                 .await;
-            // The loop ends before its tasks do; then nobody wants to know.
+            // The receiver is gone if the control loop has exited.
             let _ = answered.send(answer).await;
         });
     }
 
-    /// The next answer and its number. May be dropped and called again without loss.
+    /// Waits for the next report and returns it with its sequence number. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has stopped.
     pub async fn next(&mut self) -> Result<(u64, Spoken), ExecutorGone> {
         let Some(answer) = self.answers.recv().await else {
-            // It holds a sender itself.
+            // Unreachable, because `self` holds a sender.
             return std::future::pending().await;
         };
         let number = self.asked;
@@ -131,15 +135,17 @@ impl Truth {
 /// The control loop's queries of the committed state, and what depends on their answers.
 pub(crate) struct CommittedSlots {
     pub truth: Truth,
-    /// The first answer that is true of the present leadership.
+    /// Sequence number of the first state report that reflects the current leadership.
     first_of_leadership: u64,
-    /// The last answer of the executor that was true of the leadership of then.
+    /// Sequence number of the executor's last state report that was valid for the leadership at the
+    /// time.
     last_heard: u64,
-    /// This node's shard has keys or functions, as the executor has said last.
+    /// Whether this node's shard has keys or functions, as last reported by the executor.
     has_data: bool,
-    /// What the shard has put aside: the names of which this node has warned.
+    /// IDs of the shard's quarantined key sets (held keys) that this node has already warned about.
     pub aside: BTreeSet<JobId>,
-    /// Outcomes to be answered once the bus knows what has changed with them, and by which answer it does.
+    /// Outcomes whose replies are deferred until the bus reflects them, each with the sequence
+    /// number of the state report that it waits for.
     unanswered: Vec<(u64, Outcome)>,
 }
 

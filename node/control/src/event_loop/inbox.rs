@@ -1,4 +1,5 @@
-//! What the executor tells the control loop, also while the loop cannot go on.
+//! Receives the executor's messages for the control loop, and buffers them while the loop is
+//! blocked.
 
 use super::messages::reply;
 use holdfast_executor::seam::{ControlInbox, ExecutorHandle, TO_CONTROL_MAX, ToControl};
@@ -7,31 +8,31 @@ use holdfast_resp::write;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// So many messages are kept while the loop cannot go on. What comes then stays in the queue. Once
-/// that is full, too, the executor takes no more commands from clients.
+/// Maximum number of messages buffered while the loop is blocked. Further messages stay in the
+/// queue. Once the queue is also full, the executor stops accepting client commands.
 const KEPT_MAX: usize = TO_CONTROL_MAX;
 
-/// Published messages are dropped once so many messages are kept: they would come late, and need
-/// not come. They must not keep clients from going on.
+/// Buffer length at which pub/sub messages are dropped. They are best-effort and would arrive late,
+/// so they must not block clients.
 const PUBLISHED_MAX: usize = 1024;
 
-/// The loop is given so long to go on by itself.
+/// How long the loop may be blocked before buffering starts.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// A node that takes longer to read its log says so to whoever asks for the cluster.
+/// How long log replay may take at startup before cluster commands are answered with `-LOADING`.
 const START_PATIENCE: Duration = Duration::from_secs(2);
 
-/// See the module's description.
+/// The control loop's message inbox. See the module documentation.
 pub struct Inbox {
     queue: ControlInbox,
-    /// What has come while the loop could not go on.
+    /// Messages received while the loop was blocked.
     kept: VecDeque<ToControl>,
-    /// The last message was a command.
+    /// Whether the last message returned was a command.
     took_command: bool,
 }
 
 impl Inbox {
-    /// Over the executor's queue.
+    /// Wraps the queue from the executor.
     pub fn new(queue: ControlInbox) -> Inbox {
         Inbox {
             queue,
@@ -40,10 +41,11 @@ impl Inbox {
         }
     }
 
-    /// The next message; `None`: the executor has ended.
+    /// Returns the next message, or `None` if the executor has stopped.
     ///
-    /// After each command the thread's other tasks have their turn: the shard's log is among them.
-    /// In a large cluster an answer can take a millisecond, and thousands may ask at once.
+    /// Yields after each command, so that the thread's other tasks, including the shard's log, can
+    /// run. In a large cluster a reply can take a millisecond, and thousands of clients may ask at
+    /// once.
     pub async fn next(&mut self) -> Option<ToControl> {
         if std::mem::take(&mut self.took_command) {
             tokio::task::yield_now().await;
@@ -56,20 +58,23 @@ impl Inbox {
         next
     }
 
-    /// Returns when the process is to end, and keeps what comes before. The loop may be waiting for room on a full disk; if it
-    /// waits for a moment only, everything stays in the queue.
+    /// Waits for a shutdown request, buffering the messages that precede it. This lets the process
+    /// exit while the loop is blocked, for example on a full disk. If the loop is only blocked
+    /// briefly, all messages stay in the queue.
     pub async fn end(&mut self) {
         tokio::time::sleep(PATIENCE).await;
         self.keep(None).await;
     }
 
-    /// The same while this node starts. Clients that look for slots then go on to another node.
+    /// Like `end`, for use during startup. Commands are answered with `-LOADING`, so that clients
+    /// discovering slots try another node.
     pub async fn end_of_start(&mut self, executor: &ExecutorHandle) {
         tokio::time::sleep(START_PATIENCE).await;
         self.keep(Some(executor)).await;
     }
 
-    /// `loading`: tells clients that the node has yet to read its log.
+    /// Buffers messages until shutdown. If `loading` is set, commands are instead answered
+    /// immediately to report that the log is still being replayed.
     async fn keep(&mut self, loading: Option<&ExecutorHandle>) {
         loop {
             let has_room = self.kept.len() < KEPT_MAX;
@@ -85,7 +90,7 @@ impl Inbox {
                 ) => {
                     let mut text = Vec::new();
                     match &argv[..] {
-                        // The executor has written all but the lines about the cluster.
+                        // The executor has already formatted everything except the cluster fields.
                         [name, before, behind] if name.eq_ignore_ascii_case(b"info") => {
                             let known = [&before[..], &behind[..]].concat();
                             write::verbatim(&mut text, client.proto, b"txt", &known);
@@ -159,7 +164,7 @@ mod tests {
         ));
     }
 
-    /// Clients may come back and ask again and again while a disk hangs.
+    /// Clients may keep reconnecting and sending commands while a disk hangs.
     #[tokio::test]
     async fn no_more_is_kept_than_there_is_room_for_and_the_end_is_heard() {
         let (mut out, queue) = control_queue();
@@ -177,7 +182,7 @@ mod tests {
         end.await;
     }
 
-    /// An operator who waits for the node looks at `INFO ALL`, too.
+    /// An operator who is waiting for the node may run `INFO ALL`.
     #[tokio::test]
     async fn a_node_that_reads_its_log_answers_what_it_knows() {
         let (mut out, queue) = control_queue();
@@ -204,7 +209,7 @@ mod tests {
         }
     }
 
-    /// Thousands of clients may ask for the slots of a large cluster at once.
+    /// Thousands of clients may request the slot map of a large cluster at once.
     #[tokio::test]
     async fn other_tasks_go_on_between_two_commands() {
         let (mut out, queue) = control_queue();

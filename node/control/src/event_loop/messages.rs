@@ -1,5 +1,5 @@
-//! What the executor tells the control thread, carried out: commands, a new configuration, whom to
-//! follow.
+//! Handles the executor's messages to the control thread: commands, configuration changes and
+//! replication requests.
 
 use super::settings;
 use super::{Control, ControlError};
@@ -68,7 +68,8 @@ impl Control {
                 let follow = |link| crate::replica_link::follow(executor, tls, files, link);
                 self.following = link.map(|link| spawn(follow(link)));
                 if self.member.is_some() {
-                    // `CLUSTER FAILOVER` asks whether the shard follows anybody.
+                    // Refresh the shard's state, since `CLUSTER FAILOVER` checks whether the shard
+                    // follows a primary.
                     self.committed.truth.ask();
                 }
                 return Ok(());
@@ -87,12 +88,12 @@ impl Control {
         };
         if let ToControl::Command { .. } = message {
             self.shard.groups = self.groups();
-            // Whoever was told that a node has joined may ask for the list of nodes at once.
+            // A client that was just told that a node has joined may list the nodes immediately.
             self.show_members();
         }
         if let ToControl::Config(changed) = &message {
             for (name, value) in changed {
-                // The executor has taken it already.
+                // The executor has already validated the value.
                 let _ = self.config.force(name, value);
             }
             if let Some(forming) = &mut self.server.forming {
@@ -137,7 +138,7 @@ impl Control {
         Ok(())
     }
 
-    /// Passes a command to the part of a cluster node that answers it.
+    /// Dispatches a cluster command to the component that handles it.
     fn on_cluster_command(&mut self, token: DeferredToken, argv: Vec<Bytes>, client: ClientInfo) {
         let mut targets = None;
         if Migration::is_ours(&argv) {
@@ -210,7 +211,7 @@ impl Control {
         }
     }
 
-    /// Passes a changed configuration on to the parts of a cluster node.
+    /// Propagates a configuration change to the cluster components.
     fn configure_cluster(&mut self) {
         let Some(host) = &mut self.host else {
             return;
@@ -255,11 +256,12 @@ fn refuse(executor: &ExecutorHandle, token: DeferredToken, why: &str) {
     reply(executor, token, bytes);
 }
 
-/// Answers a command at once. The executor may be busy, and its queue full: the loop must not wait for it.
+/// Sends a reply from a spawned task, so that the loop does not block if the executor's queue is
+/// full.
 pub(crate) fn reply(executor: &ExecutorHandle, token: DeferredToken, bytes: Vec<u8>) {
     let executor = executor.clone();
     spawn(async move {
-        // Without an executor there is no client either.
+        // If the executor has stopped, the client is gone too.
         let _ = executor.send(ToExecutor::Reply { token, bytes }).await;
     });
 }

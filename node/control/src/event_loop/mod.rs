@@ -57,22 +57,22 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-/// How long a stopping primary tries to hand its leadership over.
+/// How long a primary that is shutting down tries to transfer leadership.
 pub(crate) const HANDOVER_LIMIT: Duration = Duration::from_secs(2);
-/// How long a log may take to be closed when the process ends.
+/// Timeout for closing a log at shutdown.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 
-/// What the control thread is made of.
+/// The dependencies of the control thread.
 pub struct Parts {
     pub config: Config,
     pub executor: ExecutorHandle,
     pub disk: Arc<dyn Disk>,
-    /// Where a replica under `durability async` keeps its primary's file.
+    /// Storage for the snapshot that a replica under `durability async` receives from its primary.
     pub files: Arc<dyn SyncFiles>,
-    /// Unix time in milliseconds.
+    /// Returns the Unix time in milliseconds.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     pub tls: Tls,
-    /// What makes links for clients' commands.
+    /// The endpoints used to create links for forwarding client commands.
     #[cfg(not(madsim))]
     pub links: Option<crate::forwarding::Ends>,
     /// Called once `nodes.conf` has been read and the ports are bound. Until then the control
@@ -80,44 +80,45 @@ pub struct Parts {
     pub on_listening: fn(),
 }
 
-/// Why the control thread ended before it was told to. The process must end with it.
+/// A fatal error in the control thread. The process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// The bus did not start.
+    /// The bus failed to start.
     #[error("{0}")]
     Bus(#[from] BusStartError),
-    /// A group did not start.
+    /// A Raft group failed to start.
     #[error("{0}")]
     Member(#[from] member::MemberError),
-    /// The Raft server did not start.
+    /// The Raft server failed to start.
     #[error("{0}")]
     Raft(#[from] raft::StartError),
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(String),
-    /// Files of the node contradict each other, or one is gone that must not be.
+    /// The node's files are inconsistent, or a required file is missing.
     #[error("{0}")]
     Files(String),
     /// `nodes.conf` cannot be written, or another file cannot be read or written.
     #[error("{0}")]
     Disk(#[from] io::Error),
-    /// A group has failed.
+    /// A Raft group failed.
     #[error("{0}")]
     Failed(String),
-    /// The executor has ended.
+    /// The executor has stopped.
     #[error("{0}")]
     Executor(#[from] ExecutorGone),
 }
 
-/// Whether a configuration needs the control thread from the start. A node that stands alone gets one with its first `MIGRATE`.
+/// Returns whether the configuration needs the control thread at startup. A standalone node starts
+/// it on demand, for example on its first `MIGRATE`.
 pub fn is_needed(config: &Config) -> bool {
     config.yes("cluster-enabled") || config.get("durability") == "quorum"
 }
 
-/// The control thread's work, as a task. Returns when the process is to end.
+/// Runs the control loop until the process shuts down.
 ///
 /// # Errors
-/// See [`ControlError`]; the process must end.
+/// See [`ControlError`]. The process must exit on any error.
 pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> {
     let executor = parts.executor.clone();
     let mut inbox = Inbox::new(inbox);
@@ -127,9 +128,10 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
     let control = tokio::select! {
         biased;
         control = Control::start(parts) => control?,
-        // It may have much to read, or wait for room. What it leaves is as after a crash.
+        // Allow shutdown during startup, which may be replaying a long log or waiting for disk
+        // space. Abandoning startup is equivalent to a crash.
         () = inbox.end_of_start(&executor) => {
-            // If the executor has gone already, so be it.
+            // The executor may already have stopped.
             let _ = executor.send(ToExecutor::Exit).await;
             return Ok(());
         }
@@ -141,7 +143,7 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
         Err(ControlError::Executor(ExecutorGone)) => Ok(()),
         Err(error) => Err(error),
         Ok(()) => {
-            // If the executor has gone already, so be it.
+            // The executor may already have stopped.
             let _ = executor.send(ToExecutor::Exit).await;
             Ok(())
         }
@@ -151,42 +153,42 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
 /// Flags that keep a second task of the same kind from starting.
 #[derive(Default)]
 pub(crate) struct RunningTasks {
-    /// A task asks a node for the line of its shard.
+    /// Whether a task is querying another node for its shard's lineage.
     pub asks_for_line: Arc<AtomicBool>,
-    /// A task has the log follow what the bus has heard about slots.
+    /// Whether a task is reconciling the log with slot claims received on the bus.
     pub settling: Arc<AtomicBool>,
-    /// A task has the shard take the place of the primary that it follows.
+    /// Whether a task is making the shard replace the primary that it follows.
     pub succeeding: Arc<AtomicBool>,
 }
 
 pub(crate) struct Control {
-    /// As it is now.
+    /// The current configuration.
     pub config: Config,
     pub settings: Settings,
     pub executor: ExecutorHandle,
-    /// The cluster's part, unless this node stands alone.
+    /// The cluster component, or `None` on a standalone node.
     pub host: Option<ClusterHost>,
-    /// Under `durability quorum`.
+    /// Set under `durability quorum`.
     pub context: Option<Context>,
     pub shard: QuorumShard,
     pub member: Option<Member>,
-    /// The group of `member` while a task has that, which changes this node's shard.
+    /// The group of `member`, while `member` is held by a task that changes this node's shard.
     pub changing: Option<Group>,
     pub role: OwnRole,
     pub witness: BTreeMap<ShardId, Group>,
     pub news: News,
-    /// Slot migrations, on a data node of a cluster.
+    /// Durable slot migrations, on a data node of a cluster.
     pub migration: Option<Migration>,
     pub directory: SharedDirectory,
     pub plain: PlainMoves,
-    /// Under `durability quorum`: what the groups know of the cluster.
+    /// Under `durability quorum`, the cluster state shared with the Raft groups.
     pub links: Option<NodeLinks>,
     pub server: DurableServer,
     pub running: RunningTasks,
     pub handover: Handover,
-    /// The link to this node's primary, under `durability async`.
+    /// The task that replicates from this node's primary, under `durability async`.
     pub following: Option<tokio::task::JoinHandle<()>>,
-    /// What `MIGRATE` keeps.
+    /// Connections cached by `MIGRATE`.
     pub sockets: Arc<migration::sockets::Sockets>,
     pub members: mpsc::Receiver<MemberEvent>,
     pub requests: Requests,
@@ -199,7 +201,7 @@ pub(crate) struct Control {
 impl Control {
     async fn serve(mut self, mut inbox: Inbox) -> Result<(), ControlError> {
         self.show_members();
-        // It waits until the bus has shown what it has heard.
+        // A message that is deferred until the bus has published its pending changes.
         let mut held: Option<ToControl> = None;
         loop {
             let without_log = self.host.as_ref().filter(|_| !self.settings.quorum);
@@ -271,19 +273,20 @@ impl Control {
         }
     }
 
-    /// The executor has said what the shard's log says.
+    /// Handles the executor's report of the shard's committed state.
     async fn on_truth(&mut self, number: u64, spoken: Spoken) -> Result<(), ControlError> {
         let due = self.committed.take_due(number);
         for outcome in &due {
             self.answer(outcome);
         }
-        // What it said before the leadership began may be what only an earlier leader's slots were.
+        // A report from before the current leadership may show an earlier leader's slots.
         let shard = self.own_group().map(Group::shard);
         let ours = shard.is_some() && spoken.shard == shard;
         if ours && self.committed.is_current(number) {
             let owned = spoken.owned.len();
             if self.server.forming.is_some() && owned != 0 && owned != usize::from(SLOTS) {
-                // It would serve all keys if it were elected.
+                // A node of a durable server would serve all keys if elected, not just its shard's
+                // slots.
                 return Err(ControlError::Config(
                     "The shard of this node is one of several in a cluster by now: start it with \
                      'cluster-enabled yes'"
@@ -304,11 +307,11 @@ impl Control {
         Ok(())
     }
 
-    /// Starts what was asked for, and carries out what the bus wants.
+    /// Starts queued requests and executes the bus's pending actions.
     async fn settle(&mut self) -> Result<(), ControlError> {
         if std::mem::take(&mut self.watchdog.serves_nobody) {
             watchdog::serves(&self.executor).await?;
-            // What was said of it meanwhile is over.
+            // Discard any stale watchdog report from the stall.
             let _ = self.watchdog.silence.try_recv();
             if let Some(host) = &mut self.host {
                 host.node.end_wait();
@@ -343,7 +346,8 @@ impl Control {
             self.handover
                 .is_claimed_by_successor
                 .store(is_claimed, Ordering::Relaxed);
-            // Writes that wait for a new owner may go on only behind the table that names it.
+            // Writes that are waiting for a slot's new owner may only resume after the executor has
+            // the table with that owner.
             if let Some(plain) = &self.plain.migration
                 && self.plain.view_is_news
                 && host.is_routed()
@@ -371,7 +375,8 @@ impl Control {
         if self.role.renamed
             && let Some(context) = &self.context
         {
-            // Behind `nodes.conf`: a crash in between leaves a node that starts.
+            // Write this after `nodes.conf`, so that the node can still start after a crash in
+            // between.
             id_files::write(&*self.disk, &self.settings.name_file, context.name).await?;
             self.role.renamed = false;
             if !self.settings.witness {
@@ -381,7 +386,7 @@ impl Control {
         Ok(())
     }
 
-    /// Has the shard follow the node that has taken its primary's place.
+    /// Makes the shard follow the node that has replaced the primary that it was following.
     fn follow_successor(&mut self) {
         let followed = self.shard.followed.clone();
         let (Some(host), Some(from)) = (&self.host, followed.filter(|_| self.shard.leads)) else {
@@ -391,14 +396,14 @@ impl Control {
             self.shard.followed = Some(to.clone());
             let executor = self.executor.clone();
             tokio::spawn(async move {
-                // Without an executor nobody follows.
+                // If the executor has stopped, replication has stopped too.
                 let _ = executor.run(FollowSuccessor(from, to)).await;
             });
         }
     }
 
-    /// The group of this node's shard. Also while the node is about to leave it, or to join it
-    /// again: until then it may be elected, and others have to hear of that.
+    /// Returns the group of this node's shard, even while the node is about to leave or rejoin it.
+    /// The node can still be elected during that time, and other nodes must learn of it.
     pub(crate) fn own_group(&self) -> Option<&Group> {
         let member = self.member.as_ref().map(|member| &member.group);
         let changing = self.changing.as_ref();
@@ -410,8 +415,9 @@ impl Control {
         data.chain(self.witness.values()).cloned().collect()
     }
 
-    /// Hands the leadership over if there is somebody to take it, so that the shard need not wait for an election.
-    /// Mostly that has been done before: see [`ToControl::HandOver`].
+    /// Closes the groups and saves `nodes.conf`. First transfers leadership if there is a
+    /// successor, so that the shard avoids an election. Usually [`ToControl::HandOver`] has already
+    /// done that.
     async fn shut_down(&mut self) {
         if let Some(group) = self.own_group().cloned() {
             let handing_over = async {
@@ -419,14 +425,15 @@ impl Control {
                 Some((next, group.transfer_to(next).await))
             };
             match tokio::time::timeout(HANDOVER_LIMIT, handing_over).await {
-                // Nobody could lead instead, or this node leads no longer.
+                // There is no successor, or this node is no longer the leader.
                 Ok(None | Some((_, Err(raft::ChangeError::NotLeader { .. })))) => {}
                 Ok(Some((next, Ok(())))) => info!("Handed the shard over to {next}"),
                 Ok(Some((_, Err(error)))) => warn!("The shard was not handed over: {error}"),
                 Err(_) => warn!("The shard was not handed over in time"),
             }
         }
-        // A task that changes this node's shard may be closing its group, and making another one.
+        // `member` is `None` while a task that changes this node's shard is closing its group and
+        // starting another.
         if let Some(member) = self.member.take() {
             close_in_time(member.stop()).await;
         }
@@ -441,8 +448,8 @@ impl Control {
     }
 }
 
-/// Waits until a log is closed, but not for ever: while its disk hangs it cannot be. What is not
-/// closed is as after a crash, and may still be written to. Returns whether it is closed.
+/// Waits for a log to close, with a timeout in case its disk hangs. Returns whether it closed. If
+/// not, the log is left as after a crash and may still be written to.
 pub(crate) async fn close_in_time(closed: impl Future<Output = ()>) -> bool {
     let is_closed = tokio::time::timeout(CLOSE_LIMIT, closed).await.is_ok();
     if !is_closed {
@@ -451,7 +458,7 @@ pub(crate) async fn close_in_time(closed: impl Future<Output = ()>) -> bool {
     is_closed
 }
 
-/// The next event of the cluster's part; never, without one.
+/// Waits for the next cluster event. Never completes on a standalone node.
 async fn next_host_event(host: &mut Option<ClusterHost>) -> HostEvent {
     match host {
         Some(host) => host.next_event().await,
@@ -503,8 +510,8 @@ mod tests {
         }
     }
 
-    /// The directive may stand on the command line, where it is soon left out. The node would take
-    /// writes for slots of other nodes, and hide them once it is back in its cluster.
+    /// `cluster-enabled` is easily omitted from a command line. The node would then accept writes
+    /// for other nodes' slots, and those keys would be hidden once it rejoins its cluster.
     #[tokio::test]
     async fn a_node_of_a_cluster_does_not_start_alone() {
         let args = ["--durability", "quorum", "--dir", "/node"];
@@ -521,12 +528,13 @@ mod tests {
         assert!(text.contains("'cluster-enabled yes'"), "{text}");
     }
 
-    /// It may have much to read, or wait for room on its disk. Its service manager waits for it.
+    /// Startup may be replaying a long log or waiting for disk space, while the service manager
+    /// waits for the process to exit.
     #[tokio::test]
     async fn a_node_that_is_being_started_ends_when_it_is_told_to() {
         let config = holdfast_executor::config::from_args(&["--durability", "quorum"])
             .expect("a configuration");
-        // Nobody answers it.
+        // No executor runs, so startup never completes.
         let (executor, mut told) = executor_queue(Wake::Channel);
         let (mut out, inbox) = control_queue();
         let parts = parts_on(MemDisk::new(), config, executor);

@@ -1,4 +1,4 @@
-//! What the control thread takes from the configuration.
+//! The control thread's settings, derived from the server configuration.
 
 use crate::migration::peer::Credentials;
 use holdfast_executor::config::Config;
@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// See the module's description.
+/// The control thread's settings.
 pub struct Settings {
-    /// `cluster-enabled`: slots move, and clients see them.
+    /// `cluster-enabled`: slots can migrate and are visible to clients.
     pub cluster: bool,
-    /// [`Config::has_bus`]
+    /// See [`Config::has_bus`].
     pub has_bus: bool,
     /// `durability quorum`.
     pub quorum: bool,
@@ -21,27 +21,29 @@ pub struct Settings {
     pub witness: bool,
     /// See [`nodes_conf`].
     pub nodes_conf: PathBuf,
-    /// `cluster-config-file`: it is there only if this node is in a cluster.
+    /// Path of `cluster-config-file`. The file only exists if this node is in a cluster.
     pub cluster_file: PathBuf,
-    /// What a node of a durable server has instead, beside its logs.
+    /// The equivalent of `cluster_file` for a node of a durable server, stored next to its logs.
     pub server_file: PathBuf,
-    /// Directory of the groups' directories.
+    /// The parent directory of the groups' directories.
     pub raft_dir: PathBuf,
-    /// The file with the name that the logs were written under.
+    /// The file that records the node ID under which the logs were written.
     pub name_file: PathBuf,
-    /// Puts the configuration's figures into a group's settings.
+    /// Applies the configured values to a group's settings.
     pub tune: Arc<dyn Fn(&mut GroupConfig) + Send + Sync>,
-    /// How nodes authenticate with each other's clients' ports.
+    /// Credentials for connecting to other nodes' client ports.
     pub credentials: Credentials,
     /// Limits of slot migrations.
     pub migration_limits: Limits,
-    /// Finished slot migrations that are shown.
+    /// Maximum number of finished slot migrations to report.
     pub migration_log_max: usize,
 }
 
-/// Limits of slot migrations. A figure for `slot-migration-max-failover-repl-bytes` below the built-in one counts as
-/// that: with none at all, constant writes would put the end off for ever. A target may lag as replicas may
-/// (`client-output-buffer-limit`), but always by what a snapshot has on its way.
+/// Derives the limits of slot migrations from the configuration.
+///
+/// `slot-migration-max-failover-repl-bytes` is raised to a built-in minimum, because with no lag
+/// allowed, constant writes would postpone completion forever. A target may lag as much as a
+/// replica (`client-output-buffer-limit`), but always by at least the snapshot data in flight.
 pub fn migration_limits(config: &Config) -> Limits {
     let default = Limits::default();
     let backlog = holdfast_executor::config::Settings::of(config)
@@ -63,18 +65,20 @@ pub fn migration_limits(config: &Config) -> Limits {
     }
 }
 
-/// How many finished slot migrations are shown.
+/// Returns the maximum number of finished slot migrations to report.
 pub fn migration_log_max(config: &Config) -> usize {
     config.size("cluster-slot-migration-log-max-len")
 }
 
-/// What the bus of a durable server's node keeps.
+/// Returns the path of the bus state file for a node of a durable server.
 fn server_file(config: &Config) -> PathBuf {
     config.raft_dir().join("nodes.conf")
 }
 
-/// What the bus keeps: `cluster-config-file`. That of a durable server lies beside its logs. Whoever
-/// finds a `nodes.conf` may rely on it that the node is in a cluster, and is not to start alone.
+/// Returns the path of the bus state file, normally `cluster-config-file`.
+///
+/// A durable server stores it next to its logs instead. A `nodes.conf` in the usual location
+/// therefore always means that the node is in a cluster and must not start standalone.
 pub fn nodes_conf(config: &Config) -> PathBuf {
     match config.has_bus() && !config.yes("cluster-enabled") {
         true => server_file(config),
@@ -82,7 +86,7 @@ pub fn nodes_conf(config: &Config) -> PathBuf {
     }
 }
 
-/// What this node shows other primaries, but for TLS.
+/// Returns the credentials that this node presents to other primaries, without the TLS settings.
 pub fn credentials(config: &Config) -> Credentials {
     let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     Credentials {
@@ -96,37 +100,38 @@ fn milliseconds(config: &Config, name: &str) -> u64 {
     u64::try_from(config.int(name)).unwrap_or(0)
 }
 
-/// Where nobody writes, nothing else is heard of a member. One that says nothing for two seconds
-/// counts as gone.
+/// Maximum heartbeat interval. In an idle shard, heartbeats are the only traffic, and a member that
+/// is silent for two seconds counts as unreachable.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(1);
 
-/// Puts `raft-election-timeout` into a group's settings.
+/// Derives a group's timeouts from `raft-election-timeout`.
 fn set_time_outs(group: &mut GroupConfig, election: Duration) {
     group.election_max = election;
-    // A follower waits for `election_max`, and then for a random time between the two: less than
-    // twice `election_max` in all.
+    // A follower waits for `election_max` plus a random time between the two bounds, so less than
+    // twice `election_max` in total.
     group.election_min = election / 3;
-    // So many that a lease goes on when one is lost, and no more: they wake idle nodes up.
+    // Just frequent enough that a lease survives one lost heartbeat, since heartbeats wake up idle
+    // nodes.
     group.heartbeat = ticks::whole((election * 2 / 7).min(HEARTBEAT_MAX));
     group.lease_margin = election / 6;
 }
 
-/// How long one file of a shard's log is: `raft-segment-bytes`, but so that a log of `log_max`
-/// bytes has 4 files or more, and no more than 1024.
+/// Returns the log segment size: `raft-segment-bytes`, clamped so that a log of `log_max` bytes has
+/// between 4 and 1024 segments.
 ///
-/// Only whole files go when the log is cut. With longer ones it would always count as too long, and
-/// be cut behind one snapshot after another. And each file is open. With shorter ones descriptors
-/// would run out while a member is away, and the node could not start again.
+/// Compaction only deletes whole segments. With larger segments the log would always exceed its
+/// limit and trigger one snapshot after another. Every segment is also kept open, so smaller ones
+/// would exhaust file descriptors while a member is down and prevent the node from restarting.
 fn segment_bytes(wanted: u64, log_max: u64) -> u64 {
     const USUAL: u64 = 64 << 20;
     wanted.clamp((log_max / 1024).min(USUAL), log_max / 4)
 }
 
 impl Settings {
-    /// Reads the configuration.
+    /// Derives the settings from the configuration.
     ///
     /// # Errors
-    /// Directives that contradict each other, in words.
+    /// Returns a message if directives contradict each other.
     pub fn of(config: &Config) -> Result<Settings, String> {
         let cluster = config.yes("cluster-enabled");
         let quorum = config.get("durability") == "quorum";
@@ -186,7 +191,7 @@ mod tests {
         group
     }
 
-    /// Otherwise openraft does not start.
+    /// openraft refuses to start otherwise.
     #[test]
     fn heartbeats_come_sooner_than_anybody_stands_for_election() {
         for ms in 50..=60_000 {
@@ -196,7 +201,8 @@ mod tests {
         }
     }
 
-    /// Clocks may go at different rates: an old leader would still answer while another one serves.
+    /// Clocks may run at different rates, so without a margin an old leader could still serve
+    /// alongside a new one.
     #[test]
     fn a_lease_ends_well_before_others_are_free_to_vote() {
         for ms in [50, 450, 60_000] {
@@ -214,7 +220,7 @@ mod tests {
                 member: Member::default(),
                 voter: true,
                 matched: None,
-                // One may be lost.
+                // One heartbeat may be lost.
                 heard: Some(group.heartbeat * 2),
                 keeps_up: true,
                 greeted: None,
@@ -242,7 +248,7 @@ mod tests {
     fn a_leader_sends_heartbeats_while_it_is_awake_anyhow() {
         let group = group(450);
         assert_eq!(group.heartbeat, ticks::TICK);
-        // One may be lost.
+        // The lease must survive one lost heartbeat.
         assert!(group.heartbeat * 2 < group.election_max - group.lease_margin);
     }
 }

@@ -1,5 +1,5 @@
-//! Whose slots are whose: the bus is told what the log and migrations decide, and the log gives up
-//! what others have claimed on the bus.
+//! Reconciles slot ownership. Changes made by the log and by migrations are reported to the bus,
+//! and the log releases slots that other nodes have claimed on the bus.
 
 use super::Control;
 use crate::durable::news::Changes;
@@ -13,22 +13,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Between two attempts to have the log follow what the bus has heard about slots.
+/// Delay between attempts to reconcile the log with the slot claims seen on the bus.
 const CLAIMS_PAUSE: Duration = Duration::from_millis(200);
 
 /// Slot migrations without a log, and their steps that wait for the control loop.
 pub(crate) struct PlainMoves {
     /// Slot migrations, on a node of a cluster without a log.
     pub migration: Option<PlainMigration>,
-    /// What it wants done on the bus.
+    /// Requests from `plain` for actions on the bus.
     wishes: Option<mpsc::UnboundedReceiver<Wish>>,
-    /// Slots that it has brought, to be taken on the bus.
+    /// Slots imported by `plain` that are waiting to be claimed on the bus.
     claims: Vec<Claim>,
-    /// Migrations to this node whose sources have yet to be asked to let writes wait.
+    /// Incoming migrations whose sources have not yet been asked to pause writes.
     unpaused: Vec<JobId>,
-    /// Migrations from this node whose targets have asked it to let writes wait.
+    /// Outgoing migrations whose targets have asked this node to pause writes.
     leaving: BTreeSet<JobId>,
-    /// It has yet to hear of the bus's newest view.
+    /// Whether `plain` has yet to be given the bus's latest view.
     pub view_is_news: bool,
 }
 
@@ -49,7 +49,8 @@ impl PlainMoves {
         (self.migration, self.wishes) = (Some(migration), Some(wishes));
     }
 
-    /// What migrations without a log want done next; never, without them.
+    /// Waits for the next request from non-durable migrations. Never completes if this node does
+    /// not run them.
     pub async fn next_wish(&mut self) -> Wish {
         if let Some(wishes) = &mut self.wishes
             && let Some(wish) = wishes.recv().await
@@ -61,9 +62,9 @@ impl PlainMoves {
 }
 
 impl Control {
-    /// The log has applied slot records, or its whole state was replaced.
+    /// Called after the log has applied slot records or its entire state was replaced.
     pub(crate) fn on_changes(&mut self, changes: Changes) {
-        // The log is read again at a start: what it says of old hand-offs is no news then.
+        // Only the leader reports hand-offs. This skips the old ones that are replayed at startup.
         if let (true, Some(host)) = (self.shard.leads, &mut self.host) {
             let mut given: BTreeMap<_, SlotSet> = BTreeMap::new();
             for (slot, node) in changes.given {
@@ -78,10 +79,10 @@ impl Control {
         }
     }
 
-    /// Says what the shard has put aside, unless that was said before.
+    /// Logs a warning for each newly quarantined set of slots (held keys).
     ///
-    /// Only the shard's leader does. Others may have yet to hear that the keys were dropped since:
-    /// so may a node that has just read its log again.
+    /// Only the leader does this. A follower, or a node that has just replayed its log, may not
+    /// know yet that the keys have since been dropped.
     pub(crate) fn warn_of_aside(&mut self, aside: &BTreeMap<JobId, Aside>) {
         if !self.shard.leads {
             return;
@@ -94,11 +95,11 @@ impl Control {
         }
     }
 
-    /// A migration without a log changes whose slots are.
+    /// Handles a request from a non-durable migration.
     pub(crate) fn on_wish(&mut self, wish: Wish) {
         let Some(host) = &mut self.host else { return };
         match wish {
-            // That may have to wait for the disk, as `settle` may.
+            // Claiming may block on the disk, so it is deferred to `settle`.
             Wish::Claim(claim) => self.plain.claims.push(claim),
             Wish::AskForPause(job) => self.plain.unpaused.push(job),
             Wish::HearOfPause(job) => {
@@ -108,7 +109,8 @@ impl Control {
                 host.node.bus.grant(&slots.to_set(), &to);
             }
             Wish::EndGrant(slots) => {
-                // The claim may be there, and the writes that have waited for it go on next.
+                // Handle queued messages first: the claim may have arrived, and the paused writes
+                // are about to resume.
                 host.node.hear_all();
                 host.node.bus.end_grant(&slots.to_set());
             }
@@ -128,12 +130,14 @@ impl Control {
         }
     }
 
-    /// Has writes wait for migrations to and from this node, as soon as it surely leads its shard.
+    /// Pauses writes for incoming and outgoing migrations, once this node is sure that it leads its
+    /// shard.
     ///
-    /// A node that has just started has to hear the others first. As a target it would not take the
-    /// slots: see [`Bus::take_granted`](holdfast_cluster_bus::Bus::take_granted). The writes would
-    /// wait for a claim that does not come. As a source it would keep the keys after the claim, and
-    /// the slots may be a successor's by now.
+    /// A node that has just started must first receive the other nodes' state. As a target it would
+    /// refuse to take the slots (see
+    /// [`Bus::take_granted`](holdfast_cluster_bus::Bus::take_granted)), so writes would wait for a
+    /// claim that never comes. As a source it would keep the keys after the claim, and the slots
+    /// may already belong to a successor.
     pub(crate) fn begin_pauses(&mut self) {
         let Some(host) = &mut self.host else { return };
         let is_idle = self.plain.unpaused.is_empty() && self.plain.leaving.is_empty();
@@ -150,7 +154,8 @@ impl Control {
         }
     }
 
-    /// Has the shard's log follow what the bus has heard about its slots: it gives up those to which others have newer claims.
+    /// Reconciles the shard's log with the bus by releasing slots for which other nodes have newer
+    /// claims.
     pub(crate) fn settle_claims(&mut self) {
         let Some(host) = self.host.as_ref().filter(|_| self.shard.leads) else {
             return;
@@ -168,7 +173,8 @@ impl Control {
         let busy = self.running.settling.clone();
         tokio::spawn(async move {
             if settling {
-                // The bus says again and again whether there are such slots.
+                // The result can be ignored, since this repeats for as long as the bus reports such
+                // slots.
                 let _ = executor.run(SettleSlots()).await;
             } else {
                 held::give_up(&executor, &waiters, claims).await;

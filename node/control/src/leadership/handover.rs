@@ -1,4 +1,4 @@
-//! Another node leads this node's shard before the process ends.
+//! Transfers leadership of this node's shard to another node, for `FAILOVER` and before shutdown.
 
 use crate::event_loop::messages::reply;
 use crate::event_loop::{Control, HANDOVER_LIMIT};
@@ -15,24 +15,24 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-/// A new leader claims its slots on the bus as soon as it serves. One that has not done so in this
-/// time may have failed.
+/// How long to wait for the new leader to claim its slots on the bus. It does so as soon as it
+/// serves, so a longer delay suggests that it has failed.
 const CLAIM_LIMIT: Duration = Duration::from_secs(1);
-/// How often it is looked whether it has.
+/// Poll interval while waiting for the new leader's claim.
 const CLAIM_POLL: Duration = Duration::from_millis(10);
-/// The claim reaches all nodes at about the same time. So long others may take to show it to their
-/// clients.
+/// Time allowed for other nodes to update their routing after the claim, which reaches all nodes at
+/// about the same time.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// How long `FAILOVER` waits for a replica that could serve at once, and how often it checks.
+/// Timeout and poll interval of `FAILOVER`'s wait for a replica that is ready to serve.
 const SUCCESSOR_LIMIT: Duration = Duration::from_secs(5);
 const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
 
-/// Waits until a replica could serve at once. Also returns if no replica answers: the handover
-/// reports that.
+/// Waits until a replica is ready to serve immediately. Also returns `Ok` if no replica is
+/// reachable, since the handover itself reports that.
 ///
 /// # Errors
-/// The best replica and its condition, after [`SUCCESSOR_LIMIT`].
+/// Returns the best replica and its condition after [`SUCCESSOR_LIMIT`].
 async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition)> {
     let began = Instant::now();
     loop {
@@ -53,14 +53,14 @@ async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition
 /// State shared by the tasks that transfer leadership.
 #[derive(Default)]
 pub(crate) struct Handover {
-    /// Held by the task that hands the shard over to a replica.
+    /// Held by the task that is transferring leadership to a replica.
     pub handing_over: Arc<Mutex<()>>,
-    /// The bus has heard another node claim the shard that this one has led.
+    /// Whether the bus has seen another node claim the shard that this node used to lead.
     pub is_claimed_by_successor: Arc<AtomicBool>,
 }
 
 impl Control {
-    /// `FAILOVER`: another node is to lead, and this one stays.
+    /// Handles `FAILOVER`: transfers leadership while this node keeps running.
     pub(crate) fn hand_over_for(&self, token: DeferredToken) {
         let group = self.own_group().cloned();
         let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
@@ -86,10 +86,10 @@ impl Control {
         });
     }
 
-    /// Hands the shard over if there is somebody to take it, and has the executor end.
+    /// Transfers leadership if there is a successor, then lets the executor shut down.
     ///
-    /// The executor redirects clients until the other nodes know the new leader. Until then these
-    /// send clients here, who would find nobody.
+    /// The executor keeps redirecting clients until the other nodes know the new leader, because
+    /// until then they still send clients to this node.
     pub(crate) fn hand_over_and_end(&self) {
         let group = self.own_group().cloned();
         let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
@@ -108,17 +108,18 @@ impl Control {
                             sleep(CLAIM_POLL).await;
                         }
                     };
-                    // Without a claim there is no more to wait for.
+                    // Stop waiting if the claim does not arrive in time.
                     let _ = timeout(CLAIM_LIMIT, claimed).await;
                     sleep(GRACE).await;
                 }
                 Ok(Some((_, Err(error)))) => warn!("The shard was not handed over: {error}"),
                 Err(_) => warn!("The shard was not handed over in time"),
             }
-            // Without an executor the process ends anyhow.
+            // If the executor has stopped, the process is exiting anyway.
             let _ = executor.run_now(EndHandOver()).await;
             if is_late {
-                // Writes wait until it is over. `SHUTDOWN ABORT` may have the node go on.
+                // Let the transfer finish: writes are paused until it does, and `SHUTDOWN ABORT`
+                // may keep the node running.
                 handing_over.await;
             }
         });

@@ -1,4 +1,5 @@
-//! What this node is to its shard: leader, follower, witness, or none of these. The bus is told.
+//! Tracks this node's role in its shard (leader, follower, witness or removed) and reports it to
+//! the bus.
 
 use crate::event_loop::committed_slots::Spoken;
 use crate::event_loop::{Control, ControlError};
@@ -10,17 +11,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// Whoever speaks of another line of the shard and proves nothing is asked again after this time.
+/// Delay before asking again when a node announces a different lineage of the shard but does not
+/// prove it.
 const LINE_PAUSE: Duration = Duration::from_millis(500);
 
 /// This node's role in its shard, as its Raft group last reported it.
 pub(crate) struct OwnRole {
     pub leadership: Leadership,
-    /// The shard has gone on without this node.
+    /// Whether this node has been removed from its shard.
     pub removed: bool,
-    /// The node may have another name. It is noted beside the logs once `nodes.conf` has it.
+    /// Whether the node ID may have changed. The new ID is recorded next to the logs after it is
+    /// written to `nodes.conf`.
     pub renamed: bool,
-    /// Another node serves the shard with another history, and this process is about to end.
+    /// Whether this process is about to exit because another node serves the shard with a different
+    /// history.
     gives_way: bool,
 }
 
@@ -53,7 +57,7 @@ impl Control {
                     return Ok(());
                 };
                 if context.name != name {
-                    // The node has another name since (`CLUSTER RESET HARD`).
+                    // The node's ID has changed in the meantime (`CLUSTER RESET HARD`).
                     let context = context.clone();
                     spawn(async move {
                         group.stop().await;
@@ -96,7 +100,7 @@ impl Control {
     }
 
     pub(crate) fn on_leadership(&mut self, shard: ShardId, leadership: Leadership) {
-        // Each attempt at an election has a new term, which is no news.
+        // Do not log a change of term alone, since every election attempt increments it.
         let is_known = match (&self.role.leadership, &leadership) {
             (Leadership::Follower { leader: a, .. }, Leadership::Follower { leader: b, .. }) => {
                 a == b
@@ -118,12 +122,13 @@ impl Control {
         }
         self.role.leadership = leadership;
         self.shard.leads = matches!(leadership, Leadership::Leader(_));
-        // The executor may be busy for long: that may be why another node leads.
+        // Step down on the bus without waiting for the executor. It may be stalled, which could be
+        // why leadership was lost.
         let role = self.role();
         if let ((ShardRole::Replica, leader), Some(host)) = (role, &mut self.host) {
             let now = host.node.now();
             let bus = &mut host.node.bus;
-            // It may have yet to hear that this node has gone to another shard.
+            // The bus may not know yet that this node has moved to another shard.
             let told = bus.truth().map(|truth| truth.shard);
             if told == Some(shard) {
                 bus.step_down(leader, now);
@@ -131,8 +136,8 @@ impl Control {
         }
     }
 
-    /// Has this witness begin anew where its log has failed. A task may have the group, such as
-    /// one that joins the shard. Then that is seen to once the task has given it back.
+    /// Restarts this witness's groups whose logs have failed. A group that is held by a task, such
+    /// as a join, is handled once the task returns it.
     pub(crate) fn replace_failed(&mut self) -> Result<(), ControlError> {
         let Some(context) = &self.context else {
             return Ok(());
@@ -141,8 +146,8 @@ impl Control {
         replaced.map_err(ControlError::Failed)
     }
 
-    /// The executor stands still: whoever can serve shall have the leadership. Without a log others
-    /// elect a replica of this node once it is silent.
+    /// Handles a stalled executor. A durable node transfers leadership to a healthy member. A
+    /// non-durable node goes silent on the bus, so that its replica is elected.
     pub(crate) fn on_silence(&mut self, silent: Duration) {
         if !self.settings.quorum {
             warn!(
@@ -171,7 +176,8 @@ impl Control {
         });
     }
 
-    /// Somebody says on the bus that the shard was rebuilt without this node. The node there is to prove it.
+    /// If the bus reports that the shard was rebuilt without this node, asks the announcing node to
+    /// prove its lineage.
     pub(crate) fn ask_for_line(&mut self) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let other = bus.and_then(|bus| bus.other_line_at().zip(bus.own_line()));
@@ -188,7 +194,7 @@ impl Control {
         spawn(async move {
             let proven = group.line_at(&node).await;
             let event = MemberEvent::Line { ours, node, proven };
-            // If the loop has gone, so be it.
+            // The receiver is gone if the control loop has exited.
             let _ = events.send(event).await;
             if proven.is_none() {
                 tokio::time::sleep(LINE_PAUSE).await;
@@ -197,17 +203,18 @@ impl Control {
         });
     }
 
-    /// The shard was rebuilt from another node, and that one goes on.
+    /// Withdraws this node if the shard was rebuilt from another node and that lineage wins.
     pub(crate) fn give_way(&mut self) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
-        // The node may have joined again. The bus has yet to hear of that log.
+        // Compare lineages, since the node may have rejoined with a log that the bus does not know
+        // about yet.
         if let Some(bus) = bus.filter(|bus| bus.is_outlived())
             && let Some(member) = &self.member
             && !member.group.removed().get()
             && member.group.lines().first().copied() == bus.own_line()
         {
             member.group.note_removal();
-            // The next leader of those that were given up is to hear it as well.
+            // Transfer leadership, so that the next member of the abandoned lineage also finds out.
             let group = member.group.clone();
             spawn(async move {
                 if let Some(next) = group.next_leader().await
@@ -221,7 +228,7 @@ impl Control {
         let (Some((rival, line)), Some(member)) = (rival, &self.member) else {
             return;
         };
-        // The node may have gone to another shard since.
+        // The node may have moved to another shard in the meantime.
         if self.role.gives_way || member.group.lines().first() != Some(&line) {
             return;
         }
@@ -233,11 +240,11 @@ impl Control {
              MEET and CLUSTER REPLICATE. To go on with this one, stop the other one for good, and say \
              'holdfast-server rebuild-shard' here again"
         );
-        // The loop hears of the end as of any other failure.
+        // The control loop sees this as an ordinary group failure.
         spawn(async move { group.give_way(&why).await });
     }
 
-    /// What this node is to its shard, and the primary if that is another node and known.
+    /// Returns this node's role in its shard, and the primary if it is known and is another node.
     fn role(&self) -> (ShardRole, Option<NodeId>) {
         match self.role.leadership {
             _ if self.settings.witness => (ShardRole::Witness, None),
@@ -251,7 +258,8 @@ impl Control {
         }
     }
 
-    /// The bus tells others whether a quorum follows this node. It does so with whatever it sends next.
+    /// Tells the bus whether this node holds a valid leader lease. The bus includes this in its
+    /// next messages.
     pub(crate) fn show_standing(&mut self) {
         let followed = match (self.own_group(), self.role.leadership) {
             (Some(group), Leadership::Leader(leadership)) => group.lease_valid(leadership),
@@ -263,7 +271,8 @@ impl Control {
         }
     }
 
-    /// The bus keeps the members of this node's shards, whoever else is told to forget them.
+    /// Reports the members of this node's shards to the bus, which keeps them even if other nodes
+    /// gossip that they are forgotten.
     pub(crate) fn show_members(&mut self) {
         let mut groups = self.groups();
         groups.retain(|group| !group.removed().get());
@@ -305,7 +314,6 @@ impl Control {
     }
 }
 
-/// Whether `node` is one of the group's witnesses.
 fn has_witness(group: &Group, node: &NodeId) -> bool {
     let members = group.status().members;
     members

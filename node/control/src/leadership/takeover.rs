@@ -1,29 +1,31 @@
-//! A durable shard takes the place of a primary without a log: `CLUSTER REPLICATE`, then `CLUSTER
-//! FAILOVER`, both on the shard's primary.
+//! Lets a durable shard replace a non-durable primary. The operator runs `CLUSTER REPLICATE` and
+//! then `CLUSTER FAILOVER` on the shard's primary.
 //!
 //! ```text
 //! this node                             the old primary
-//! CLUSTER NODES, INFO ────────────────► may it give way, and do its clients wait already?
-//! CLIENT PAUSE … WRITE ───────────────► its clients' writes wait
-//! CLUSTER NODES, INFO ────────────────► its slots, and where its stream ends
-//! has executed all up to there
-//! CLUSTER NODES ──────────────────────► has it the same slots still?
-//! one entry of the shard's log: it has the slots, and follows nobody
-//! committed: claims them on the bus ──► gives way
-//! CLIENT UNPAUSE ─────────────────────► sends its clients here
+//! CLUSTER NODES, INFO ────────────────► can it be replaced, and is it already paused?
+//! CLIENT PAUSE … WRITE ───────────────► pauses its clients' writes
+//! CLUSTER NODES, INFO ────────────────► its slots and final replication offset
+//! applies the stream up to that offset
+//! CLUSTER NODES ──────────────────────► are its slots unchanged?
+//! logs one entry: take the slots and stop following
+//! on commit, claims them on the bus ──► gives up the slots
+//! CLIENT UNPAUSE ─────────────────────► redirects its clients here
 //! ```
 //!
-//! No write is lost: from the pause on the old primary answers none, and the shard has all before
-//! it. What a failure leaves:
+//! No write is lost: the old primary acknowledges none after the pause begins, and the shard has
+//! all earlier ones. Failures are handled as follows:
 //!
-//! - **Before the entry**: the pause ends, or runs out. The shard goes on following. If the clients
-//!   may have been paused before, this node does not end that: an operator may switch by hand next.
+//! - **Before the entry is proposed**: the pause is lifted or expires, and the shard keeps
+//!   following. If the clients may already have been paused, this node leaves the pause in place,
+//!   since an operator may be about to switch over manually.
 //! - **The entry is lost with this node**: the same, under the next leader.
-//! - **Nobody knows whether it is committed**: the pause is renewed until somebody does.
-//! - **Then this node dies, too, and the shard has no majority for longer than the pause**: the old
-//!   primary takes writes again. They are lost if the entry turns out to be committed.
-//! - **The old primary hangs, or is cut off, before it hears who has its slots**: once the
-//!   entry is known to be committed, its clients wait for longer. What it took would be lost.
+//! - **The entry's outcome is unknown**: the pause is renewed until the outcome is known.
+//! - **This node then also fails, and the shard has no majority for longer than the pause**: the
+//!   old primary accepts writes again. They are lost if the entry turns out to be committed.
+//! - **The old primary hangs or is partitioned before it learns the new owner**: once the entry is
+//!   known to be committed, the pause is extended, because any write that the old primary accepted
+//!   would be lost.
 
 use crate::cluster::ShardError;
 use crate::durable::waiters::Waiters;
@@ -44,25 +46,26 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-/// For so long writes wait at the old primary, unless this node ends that, or renews it.
+/// Duration of the write pause on the old primary, unless this node lifts or renews it.
 const PAUSE: Duration = Duration::from_secs(10);
-/// How often it is renewed.
+/// Interval at which the pause is renewed.
 const RENEWAL: Duration = Duration::from_secs(1);
-/// The shard gets so long to execute the rest of the stream. Much of the pause is left then, for an
-/// election in the shard.
+/// Time allowed for the shard to apply the rest of the replication stream. This leaves enough of
+/// the pause for an election in the shard.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
-/// How often it is looked whether it has.
+/// Poll interval while the shard catches up.
 const CATCH_UP_POLL: Duration = Duration::from_millis(1);
-/// How long the old primary may take for an answer, and the shard's quorum.
+/// Timeout for a response from the old primary or from the shard's quorum.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// How long it may take to hear on the bus who has its slots.
+/// Time allowed for the old primary to learn the slots' new owner from the bus.
 const NEWS_LIMIT: Duration = Duration::from_secs(60);
-/// How often it is asked.
+/// Poll interval while waiting for the old primary or the shard's quorum.
 const NEWS_POLL: Duration = Duration::from_millis(20);
-/// What the user of `primaryauth` needs beside what replication does.
+/// Error hint: the ACL permissions that the `primaryauth` user needs in addition to those for
+/// replication.
 const RIGHTS: &str = "The user of 'primaryauth' there needs +client|pause, +client|unpause, \
                       +info and +cluster|nodes";
-/// Why a durable shard does not take the place of another one.
+/// Error text: a durable shard cannot replace another durable shard.
 const HAS_LOG: &str = "The primary that this shard follows leads a durable shard itself. Say \
                        REPLICAOF NO-ONE FORCE and FLUSHALL here, and have its slots come by \
                        CLUSTER MIGRATESLOTS";
@@ -71,10 +74,11 @@ fn refused(why: impl ToString) -> ShardError {
     ShardError::Refused(why.to_string())
 }
 
-/// Has the shard that this node leads follow a primary. Returns once the shard's log says so.
+/// Makes the shard that this node leads follow a primary. Returns once that is recorded in the
+/// shard's log.
 ///
 /// # Errors
-/// The shard cannot follow anybody, or the outcome is not known in time.
+/// Fails if the shard cannot follow a primary, or if the outcome is not known in time.
 pub async fn follow(executor: &ExecutorHandle, host: String, port: u16) -> Result<(), ShardError> {
     let begun = executor.run(FollowByLog(host.clone(), port)).await;
     let upto = begun
@@ -94,12 +98,15 @@ pub async fn follow(executor: &ExecutorHandle, host: String, port: u16) -> Resul
     ))
 }
 
-/// Has the shard that this node leads take the place of the primary that it follows. `directory` is
-/// the cluster as this node sees it, and `taken` an epoch above all that are known now. Returns
-/// once the slots are the shard's.
+/// Makes the shard that this node leads replace the primary that it follows. Returns once the shard
+/// owns the slots.
+///
+/// `directory` is this node's view of the cluster, and `taken` is an epoch higher than any
+/// currently known.
 ///
 /// # Errors
-/// It cannot, and goes on following; or the outcome is not known.
+/// Fails if the takeover is refused, in which case the shard keeps following, or if the outcome is
+/// unknown.
 pub async fn succeed(
     executor: &ExecutorHandle,
     waiters: &Waiters,
@@ -120,7 +127,7 @@ pub async fn succeed(
                     "This shard is not connected with its primary, or does not have its data yet",
                 ));
             }
-            // The primary's clients would wait until it does.
+            // Without a quorum, the old primary's clients would stay paused until it returns.
             (Some(_), false) if began.elapsed() > ANSWER_LIMIT => {
                 return Err(refused("The quorum of this shard does not answer"));
             }
@@ -129,7 +136,7 @@ pub async fn succeed(
     };
     let connected = OldPrimary::connect(&host, port, credentials).await;
     let mut old = connected.map_err(|why| refused(format!("{host}:{port}: {why}")))?;
-    // Nobody has to wait for what cannot be.
+    // Check first, so that clients are not paused for a takeover that cannot succeed.
     old.offer(directory).await.map_err(refused)?;
     let is_durable = old.is_durable().await;
     if is_durable.map_err(|why| refused(format!("{host}:{port}: {why}. {RIGHTS}")))? {
@@ -153,8 +160,8 @@ pub async fn succeed(
     Ok(())
 }
 
-/// Returns once the shard's log has the record. The old primary's clients wait until somebody
-/// knows whether it has.
+/// Waits until the record is committed, keeping the old primary's clients paused while the outcome
+/// is unknown.
 async fn committed(
     executor: &ExecutorHandle,
     waiters: &Waiters,
@@ -171,7 +178,8 @@ async fn committed(
                 return Err(refused(error));
             }
             Err(_) if is_awaited => {}
-            // An outcome that came before the last look has been told by now.
+            // The executor no longer awaits the record, and any outcome from before that check
+            // would have been delivered by now.
             Err(_) => {
                 return Err(ShardError::Uncertain(
                     "this shard has had another leader since, which went on with it or not: see \
@@ -183,8 +191,8 @@ async fn committed(
         let look = executor.read_now(move |ex| ex.awaits_outcome(record));
         is_awaited = match timeout(RENEWAL, look).await {
             Ok(awaited) => awaited.map_err(refused)?,
-            // It may be busy for longer than the pause is. In the end another node leads, and
-            // claims the slots or not.
+            // The executor may be busy for longer than the pause lasts, so keep renewing it.
+            // Eventually another node takes over and either claims the slots or does not.
             Err(_) => began.elapsed() < NEWS_LIMIT,
         };
         if is_awaited && let Err(why) = old.pause().await {
@@ -193,7 +201,7 @@ async fn committed(
     }
 }
 
-/// Proposes to take the slots, once the shard has all that the paused primary has.
+/// Proposes taking the slots once the shard has applied everything from the paused primary.
 async fn propose(
     executor: &ExecutorHandle,
     old: &mut OldPrimary,
@@ -202,7 +210,7 @@ async fn propose(
 ) -> Result<(RecordId, SlotRanges), String> {
     let (standing, slots) = old.offer(directory).await?;
     let end = old.end().await?;
-    // The bus may hear of newer claims meanwhile.
+    // The bus may learn of newer claims in the meantime.
     directory.want_newer();
     let began = Instant::now();
     while began.elapsed() < CATCH_UP_LIMIT {
@@ -213,8 +221,8 @@ async fn propose(
         };
         let ready = executor.run(MaySucceedPrimary(paused.clone()));
         if ready.await.map_err(|gone| gone.to_string())?? {
-            // A migration goes on although clients wait. Its last keys may stand behind that end,
-            // or the slots are a third node's by now.
+            // Slot migrations continue while clients are paused. One may have added keys after the
+            // final offset, or moved slots to a third node.
             if old.offer(directory).await?.0 != standing {
                 return Err("Slots have just come to the primary, or left it. Try again".into());
             }
@@ -229,18 +237,19 @@ async fn propose(
     Err("This shard has not caught up with the primary in time. Try again".into())
 }
 
-/// A connection to the primary that is to give way.
+/// A connection to the primary that is being replaced.
 struct OldPrimary {
-    /// Its host and port.
+    /// The primary's host and port.
     place: (String, u16),
     credentials: Credentials,
     stream: PeerStream,
     buf: Vec<u8>,
-    /// Before its clients were paused last. That may end while this machine is suspended.
+    /// The time just before the latest pause request. The pause can expire while this machine is
+    /// suspended.
     paused_at: Moment,
-    /// For how long they are paused.
+    /// The duration of each pause request.
     pause: Duration,
-    /// Somebody else may have paused them before this node did.
+    /// Whether the clients may have been paused before this node paused them.
     may_be_paused: bool,
 }
 
@@ -267,7 +276,7 @@ impl OldPrimary {
         Ok(old)
     }
 
-    /// Sends one command, and returns its reply. An error reply is an error.
+    /// Sends one command and returns its reply. An error reply is returned as `Err`.
     async fn talk(&mut self, command: &[u8]) -> Result<Reply, String> {
         let (stream, buf) = (&mut self.stream, &mut self.buf);
         let talk = async move {
@@ -290,10 +299,10 @@ impl OldPrimary {
         Ok(String::from_utf8_lossy(text).into_owned())
     }
 
-    /// What it says of itself, and the slots that it has to give.
+    /// Returns the primary's own `CLUSTER NODES` entry and the slots to take over.
     ///
     /// # Errors
-    /// Why this shard cannot take its place.
+    /// Returns the reason why this shard cannot replace the primary.
     async fn offer(
         &mut self,
         directory: &SharedDirectory,
@@ -321,7 +330,7 @@ impl OldPrimary {
             owner.is_some_and(|owner| Some(owner.node) == node)
         };
         if let Some(slot) = slots.iter().find(|slot| !is_its(slot)) {
-            // Whoever has it here would lose its keys.
+            // The slot's owner in this cluster would lose its keys.
             return Err(format!(
                 "Slot {slot} is not the primary's here. If that is in another cluster, say \
                  REPLICAOF NO ONE, and CLUSTER ADDSLOTS for slots without an owner"
@@ -330,23 +339,23 @@ impl OldPrimary {
         Ok((standing, slots))
     }
 
-    /// Whether it leads a durable shard. That may have another leader the next moment, whose clients
-    /// nobody has paused. What they are told to be durable would be put aside.
+    /// Returns whether the primary leads a durable shard. Such a shard could elect a new leader
+    /// whose clients are not paused, and writes acknowledged there as durable would be quarantined.
     async fn is_durable(&mut self) -> Result<bool, String> {
-        // Others know no such section, and say nothing.
+        // Other servers do not have this section and return an empty reply.
         let info = self.ask(&["INFO", "durability"]).await?;
         Ok(field(&info, "durability_mode") == Some("quorum"))
     }
 
-    /// [`OldPrimary::pause`] for the first time. Redis does not say whether its clients wait
-    /// already, nor does a Valkey before 8.1.
+    /// Calls [`OldPrimary::pause`] for the first time, noting whether the clients may already be
+    /// paused. Redis, and Valkey before 8.1, do not report that.
     async fn begin_pause(&mut self) -> Result<(), String> {
         let info = self.ask(&["INFO", "clients"]).await?;
         self.may_be_paused = field(&info, "paused_actions") != Some("none");
         self.pause().await
     }
 
-    /// Has its clients' writes wait from now on.
+    /// Starts or renews the pause of the primary's client writes.
     async fn pause(&mut self) -> Result<(), String> {
         let asked_at = Clock::here().now();
         let ms = self.pause.as_millis().to_string();
@@ -355,7 +364,8 @@ impl OldPrimary {
         Ok(())
     }
 
-    /// The same on a new connection: on this one an answer may come late.
+    /// Renews the pause over a new connection, since a late reply may still arrive on the current
+    /// one.
     async fn pause_anew(&mut self) -> Result<(), String> {
         let (host, port) = self.place.clone();
         let (credentials, pause) = (self.credentials.clone(), self.pause);
@@ -364,15 +374,15 @@ impl OldPrimary {
         self.pause().await
     }
 
-    /// Lets them go on. If that cannot be said, they do when the pause is over.
+    /// Lifts the pause. If the command fails, clients resume when the pause expires.
     async fn resume(&mut self) {
         if let Err(why) = self.ask(&["CLIENT", "UNPAUSE"]).await {
             warn!("The old primary's clients wait for some seconds more: {why}");
         }
     }
 
-    /// The same, unless somebody else may count on the pause: an operator who has begun one, or
-    /// another node that leads this shard by now and is taking the primary's place as well.
+    /// Lifts the pause unless someone else may rely on it: an operator who paused the clients
+    /// earlier, or a new leader of this shard that is also replacing the primary.
     async fn let_go(&mut self, executor: &ExecutorHandle) {
         if self.may_be_paused {
             warn!("The old primary's clients wait on: somebody else may have paused them before");
@@ -385,7 +395,7 @@ impl OldPrimary {
         warn!("The old primary's clients wait for some seconds more: this shard has no quorum");
     }
 
-    /// Where its stream ends.
+    /// Returns the primary's replication ID and current offset.
     async fn end(&mut self) -> Result<StreamStart, String> {
         let info = self.ask(&["INFO", "replication"]).await?;
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
@@ -403,13 +413,14 @@ impl OldPrimary {
         Standing::read(&nodes).ok_or_else(|| "The primary does not say which slots it has".into())
     }
 
-    /// Waits until it has heard that its slots are this shard's. Its clients go on then, and are
-    /// sent here.
+    /// Waits until the old primary knows that this shard owns its slots, then unpauses its clients
+    /// so that they are redirected here.
     ///
-    /// They wait for a minute from now on, and nobody else ends that. So it is asked again if it
-    /// does not answer. Its disk may be slow to take the news.
+    /// The pause is extended to a minute and only this task lifts it, so failed requests are
+    /// retried. The old primary's disk may be slow to persist the change.
     async fn give_way(mut self, slots: SlotRanges) {
-        // It may hang, or be cut off, before it hears that, for longer than the pause so far.
+        // The old primary may hang or be partitioned for longer than the current pause before it
+        // learns the new owner.
         self.pause = NEWS_LIMIT;
         let released = async {
             let mut paused = self.pause().await;
@@ -424,7 +435,8 @@ impl OldPrimary {
                     warn!("The old primary was not heard to give way, and is asked again: {why}");
                 }
                 sleep(RENEWAL).await;
-                // It may wait for its disk before it can tell, and take writes as before.
+                // The old primary may be blocked on its disk, unable to answer yet still accepting
+                // writes.
                 paused = self.pause_anew().await;
             }
         };
@@ -433,12 +445,13 @@ impl OldPrimary {
         }
     }
 
-    /// Has its clients go on once it has heard that it lost these slots. They wait until then.
+    /// Keeps the clients paused until the old primary knows that it has lost `slots`, then unpauses
+    /// them.
     async fn release(&mut self, slots: &SlotRanges) -> Result<(), String> {
         loop {
             let has_heard = match self.standing().await {
                 Ok(standing) => !standing.leads || !standing.has_any(slots),
-                // It is a replica of this shard already, and loads its data.
+                // The old primary is already a replica of this shard and is loading its data.
                 Err(why) if why.starts_with("LOADING ") => true,
                 Err(why) => return Err(why),
             };
@@ -459,24 +472,24 @@ impl OldPrimary {
     }
 }
 
-/// The value of a field of `INFO`.
+/// Returns the value of an `INFO` field.
 fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     let mut values = info.lines().filter_map(|line| line.split_once(':'));
     values.find_map(|(known, value)| (known == name).then(|| value.trim()))
 }
 
-/// What a node says of itself.
+/// A node's own entry in `CLUSTER NODES`.
 #[derive(Debug, PartialEq, Eq)]
 struct Standing {
     node: String,
     leads: bool,
     slots: Vec<(u16, u16)>,
-    /// `SETSLOT` has opened one of them, or another one towards it.
+    /// Whether the node has a slot in the migrating or importing state.
     moves: bool,
 }
 
 impl Standing {
-    /// Finds the node's own line among those of `CLUSTER NODES`.
+    /// Parses the `myself` line of a `CLUSTER NODES` reply.
     fn read(nodes: &str) -> Option<Standing> {
         let has = |line: &str, wanted: &[&str]| {
             let flags = line.split(' ').nth(2).unwrap_or_default();
@@ -516,7 +529,8 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
 
-    /// A primary to which everything is well, and what it is told.
+    /// Starts a mock primary that replies OK to everything. Also returns the commands that it
+    /// receives.
     async fn old_primary() -> (OldPrimary, mpsc::UnboundedReceiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
@@ -535,7 +549,8 @@ mod tests {
         (old.expect("a connection"), told)
     }
 
-    /// What they wrote would be lost if the record turns out to be committed.
+    /// If the pause expired, the clients' writes would be lost should the record turn out to be
+    /// committed.
     #[tokio::test]
     async fn clients_wait_on_while_the_executor_is_busy() {
         let (executor, _inbox) = executor_queue(Wake::Channel);
@@ -555,7 +570,7 @@ mod tests {
     #[tokio::test]
     async fn a_pause_is_not_ended_for_the_next_leader() {
         let (executor, inbox) = executor_queue(Wake::Channel);
-        // Nobody can say that this node leads still.
+        // Without an executor, this node cannot confirm that it is still the leader.
         drop(inbox);
         let (mut old, mut told) = old_primary().await;
         old.let_go(&executor).await;
@@ -563,7 +578,7 @@ mod tests {
         assert_eq!(told.recv().await, None);
     }
 
-    /// It would take writes before it hears who has its slots.
+    /// Without a longer pause, it would accept writes before learning the slots' new owner.
     #[tokio::test]
     async fn an_old_primary_that_hangs_takes_no_writes_afterwards() {
         let (old, mut told) = old_primary().await;
@@ -573,7 +588,8 @@ mod tests {
         assert!(line.contains("PAUSE") && line.contains(&ms), "{line}");
     }
 
-    /// It would take writes again, and hear later who has its slots.
+    /// Without a renewed pause, it would accept writes again and only later learn the slots' new
+    /// owner.
     #[tokio::test]
     async fn clients_wait_on_while_the_old_primary_cannot_tell() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -590,7 +606,7 @@ mod tests {
         assert!(text.contains("PAUSE"), "{text}");
     }
 
-    /// Nobody else ends the pause, which lasts for a minute by then.
+    /// Only this node lifts the pause, which by then lasts a minute.
     #[tokio::test]
     async fn clients_go_on_although_the_old_primary_did_not_answer_at_first() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");

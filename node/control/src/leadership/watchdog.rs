@@ -1,9 +1,11 @@
-//! Whether the executor still answers. A primary whose executor stands still serves nobody, although
-//! its Raft group, on another thread, keeps the leadership: another node must have it. Without a log it
-//! is the bus that would go on to say that all is well. A Valkey says nothing then, and its replica
-//! is elected.
+//! Detects a stalled executor.
 //!
-//! The other way round, an executor must not go on for ever while the control loop stands still.
+//! A primary with a stalled executor serves no clients, yet its Raft group runs on another thread
+//! and keeps the leadership, so leadership must be transferred. On a non-durable node, the bus
+//! would likewise keep reporting the node as healthy, whereas a stalled Valkey goes silent and its
+//! replica is elected.
+//!
+//! Conversely, the executor must not keep serving indefinitely while the control loop is stalled.
 
 use holdfast_executor::routing::Routing;
 use holdfast_executor::seam::{ExecutorGone, ExecutorHandle, ToExecutor};
@@ -14,16 +16,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc::{self, error::TrySendError};
 
-/// How often it is looked whether a disk goes on.
+/// Poll interval while waiting for the disk to make progress.
 const DISK_POLL: Duration = Duration::from_millis(100);
 
-/// How long the executor may be silent, in milliseconds: `cluster-node-timeout`, after which Valkey's bus, too, gives up
-/// a primary that does nothing but execute one command.
+/// How long the executor may be unresponsive, in milliseconds. This is `cluster-node-timeout`,
+/// after which Valkey also fails over a primary that is stuck in one command.
 #[derive(Clone, Debug)]
 pub struct Limit(Arc<AtomicU64>);
 
 impl Limit {
-    /// A limit that can be changed.
+    /// Creates a limit that is shared by all clones.
     pub fn new(ms: u64) -> Limit {
         Limit(Arc::new(AtomicU64::new(ms)))
     }
@@ -32,7 +34,7 @@ impl Limit {
         self.0.store(ms, Ordering::Relaxed);
     }
 
-    /// What it is now.
+    /// Returns the current limit.
     pub fn get(&self) -> Duration {
         Duration::from_millis(self.0.load(Ordering::Relaxed).max(1))
     }
@@ -40,11 +42,11 @@ impl Limit {
 
 /// The control loop's side of the task that watches the executor.
 pub(crate) struct Watchdog {
-    /// The executor has not answered for so long.
+    /// Watchdog reports of how long the executor has been unresponsive.
     pub silence: mpsc::Receiver<Duration>,
     pub limit: Limit,
-    /// Without a log: the loop has to wait for the executor, so that others hear nothing of this
-    /// node.
+    /// Whether the executor of this non-durable node is stalled. The loop then blocks until it
+    /// recovers, so that the node also goes silent on the bus.
     pub serves_nobody: bool,
 }
 
@@ -64,11 +66,11 @@ impl Watchdog {
     }
 }
 
-/// Returns once the executor answers. If its clients wait for a disk, that has to have taken
-/// something since as well.
+/// Waits until the executor responds. If its clients are waiting for a disk, also waits until that
+/// disk has made progress.
 ///
 /// # Errors
-/// The executor has ended.
+/// Fails if the executor has stopped.
 pub async fn serves(executor: &ExecutorHandle) -> Result<(), ExecutorGone> {
     let before = executor.read_now(|executor| executor.awaits_disk()).await?;
     let mut now = before;
@@ -79,8 +81,8 @@ pub async fn serves(executor: &ExecutorHandle) -> Result<(), ExecutorGone> {
     Ok(())
 }
 
-/// Asks the executor for a sign of life every now and then. Says so when there was none for as long as the limit, and
-/// again each time that much longer. Ends with the executor.
+/// Probes the executor periodically until it stops. Reports on `silent` when it has been
+/// unresponsive for `limit`, and again after each further `limit`.
 pub async fn watch(executor: ExecutorHandle, limit: Limit, silent: mpsc::Sender<Duration>) {
     loop {
         let mut since = Duration::ZERO;
@@ -92,7 +94,7 @@ pub async fn watch(executor: ExecutorHandle, limit: Limit, silent: mpsc::Sender<
                 Ok(Err(_)) => return,
                 Err(_) => {
                     since += step;
-                    // Whoever has yet to hear the last one need not hear this one.
+                    // Drop the report if the previous one has not been received yet.
                     if let Err(TrySendError::Closed(_)) = silent.try_send(since) {
                         return;
                     }
@@ -103,13 +105,14 @@ pub async fn watch(executor: ExecutorHandle, limit: Limit, silent: mpsc::Sender<
     }
 }
 
-/// Under `durability async`, while the control loop waits for a disk, or for the executor itself:
-/// has the executor serve nobody once the limit has passed. `watched` has the newest table, and the
-/// limit. To be dropped when the loop goes on. The bus notices the wait, too, and has the executor
-/// sent another table.
+/// Under `durability async`, stops the executor from serving if the control loop is blocked for too
+/// long on a disk or on the executor. `watched` holds the latest routing table and the time limit.
 ///
-/// Others hear nothing of this node meanwhile, and elect its replica. The executor does not hear of
-/// that. What clients wrote here would be lost.
+/// While the loop is blocked, this node is silent on the bus and its replica may be elected without
+/// the executor knowing, so writes accepted here would be lost.
+///
+/// Drop the future when the loop continues. The bus detects the absence itself and triggers a new
+/// routing table.
 pub async fn stand_down(
     executor: ExecutorHandle,
     watched: Option<(Arc<Routing>, Duration)>,
@@ -118,7 +121,7 @@ pub async fn stand_down(
         tokio::time::sleep(limit).await;
         let mut down = Routing::clone(&table);
         down.state_ok = false;
-        // Without an executor nobody is served.
+        // If the executor has stopped, it is not serving anyway.
         let _ = executor.send(ToExecutor::Routing(Arc::new(down))).await;
     }
     std::future::pending().await

@@ -1,15 +1,17 @@
-//! `CLUSTER FORGET`: each shard that has the node as a member removes it, whichever node was told.
+//! `CLUSTER FORGET`: removes the node from every shard that has it as a member, whichever node
+//! received the command.
 //!
-//! That a node is forgotten spreads by the bus. But a shard does not remove members on the bus's
-//! word. So the node that was told asks the other shards as an operator would, with the password.
+//! The bus gossips that a node is forgotten, but a shard never changes its membership based on
+//! gossip. The node that received the command therefore sends this request to the other shards,
+//! authenticating with the password as an operator would:
 //!
 //! ```text
 //! CLUSTER SYNCSLOTS FORGET <node>      +OK
 //! ```
 //!
-//! A shard that was not told itself removes only a member that has failed. One that is away for a
-//! moment comes back with its data, which may be the only other copy. The shard judges that by its
-//! own view: the node that asks may be cut off.
+//! A shard that gets this request only removes a member that has failed. A briefly unreachable
+//! member will return with its data, which may be the only other copy. The shard decides from its
+//! own view, since the requesting node may be partitioned.
 
 use super::forming;
 use super::min_voters;
@@ -28,17 +30,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// What a node of an earlier version answers, which cannot be asked.
+/// The error returned by older versions, which do not support the request.
 const UNKNOWN: &str = "syntax error";
-/// What a shard answers that keeps the node.
+/// The error returned by a shard that does not consider the node failed.
 const NOT_FAILED: &str = "wait until CLUSTER NODES shows it as 'fail'";
 
-/// The news that a node has failed may reach its shard so much later than the node that was told.
+/// How much later than the requesting node a shard may learn that a node has failed.
 const NEWS_LIMIT: Duration = Duration::from_secs(1);
-/// How often the shard is asked meanwhile.
+/// Retry interval within `NEWS_LIMIT`.
 const NEWS_POLL: Duration = Duration::from_millis(100);
 
-/// The node that another one asks this shard to remove.
+/// Parses `CLUSTER SYNCSLOTS FORGET <node>` and returns the node to remove.
 pub(crate) fn asked(argv: &[Bytes]) -> Option<NodeId> {
     let [cluster, syncslots, forget, node] = argv else {
         return None;
@@ -55,7 +57,7 @@ pub(crate) fn asked(argv: &[Bytes]) -> Option<NodeId> {
 }
 
 impl Control {
-    /// Has all shards remove a node that an operator wants forgotten.
+    /// Removes a node from all shards, for an operator's `CLUSTER FORGET`.
     pub(crate) fn forget(&mut self, token: Token, node: NodeId) {
         let groups = self.groups_to_leave(&node);
         let others = match groups {
@@ -66,7 +68,7 @@ impl Control {
             let credentials = self.settings.credentials.clone();
             tokio::spawn(async move { ask(shard, &peers, &credentials, node).await })
         };
-        // All at once: each may take seconds.
+        // Send the requests concurrently, since each may take seconds.
         let asked: Vec<_> = others.map(begin).collect();
         let completed = self.requests.completed.clone();
         tokio::spawn(async move {
@@ -74,13 +76,13 @@ impl Control {
             for shard in asked {
                 result = result.and(shard.await.unwrap_or(Ok(())));
             }
-            // The loop ends before its tasks do; then nobody waits.
+            // The receiver is gone if the control loop has exited.
             let _ = completed.send(Completion::plain(token, result)).await;
         });
     }
 
-    /// Has this node's shards alone remove a node that has failed: another one was told, and asks
-    /// them all.
+    /// Removes a failed node from this node's shards only, on behalf of the node that received
+    /// `CLUSTER FORGET`.
     pub(crate) fn forget_for_other(&mut self, token: DeferredToken, node: NodeId) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let view = bus.and_then(|bus| Some((bus, bus.node(&node)?)));
@@ -100,9 +102,11 @@ impl Control {
         });
     }
 
-    /// Other durable shards that may have the node as a member, with their nodes that answer. In
-    /// which ones a witness votes is not known. A shard without such nodes is lost, and removes
-    /// nobody.
+    /// Returns the other durable shards that may have `node` as a member, each with its responsive
+    /// nodes.
+    ///
+    /// A witness may be a member of any shard. A shard without responsive nodes is considered lost
+    /// and is skipped.
     fn other_shards_of(&self, node: &NodeId) -> BTreeMap<ShardId, Vec<Peer>> {
         let host = self.host.as_ref().filter(|_| self.settings.cluster);
         let known = host.and_then(|host| Some((host, host.node.bus.node(node)?)));
@@ -148,7 +152,7 @@ async fn ask(
                 break;
             }
             NOT_FAILED if began.elapsed() < NEWS_LIMIT => tokio::time::sleep(NEWS_POLL).await,
-            // Repeating the command would not help.
+            // Retrying would not help.
             why if why.contains(min_voters::DIRECTIVE) => {
                 return Err(ShardError::Refused(why.to_owned()));
             }

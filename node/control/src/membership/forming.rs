@@ -1,12 +1,13 @@
-//! How several nodes with the same `durable-nodes` become one durable server, and stay complete.
+//! Forms one durable server from nodes that share a `durable-nodes` list, and keeps its membership
+//! complete.
 //!
-//! There is no first node and no order of starts. Every node greets the places of the list. Once all
-//! of them are known and none is in a server yet, one of them founds it: its shard takes all slots.
-//! The others join that shard, as does a node that has lost its disk. [`replacing`] deals with the
-//! nodes that they replace.
+//! Nodes can start in any order. Each node sends `MEET` to the listed addresses. Once all listed
+//! nodes are known and none belongs to a server yet, one of them bootstraps the server by assigning
+//! all slots to its shard. The others join that shard, as does a node that has lost its disk.
+//! [`replacing`] handles the members that such nodes replace.
 //!
-//! Clients are served once a majority of the listed nodes vote. So a server that was founded a moment
-//! ago, and is lost or cut off, has nothing that anybody would miss.
+//! Clients are only served once a majority of the listed nodes are voters. A newly bootstrapped
+//! server that is lost or partitioned therefore holds no client data.
 
 mod replacing;
 
@@ -26,59 +27,61 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-/// Between two attempts to join, and at first between two greetings of a node that does not answer.
+/// Delay between join attempts, and the initial delay between `MEET` attempts to an unresponsive
+/// node.
 const PAUSE_MS: u64 = 1000;
-/// The pause between two greetings grows to this part of the time that they have taken so far, and to
-/// no more than this. A node that starts greets the others itself.
+/// The delay between `MEET` attempts backs off to the elapsed time divided by `PAUSE_PART`, up to
+/// `PAUSE_MAX_MS`. Long delays are harmless, because a starting node sends `MEET` itself.
 const PAUSE_PART: u64 = 10;
 const PAUSE_MAX_MS: u64 = 30_000;
-/// When the log first says whom this node waits for, and how often then.
+/// Initial delay and repeat interval for logging which nodes this node is waiting for.
 const TOLD_FIRST_MS: u64 = 3000;
 const TOLD_EVERY_MS: u64 = 10_000;
-/// How long a name may take to be looked up.
+/// Timeout for resolving a host name.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 
-/// What this node is to its server.
+/// This node's membership state in its durable server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Standing {
-    /// It has yet to read its log, or to lead the shard that it is alone in.
+    /// The node has not yet replayed its log, or become leader of its single-node shard.
     Starting,
-    /// It has no data, and is in no server.
+    /// The node has no data and belongs to no server.
     Free,
-    /// It was a server by itself, and has data.
+    /// The node has data from running as a single-node server.
     Alone,
     Member,
-    /// One that the server has yet to take in.
+    /// The node is waiting for the server to admit it.
     Outside,
-    /// The server has let it go.
+    /// The node has been removed from the server.
     Removed,
 }
 
-/// What the next step depends on.
+/// The state from which the next step is chosen.
 struct View {
     me: NodeId,
     is_witness: bool,
     standing: Standing,
-    /// All other nodes that answer.
+    /// The other nodes that respond.
     others: Vec<NodeView>,
-    /// How many others there are, with those that are away and may come back to their places.
+    /// Number of other nodes, including unreachable ones that may return to their listed address.
     known: usize,
-    /// How many nodes the server is to have.
+    /// The configured number of nodes.
     wanted: usize,
-    /// A node that another one has replaced, and whether the shard still counts it as a member.
+    /// A node that has been replaced, and whether it is still a member of the shard.
     replaced: Option<(NodeId, bool)>,
     has_vote: bool,
-    /// This node leads, and another one waits for its vote.
+    /// Whether this node is the leader and a replacement is waiting to take over its seat as a
+    /// voter.
     blocks_replacement: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
-    /// The server is as it is to be, as far as this node can tell.
+    /// The server is fully formed, as far as this node can tell.
     Done,
-    /// For other nodes.
+    /// Wait for other nodes.
     Wait,
-    /// This node's shard becomes the server's.
+    /// Bootstrap the server from this node's shard.
     Found,
     Join {
         shard: ShardId,
@@ -99,7 +102,8 @@ fn next(view: &View) -> Step {
             Some((node, false)) => Step::Forget(node),
             None => Step::Done,
         },
-        // Others have taken its place. As one more voter it would only make a majority harder to reach.
+        // This node has been replaced. Rejoining as an extra voter would only make a majority
+        // harder to reach.
         Standing::Removed if view.known >= view.wanted => Step::Wait,
         Standing::Free | Standing::Outside | Standing::Removed => {
             let leads = |node: &&NodeView| {
@@ -111,7 +115,7 @@ fn next(view: &View) -> Step {
                     primary: leader.id,
                 };
             }
-            // Any other one may remember a server that is only down for now.
+            // A node that is not free may belong to a server that is only temporarily down.
             let are_free = view.others.iter().all(|it| is_free(it.membership));
             let is_complete = view.others.len() + 1 >= view.wanted;
             let data = |node: &&NodeView| !node.witness && !node.undeclared;
@@ -126,7 +130,7 @@ fn next(view: &View) -> Step {
     }
 }
 
-/// Where the places of the list are now: a container comes back with another address.
+/// The current IP addresses of each listed node. A restarted container may get a different address.
 type Found = Vec<(NodePlace, Vec<IpAddr>)>;
 
 async fn look_up(places: Vec<NodePlace>) -> Found {
@@ -135,7 +139,7 @@ async fn look_up(places: Vec<NodePlace>) -> Found {
         let addresses = async move { addresses_of(&host).await };
         tokio::spawn(tokio::time::timeout(LOOKUP_MAX, addresses))
     };
-    // The name of a container that is not there yet may take long.
+    // Resolve concurrently, since the lookup for a container that does not exist yet can be slow.
     let looking: Vec<_> = places.iter().map(look).collect();
     let mut found = Vec::new();
     for (place, addresses) in places.into_iter().zip(looking) {
@@ -151,40 +155,40 @@ async fn addresses_of(host: &str) -> Vec<IpAddr> {
     found.map_or_else(|_| Vec::new(), |all| all.map(|it| it.ip()).collect())
 }
 
-/// The simulator has no names.
+/// The simulator has no DNS, so hosts must be IP addresses.
 #[cfg(madsim)]
 async fn addresses_of(host: &str) -> Vec<IpAddr> {
     host.parse().into_iter().collect()
 }
 
-/// What this node does to be in its server.
+/// This node's progress in forming or joining its server.
 pub(crate) struct Forming {
     places: Vec<NodePlace>,
-    /// Clients are served.
+    /// Whether clients may be served.
     is_formed: Arc<AtomicBool>,
     looking: Option<oneshot::Receiver<Found>>,
-    /// What was found last.
+    /// The result of the latest address lookup.
     found: Found,
-    /// Names may have several addresses, which are tried in turn.
+    /// Round counter, used to rotate through the addresses of a host name.
     attempt: usize,
-    /// Times of the bus, in milliseconds.
+    /// When the next `MEET` round is due. All times here are milliseconds on the bus's clock.
     greet_at: u64,
-    /// How many nodes were there last, and since when.
+    /// The last observed number of responsive nodes, and when it changed.
     answering: (usize, u64),
     step_at: u64,
     told_at: Option<u64>,
-    /// What clients are told that they wait for.
+    /// The reason for waiting that is reported to clients.
     awaited: Option<String>,
     request: Option<Token>,
     was_formed: bool,
-    /// A node that does not answer while the server is complete, and since when.
+    /// A node that is unresponsive although the server is complete, and since when.
     silent: Option<(NodeId, u64)>,
-    /// When the log says that there are too many members.
+    /// When to log that there are too many members.
     spare_told_at: Option<u64>,
 }
 
 impl Forming {
-    /// `nodes`: the directive, which was checked.
+    /// `nodes` is the already validated `durable-nodes` directive. Returns `None` if it is empty.
     pub fn new(nodes: &str) -> Option<Forming> {
         let places = durable_nodes::read(nodes).unwrap_or_default();
         (!places.is_empty()).then_some(Forming {
@@ -207,28 +211,29 @@ impl Forming {
 }
 
 impl Forming {
-    /// Whether clients are served, for the journal.
+    /// Returns the flag that tells the journal whether clients may be served.
     pub fn is_formed(&self) -> Arc<AtomicBool> {
         self.is_formed.clone()
     }
 
-    /// The directive may be another one.
+    /// Applies a possibly changed `durable-nodes` directive.
     pub fn on_list(&mut self, nodes: &str) {
         if let Some(new) = Forming::new(nodes).filter(|new| new.places != self.places) {
             self.places = new.places;
-            // What the old names stand for says nothing of the new ones.
+            // The addresses resolved for the old list are stale.
             (self.found, self.looking, self.greet_at) = (Vec::new(), None, 0);
         }
     }
 
-    /// How many other nodes have a place in the server, or may have one. Another node has that of a
-    /// silent one that is elsewhere, or is to get it.
+    /// Counts the other nodes that hold or may hold a position in the server. An unresponsive node
+    /// at an unlisted address is excluded, since it has been or will be replaced.
     fn count_known(&self, others: &[NodeView], silent: &[NodeView]) -> usize {
         let away = silent.iter().filter(|node| !self.is_elsewhere(node));
         others.len() + away.count()
     }
 
-    /// Whether a node is at no place of the list.
+    /// Returns whether the node's address is missing from the list. False until every listed host
+    /// has been resolved.
     fn is_elsewhere(&self, node: &NodeView) -> bool {
         let is_listed = |(place, addresses): &(NodePlace, Vec<IpAddr>)| {
             let mut addresses = addresses.iter().map(IpAddr::to_string);
@@ -238,11 +243,11 @@ impl Forming {
         are_found && !self.found.iter().any(is_listed)
     }
 
-    /// Whether another node has the place of one that does not answer: its address, or the one that
-    /// its name has by now. It may only be down otherwise.
+    /// Returns whether an unresponsive node has been displaced: another node has its address, or
+    /// its host name now resolves elsewhere. Otherwise it may just be down.
     fn has_lost_place(&self, node: &NodeView, others: &[NodeView]) -> bool {
         let is_there = |it: &NodeView| it.ip == node.ip && it.bus_port == node.bus_port;
-        // The bus forgets an address at which another node answers.
+        // The bus clears a node's address when a different node answers there.
         node.ip.is_empty() || others.iter().any(is_there) || self.is_elsewhere(node)
     }
 }
@@ -258,17 +263,17 @@ pub(crate) fn answers(node: &NodeView) -> bool {
 /// The parts that make several nodes act as one durable server.
 #[derive(Default)]
 pub(crate) struct DurableServer {
-    /// On a node of a durable server.
+    /// Set on a node of a durable server.
     pub forming: Option<Forming>,
-    /// On a node of a durable server: it passes clients' commands on to the primary.
+    /// On a node of a durable server, forwards client commands to the primary.
     pub passing: Option<Passing>,
-    /// Likewise, with `sentinel-port`.
+    /// Set on a node of a durable server that has a `sentinel-port`.
     pub sentinel: Option<Sentinel>,
 }
 
 impl Control {
-    /// With each tick of the bus: the next step of forming the server, and what its other parts have
-    /// to know of its nodes.
+    /// Advances server formation and publishes the server's membership to the forwarding and
+    /// Sentinel components. Called on every bus tick.
     pub(crate) fn show_server(&mut self) {
         if self.settings.cluster || self.host.is_none() {
             return;
@@ -313,8 +318,8 @@ impl Control {
         if let Some(links) = &self.links {
             links.set_displaced(displaced);
         }
-        // Others turn away a node that has yet to say what it is. Greeting also resolves the list,
-        // which shows which node is the spare one.
+        // Peers reject a node that has not declared its membership yet. A `MEET` round also
+        // resolves the list, which identifies a surplus node.
         if (lacks_some || has_spare) && standing != Standing::Starting {
             self.greet(forming, &others);
         }
@@ -340,7 +345,7 @@ impl Control {
             forming.awaited.clone_from(&awaited);
             let executor = self.executor.clone();
             tokio::spawn(async move {
-                // If it has ended, there are no clients.
+                // If the executor has stopped, there are no clients to notify.
                 let _ = executor.run_now(AwaitServer(awaited)).await;
             });
         }
@@ -386,7 +391,7 @@ impl Control {
                 )
             }
             Step::Forget(node) => {
-                // It may be gone by now.
+                // The node may already be forgotten.
                 let _ = host.node.bus.forget(&node, now);
                 return;
             }
@@ -394,7 +399,7 @@ impl Control {
         forming.request = host.ctl.ask_silently(&mut self.shard, request, what);
     }
 
-    /// The group of this node's durable server, on a data node or a witness.
+    /// Returns the Raft group of this node's durable server, on both data nodes and witnesses.
     fn server_group(&self) -> Option<&Group> {
         self.own_group().or_else(|| self.witness.values().next())
     }
@@ -404,9 +409,11 @@ impl Control {
         group.is_some_and(|group| group.status().all_voters().any(|it| it.node == group.me()))
     }
 
-    /// Has clients served once that is safe. A server that had data when it was alone goes on serving.
+    /// Starts serving clients once it is safe. A server that already had data as a single node
+    /// keeps serving.
     ///
-    /// A new node also waits for its vote: operators replace the next node when it answers `PING`.
+    /// A new node also waits until it is a voter, because operators replace the next node as soon
+    /// as this one answers `PING`.
     fn open_server(&self, forming: &Forming, standing: Standing) {
         let is_formed = match standing {
             Standing::Member if !forming.is_formed.load(Ordering::Relaxed) => {
@@ -421,7 +428,7 @@ impl Control {
         forming.is_formed.store(is_formed, Ordering::Relaxed);
     }
 
-    /// What this node is to its server, by its log.
+    /// Derives this node's membership state from its log.
     fn standing(&self) -> Standing {
         if self.settings.witness {
             return match self.witness.values().next() {
@@ -450,7 +457,7 @@ impl Control {
             _ if has_others => Standing::Member,
             true if !truth.slots.is_empty() => Standing::Member,
             true if !matches!(self.role.leadership, Leadership::Leader(_)) => Standing::Starting,
-            // What is known of its data may be of the time before it had read its log.
+            // `has_data` may still predate the log replay.
             true if self.committed.is_stale() => Standing::Starting,
             true if self.committed.has_data() => Standing::Alone,
             true => Standing::Free,
@@ -458,7 +465,7 @@ impl Control {
         }
     }
 
-    /// Greets the nodes of the list that are not known, once a second.
+    /// Sends `MEET` to the listed nodes that are not known yet, at most once per second.
     fn greet(&mut self, forming: &mut Forming, known: &[NodeView]) {
         let Some(host) = &mut self.host else { return };
         let now = host.node.now();
@@ -482,7 +489,7 @@ impl Control {
                 let ip = ip.to_string();
                 let is_it = |node: &NodeView| node.ip == ip && node.bus_port == place.bus_port;
                 if !known.iter().any(is_it) && !is_it(&host.node.bus.myself()) {
-                    // The next round greets those that there was no room for.
+                    // If there are too many handshakes in progress, the next round retries.
                     let _ = host.node.bus.meet(&ip, place.port, place.bus_port, now);
                 }
             }
@@ -493,7 +500,7 @@ impl Control {
             let (found, looking) = oneshot::channel();
             let places = forming.places.clone();
             tokio::spawn(async move {
-                // The loop ends before its tasks do.
+                // The receiver is gone if the control loop has exited.
                 let _ = found.send(look_up(places).await);
             });
             forming.looking = Some(looking);
@@ -501,7 +508,7 @@ impl Control {
     }
 }
 
-/// Two names of one node.
+/// Returns two list entries that resolve to the same node, if any.
 fn named_twice(found: &Found) -> Option<(&NodePlace, &NodePlace)> {
     found
         .iter()
@@ -515,7 +522,8 @@ fn named_twice(found: &Found) -> Option<(&NodePlace, &NodePlace)> {
         })
 }
 
-/// What clients of this node wait for; `None`: for data to be loaded, if for anything.
+/// Describes what this node's clients are waiting for. `None` means that they are at most waiting
+/// for data to load.
 fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<String> {
     let is_formed = forming.is_formed.load(Ordering::Relaxed);
     let answering = view.others.len() + 1;
@@ -544,7 +552,7 @@ fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<Str
     }
 }
 
-/// What the log says of a server that is not there yet.
+/// Returns the log message that explains why the server has not formed yet.
 fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
     if let Some((one, other)) = named_twice(&forming.found) {
         return format!(
@@ -600,7 +608,7 @@ mod tests {
         IpAddr::from([10, 0, 0, n])
     }
 
-    /// A node without slots that is in no server.
+    /// Returns a node that has no slots and belongs to no server.
     fn free(n: u8) -> NodeView {
         let (shard, now) = (ShardId([n; 20]), Now::default());
         let bus = Bus::new(BusConfig::default(), id(n), shard, 0, now);
@@ -655,7 +663,7 @@ mod tests {
         assert_eq!(next(&of_witness), Step::Wait);
     }
 
-    /// Its data nodes may be down for now, and have the data.
+    /// The older server's data nodes may be only temporarily down, and still have its data.
     #[test]
     fn nobody_founds_a_server_beside_a_member_of_an_older_one() {
         let member = NodeView {
@@ -687,7 +695,7 @@ mod tests {
         assert_eq!(names.as_deref(), Some("a:7 c:7"));
     }
 
-    /// The node that is to have its place would wait for it for ever.
+    /// Otherwise its replacement would wait for it forever.
     #[test]
     fn a_silent_node_that_is_not_on_the_list_is_not_waited_for() {
         let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");
@@ -699,7 +707,7 @@ mod tests {
             ..free(n)
         };
         let others = [at(0), at(1)];
-        // Nobody knows yet where the places are.
+        // The listed hosts have not been resolved yet.
         assert_eq!(forming.count_known(&others, &[at(9)]), 3);
         forming.found = found;
         assert_eq!(forming.count_known(&others, &[at(9)]), 2);
@@ -717,7 +725,7 @@ mod tests {
         for standing in [Standing::Free, Standing::Outside, Standing::Removed] {
             assert_eq!(next(&view(1, standing, vec![leader.clone()])), join);
         }
-        // Its old place is taken.
+        // The removed node has been replaced.
         let complete = vec![leader.clone(), witness(2), free(3)];
         assert_eq!(
             next(&view(1, Standing::Removed, complete.clone())),

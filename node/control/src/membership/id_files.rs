@@ -1,5 +1,7 @@
-//! Files beside the logs that hold one name each: the one that this node's logs were written under, so that neither
-//! outlives the other unnoticed, and those of the shards between which it changes.
+//! Small files next to the logs that each hold one ID.
+//!
+//! One records the node ID under which the logs were written, so that losing either the ID or the
+//! logs is detected. The others record the shards between which the node is moving.
 
 use bytes::Bytes;
 use holdfast_raft_log::disk::{self, Disk};
@@ -8,13 +10,13 @@ use std::io;
 use std::path::Path;
 use std::str::FromStr;
 
-/// The longest file that is read.
+/// Maximum file size in bytes.
 const FILE_MAX: u64 = 256;
 
-/// Reads the file, if it is there.
+/// Reads the ID from the file. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// Disk errors, and a file that holds something else.
+/// Fails on a disk error, or if the file does not contain a valid ID.
 pub async fn read<T: FromStr>(disk: &dyn Disk, path: &Path) -> io::Result<Option<T>> {
     if disk.stat(path).await?.is_none() {
         return Ok(None);
@@ -27,10 +29,10 @@ pub async fn read<T: FromStr>(disk: &dyn Disk, path: &Path) -> io::Result<Option
     })
 }
 
-/// Writes the file if it does not hold this name.
+/// Writes `name` to the file, unless the file already contains it.
 ///
 /// # Errors
-/// Disk errors.
+/// Returns any disk error.
 pub async fn write<T>(disk: &dyn Disk, path: &Path, name: T) -> io::Result<()>
 where
     T: FromStr + Display + PartialEq + Copy,
@@ -44,10 +46,10 @@ where
     disk::replace(disk, path, Bytes::from(format!("{name}\n"))).await
 }
 
-/// Has a file take the place of another one, in the same directory. It needs no room on the disk.
+/// Durably renames `from` over `to`, which must be in the same directory. Needs no free disk space.
 ///
 /// # Errors
-/// Disk errors.
+/// Returns any disk error.
 pub async fn replace(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
     disk.rename(from, to).await?;
     match to.parent() {
@@ -56,10 +58,10 @@ pub async fn replace(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> 
     }
 }
 
-/// Removes the file, if it is there.
+/// Removes the file if it exists.
 ///
 /// # Errors
-/// Disk errors.
+/// Returns any disk error.
 pub async fn clear(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.stat(path).await?.is_none() {
         return Ok(());

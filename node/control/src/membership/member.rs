@@ -1,4 +1,5 @@
-//! This node's membership in its shard's group: starting it, joining another shard, leaving.
+//! This node's membership in its shard's Raft group: starting the group, joining another shard and
+//! leaving.
 
 use super::id_files;
 use super::witness_records;
@@ -29,76 +30,80 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::{error, info, warn};
 
-/// Pause between two attempts to join a shard.
+/// Delay between attempts to join a shard.
 const JOIN_RETRY: Duration = Duration::from_millis(300);
 
-/// A witness begins anew with a log that has failed after this time, then after twice as long, and so on.
+/// Initial delay before a witness reopens a failed log. It doubles with each attempt.
 const WITNESS_RETRY: Duration = Duration::from_secs(5);
 const WITNESS_RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// Delay before a group with a damaged file is started again.
 pub const REPAIR_DELAY: Duration = Duration::from_millis(100);
 
-/// So much data is loaded faster than another node takes the leadership.
+/// Largest data set that a new leader reloads itself. Up to this size, reloading is faster than
+/// transferring leadership.
 const REBUILD_BYTES_MAX: u64 = 64 << 20;
 
-/// How often it is looked whether this node was elected and has yet to serve.
+/// Interval for checking whether this node has been elected but is not serving yet.
 const ELECTION_LOOK: Duration = Duration::from_millis(500);
 
-/// So many committed entries may wait for a script of a replica's client. With twice as many
-/// openraft waits, too (`state_machine_channel_size`): it answers nobody then, and does not vote.
+/// Maximum number of committed entries that may be blocked by a client's script on a replica. At
+/// twice this number (`state_machine_channel_size`), openraft itself blocks and stops responding
+/// and voting.
 const UNAPPLIED_MAX: u64 = 1 << 19;
 
-/// What every group of this process needs.
+/// State shared by all Raft groups of this process.
 #[derive(Clone)]
 pub struct Context {
-    /// This node's name in the cluster.
+    /// This node's cluster ID.
     pub name: NodeId,
     pub executor: ExecutorHandle,
     pub disk: Arc<dyn Disk>,
-    /// Directory that has one directory for each group.
+    /// The parent directory of the groups' directories.
     pub raft_dir: PathBuf,
     pub server: RaftServer,
-    /// Unix time in milliseconds.
+    /// Returns the Unix time in milliseconds.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Settings that the configuration decides.
+    /// Applies the server configuration to a group's settings.
     pub tune: Arc<dyn Fn(&mut GroupConfig) + Send + Sync>,
-    /// Elections and failures, for the control loop.
+    /// Reports elections and failures to the control loop.
     pub events: mpsc::Sender<MemberEvent>,
-    /// What the control loop hears of the replicated state.
+    /// Notifies the control loop of changes to the replicated state.
     pub news: News,
-    /// On a node of a durable server: whether that is formed.
+    /// On a node of a durable server, whether the server has formed.
     pub is_formed: Option<Arc<AtomicBool>>,
 }
 
-/// What the control thread hears of its groups.
+/// An event that a group reports to the control thread.
 pub enum MemberEvent {
-    /// The leadership of the data group. If this node leads, its executor knows it already.
+    /// The data group's leadership changed. If this node is now the leader, the executor has
+    /// already been notified.
     Leadership(ShardId, Leadership),
-    /// The shard has gone on without this node.
+    /// This node has been removed from the shard.
     Removed(ShardId),
-    /// A group has failed: its disk, or its data contradicts the log. A data node must stop.
+    /// A group failed because of a disk error, or because its data contradicts the log. A data node
+    /// must stop.
     Failed(ShardId, String),
-    /// A data group has failed, and has a damaged file. Restarting it repairs the file.
+    /// A data group failed and has a damaged file. Restarting the group repairs the file.
     Damaged(Group, String),
     /// The data group was restarted for a repair.
     Restarted(Box<Member>),
-    /// A node was asked which line its shard has there.
+    /// The result of asking another node for its shard's lineage.
     Line {
-        /// What it was here then.
+        /// The local lineage at the time of the request.
         ours: u64,
         node: NodeId,
-        /// What that node has proven, if anything.
+        /// The lineage that the other node proved, if any.
         proven: Option<u64>,
     },
-    /// This witness takes part again in a shard that it was missing from, under this name.
+    /// This witness has reopened its log for a shard, under the given node ID.
     Returned(Group, NodeId),
 }
 
-/// Why a member did not start.
+/// An error that prevented a member from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// The group did not.
+    /// The Raft group failed to start.
     #[error("{0}")]
     Start(#[from] StartError),
     #[error("{0}")]
@@ -108,7 +113,7 @@ pub enum MemberError {
     Change(#[from] ChangeError),
 }
 
-/// This data node in its shard.
+/// This data node's membership in its shard.
 pub struct Member {
     pub shard: Shard,
     pub group: Group,
@@ -116,37 +121,39 @@ pub struct Member {
 }
 
 impl Context {
-    /// Directory of a shard's group.
+    /// Returns the directory of a shard's group.
     pub fn dir(&self, shard: ShardId) -> PathBuf {
         self.raft_dir.join(shard.to_string())
     }
 
-    /// The file that names the shard that this node is changing to.
+    /// Returns the path of the file that records which shard this node is moving to.
     pub fn entering_file(&self) -> PathBuf {
         self.raft_dir.join("entering")
     }
 
-    /// The file that names the shard that this node is in, or changes from. It is there once the
-    /// node has changed its shard.
+    /// Returns the path of the file that records this node's current shard, or the one that it is
+    /// leaving. The file is created on the first change of shard.
     pub fn home_file(&self) -> PathBuf {
         self.raft_dir.join("shard")
     }
 
-    /// Notes that this node is about to change its shard. Should the process end before
-    /// [`Context::arrive`], the next start finds where the node belongs. `nodes.conf` does not
-    /// say so: it is written when the bus has heard of it, and not without room.
+    /// Records that this node is about to move to another shard, so that a restart before
+    /// [`Context::arrive`] can determine where the node belongs.
+    ///
+    /// `nodes.conf` is not enough, because it is only written after the bus learns of the change,
+    /// and not while the disk is full.
     ///
     /// # Errors
-    /// Disk errors.
+    /// Returns any disk error.
     pub async fn set_out(&self, from: ShardId, to: ShardId) -> std::io::Result<()> {
         id_files::write(&*self.disk, &self.home_file(), from).await?;
         id_files::write(&*self.disk, &self.entering_file(), to).await
     }
 
-    /// Notes that a change of shard is over, and that this node is in this one.
+    /// Records that a change of shard is complete and that this node is in `shard`.
     ///
     /// # Errors
-    /// Disk errors.
+    /// Returns any disk error.
     pub async fn arrive(&self, shard: ShardId) -> std::io::Result<()> {
         let entering = self.entering_file();
         match id_files::read::<ShardId>(&*self.disk, &entering).await? {
@@ -157,26 +164,31 @@ impl Context {
         }
     }
 
-    /// Whether a shard has begun to send this node its log, which is not in use. It does so for
-    /// members only. The entry that says so may be among the last ones.
+    /// Returns whether the shard has started replicating its log to this node. The log must not be
+    /// open.
+    ///
+    /// A shard only replicates to members, so any entry proves admission, even if the membership
+    /// entry itself has not arrived yet.
     ///
     /// # Errors
-    /// The disk's. Nobody knows it then, and the shard may count on this node.
+    /// Fails if the disk fails or the log is in use. The answer is then unknown, and the shard may
+    /// be counting on this node.
     pub async fn was_admitted(&self, shard: ShardId) -> Result<bool, StartError> {
         match holdfast_raft_log::inspect(&self.disk, &self.dir(shard)).await {
             Ok(found) => Ok(found.last.is_some()),
             Err(error @ (StartError::Disk(_) | StartError::InUse { .. })) => Err(error),
-            // It is left of a start that was cut short, or is of no more use.
+            // The log is left over from an interrupted start, or is otherwise unusable.
             Err(_) => Ok(false),
         }
     }
 
-    /// The only one of these shards whose log, which is not in use, has this node's name as its own.
+    /// Returns the shard whose log was written under this node's ID, if there is exactly one among
+    /// `shards`. The logs must not be open.
     pub async fn shard_of_name(&self, shards: &[ShardId]) -> Option<ShardId> {
         let mut found = None;
         for shard in shards {
             let log = holdfast_raft_log::inspect(&self.disk, &self.dir(*shard)).await;
-            // What cannot be read is left of a start that was cut short.
+            // An unreadable log is left over from an interrupted start.
             if log.is_ok_and(|log| log.name() == Some(self.name)) && found.replace(*shard).is_some()
             {
                 return None;
@@ -185,7 +197,7 @@ impl Context {
         found
     }
 
-    /// Settings of a group. A node that joins gets a new identity with its new log.
+    /// Builds a group's settings. A node that joins with a new log gets a new member ID.
     async fn config(
         &self,
         shard: ShardId,
@@ -204,8 +216,10 @@ impl Context {
         Ok(config)
     }
 
-    /// Starts the data group of `shard`; what the executor holds is replaced by what its log and snapshot hold.
-    /// `must_exist`: the node has been a member, so that a log that is not there is lost.
+    /// Starts the data group of `shard`, replacing the executor's data with the contents of the
+    /// snapshot and log.
+    ///
+    /// Set `must_exist` if the node has been a member, so that a missing log is treated as lost.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -247,9 +261,9 @@ impl Context {
         };
         let app = ShardApp::new(state.clone(), self.dir(shard));
         let group = Group::start(config, self.disk.clone(), app, &self.server).await?;
-        // The executor reports once it has the group, and may be busy until then.
+        // The executor reports its condition once it has the group, but it may be busy until then.
         group.report(Condition::Loading);
-        // Nobody else has the cell before this returns.
+        // This cannot fail, since only this function sets the cell.
         let _ = cell.set(group.clone());
         self.executor.run(EndLogRead()).await?;
         let watchers = [
@@ -280,7 +294,8 @@ impl Context {
         })
     }
 
-    /// Starts this process's membership in a group as its witness. `must_exist` as for a data node.
+    /// Starts this node's witness group for `shard`. `must_exist` has the same meaning as for a
+    /// data node.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -295,12 +310,11 @@ impl Context {
         Ok(group)
     }
 
-    /// Ends those of this witness's groups whose logs have failed, and has it return to these
-    /// shards.
+    /// Stops this witness's groups whose logs have failed, and schedules them to be reopened.
     ///
     /// # Errors
-    /// What has failed, if it is no repairable damage and no other group of this process works. The
-    /// process must end.
+    /// Returns the failure if it is not repairable damage and no other group in this process is
+    /// healthy. The process must then exit.
     pub fn replace_failed(&self, groups: &mut BTreeMap<ShardId, Group>) -> Result<(), String> {
         let failure = |group: &Group| group.failed().get().filter(|_| !group.is_stopping());
         let failed: Vec<(Group, String)> = groups
@@ -309,7 +323,7 @@ impl Context {
             .collect();
         for (group, why) in failed {
             let shard = group.shard();
-            // The other shards need it all the same.
+            // Keep running if other shards still need this witness.
             let serves = |other: &Group| !other.is_stopping() && failure(other).is_none();
             let is_damaged = group.is_damaged();
             if !is_damaged && !self.server.groups().iter().any(serves) {
@@ -319,7 +333,8 @@ impl Context {
             groups.remove(&shard);
             let context = self.clone();
             spawn(async move {
-                // What it writes last would undo what the next one has written.
+                // Stop the old group first, or its last writes could overwrite those of the new
+                // one.
                 group.stop().await;
                 let pause = if is_damaged {
                     REPAIR_DELAY
@@ -332,8 +347,8 @@ impl Context {
         Ok(())
     }
 
-    /// Has this witness take part again in a shard whose log has failed, as a process does that is started again: the log is
-    /// read anew from its disk. Nothing else would bring it back, since the witness goes on for its other shards.
+    /// Schedules reopening this witness's failed log for `shard` from disk, as a process restart
+    /// would. The process itself does not restart, because it keeps serving its other shards.
     pub fn return_to(&self, shard: ShardId) {
         self.return_after(shard, WITNESS_RETRY);
     }
@@ -341,7 +356,7 @@ impl Context {
     fn return_after(&self, shard: ShardId, pause: Duration) {
         let context = self.clone();
         spawn(async move {
-            // This fails only if the executor has ended.
+            // This fails only if the executor has stopped.
             let _ = context.executor.begin_now(NoteFailedLog(shard, true)).await;
             context.reopen(shard, pause).await;
             let _ = context
@@ -351,7 +366,7 @@ impl Context {
         });
     }
 
-    /// Returns when the log is open again, or no longer needed.
+    /// Retries opening the log, with backoff, until it is open or no longer needed.
     async fn reopen(&self, shard: ShardId, mut pause: Duration) {
         let mut is_reported = false;
         loop {
@@ -386,17 +401,17 @@ impl Context {
         }
     }
 
-    /// Shards of which there is a group's directory.
+    /// Returns the shards that have a group directory.
     ///
     /// # Errors
-    /// Disk errors.
+    /// Returns any disk error.
     pub async fn known_shards(&self) -> std::io::Result<Vec<ShardId>> {
         if self.disk.stat(&self.raft_dir).await?.is_none() {
             return Ok(Vec::new());
         }
         let entries = self.disk.list(&self.raft_dir).await?;
         for entry in &entries {
-            // Their removal was cut short.
+            // Finish an interrupted removal.
             if entry.is_dir && entry.name.ends_with(&format!(".{GONE}")) {
                 self.disk
                     .remove_dir_all(&self.raft_dir.join(&entry.name))
@@ -414,7 +429,7 @@ impl Context {
 
 #[cfg(all(test, not(madsim)))]
 impl Context {
-    /// A node whose executor and control loop hear nothing.
+    /// Creates a context that is not connected to an executor or control loop.
     pub fn alone(disk: &holdfast_raft_log::disk::MemDisk, server: &RaftServer) -> Context {
         let (executor, _) =
             holdfast_executor::seam::executor_queue(holdfast_executor::seam::Wake::Channel);
@@ -443,13 +458,14 @@ impl Member {
     }
 }
 
-/// Asks until the group has taken this node in.
+/// Retries the join request until the group admits this node.
 ///
 /// # Errors
-/// It was refused for good, or `limit` has passed; it may still happen then. The text says what the
-/// user is to do.
+/// Fails if the request is permanently refused or `limit` elapses. After a timeout the join may
+/// still succeed, and the message tells the user what to do.
 pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), ChangeError> {
-    // An old log may say that this node leads others that were given up with it.
+    // Being elected only proves admission for a new log. An old log may show this node as the
+    // leader of an abandoned group.
     let is_new = !group.is_initialized();
     let asking = async {
         loop {
@@ -465,8 +481,9 @@ pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), 
         tokio::select! {
             biased;
             joined = asking => joined,
-            // Whoever was asked may be lost, and does not say any more that this node is a member.
-            // The bus has yet to hear that it leads, and clients look for the other one until then.
+            // The node that admitted us may have failed before replying. Stop asking once elected,
+            // because the bus only learns of our leadership after this returns, and until then
+            // clients are sent to the failed node.
             () = until_elected(group), if is_new => Ok(()),
         }
     };
@@ -482,19 +499,19 @@ pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), 
     }
 }
 
-/// What a node is told whose shard needs longer to send it the data. The leader gives it a vote
-/// without being asked again.
+/// Error text: the shard is still sending its data. The leader will promote this node to voter
+/// without another request.
 const GOES_ON: &str = "it goes on to send its data. INFO durability of its primary shows how much of \
                        the log this node has, and when it is a voter";
 
-/// Whether the group counts this node as a member, as far as this one was told.
+/// Returns whether this node is a member of the group, according to its local state.
 fn is_member(group: &Group) -> bool {
     let status = group.status();
     let is_named = status.members.iter().any(|it| it.node == group.me());
     group.is_being_taken_in() || is_named && !status.removed
 }
 
-/// Returns once this node leads the group.
+/// Waits until this node leads the group.
 pub async fn until_elected(group: &Group) {
     let mut leadership = group.leadership();
     while !matches!(leadership.get(), Leadership::Leader(_)) {
@@ -504,7 +521,8 @@ pub async fn until_elected(group: &Group) {
     }
 }
 
-/// A log that has failed is not to be trusted again: the group or the process must restart.
+/// Reports a log failure. A failed log cannot be trusted again, so the group or the process must
+/// restart.
 async fn watch_failure(group: Group, events: mpsc::Sender<MemberEvent>) {
     let failure = group.failed().wait_for(Option::is_some).await;
     if let Ok(Some(why)) = failure
@@ -519,12 +537,12 @@ async fn report_failure(group: Group, why: String, events: &mpsc::Sender<MemberE
         true => MemberEvent::Damaged(group, why),
         false => MemberEvent::Failed(group.shard(), why),
     };
-    // The control loop ends before its tasks do.
+    // The receiver is gone if the control loop has exited.
     let _ = events.send(event).await;
 }
 
-/// Sees to entries that the executor was left alone with, if more has come of them than that they
-/// were applied.
+/// Follows up on entries that the executor applied asynchronously, when their outcome needs further
+/// handling.
 async fn watch_outcomes(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
     loop {
         state.surprise.notified().await;
@@ -537,34 +555,37 @@ async fn watch_outcomes(state: Shard, group: Group, events: mpsc::Sender<MemberE
     }
 }
 
-/// A member that was removed while it was away has old data: the executor answers nothing from it.
+/// Stops the executor from serving once this node is removed from the shard. A member that was
+/// removed while offline has stale data.
 async fn watch_removal(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
     if group.removed().wait_for(|removed| *removed).await.is_err() {
         return;
     }
-    // The process ends before the executor does.
+    // The executor only stops when the process exits.
     let _ = state.run(Banish).await;
     let _ = events.send(MemberEvent::Removed(group.shard())).await;
 }
 
-/// Wakes the executor when a round of confirmations is complete that its reads wait for.
+/// Wakes the executor whenever a round of leadership confirmations completes, since reads may be
+/// waiting for it.
 async fn watch_rounds(group: Group, executor: ExecutorHandle) {
     let mut rounds = group.confirmed();
     while rounds.changed().await.is_ok() {
-        // Each message ends a turn, and with each turn what may leave does.
+        // An empty request is enough: it triggers a turn, and each turn releases the held replies
+        // that are ready.
         if executor.read_now(|_| ()).await.is_err() {
             return;
         }
     }
 }
 
-/// Ends the scripts of a replica's clients that keep this node from serving once it is elected.
-/// There may be nobody else who could lead.
+/// Aborts client scripts on a replica that prevent it from serving after it is elected, since no
+/// other node may be able to lead.
 ///
-/// It also ends those for which too much waits, or a snapshot. The shard would be without this member
-/// otherwise, and its log could not be cut until the disk is full.
+/// Also aborts scripts that block a snapshot or too many committed entries. Otherwise the shard
+/// would effectively lose this member, and the log could not be compacted and would fill the disk.
 async fn watch_scripts(state: Shard, group: Group) {
-    // In this leadership the executor serves. It need not be woken up again.
+    // The leadership in which the executor is known to be serving, so that it is not woken again.
     let mut serves_in = None;
     let mut was_awaited = false;
     while !group.is_stopping() {
@@ -576,31 +597,34 @@ async fn watch_scripts(state: Shard, group: Group) {
                 || status.snapshot_waits
                 || is_far_behind(status.committed, status.applied)
         };
-        // Most scripts are over, and most nodes serve, by the second look.
+        // Act only on the second consecutive check. By then most scripts have finished and most
+        // nodes are serving.
         if !std::mem::replace(&mut was_awaited, is_awaited) || !is_awaited {
             continue;
         }
         let ended = state.run_now(|group| EndScriptOfReplica(group, leadership));
         match ended.await {
             Ok(serves) => serves_in = serves.then_some(leadership),
-            // The executor has ended, or this node has gone to another shard.
+            // The executor has stopped, or this node has moved to another shard.
             Err(_) => return,
         }
     }
 }
 
-/// Whether more is committed and not applied than may wait for a script. Both are the last indexes.
+/// Returns whether more than `UNAPPLIED_MAX` entries are committed but not applied. Both arguments
+/// are inclusive log indexes.
 fn is_far_behind(committed: Option<u64>, applied: Option<u64>) -> bool {
     let end = |last: Option<u64>| last.map_or(0, |last| last + 1);
     end(committed).saturating_sub(end(applied)) > UNAPPLIED_MAX
 }
 
-/// This node leads, and has to load all of its data before it can serve. Whether another one leads instead: not if there is
-/// little to load, which is done sooner.
+/// Tries to transfer leadership when this leader must reload all of its data before serving.
+/// Returns whether another node took over. A small data set is reloaded instead, since that is
+/// faster.
 async fn has_handed_over(state: &Shard, group: &Group, leadership: Leadership) -> bool {
     let used = state.read(|executor| executor.core.used_memory()).await;
     let is_much = match leadership {
-        // The simulator has little data, and is to see both.
+        // Simulated data sets are always small, so alternate by term to exercise both paths.
         Leadership::Leader(leadership) if cfg!(madsim) => leadership.term.is_multiple_of(2),
         _ => used.is_ok_and(|used| used > REBUILD_BYTES_MAX),
     };
@@ -620,13 +644,13 @@ async fn has_handed_over(state: &Shard, group: &Group, leadership: Leadership) -
     false
 }
 
-/// Shows each change of leadership to the executor, then to the control thread.
+/// Reports each leadership change to the executor and the control thread.
 async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
     let mut leaderships = group.leadership();
     let mut leadership = leaderships.get();
     loop {
-        // The control loop hears first that this node leads no longer, and last that it does: the
-        // executor may be busy for long.
+        // The executor may be busy for a long time. Notify the control loop before the executor
+        // when leadership is lost, and after it when leadership is gained.
         let leads = matches!(leadership, Leadership::Leader(_));
         let event = MemberEvent::Leadership(group.shard(), leadership);
         if !leads && events.send(event).await.is_err() {
@@ -639,7 +663,8 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
         let taken = state.run(|group| TakeLeadership(group, leadership));
         match taken.await {
             Ok(false) => {}
-            // Another member has all of it in memory, and the next leader's first entry has this one rebuild.
+            // Another member with the data in memory took over. Its first entry triggers the
+            // rebuild on this node.
             Ok(true) if has_handed_over(&state, &group, leadership).await => {}
             Ok(true) => {
                 if let Err(e) = state.rebuild().await {
@@ -647,10 +672,11 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
                     return report_failure(group, e.to_string(), &events).await;
                 }
             }
-            // The executor has ended, or this node has gone to another shard.
+            // The executor has stopped, or this node has moved to another shard.
             Err(_) => return,
         }
-        // All that may have taken longer than the leadership has lasted. What came next is told below.
+        // Leadership may have been lost in the meantime. The next iteration then reports the new
+        // state.
         let leads = leads && leaderships.get() == leadership;
         let event = MemberEvent::Leadership(group.shard(), leadership);
         if leads && events.send(event).await.is_err() {
@@ -680,7 +706,8 @@ mod tests {
     use crate::membership::node_links::NodeLinks;
     use holdfast_raft_log::disk::MemDisk;
 
-    /// It would answer the other members no more, and not vote, until the script ends.
+    /// Otherwise the replica would stop responding to other members and voting until the script
+    /// ends.
     #[test]
     fn no_script_keeps_a_replica_from_its_log_for_ever() {
         assert!(!is_far_behind(None, None));
@@ -688,11 +715,11 @@ mod tests {
         assert!(is_far_behind(Some(UNAPPLIED_MAX), None));
         assert!(!is_far_behind(Some(UNAPPLIED_MAX + 7), Some(7)));
         assert!(is_far_behind(Some(UNAPPLIED_MAX + 8), Some(7)));
-        // What is committed is noted a moment later.
+        // The commit index can briefly lag behind the applied index.
         assert!(!is_far_behind(Some(3), Some(7)));
     }
 
-    /// A task may have one of its groups, which joins that shard or leaves it.
+    /// The healthy group may be held by a task that is joining or leaving its shard.
     #[tokio::test]
     async fn a_witness_goes_on_while_one_of_its_logs_has_not_failed() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
@@ -711,13 +738,13 @@ mod tests {
 
         other.give_way("this one, too").await;
         assert_eq!(context.replace_failed(&mut groups), Ok(()));
-        // The task has given it back.
+        // The task has returned the group.
         groups.insert(joining, other.clone());
         assert!(context.replace_failed(&mut groups).is_err());
         other.stop().await;
     }
 
-    /// It would go back to its old shard, and the new one would wait for its vote.
+    /// Otherwise the node would return to its old shard while the new one waits for its vote.
     #[tokio::test]
     async fn a_log_that_cannot_be_read_is_not_taken_for_none() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
@@ -733,7 +760,7 @@ mod tests {
         }
     }
 
-    /// Nobody else would hear who leads the shard for as long as it asks.
+    /// Otherwise other nodes would not learn who leads the shard while the join keeps retrying.
     #[tokio::test]
     async fn a_new_member_that_leads_asks_nobody_any_more() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
@@ -743,7 +770,7 @@ mod tests {
         let config = config.expect("no log yet");
         let group = Group::start(config, context.disk.clone(), NoApp, &server).await;
         let group = group.expect("an empty log");
-        // As if the only other member had taken it in, and was lost just then.
+        // Simulate that the only other member admitted this node and then failed.
         let lost = [NodeId([2; 20])];
         let limit = Duration::from_secs(10);
         let both = tokio::join!(join(&group, &lost, limit), group.initialize());

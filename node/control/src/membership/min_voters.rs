@@ -18,7 +18,7 @@ use holdfast_resp::reply::Reply;
 use holdfast_slot_migration::Request;
 use std::net::IpAddr;
 
-/// Every refusal names the directive.
+/// The directive's name. Every refusal message contains it.
 pub(crate) const DIRECTIVE: &str = "durability-min-voters";
 
 fn check_target(shard: &str, voters: usize, min: usize) -> Result<(), String> {
@@ -31,7 +31,7 @@ fn check_target(shard: &str, voters: usize, min: usize) -> Result<(), String> {
     }
 }
 
-/// The primaries that a command would move slots or keys to, which have yet to be checked.
+/// The primaries that a command would move slots or keys to, pending a check of their voter counts.
 pub(crate) struct Targets {
     peers: Vec<Peer>,
     min: usize,
@@ -42,7 +42,7 @@ impl Targets {
     /// Asks each target how many voters its shard has.
     ///
     /// # Errors
-    /// The refusal, if a shard has too few or does not tell.
+    /// Returns the refusal message if a shard has too few voters or does not report them.
     pub async fn check(self) -> Result<(), String> {
         for peer in &self.peers {
             let voters = voters_of(peer, &self.credentials).await.map_err(|why| {
@@ -55,7 +55,7 @@ impl Targets {
     }
 }
 
-/// A node without a log has no voters.
+/// Queries the number of voters in `peer`'s shard. A non-durable node has none.
 async fn voters_of(peer: &Peer, credentials: &Credentials) -> Result<usize, String> {
     let argv = ["INFO", "durability"].map(Vec::from);
     let reply = call(peer, credentials, &argv).await?;
@@ -68,7 +68,7 @@ async fn voters_of(peer: &Peer, credentials: &Credentials) -> Result<usize, Stri
     Ok(voters.unwrap_or(0))
 }
 
-/// The node of the cluster that a `MIGRATE` moves keys to, if any.
+/// Returns the cluster node that a `MIGRATE` moves keys to, if any.
 fn migrate_target(bus: &Bus, argv: &[Bytes]) -> Option<NodeId> {
     let command = Migrate::parse(argv).ok().filter(|it| !it.copy)?;
     let is_named = |node: &NodeView| {
@@ -85,7 +85,7 @@ fn migrate_target(bus: &Bus, argv: &[Bytes]) -> Option<NodeId> {
     bus.nodes().into_iter().find(is_named).map(|node| node.id)
 }
 
-/// The nodes that a command moves slots or keys to.
+/// Returns the nodes that a command moves slots or keys to.
 fn targets_of(bus: &Bus, argv: &[Bytes]) -> Vec<NodeId> {
     let args: Vec<&[u8]> = argv.iter().map(|arg| &arg[..]).collect();
     match &args[..] {
@@ -93,7 +93,8 @@ fn targets_of(bus: &Bus, argv: &[Bytes]) -> Vec<NodeId> {
             migrate_target(bus, argv).into_iter().collect()
         }
         [_, name, ..] if name.eq_ignore_ascii_case(b"migrateslots") => commands::other_sides(&args),
-        // `SETSLOT … NODE` at the target. An open slot may be closed: its keys have moved already.
+        // Sent by the target on `SETSLOT … NODE`. Finishing an open migration is always allowed,
+        // because its keys have already moved.
         [_, name, rest @ ..] if name.eq_ignore_ascii_case(b"syncslots") => {
             let is_open = |slot: u16| bus.migrating().contains_key(&slot);
             match commands::request(rest) {
@@ -111,15 +112,16 @@ fn targets_of(bus: &Bus, argv: &[Bytes]) -> Vec<NodeId> {
 }
 
 impl Control {
-    /// The directive and the bus, where the directive can refuse anything.
+    /// Returns the directive's value and the bus, or `None` if the directive has no effect on this
+    /// node.
     fn min_voters(&self) -> Option<(usize, &Bus)> {
         let min = self.config.size(DIRECTIVE);
         let host = self.host.as_ref()?;
         (min > 1 && self.settings.quorum && self.settings.cluster).then_some((min, &host.node.bus))
     }
 
-    /// What is to be checked before slots move to `nodes`. Unknown nodes are left to the command's
-    /// own checks.
+    /// Returns the targets to check before slots move to `nodes`. Unknown nodes are left to the
+    /// command's own validation.
     pub(crate) fn targets(&self, nodes: &[NodeId]) -> Option<Targets> {
         let (min, bus) = self.min_voters().filter(|_| !nodes.is_empty())?;
         let mut peers = Directory::of(bus, self.host.as_ref()?.node.now()).into_peers();
@@ -131,13 +133,13 @@ impl Control {
         })
     }
 
-    /// What is to be checked before `MIGRATE` or a command of slot migration runs.
+    /// Returns the targets to check before running `MIGRATE` or a slot migration command.
     pub(crate) fn targets_of_command(&self, argv: &[Bytes]) -> Option<Targets> {
         let (_, bus) = self.min_voters()?;
         self.targets(&targets_of(bus, argv))
     }
 
-    /// Refuses a slot migration to this node's shard if that has too few voters.
+    /// Refuses an incoming slot migration if this node's shard has too few voters.
     pub(crate) fn check_establish(&self, argv: &[Bytes]) -> Result<(), String> {
         match argv.get(2) {
             Some(word) if word.eq_ignore_ascii_case(b"establish") => self.check_own_voters(),
@@ -153,8 +155,8 @@ impl Control {
         check_target(&format!("shard {}", group.shard()), voters, min)
     }
 
-    /// Refuses a request that would bring slots to this node's shard, or take a voter from one of
-    /// its shards, if too few voters would have the slots.
+    /// Refuses a request that would leave slots in a shard with too few voters, either by adding
+    /// slots to this node's shard or by removing a voter from one of its shards.
     pub(crate) fn check_min_voters(&self, request: &ShardRequest) -> Result<(), String> {
         let Some((min, bus)) = self.min_voters() else {
             return Ok(());
@@ -163,7 +165,7 @@ impl Control {
             ShardRequest::SetImporting { .. } | ShardRequest::Succeed => {
                 return self.check_own_voters();
             }
-            // An open slot may be closed: its keys are here already.
+            // Finishing an open import is always allowed, because its keys are already here.
             ShardRequest::TakeSlot { slot, .. } if !bus.importing().contains_key(slot) => {
                 return self.check_own_voters();
             }
@@ -187,7 +189,8 @@ impl Control {
             let status = group.status();
             let votes = status.all_voters().any(|it| it.member.name == node);
             let left = status.all_voters().count().saturating_sub(1);
-            // Without its only voter a shard ends, which it does only if it has no keys.
+            // Removing the only voter dissolves the shard, which is only possible if it has no
+            // keys.
             if votes && (1..min).contains(&left) {
                 return Err(format!(
                     "'{DIRECTIVE}' is {min}, and the voters of shard {} would be {left}. Add a \

@@ -1,7 +1,7 @@
-//! What the shards' groups need to know of the cluster: where nodes are now, what carries a connection,
-//! who may join, and how many may vote.
+//! Cluster state that the shards' Raft groups need: node addresses, the transport, admission rules
+//! and voter limits.
 //!
-//! The control loop keeps it up to date from the bus and the configuration. The groups ask it anew for
+//! The control loop updates it from the bus and the configuration. The groups query it again for
 //! each connection.
 
 use holdfast_cluster_bus::{Bus, NodeView};
@@ -16,31 +16,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The simulator's Raft servers listen so far above the cluster port.
+/// Offset of the Raft server's port from the cluster port in the simulator.
 #[cfg(madsim)]
 pub const SIMULATED_OFFSET: u16 = 10_000;
 
 #[derive(Default)]
 struct Known {
     places: BTreeMap<NodeId, Vec<Place>>,
-    /// The other nodes of each shard that may be there.
+    /// The other data nodes of each shard that are not marked as failed.
     shards: BTreeMap<ShardId, Vec<NodeId>>,
-    /// The shards of all nodes with data, but for those that are known to have no log.
+    /// The shard of each data node, excluding nodes known to be non-durable.
     logged: BTreeMap<NodeId, ShardId>,
     credentials: Credentials,
-    /// Nobody until the executor has told.
+    /// The users that may log in. No peer is admitted until the executor has published them.
     logins: SharedLogins,
     protected_mode: bool,
     /// `durability-min-voters`.
     min_voters: usize,
-    /// This node's shard, if it is known to have nothing that `min_voters` protects.
+    /// This node's shard, if it is known to have no slots, which exempts it from `min_voters`.
     empty_shard: Option<ShardId>,
-    /// The length of a durable server's `durable-nodes`.
+    /// For a durable server, the number of entries in `durable-nodes`.
     max_voters: Option<usize>,
     displaced: BTreeSet<NodeId>,
 }
 
-/// A handle; clones are the same.
+/// A handle to the shared state. Clones refer to the same state.
 #[derive(Clone, Default)]
 pub struct NodeLinks {
     known: Arc<Mutex<Known>>,
@@ -48,7 +48,7 @@ pub struct NodeLinks {
 }
 
 impl NodeLinks {
-    /// Nothing known yet. `tls` as configured.
+    /// Creates a handle that knows no nodes yet.
     pub fn new(tls: Tls, config: &Config) -> NodeLinks {
         let links = NodeLinks {
             known: Arc::default(),
@@ -62,7 +62,7 @@ impl NodeLinks {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The configuration is another one now.
+    /// Applies a changed configuration.
     pub fn on_config(&self, config: &Config) {
         let mut known = self.lock();
         known.credentials = Credentials {
@@ -74,32 +74,32 @@ impl NodeLinks {
         known.max_voters = Some(config.server_nodes().len()).filter(|nodes| *nodes > 0);
     }
 
-    /// Records this node's shard if it has no slots and gets none, and `None` otherwise.
+    /// Records this node's shard if it neither owns nor is receiving slots, and `None` otherwise.
     pub fn set_empty_shard(&self, shard: Option<ShardId>) {
         self.lock().empty_shard = shard;
     }
 
-    /// Records the nodes of a durable server that have no place in its list.
+    /// Records the nodes of a durable server that no longer match an entry in `durable-nodes`.
     pub fn set_displaced(&self, nodes: BTreeSet<NodeId>) {
         self.lock().displaced = nodes;
     }
 
-    /// Where the executor says who may join.
+    /// Sets the login table, maintained by the executor, that decides which peers are admitted.
     pub fn on_logins(&self, logins: SharedLogins) {
         self.lock().logins = logins;
     }
 
-    /// The shard that a node with data is in, unless that is known to have no log.
+    /// Returns the shard of a data node, unless the node is known to be non-durable.
     pub fn shard_of(&self, node: &NodeId) -> Option<ShardId> {
         self.lock().logged.get(node).copied()
     }
 
-    /// The bus has other news of nodes.
+    /// Updates the node addresses and shards from the bus's view.
     pub fn on_view(&self, bus: &Bus) {
         let nodes = bus.nodes();
         let mut shards: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
-        // Those that answer come first. To a node that was forgotten nobody does, and after a start it
-        // does not know who has a log.
+        // Sort responsive nodes first, but keep the rest: a forgotten node gets no replies at all.
+        // After a restart, it also does not know which nodes are durable.
         let others = nodes.iter().filter(|node| !node.myself && !node.failed);
         let mut others: Vec<&NodeView> = others.filter(|node| !node.witness).collect();
         others.sort_by_key(|node| node.suspect);
@@ -110,7 +110,7 @@ impl NodeLinks {
         let logged = nodes.iter().filter(may_have_log);
         let logged = logged.map(|node| (node.id, node.shard)).collect();
         let places = nodes.into_iter().map(|node| {
-            // A node that has not learned its own address yet is reached where everything local is.
+            // Fall back to loopback for a node that has not learned its own address yet.
             let ip = Some(node.ip).filter(|ip| !ip.is_empty());
             let local = (ip.is_none() && node.hostname.is_empty()).then(|| "127.0.0.1".into());
             let host = Some(node.hostname).filter(|name| !name.is_empty());

@@ -1,24 +1,26 @@
-//! Says in the log when a shard comes near to losing its quorum, when it has lost it, and when it has it again.
+//! Logs when a shard is close to losing its quorum, loses it, or regains it.
 
 use holdfast_raft_log::{Group, GroupStatus, Leadership, MemberStatus, ticks};
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// How often the members are looked at.
+/// Interval between checks of the members.
 const LOOK: Duration = Duration::from_secs(1);
-/// So many looks in a row find no leader before a follower says so. Elections are over sooner.
+/// Number of consecutive checks without a leader before a follower logs a warning. Normal elections
+/// finish sooner.
 const UNLED: u32 = 5;
 
-/// How many voters a shard can do without now, as its leader sees it.
+/// A shard's current tolerance of voter failures, as seen by its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reserve {
-    /// Another one may fail.
+    /// The shard can tolerate another voter failure.
     Some,
-    /// Nobody is missed, and yet none may fail: a voter has yet to catch up, or there are too few.
+    /// No failure can be tolerated, although not because of unreachable voters: a voter is still
+    /// catching up, or there are too few.
     Thin,
-    /// Voters are silent, and writes stop with the next one.
+    /// Some voters are unreachable, and one more failure would stop writes.
     None,
-    /// Too many are silent: nothing is committed.
+    /// A majority is not reachable, so nothing can be committed.
     Lost,
 }
 
@@ -38,10 +40,10 @@ impl Reserve {
         }
     }
 
-    /// Whether people should hear of it, after they were `told` something else.
+    /// Returns whether this state should be logged, given the last logged state `told`.
     fn is_news(self, told: Reserve) -> bool {
         match self {
-            // A shard may be so from the start, or for as long as a disk is slow.
+            // This state is normal for a small shard or a slow disk, so log it only as a recovery.
             Reserve::Thin => told == Reserve::Lost,
             Reserve::Some | Reserve::None | Reserve::Lost => self != told,
         }
@@ -55,7 +57,7 @@ fn silent(members: &[MemberStatus]) -> String {
     names.join(", ")
 }
 
-/// Watches a shard for as long as this node is in it.
+/// Monitors a shard for as long as this node is a member.
 pub async fn watch(group: Group) {
     let mut told = Reserve::Some;
     let mut last = told;
@@ -63,10 +65,10 @@ pub async fn watch(group: Group) {
     while !group.is_stopping() {
         ticks::doze(LOOK).await;
         if !matches!(group.leadership().get(), Leadership::Leader(_)) {
-            // Whoever leads tells.
+            // Only the leader reports the quorum state.
             (told, last) = (Reserve::Some, Reserve::Some);
             let status = group.status();
-            // A node that joins has yet to hear of the members.
+            // A joining node does not know the members yet.
             let is_led = status.leader.is_some() || status.removed || status.members.is_empty();
             unled = if is_led { 0 } else { unled + 1 };
             if unled == UNLED {
@@ -80,7 +82,7 @@ pub async fn watch(group: Group) {
         unled = 0;
         let status = group.status();
         let now = Reserve::of(&status);
-        // What is over within a second is nothing to tell.
+        // Ignore states that last less than a second.
         let lasts = std::mem::replace(&mut last, now) == now;
         if !lasts || !now.is_news(told) {
             continue;
@@ -108,7 +110,7 @@ mod tests {
     use holdfast_ids::MemberId;
     use holdfast_raft_log::{LeadershipId, Member};
 
-    /// Whether a voter answers, and whether it keeps up.
+    /// Whether a voter responds, and whether it keeps up with the log.
     type Seen = (bool, bool);
     const WELL: Seen = (true, true);
     const BEHIND: Seen = (true, false);
@@ -150,7 +152,7 @@ mod tests {
         assert_eq!(look(&[WELL, WELL]), None, "the lost one is forgotten");
         assert_eq!(look(&[WELL, WELL, BEHIND]), None, "a new one votes");
         assert_eq!(look(&[WELL, WELL, WELL]), Some(Reserve::Some));
-        // Two can never lose one.
+        // A shard of two voters never tolerates a failure.
         assert_eq!(look(&[WELL, GONE]), Some(Reserve::Lost));
         assert_eq!(look(&[WELL, WELL]), Some(Reserve::Thin));
     }

@@ -1,6 +1,6 @@
-//! Restarts the data group inside the running process when it has failed on a damaged file.
+//! Restarts the data group within the running process after it has failed on a damaged file.
 //!
-//! The start salvages the files, and the leader sends what is missing.
+//! Starting the group salvages its files, and the leader sends whatever is missing.
 
 use super::member::{Member, MemberEvent, REPAIR_DELAY};
 use crate::event_loop::{Control, ControlError, close_in_time};
@@ -8,10 +8,13 @@ use holdfast_raft_log::{Group, Leadership, spawn};
 use tracing::error;
 
 impl Control {
+    /// Stops the data group and restarts it in a task.
+    ///
     /// # Errors
-    /// The node is changing its shard, so another task owns the group. The process must restart.
+    /// Fails if another task owns the group because the node is changing shards. The process must
+    /// then restart.
     pub(crate) fn restart_member(&mut self, group: &Group, why: &str) -> Result<(), ControlError> {
-        // Several tasks can report one failure.
+        // Several tasks can report the same failure.
         if group.is_stopping() || self.own_group().is_none() {
             return Ok(());
         }
@@ -22,7 +25,7 @@ impl Control {
             return Err(ControlError::Failed(format!("shard {shard}: {why}")));
         };
         error!("Restarting shard {shard} to repair a damaged file: {why}");
-        // A group keeps its files open.
+        // Drop the stale group handle, which keeps its files open.
         self.shard.groups = self.groups();
         spawn(async move {
             close_in_time(member.stop()).await;
@@ -31,7 +34,7 @@ impl Control {
                 Ok(member) => MemberEvent::Restarted(Box::new(member)),
                 Err(error) => MemberEvent::Failed(shard, error.to_string()),
             };
-            // The control loop ends before its tasks do.
+            // The receiver is gone if the control loop has exited.
             let _ = context.events.send(event).await;
         });
         Ok(())
@@ -42,12 +45,13 @@ impl Control {
         self.member = Some(member);
         self.shard.groups = self.groups();
         self.tune_groups();
-        // Events of the new group were ignored until now.
+        // Catch up on the new group's state, since its events were ignored until now.
         self.role.removed = group.removed().get();
         self.on_leadership(group.shard(), group.leadership().get());
     }
 
-    /// Applies the directives that can change at run time. A new group has those of the start.
+    /// Applies the directives that can change at run time. A new group starts with their startup
+    /// values.
     pub(crate) fn tune_groups(&self) {
         for group in self.groups() {
             group.set_log_bytes_max(self.config.size("raft-log-max-bytes") as u64);

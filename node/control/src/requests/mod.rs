@@ -1,4 +1,4 @@
-//! What CLUSTER commands ask of the shard, started as tasks.
+//! Starts a task for each shard request made by a `CLUSTER` command.
 
 pub(crate) mod outcomes;
 pub mod quorum;
@@ -17,17 +17,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// How long `SETSLOT … NODE` waits for both shards. Longer than one question to the other shard takes.
+/// How long `SETSLOT … NODE` waits for both shards. Longer than the timeout of a single request to
+/// the other shard.
 const TAKE_LIMIT: Duration = Duration::from_secs(15);
-/// Both go on with it, whoever asked for it.
+/// Error text for that timeout. Both shards continue the hand-off regardless.
 const NOT_TAKEN: &str = "the slot has not been taken over in time, and may still be: one of the \
                          two shards does not answer";
 
-/// Two changes at once would be mixed up.
+/// Error text: only one change of shard may run at a time.
 const UNDER_WAY: &str = "A change of shard is under way";
 
-/// What a witness is doing about its shards. It joins several at once. But it leaves all of them
-/// alone: one that it joined meanwhile would go on to count on it, under a name that may be gone.
+/// A witness's membership changes in progress.
+///
+/// Several joins may run concurrently, but leaving is exclusive. A shard joined during a reset
+/// would keep counting on the witness under an ID that may no longer exist.
 #[derive(Default)]
 pub(crate) struct WitnessChanges {
     joining: BTreeSet<Token>,
@@ -35,7 +38,7 @@ pub(crate) struct WitnessChanges {
 }
 
 impl WitnessChanges {
-    /// Whether a request may be carried out now. If so, it is under way.
+    /// Returns whether the request may start now, and if so records it as in progress.
     fn begin(&mut self, token: Token, request: &ShardRequest) -> bool {
         let stays = self.leaving.is_none();
         match request {
@@ -47,21 +50,22 @@ impl WitnessChanges {
                 }
                 may_leave
             }
-            // Its shards are not at hand meanwhile, and nobody would be removed from them.
+            // While the witness is leaving, its groups are held by that task, so the removal would
+            // have no effect.
             ShardRequest::RemoveMember(_) => stays,
             _ => true,
         }
     }
 
-    /// A request has been carried out, or refused.
+    /// Records that a request has completed or was refused.
     pub(crate) fn end(&mut self, token: Token) {
         self.joining.remove(&token);
         self.leaving.take_if(|leaving| *leaving == token);
     }
 }
 
-/// Whether a node has failed. If too many are lost, the cluster cannot agree on that: then it is
-/// enough that this node suspects it.
+/// Returns whether a node has failed. Without a majority the cluster cannot agree on failures, so
+/// this node's own suspicion is then enough.
 pub(crate) fn has_failed(bus: &Bus, node: &NodeView) -> bool {
     node.failed || (node.suspect && !bus.reaches_majority())
 }
@@ -70,7 +74,7 @@ fn refusal(why: &str) -> Result<(), ShardError> {
     Err(ShardError::Refused(why.into()))
 }
 
-/// Whether `node` leads the shard, and was heard lately.
+/// Returns whether `node` is the shard's current leader, as far as this node knows.
 fn is_led_by(group: &Group, node: &NodeId) -> bool {
     let status = group.status();
     let mut members = status.members.iter();
@@ -101,7 +105,7 @@ impl Requests {
         let completed = self.completed.clone();
         spawn(async move {
             let completion = work.await;
-            // The loop ends before its tasks do; then nobody waits.
+            // The receiver is gone if the control loop has exited.
             let _ = completed.send(completion).await;
         });
     }
@@ -113,15 +117,16 @@ impl Requests {
 }
 
 impl Control {
-    /// Whether a member has left a shard, by its own word. Where the last data node has, nobody is
-    /// left to tell the witness that the shard has ended.
+    /// Returns whether a member has announced on the bus that it left the shard. When the last data
+    /// node leaves, this is how the witness learns that the shard is dissolved.
     fn has_left(&self, member: &NodeId, group: &Group) -> bool {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         bus.is_some_and(|bus| bus.is_elsewhere(member, &group.shard()))
     }
 
-    /// Whether this witness is all that is left of a shard: nobody could remove a member from it. A node of such a shard is
-    /// forgotten on the bus alone. Should the shard come back, it has its members as before.
+    /// Returns whether this witness is the only remaining member of a shard, so that no leader
+    /// could remove a member. Nodes of such a shard are only forgotten on the bus. If the shard
+    /// comes back, its membership is unchanged.
     fn is_deserted(&self, group: &Group) -> bool {
         let (Some(host), true) = (&self.host, self.settings.witness) else {
             return false;
@@ -136,9 +141,9 @@ impl Control {
         })
     }
 
-    /// Whether this witness is no member of a shard any more. Or it hears no leader, and each
-    /// data node has left the shard, or was to be forgotten here. One that is only out of reach
-    /// needs this witness when it is back.
+    /// Returns whether this witness may drop a shard's log without asking the shard: either the
+    /// witness was removed, or there is no leader and every data node has left or been forgotten
+    /// here. A data node that is merely unreachable will need the witness when it returns.
     fn is_given_up(&self, group: &Group) -> bool {
         let status = group.status();
         let is_known = |member: &MemberStatus| {
@@ -154,7 +159,7 @@ impl Control {
         status.removed || (!status.is_led() && !data.any(is_known))
     }
 
-    /// Whether a data node of a shard does not answer, as far as the bus knows.
+    /// Returns whether any of the shard's data nodes is unresponsive, according to the bus.
     fn lacks_a_node(&self, group: &Group) -> bool {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let answers = |member: &MemberStatus| {
@@ -167,8 +172,9 @@ impl Control {
         !data.all(answers)
     }
 
-    /// Whether `node` is the last data node of a shard that owns no slots any more, for which this node votes. Nobody else
-    /// could go on with the shard: it ends when the node leaves it, which takes its leave of the witnesses then.
+    /// Returns whether this node is a witness of the shard, and `node` is its last data node and
+    /// owns no slots. Such a shard is dissolved when `node` leaves, at which point `node` removes
+    /// the witnesses itself.
     fn ends_with(&self, group: &Group, node: &NodeId) -> bool {
         let (Some(host), true) = (&self.host, self.settings.witness) else {
             return false;
@@ -179,25 +185,26 @@ impl Control {
             && host.node.bus.node(node).is_some_and(|n| n.slots.is_empty())
     }
 
-    /// The groups of this node that are to remove another node.
+    /// Returns this node's groups from which `node` should be removed.
     ///
     /// # Errors
-    /// Why none may be asked.
+    /// Fails during a change of shard, or if `node` leads one of the groups and serves slots.
     pub(crate) fn groups_to_leave(&self, node: &NodeId) -> Result<Vec<Group>, ShardError> {
         if !self.settings.witness && self.own_group().is_none() {
-            // The old log is closed, and the new one is not at hand yet: nobody would be removed.
+            // The old log is closed and the new one is not available yet, so the removal would have
+            // no effect.
             return Err(ShardError::Refused(UNDER_WAY.into()));
         }
-        // A log that names nobody yet does not tell who is left.
+        // A log without a membership entry yet cannot tell which members remain.
         let has_others = |group: &Group| {
             let is_last = self.is_deserted(group) || self.ends_with(group, node);
             group.is_being_taken_in() || !is_last
         };
-        // Whoever was removed itself has no say there.
+        // This node cannot change a group from which it was removed.
         let mut groups = self.groups();
         groups.retain(|group| !group.removed().get() && has_others(group));
-        // The bus knows the primary of a replica. A witness may have several. One without slots can
-        // go: its replica takes its place.
+        // The bus refuses to forget a replica's primary, but a witness may have several primaries,
+        // so check here. A primary without slots may be removed, and its replica takes over.
         let host = self.host.as_ref();
         let view = host.and_then(|host| host.node.bus.node(node));
         let serves = view.is_some_and(|view| !view.slots.is_empty());
@@ -207,7 +214,7 @@ impl Control {
         }
     }
 
-    /// Where a node listens for its replicas.
+    /// Returns the address at which `node` accepts replicas.
     fn client_place(&self, node: &NodeId) -> Option<(String, u16)> {
         let node = self.host.as_ref()?.node.bus.node(node)?;
         let port = match self.settings.credentials.tls.is_for(Link::Replication) {
@@ -217,7 +224,7 @@ impl Control {
         (!node.ip.is_empty() && port != 0).then_some((node.ip, port))
     }
 
-    /// Starts a request; its outcome comes as a [`Completion`].
+    /// Starts a request. Its outcome is delivered as a [`Completion`].
     pub(crate) fn begin(&mut self, token: Token, request: ShardRequest) {
         let Some(context) = self.context.clone() else {
             return;
@@ -283,7 +290,7 @@ impl Control {
             ShardRequest::TakeSlot { .. } | ShardRequest::GiveSlot { .. } => {
                 self.move_slot(token, request)
             }
-            // The log alone decides these; see above.
+            // Handled above by committing a single record.
             ShardRequest::OwnSlots { .. }
             | ShardRequest::SetMigrating { .. }
             | ShardRequest::SetImporting { .. }
@@ -307,13 +314,13 @@ impl Control {
             self.requests.refuse(token, &why);
             return;
         }
-        // A shard that lacks a node may need this witness, and refuse. It is asked first.
-        // Otherwise the others would have lost theirs by then, and nobody would know.
+        // Leave degraded shards first, since they may need this witness and refuse. Otherwise the
+        // other shards would already have lost their witness unnoticed.
         left.sort_by_cached_key(|group| !self.lacks_a_node(group));
-        // They serve on until each is let go.
+        // The groups keep running until their shards have removed this witness.
         self.witness.clear();
-        // What is given up goes first, also if a shard refuses then: that one may wait for
-        // the room on this witness's disk.
+        // Delete abandoned logs first, even if a shard then refuses. That shard may be waiting for
+        // space on this witness's disk.
         let groups = given_up.into_iter().map(|group| (group, false));
         let groups = groups
             .chain(left.into_iter().map(|group| (group, true)))
@@ -324,7 +331,8 @@ impl Control {
 
     /// Moves this data node to another shard, or to a new one of its own.
     fn change_shard(&mut self, context: Context, token: Token, request: ShardRequest) {
-        // Its files are seen to with its answer. Those of two changes would be mixed up.
+        // A change's files are finalized when it is answered, so the next change must not start
+        // before then.
         let is_over = !self.committed.defers_shard_change();
         let Some(old) = self.member.take_if(|_| is_over) else {
             self.requests.refuse(token, UNDER_WAY);
@@ -352,8 +360,8 @@ impl Control {
         let (executor, waiters) = (self.executor.clone(), self.news.waiters.clone());
         let succeeding = self.running.succeeding.clone();
         if succeeding.swap(true, Ordering::Relaxed) {
-            // It would fail as soon as the first one succeeds, and let the old primary's
-            // clients go on before that has heard who has its slots.
+            // A second attempt would fail as soon as the first succeeds, and would unpause the old
+            // primary's clients before that node knows the slots' new owner.
             self.requests.refuse(
                 token,
                 "This shard is about to take its primary's place already",

@@ -1,5 +1,5 @@
-//! Outcomes of what CLUSTER commands have asked of the shard. They are answered once the bus knows
-//! what has changed with them.
+//! Handles the outcomes of shard requests made by `CLUSTER` commands. A reply is only sent once the
+//! bus reflects the resulting changes.
 
 use super::quorum::{self, Completion};
 use crate::cluster::{ShardError, Token};
@@ -8,12 +8,12 @@ use crate::event_loop::{Control, ControlError};
 use holdfast_ids::ShardId;
 use holdfast_raft_log::Leadership;
 
-/// An outcome whose part in this process is done.
+/// A request's outcome, after its changes have been applied to this process.
 pub(crate) struct Outcome {
     token: Token,
     result: Result<(), ShardError>,
     renamed: bool,
-    /// The node is in another group.
+    /// Whether the node has switched to another group.
     pub(crate) exchanged: bool,
     left: Vec<ShardId>,
 }
@@ -34,7 +34,7 @@ impl Control {
             is_lost,
         } = completion;
         if is_lost {
-            // A start looks after whatever was left half-way. Without it this node would be in no shard.
+            // The node is in no shard. Exit, so that startup can recover the half-finished change.
             let why = result
                 .err()
                 .map_or_else(String::new, |error| error.to_string());
@@ -62,7 +62,8 @@ impl Control {
             self.member = Some(member);
             self.changing = None;
         }
-        // Whoever holds an old group keeps its files open. Also a witness leaves shards.
+        // Drop stale group handles, which keep their files open. This also applies to witnesses,
+        // which can leave shards too.
         self.shard.groups = self.groups();
         self.tune_groups();
         let outcome = Outcome {
@@ -83,15 +84,15 @@ impl Control {
         self.conclude(outcome).await
     }
 
-    /// Has the command layer draw the consequences, and answer.
+    /// Passes the outcome to the command layer, which updates the bus and replies.
     pub(crate) fn answer(&mut self, outcome: &Outcome) {
         if let Some(host) = &mut self.host {
             host.complete(outcome.token, outcome.result.clone());
         }
     }
 
-    /// Puts on the disk what an outcome has changed in this process. Nothing of it needs room
-    /// there: the old log may be what fills the disk.
+    /// Persists the changes that an outcome made to this process. This needs no free disk space,
+    /// since the old log may be what fills the disk.
     pub(crate) async fn conclude(&mut self, outcome: Outcome) -> Result<(), ControlError> {
         let Outcome {
             renamed,
@@ -103,7 +104,7 @@ impl Control {
         let Some(context) = &self.context else {
             return Ok(());
         };
-        // In this order: see `startup::home_of`.
+        // Remove the old logs before recording the arrival. See `startup::home_of`.
         for shard in left {
             quorum::remove(context, shard).await;
         }

@@ -1,4 +1,4 @@
-//! What CLUSTER commands ask of a quorum shard, carried out over its log.
+//! Executes the requests of `CLUSTER` commands on a durable shard, through its log.
 
 use crate::cluster::{ShardControl, ShardError, ShardRequest, Token};
 use crate::durable::exec::Proposed;
@@ -19,33 +19,34 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, MutexGuard, TryLockError};
 use tracing::{info, warn};
 
-/// Entries that a successor may lack when writes begin to wait for it.
+/// Maximum number of entries that a successor may lag before writes are paused for a handover.
 const NEAR: u64 = 1000;
-/// An executor is given so long to have writes wait before another node takes over.
+/// How long to wait for the executor to pause writes before transferring leadership.
 const PAUSE_LIMIT: Duration = Duration::from_millis(500);
-/// How often it is asked then whether all writes are committed.
+/// Poll interval while waiting for all writes to commit before a handover.
 const COMMIT_POLL: Duration = Duration::from_millis(1);
 /// How long a command waits for its record to be committed.
 pub const COMMIT_LIMIT: Duration = Duration::from_secs(5);
 /// How long a command waits for the shard to elect a leader.
 const ELECTION_LIMIT: Duration = Duration::from_secs(3);
-/// How often it looks.
+/// Poll interval while waiting for a leader or another change of the shard's state.
 const ELECTION_POLL: Duration = Duration::from_millis(20);
 /// How long `CLUSTER FORGET` and `CLUSTER RESET` wait for the shard to remove a member.
 const CHANGE_LIMIT: Duration = Duration::from_secs(10);
-/// How long `CLUSTER REPLICATE` waits for the shard to take this node in.
+/// How long `CLUSTER REPLICATE` waits for the shard to admit this node.
 const JOIN_LIMIT: Duration = Duration::from_secs(30);
 
-/// The shard as the command layer sees it: requests are queued here, and the control loop starts them.
+/// The command layer's handle to a durable shard. Requests are queued here and started by the
+/// control loop.
 #[derive(Default)]
 pub struct QuorumShard {
-    /// This node leads its shard.
+    /// Whether this node leads its shard.
     pub leads: bool,
-    /// Host and port of the primary without a log that the shard follows, if this node leads it.
+    /// Host and port of the non-durable primary that the shard follows. Only set on the leader.
     pub followed: Option<(String, u16)>,
-    /// The groups that this node is in.
+    /// The groups that this node belongs to.
     pub groups: Vec<Group>,
-    /// Requests to be started.
+    /// Requests that have not been started yet.
     pub queue: VecDeque<(Token, ShardRequest)>,
 }
 
@@ -72,26 +73,26 @@ impl ShardControl for QuorumShard {
     }
 }
 
-/// A request's outcome, and what has changed in this process with it.
+/// A request's outcome, and the changes that it made to this process.
 pub struct Completion {
     pub token: Token,
     pub result: Result<(), ShardError>,
-    /// The data group that this node is in from now on, if it was exchanged.
+    /// The data group that this node now belongs to, if the request took over the previous one.
     pub member: Option<Member>,
-    /// Groups that this witness serves from now on.
+    /// Groups that this witness now serves.
     pub witness: Vec<Group>,
-    /// This witness was to begin anew in a shard, and that has failed: its group there has ended.
+    /// A shard whose witness group was stopped and could not be recreated.
     pub ended: Option<ShardId>,
-    /// The node has another name from now on.
+    /// The context with the node's new ID, if it changed.
     pub renamed: Option<Context>,
-    /// Shards that this node is no member of any more: their files can go.
+    /// Shards that this node has left. Their files can be deleted.
     pub left: Vec<ShardId>,
-    /// The node has left its shard and is in no other one.
+    /// Whether the node left its shard and failed to enter another.
     pub is_lost: bool,
 }
 
 impl Completion {
-    /// An outcome that changes nothing in this process.
+    /// Creates a completion that changes nothing in this process.
     pub fn plain(token: Token, result: Result<(), ShardError>) -> Completion {
         Completion {
             token,
@@ -117,7 +118,8 @@ fn change_error(error: ChangeError) -> ShardError {
     }
 }
 
-/// Why a node has not joined a shard. Without a refusal the shard may still take it in.
+/// Converts a join error. Anything short of a refusal is uncertain, since the shard may still admit
+/// this node.
 fn join_error(shard: ShardId, error: ChangeError) -> ShardError {
     match error {
         ChangeError::Busy(why) => ShardError::Uncertain(format!(
@@ -127,7 +129,7 @@ fn join_error(shard: ShardId, error: ChangeError) -> ShardError {
     }
 }
 
-/// The bus's set of slots as the log writes it.
+/// Converts the bus's slot set to the log's representation.
 pub fn ranges(slots: &SlotSet) -> Result<SlotRanges, ShardError> {
     let each: Vec<(u16, u16)> = slots.iter().map(|slot| (slot, slot)).collect();
     SlotRanges::new(&each).map_err(refused)
@@ -136,7 +138,7 @@ pub fn ranges(slots: &SlotSet) -> Result<SlotRanges, ShardError> {
 /// Proposes a slot record and waits until it is applied.
 ///
 /// # Errors
-/// It was refused, or its outcome is not known in time.
+/// Fails if the record is refused or its outcome is not known in time.
 pub async fn commit(
     executor: &ExecutorHandle,
     waiters: &Waiters,
@@ -156,10 +158,10 @@ pub async fn commit(
     outcome(waiters, id).await
 }
 
-/// Waits until a record that was proposed is applied.
+/// Waits until a proposed record is applied.
 ///
 /// # Errors
-/// It was refused, or its outcome is not known in time.
+/// Fails if the record is refused or its outcome is not known in time.
 pub async fn outcome(waiters: &Waiters, id: RecordId) -> Result<(), ShardError> {
     match waiters.outcome(id, COMMIT_LIMIT).await {
         Ok(Ok(_)) => Ok(()),
@@ -170,7 +172,7 @@ pub async fn outcome(waiters: &Waiters, id: RecordId) -> Result<(), ShardError> 
     }
 }
 
-/// The record that a request comes to, if it is one that the log alone decides.
+/// Returns the log record for a request, if committing that record is all that the request needs.
 pub fn record_of(request: &ShardRequest) -> Option<Result<SlotRecord, ShardError>> {
     Some(match request {
         ShardRequest::OwnSlots { slots, taken } => ranges(slots).map(|slots| SlotRecord::Assign {
@@ -186,7 +188,7 @@ pub fn record_of(request: &ShardRequest) -> Option<Result<SlotRecord, ShardError
     })
 }
 
-/// `DELSLOTS` and `FLUSHSLOTS`: slots that the shard does not own are ignored.
+/// Releases slots for `DELSLOTS` and `FLUSHSLOTS`. Slots that the shard does not own are ignored.
 pub async fn drop_slots(
     executor: &ExecutorHandle,
     waiters: &Waiters,
@@ -204,10 +206,10 @@ pub async fn drop_slots(
     }
 }
 
-/// Those of the named slots that the shard owns. `None`: it owns none of them.
+/// Returns the `named` slots that the shard owns, or `None` if it owns none of them.
 ///
-/// Only its leader can say the latter. Another member may have yet to read that they have come, and
-/// an operator who is told OK has others take them.
+/// Only the leader may return `None`. Another member may not have applied the slots' assignment
+/// yet, and an operator who got OK would assign them to another shard.
 fn to_drop(
     leads: bool,
     owned: &SlotRanges,
@@ -222,7 +224,7 @@ fn to_drop(
     }
 }
 
-/// Changes from the own shard to another one: from one that is empty, or that has other members.
+/// Moves this node to the shard `target`. Its current shard must be empty or have other members.
 pub async fn join_shard(
     context: Context,
     old: Member,
@@ -250,14 +252,15 @@ pub async fn join_shard(
     let is_other = |member: &MemberStatus| member.node != old.group.me();
     let had_others = old.group.is_being_taken_in() || status.members.iter().any(is_other);
     if before == target || status.removed {
-        // Nobody counts on what it holds: it begins anew.
+        // No shard depends on this node's data, so it can simply start over.
     } else {
-        // A wrong password must not cost the old shard a member.
+        // Check admission first, so that a wrong password does not cost the old shard a member.
         if had_others && let Err(error) = admitted(&context, target, &via).await {
             warn!("Shard {target} does not take this node in: {error}");
             return ended(Err(change_error(error)), Some(old));
         }
-        // What it holds others hold as well, if it is anything, and they must not count on this node any more.
+        // Any data on this node is also on other members. Leave properly, so that they stop
+        // counting on this node.
         if let Err(error) = part(&context, &old.group, false).await {
             return ended(Err(error), Some(old));
         }
@@ -267,7 +270,8 @@ pub async fn join_shard(
         return ended(Err(refused(error)), Some(old));
     }
     if !close_in_time(old.stop()).await && before == target {
-        // The new log would be in its directory. The next start finds this node as it was.
+        // The new log would share a directory with the one that is still open. A restart finds the
+        // node unchanged.
         return ended(Err(refused("the log cannot be closed")), None);
     }
     if before == target {
@@ -291,7 +295,8 @@ pub async fn join_shard(
     };
     match joined {
         Ok(()) => entered(Ok(()), member),
-        // It may have been taken in nevertheless, and have acknowledged entries: it must not forget them.
+        // The node may have been admitted anyway and have acknowledged entries, so it must keep the
+        // new log.
         Err(error @ ChangeError::Busy(_)) => entered(Err(join_error(target, error)), member),
         Err(error) if had_others || before == target => entered(Err(change_error(error)), member),
         Err(error) => {
@@ -303,7 +308,8 @@ pub async fn join_shard(
     }
 }
 
-/// Whether the shard would let this node in. One that does not answer is asked again for a while.
+/// Checks whether the shard would admit this node. Retries for a while if the shard does not
+/// respond.
 async fn admitted(context: &Context, shard: ShardId, via: &[NodeId]) -> Result<(), ChangeError> {
     let began = Instant::now();
     loop {
@@ -321,8 +327,8 @@ async fn admitted(context: &Context, shard: ShardId, via: &[NodeId]) -> Result<(
     }
 }
 
-/// Starts this node's part in a shard and asks to be taken in. An earlier attempt that was cut short goes on; the
-/// log of a member that was removed since is thrown away, and the node joins as a new one.
+/// Starts this node's group for `shard` and asks to join. An interrupted earlier attempt is
+/// resumed. If the node has since been removed, its log is discarded and it joins as a new member.
 async fn enter(
     context: &Context,
     shard: ShardId,
@@ -340,8 +346,8 @@ async fn enter(
     Ok((member, joined))
 }
 
-/// Removes the files of a shard that this node is no member of. If its log could not be closed,
-/// they stay: see [`raft::remove_log`].
+/// Deletes the files of a shard that this node is not a member of. They are kept if the log could
+/// not be closed. See [`raft::remove_log`].
 pub async fn remove(context: &Context, shard: ShardId) {
     // First, so that a crash in between does not look like a lost directory.
     witness_records::remove(context, shard).await;
@@ -367,8 +373,9 @@ async fn back(
     }
 }
 
-/// Starts this witness's part in a shard. If a new log cannot be made, as on a full disk, nothing
-/// is left of it: a directory stands for a shard that may count on this witness.
+/// Starts this witness's group for `shard`. If creating a new log fails, for example on a full
+/// disk, its directory is deleted, because a directory implies that the shard may be counting on
+/// this witness.
 async fn enter_as_witness(context: &Context, shard: ShardId) -> Result<Group, ShardError> {
     let before = context.disk.stat(&context.dir(shard)).await;
     let is_new = before.map_err(refused)?.is_none();
@@ -379,7 +386,7 @@ async fn enter_as_witness(context: &Context, shard: ShardId) -> Result<Group, Sh
     started.map_err(refused)
 }
 
-/// A witness joins one more shard, or one that it is in already under another identity.
+/// Makes this witness join an additional shard, or rejoin one under a new member ID.
 pub async fn join_as_witness(
     context: Context,
     known: Option<Group>,
@@ -388,7 +395,7 @@ pub async fn join_as_witness(
     token: Token,
 ) -> Completion {
     let via = [via];
-    // An attempt that has not ended yet has started the group.
+    // An attempt that is still in progress may already have started the group.
     let mut group = match known.or_else(|| context.server.group(&target)) {
         Some(group) => group,
         None => match enter_as_witness(&context, target).await {
@@ -399,11 +406,11 @@ pub async fn join_as_witness(
     let failed = |error| join_error(target, error);
     let mut result = join(&group, &via, JOIN_LIMIT).await;
     if group.is_stopping() {
-        // Another attempt begins anew meanwhile: the directory is that one's.
+        // A concurrent attempt is recreating the group and now owns the directory.
         return Completion::plain(token, result.map_err(failed));
     }
     if result == Err(ChangeError::Removed) {
-        // It was a member once: it begins anew, as a new one.
+        // The witness was removed from this shard earlier, so rejoin as a new member.
         group.stop().await;
         remove(&context, target).await;
         group = match enter_as_witness(&context, target).await {
@@ -426,24 +433,27 @@ pub async fn join_as_witness(
     }
 }
 
-/// Members that do not follow come first: those that do are needed to commit their removal.
+/// Sorts unreachable and lagging members first, since the healthy ones are needed to commit their
+/// removal.
 fn in_order_of_removal(mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
     members.sort_by_key(|member| member.is_reachable() && member.keeps_up);
     members
 }
 
-/// Has the shard remove this node, and returns once that is committed: only then may the log be forgotten.
+/// Asks the shard to remove this node, and waits until the removal is committed. Only then may the
+/// log be deleted.
 async fn leave(group: &Group) -> Result<(), ShardError> {
     let status = group.status();
     if status.is_repairing && !status.removed {
-        // Its log may have lost the entries that name the other members.
+        // A damaged log may have lost the entries that list the other members.
         return Err(refused("this node is repairing a damaged log"));
     }
     let mut others = status.members;
     others.retain(|member| member.node != group.me());
-    // The shard counts it as a member, and its log does not say so yet.
+    // A newly admitted node is a member before its own log shows it.
     let is_new = group.is_being_taken_in();
-    // A shard that has gone on without this node has nobody to let go. It may not even listen.
+    // Nothing to do if this node is alone or was already removed. In that case the shard may not
+    // even respond.
     if others.is_empty() && !is_new || status.removed {
         return Ok(());
     }
@@ -451,7 +461,7 @@ async fn leave(group: &Group) -> Result<(), ShardError> {
         if is_new || others.iter().any(|m| m.member.role == raft::Role::Data) {
             return group.leave().await;
         }
-        // The shard ends with its last data node.
+        // This is the last data node, so dissolve the shard by removing its witnesses.
         for witness in in_order_of_removal(others) {
             group.remove_member(witness.member.name).await?;
         }
@@ -468,7 +478,8 @@ async fn leave(group: &Group) -> Result<(), ShardError> {
         })
 }
 
-/// Has this node leave its shard. With its last data node the shard ends, which may then own slots still if `with_slots`.
+/// Leaves this node's shard. If this is the last data node, the shard is dissolved, and
+/// `with_slots` permits that even if it still owns slots.
 async fn part(context: &Context, group: &Group, with_slots: bool) -> Result<(), ShardError> {
     let parted = match may_end(context, group, with_slots).await {
         Ok(()) => leave(group).await,
@@ -480,23 +491,26 @@ async fn part(context: &Context, group: &Group, with_slots: bool) -> Result<(), 
     parted
 }
 
-/// The shard does not end: writes go on.
+/// Resumes the writes that were paused for dissolving the shard.
 async fn go_on(context: &Context) {
-    // Without an executor nobody writes.
+    // If the executor has stopped, there are no writes to resume.
     let _ = context.executor.run(ResumeSlots(PauseId::End)).await;
 }
 
-/// Ends a shard with its last data node, if that may be: see [`EndShard`]. The bus may still
-/// take the node for a replica, whose keys others have, too. Slots on the move arrive in a moment.
+/// If this is the shard's last data node, checks that the shard can be dissolved and prepares for
+/// that. See [`EndShard`].
+///
+/// The bus's checks are not enough: it may still consider this node a replica whose keys also exist
+/// elsewhere, and migrating slots may be about to arrive.
 async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(), ShardError> {
     let status = group.status();
-    // A node that joins may not be among them yet.
+    // A joining node may not be in the member list yet.
     let is_other = |m: &MemberStatus| m.member.role == raft::Role::Data && m.node != group.me();
     let others = status.members.iter().any(is_other);
     if others || status.members.is_empty() || status.removed {
         return Ok(());
     }
-    // A node that has just started knows what was committed last once it leads.
+    // A restarted node only knows the latest committed state once it is the leader.
     until_leading(group).await?;
     let began = Instant::now();
     loop {
@@ -523,7 +537,7 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
     }
 }
 
-/// Leaves the shard and forms a new one. The old log is removed once this node is in the new one.
+/// Leaves the shard and forms a new one. The old log is deleted once this node is in the new shard.
 pub async fn leave_and_reset(
     mut context: Context,
     old: Member,
@@ -558,20 +572,21 @@ pub async fn leave_and_reset(
     };
     let result = member.group.initialize().await.map_err(change_error);
     if result.is_ok() {
-        // Whoever is told that it is done finds a primary here. A disk so slow that it takes longer only delays that.
+        // Wait for the election, so that the node is a primary when the client gets OK. A timeout,
+        // caused by a slow disk, only delays that.
         let _ = until_leading(&member.group).await;
     }
     Completion {
         member: Some(member),
-        // After an error the bus keeps the old name, by which others have to find this node.
+        // On error the bus keeps the old ID, which other nodes use to find this node.
         renamed: result.is_ok().then_some(context),
         left: vec![before],
         ..Completion::plain(token, result)
     }
 }
 
-/// Whether a witness takes part in each shard whose log it has. If a log has failed, that shard
-/// cannot be asked to let the witness go, and would go on to count on it.
+/// Checks that this witness has a running group for each of its logs. A shard whose log has failed
+/// cannot be asked to remove the witness, and would keep counting on it.
 async fn takes_part(context: &Context, groups: &[(Group, bool)]) -> Result<(), ShardError> {
     let mut known = context.known_shards().await.map_err(refused)?.into_iter();
     match known.find(|shard| !groups.iter().any(|(group, _)| group.shard() == *shard)) {
@@ -584,7 +599,8 @@ async fn takes_part(context: &Context, groups: &[(Group, bool)]) -> Result<(), S
     }
 }
 
-/// A witness leaves all its shards. With each: whether that shard has to let it go.
+/// Makes this witness leave all of its shards. The flag next to each group says whether that shard
+/// must first commit the removal.
 pub async fn witness_leaves(
     mut context: Context,
     groups: Vec<(Group, bool)>,
@@ -620,11 +636,10 @@ pub async fn witness_leaves(
     }
 }
 
-/// Hands the leadership to a replica that has asked for it. Several may have: the first one that is
-/// ready gets it.
+/// Transfers leadership to a replica that requested it. If several did, the first to be ready wins.
 ///
 /// # Errors
-/// The replica does not take it over.
+/// Fails if the replica does not take over.
 pub async fn hand_over(
     executor: &ExecutorHandle,
     turn: &Mutex<()>,
@@ -635,11 +650,11 @@ pub async fn hand_over(
     without_writes(executor, turn.try_lock(), group.transfer_to(to)).await
 }
 
-/// Has another node lead the shard before the process ends. Returns which, and whether it does.
-/// `None`: there is nobody.
+/// Transfers leadership to the best successor. Returns the successor and the result, or `None` if
+/// there is no candidate.
 ///
-/// A replica may be taking over already. That is waited for: if this node's group were stopped
-/// meanwhile, the shard would have no leader until one is elected.
+/// Waits for any transfer that is already in progress. Stopping this node's group during a transfer
+/// would leave the shard leaderless until the next election.
 pub async fn hand_over_to_successor(
     executor: &ExecutorHandle,
     turn: &Mutex<()>,
@@ -661,37 +676,37 @@ pub async fn hand_over_to_successor(
     leader.map(|m| (m.member.name, Ok(()))).or(outcome)
 }
 
-/// Waits until a replica could lead at once. Writes go on meanwhile.
+/// Waits until the replica has nearly caught up. Writes continue in the meantime.
 async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
     let is_near = || {
         let status = group.status();
         let successor = status.members.iter().find(|m| m.member.name == to);
         let matched = successor.and_then(|m| m.matched);
-        // Whoever does not lead is told so by the group.
+        // On a non-leader, proceed and let the transfer report the error.
         !matches!(status.leadership, Leadership::Leader(_))
             || matched.is_some_and(|matched| matched + NEAR >= status.appended.unwrap_or_default())
     };
     let began = Instant::now();
     while !is_near() {
-        // No write waits for a replica that may never come.
+        // Give up rather than pause writes for a replica that may never catch up.
         if began.elapsed() > COMMIT_LIMIT {
             return Err(ChangeError::Busy("the successor's log is not level".into()));
         }
         tokio::time::sleep(ELECTION_POLL).await;
     }
-    // It may have got its vote a moment ago. No write waits for that either.
+    // The replica may have only just become a voter. Wait for that too before pausing writes.
     let left = COMMIT_LIMIT.saturating_sub(began.elapsed());
     group.until_ready(to, left).await
 }
 
-/// Has writes wait while the leadership is handed over: the outcome of one that was executed and
-/// not logged any more would be uncertain, and this node would have to build its whole memory anew.
+/// Runs a leadership transfer with writes paused. A write that was executed but not logged would
+/// have an uncertain outcome, and would force this node to rebuild its keyspace.
 ///
-/// Without its `turn` a hand-over is refused: there is one pause, and the first to fail would end
-/// it for both.
+/// The transfer is refused unless `turn` was acquired. There is only one pause, so the first of two
+/// concurrent transfers to fail would end it for both.
 ///
 /// # Errors
-/// Another hand-over is under way, or this one fails.
+/// Fails if another transfer is in progress, or if this one fails.
 async fn without_writes(
     executor: &ExecutorHandle,
     turn: Result<MutexGuard<'_, ()>, TryLockError>,
@@ -701,9 +716,9 @@ async fn without_writes(
         return Err(ChangeError::Busy("another hand-over is under way".into()));
     };
     let pause = PauseSlots(PauseId::HandOver, SlotRanges::all());
-    // An executor that is busy for long comes to it later: the pause ends after it has begun in any case.
+    // A busy executor may handle the pause after the timeout, but always before the resume below.
     let _ = tokio::time::timeout(PAUSE_LIMIT, executor.run(pause)).await;
-    // Whoever waits for an earlier write gets its answer from this node.
+    // Let earlier writes commit, so that their clients get a reply from this node.
     let all_committed = async {
         while let Ok(true) = executor
             .read_now(|executor| executor.core.awaits_commit())
@@ -714,37 +729,39 @@ async fn without_writes(
     };
     let _ = tokio::time::timeout(PAUSE_LIMIT, all_committed).await;
     let result = transfer.await;
-    // Without an executor nobody writes.
+    // If the executor has stopped, there are no writes to resume.
     let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
     result
 }
 
-/// Waits until this node leads its shard, after it has asked for that.
+/// Waits until this node leads its shard, after it has requested leadership.
 ///
 /// # Errors
-/// It does not lead in time; it may still come to lead.
+/// Fails on timeout. The node may still become the leader afterwards.
 pub async fn until_leading(group: &Group) -> Result<(), ShardError> {
     tokio::time::timeout(COMMIT_LIMIT, until_elected(group))
         .await
         .map_err(|_| refused("this node was not given the leadership in time"))
 }
 
-/// `FAILOVER FORCE`: stands for election without the leader's leave. A majority is still needed, and one that hears a
-/// living leader does not vote: a leader that can be asked has been asked as well.
+/// `FAILOVER FORCE`: starts an election without the leader's consent.
+///
+/// A majority is still required, and voters that are in contact with a live leader refuse to vote.
+/// The caller therefore also asks a reachable leader for a transfer.
 ///
 /// # Errors
-/// As [`until_leading`]; this node may not lead at all.
+/// Fails like [`until_leading`], or if this node is not eligible to lead.
 pub async fn campaign(group: &Group) -> Result<(), ShardError> {
-    // Whoever was bound to the old leader is free after an election's time-out.
+    // Voters bound by the old leader's lease are free to vote after an election timeout.
     let limit = group.election_timeout() * 2 + COMMIT_LIMIT;
     group.campaign(limit).await.map_err(refused)
 }
 
-/// `FORGET` of a member of this shard, on any member: the leader removes it. A node that is no member of it needs no
-/// removal.
+/// Asks the leader to remove `node` from the shard, for `FORGET`. Can be called on any member.
+/// Succeeds immediately if `node` is not a member.
 ///
 /// # Errors
-/// The shard refuses, or does not answer in time.
+/// Fails if the shard refuses or does not respond in time.
 pub async fn remove_member(group: Group, node: NodeId) -> Result<(), ShardError> {
     if !group.has_member(node) {
         return Ok(());
@@ -760,7 +777,7 @@ pub async fn remove_member(group: Group, node: NodeId) -> Result<(), ShardError>
         })
 }
 
-/// A change of the members, at most for so long.
+/// Runs a membership change with a timeout.
 async fn within(
     limit: Duration,
     change: impl Future<Output = Result<(), ChangeError>>,
@@ -781,7 +798,7 @@ mod tests {
 
     const SHARD: ShardId = ShardId([1; 20]);
 
-    /// It may have yet to read that they have come.
+    /// A follower may not have applied the slots' assignment yet.
     #[test]
     fn only_a_leader_says_that_its_shard_has_none_of_the_slots() {
         let owned = SlotRanges::new(&[(0, 9)]).expect("slots");
@@ -795,7 +812,8 @@ mod tests {
         assert_eq!(refused, Err(ShardError::NotLeader));
     }
 
-    /// As when it has much data. Whoever is told of a refusal would think that it does not join.
+    /// A join is slow if the shard has a lot of data. Reporting a refusal would wrongly suggest
+    /// that the node is not joining.
     #[test]
     fn a_shard_that_takes_long_has_not_refused_a_node() {
         let late = join_error(SHARD, ChangeError::Busy("no answer".into()));
@@ -804,12 +822,13 @@ mod tests {
         assert!(matches!(refused, ShardError::Refused(_)), "{refused:?}");
     }
 
-    /// The first one to fail would let writes go on while the other still hands over.
+    /// Otherwise the first transfer to fail would resume writes while the other is still in
+    /// progress.
     #[tokio::test]
     async fn a_shard_is_handed_over_to_one_replica_at_a_time() {
         let (executor, inbox) =
             holdfast_executor::seam::executor_queue(holdfast_executor::seam::Wake::Channel);
-        // Nobody waits for an executor that has ended.
+        // With the inbox dropped, requests to the executor fail immediately.
         drop(inbox);
         let turn = Mutex::new(());
         let refused = tokio::select! {
@@ -823,7 +842,8 @@ mod tests {
         assert!(next.is_ok(), "{next:?}");
     }
 
-    /// The other one could not be removed: the two that are left would have no majority.
+    /// If the live witness went first, the two remaining members would have no majority to remove
+    /// the other one.
     #[test]
     fn a_witness_that_is_down_is_removed_first() {
         let witness = |n, heard| MemberStatus {
@@ -846,7 +866,7 @@ mod tests {
         }
     }
 
-    /// It would be kept as the group that this witness is in.
+    /// Otherwise the stopped group would be kept as the witness's active group.
     #[tokio::test]
     async fn a_witness_does_not_join_with_a_group_that_was_stopped() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -859,7 +879,8 @@ mod tests {
         assert!(joined.result.is_err() && joined.witness.is_empty());
     }
 
-    /// Its disk may hang. When that goes on, the log would write into the files of the next one.
+    /// The log's disk may be hung. Once it recovers, the old log would write into the files of its
+    /// replacement.
     #[tokio::test]
     async fn the_files_of_a_log_that_is_not_closed_stay() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -876,7 +897,8 @@ mod tests {
         }
     }
 
-    /// It would count as missing from that shard, and could not be reset.
+    /// A leftover directory would make the witness count as missing from that shard, and prevent a
+    /// reset.
     #[tokio::test]
     async fn nothing_is_left_of_a_shard_that_a_witness_has_no_room_for() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -889,13 +911,13 @@ mod tests {
         assert!(left.is_empty(), "{left:?}");
     }
 
-    /// The shard would go on to count on it, and it would come back to that one.
+    /// Otherwise the shard would keep counting on the witness, which would later reopen that log.
     #[tokio::test]
     async fn a_witness_is_not_reset_while_it_is_missing_from_a_shard() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
         let context = Context::alone(&MemDisk::new(), &server);
         let group = context.start_witness(SHARD, false).await;
-        // As when its log has failed.
+        // Simulate a failed log.
         group.expect("an empty log").stop().await;
         let node = NodeId([2; 20]);
         for is_missing in [true, false] {
@@ -903,7 +925,8 @@ mod tests {
             assert_eq!(reset.result.is_err(), is_missing, "{:?}", reset.result);
             assert_eq!(reset.renamed.is_none(), is_missing);
             if let Err(refused) = reset.result {
-                // A shard that lacks another node needs its vote, and does not let it go.
+                // The order of the steps matters: a shard that is missing another node needs this
+                // witness's vote and will not remove it.
                 let text = refused.to_string();
                 let steps = ["CLUSTER FORGET", "stop it", "empty"].map(|step| text.find(step));
                 assert!(steps.is_sorted() && steps[0].is_some(), "{text}");

@@ -1,4 +1,5 @@
-//! How this node starts: from its files to the groups that it is in, and to what moves slots.
+//! Control thread startup: validates the node's files, then starts its Raft groups and slot
+//! migrations.
 
 pub(crate) mod readiness;
 
@@ -36,16 +37,16 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 
-/// News of groups, and outcomes of tasks, that wait for the loop.
+/// Capacity of the control loop's queues for group events and task completions.
 const EVENTS_MAX: usize = 256;
 
-/// Connections of shards' members come over the bus's port.
+/// Creates the Raft server. Connections from shard members arrive on the bus port.
 #[cfg(not(madsim))]
 fn raft_server(_config: &Config, links: NodeLinks) -> RaftServer {
     RaftServer::new(Arc::new(links))
 }
 
-/// The simulator has a port of its own for them.
+/// Creates the Raft server, which has its own port in the simulator.
 #[cfg(madsim)]
 fn raft_server(config: &Config, links: NodeLinks) -> RaftServer {
     let ip = config.get("bind").parse();
@@ -55,13 +56,13 @@ fn raft_server(config: &Config, links: NodeLinks) -> RaftServer {
     RaftServer::simulated((ip, port).into(), Arc::new(links))
 }
 
-/// Where a data node belongs that has noted changes of its shard ([`Context::set_out`]). `None`: it
-/// has noted none.
+/// Determines a data node's shard from the markers written by [`Context::set_out`]. Returns `None`
+/// if there are none.
 ///
-/// `home` is the shard that it was in, and `entering` the one that it was changing to, if it was.
-/// `known` are those whose logs are there. When a change is over, `home`'s log goes first. Then
-/// the name of `entering` becomes that of `home`, in one step. So a node whose change is cut
-/// short finds one of the two logs, unless it was to begin anew in its own shard.
+/// `home` is the shard that the node was in, `entering` is the one that it was moving to, if any,
+/// and `known` lists the shards whose logs exist. A change ends by deleting `home`'s log and then
+/// atomically renaming the `entering` marker to `home`. After an interrupted change one of the two
+/// logs therefore exists, unless the node was rejoining its own shard with an empty log.
 fn home_of(
     known: &[ShardId],
     home: Option<ShardId>,
@@ -76,12 +77,13 @@ fn home_of(
     }
 }
 
-/// Whether this node has the name that `nodes.conf` gives it, though the file beside the logs has
-/// another one. A hard reset that was cut short has written `nodes.conf` and the log under the new
-/// name, but not that file.
+/// Returns whether the ID in `nodes.conf` is valid although the ID file next to the logs differs.
+/// This happens when a hard reset is interrupted after writing `nodes.conf` and the log under the
+/// new ID.
 ///
-/// The log has to say so. Somebody may have restored the `nodes.conf` of another member of the
-/// shard: two nodes with one name would find neither each other nor the rest.
+/// The log must confirm the ID, because an operator may have restored another member's
+/// `nodes.conf`. Two nodes with the same ID could reach neither each other nor the rest of the
+/// shard.
 async fn was_renamed(context: &Context, known: &[ShardId], is_witness: bool) -> bool {
     match is_witness {
         true => known.is_empty(),
@@ -89,8 +91,8 @@ async fn was_renamed(context: &Context, known: &[ShardId], is_witness: bool) -> 
     }
 }
 
-/// Whether the logs that are here are of a node that is what this one is to be. Who leaves
-/// `witness yes` out at a start must not be told that a log is gone, and to empty the directory.
+/// Checks that the existing logs match the configured role. An operator who omits `witness yes`
+/// must get that diagnosis, not advice to empty the directory because a log is missing.
 async fn check_roles(
     context: &Context,
     known: &[ShardId],
@@ -101,7 +103,7 @@ async fn check_roles(
         let what = match (raft::role_of(&*context.disk, &dir).await, is_witness) {
             (Ok(Some(raft::Role::Witness)), false) => "a witness: start it with 'witness yes'",
             (Ok(Some(raft::Role::Data)), true) => "a data node: start it without 'witness yes'",
-            // Damage is told when the log is opened. A witness goes on without such a log.
+            // Damage is reported when the log is opened. A witness continues without a damaged log.
             _ => continue,
         };
         return Err(ControlError::Files(format!(
@@ -113,8 +115,9 @@ async fn check_roles(
     Ok(())
 }
 
-/// A node of a durable server is one of a cluster once it starts with `cluster-enabled yes`: its
-/// shard owns all slots already. What it knows of the other nodes gets its usual place.
+/// Converts a node of a durable server into a cluster node when it starts with
+/// `cluster-enabled yes`. Its shard already owns all slots, so only the bus state file has to move
+/// to the usual location.
 async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
     let (from, to) = (&settings.server_file, &settings.cluster_file);
     if disk.stat(from).await?.is_none() {
@@ -162,7 +165,7 @@ async fn check_files(
     }
     let cluster_file = context.disk.stat(&settings.cluster_file).await?;
     if !settings.cluster && cluster_file.is_some_and(|file| file.len > 0) {
-        // Alone it would take writes for slots that other nodes have.
+        // Running standalone, the node would accept writes for other nodes' slots.
         return Err(ControlError::Files(format!(
             "{} says that this node is in a cluster: start it with 'cluster-enabled yes'. If \
              it is to be alone from now on, remove that file",
@@ -171,7 +174,7 @@ async fn check_files(
     }
     let server_file = &settings.server_file;
     if !settings.has_bus && context.disk.stat(server_file).await?.is_some() {
-        // Alone it would wait for the others for ever.
+        // Running standalone, the node would wait for the other members forever.
         return Err(ControlError::Files(format!(
             "{} says that this node is one of a durable server: start it with 'durable-nodes'. \
              If it has no other nodes any more, remove that file",
@@ -280,7 +283,7 @@ impl Control {
         on_listening();
         control.links = Some(links);
         if !settings.quorum {
-            // It has these links for commands that concern all shards.
+            // A non-durable node only uses these links for commands that span all shards.
             return Ok(control);
         }
         let context = Context {
@@ -301,7 +304,7 @@ impl Control {
         Ok(control)
     }
 
-    /// Starts the groups that this node is in; forms its first one if the node is new.
+    /// Starts this node's groups, or bootstraps its first group if the node is new.
     async fn start_groups(
         &mut self,
         context: Context,
@@ -317,7 +320,7 @@ impl Control {
         if settings.witness {
             return self.start_witness_groups(context, known).await;
         }
-        // A change to another shard was cut short.
+        // This file exists if a move to another shard was interrupted.
         let entering: Option<ShardId> =
             id_files::read(&*context.disk, &context.entering_file()).await?;
         let entered = match entering {
@@ -329,15 +332,17 @@ impl Control {
             None => None,
         };
         let home = home_of(&known, home, entering, entered);
-        // A first start that was cut short leaves the log of a shard that nobody has used. If the second
-        // one is cut short before `nodes.conf` is written, only the logs say where this node belongs.
+        // An interrupted first start leaves the log of an unused shard. If the second start is also
+        // interrupted before `nodes.conf` is written, only the logs show which shard this node
+        // belongs to.
         let shard = match named.is_some() && !had_conf && known.len() > 1 {
             true => context.shard_of_name(&known).await.or(shard),
             false => shard,
         };
         let shard = match (home, shard, known.as_slice()) {
             (Some(home), ..) => home,
-            // The log counts: the bus's file says again what was heard, and may be older.
+            // The log is authoritative. `nodes.conf` only mirrors what the bus knew, and may be
+            // stale.
             (None, _, [only]) if named.is_some() => *only,
             (None, Some(shard), _) => shard,
             (None, None, [only]) => *only,
@@ -351,7 +356,7 @@ impl Control {
         };
         let must_exist = named.is_some() && entering != Some(shard);
         if must_exist && !known.contains(&shard) {
-            // A witness that is in no shard has no log either.
+            // A witness that is in no shard also has no log.
             let may_be_witness = match known.is_empty() {
                 true => ". If it is a witness, start it with 'witness yes' instead",
                 false => "",
@@ -364,7 +369,8 @@ impl Control {
             )));
         }
         if let Some(host) = &mut self.host {
-            // `nodes.conf` may name the one before. Others believe what this node says of itself.
+            // `nodes.conf` may still name the previous shard, and other nodes trust what this node
+            // announces about itself.
             host.node.bus.enter_shard(shard);
         }
         let member = context.start_member(shard, must_exist).await?;
@@ -383,13 +389,14 @@ impl Control {
             }
         }
         if entered {
-            // This node has left them, or had nothing there.
+            // This node has left the other shards, or had no data in them.
             for other in known.into_iter().filter(|other| *other != shard) {
                 quorum::remove(&context, other).await;
             }
         }
         context.arrive(shard).await?;
-        // Last, so that a crash before this line leaves a node that may begin anew.
+        // Write the ID file last, so that the node can start afresh after a crash before this
+        // point.
         id_files::write(&*context.disk, &settings.name_file, context.name).await?;
         self.member = Some(member);
         self.context = Some(context);
@@ -405,11 +412,11 @@ impl Control {
         id_files::write(&*context.disk, &self.settings.name_file, context.name).await?;
         let (mut failed, mut missing) = (None, Vec::new());
         for shard in known {
-            // A directory without a log is what is left of a joining that was cut short.
+            // A directory without a log is left over from an interrupted join.
             let group = match context.start_witness(shard, false).await {
                 Ok(group) => group,
                 Err(error) => {
-                    // The other shards need it all the same.
+                    // Keep going, since the other shards still need this witness.
                     error!("This witness is missing from shard {shard}: {error}");
                     missing.push(shard);
                     failed = Some(error);
@@ -440,7 +447,7 @@ impl Control {
         Ok(())
     }
 
-    /// Slots move between shards of a cluster. Again after the node has taken another name.
+    /// Starts durable slot migrations on a cluster node. Called again after the node's ID changes.
     pub(crate) async fn start_migrations(&mut self) -> Result<(), ControlError> {
         let (Some(host), Some(context)) = (&self.host, &self.context) else {
             return Ok(());
@@ -464,7 +471,7 @@ impl Control {
         Ok(())
     }
 
-    /// Slots also move between nodes without a log.
+    /// Starts slot migrations on a non-durable node.
     fn start_plain_migrations(&mut self) {
         let Some(host) = &mut self.host else { return };
         let context = PlainContext {
@@ -485,7 +492,7 @@ mod tests {
     use super::*;
     use holdfast_raft_log::disk::{Crash, Disk, MemDisk};
 
-    /// The files of a change, in the order in which it sees to them.
+    /// Performs the file operations of a change of shard, in the same order as the real code.
     async fn change(context: &Context, from: ShardId, to: ShardId) -> std::io::Result<()> {
         context.set_out(from, to).await?;
         if from == to {
@@ -498,7 +505,7 @@ mod tests {
         context.arrive(to).await
     }
 
-    /// The directive may stand on the command line, where it is soon left out.
+    /// `witness yes` is easily omitted from a command line.
     #[tokio::test]
     async fn who_starts_a_witness_as_a_data_node_hears_what_is_missing() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
@@ -528,7 +535,7 @@ mod tests {
             for steps in 0.. {
                 let disk = MemDisk::new();
                 let context = Context::alone(&disk, &server);
-                // What an earlier start has left does not mislead the next one.
+                // A directory left by an earlier start must not mislead the next one.
                 for shard in [first, unused] {
                     let made = disk.create_dir_all(&context.dir(shard)).await;
                     made.expect("a directory");
@@ -541,7 +548,7 @@ mod tests {
                 let entering = id_files::read(&disk, &context.entering_file()).await;
                 let entering = entering.expect("a name, if any");
                 let found = home_of(&known, home.expect("a name, if any"), entering, false);
-                // Before it has noted anything, `nodes.conf` says where it is.
+                // Until a marker is written, `nodes.conf` determines the shard.
                 let found = found.unwrap_or(first);
                 let may_begin = known.contains(&found) || entering == Some(found);
                 assert!(found != unused && may_begin, "{crash:?}, {steps} steps");

@@ -1,5 +1,8 @@
-//! When a node that was started is ready: once it has what its shards had committed without it. Only
-//! then can they do without the next one, and only then do `PING` and the service manager say so.
+//! Readiness after startup. A node is ready once it has applied what its shards committed while it
+//! was down.
+//!
+//! Only then can the shards tolerate restarting the next node, so `PING` and the service manager
+//! notification wait until that point.
 
 use holdfast_executor::requests::{BeginCatchingUp, EndCatchingUp};
 use holdfast_executor::seam::ExecutorHandle;
@@ -7,21 +10,21 @@ use holdfast_raft_log::{Group, Leadership};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// A node that hears nothing of its shard's commits for so long is ready all the same: the shard
-/// waits for other nodes, and these may only be started after this one.
+/// A node that receives no commit index for this long is declared ready anyway. Its shard is
+/// waiting for other nodes, which may only be started once this one is ready.
 const UNLED_MAX: Duration = Duration::from_secs(5);
-/// How often the logs are looked at.
+/// Interval for polling the logs' progress.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Has `PING` be answered by `-LOADING` until [`announce`] ends that.
+/// Makes `PING` fail with `-LOADING` until [`announce`] declares the node ready.
 ///
 /// # Errors
-/// The executor has ended.
+/// Fails if the executor has stopped.
 pub async fn hold(executor: &ExecutorHandle) -> Result<(), holdfast_executor::seam::ExecutorGone> {
     executor.begin_now(BeginCatchingUp()).await.map(drop)
 }
 
-/// Waits for the logs of this node's shards, and says then that it is ready.
+/// Waits until this node has caught up with all of its shards, then declares it ready.
 pub async fn announce(groups: Vec<Group>, executor: ExecutorHandle) {
     let began = Instant::now();
     for group in groups {
@@ -36,7 +39,7 @@ pub async fn announce(groups: Vec<Group>, executor: ExecutorHandle) {
             tokio::time::sleep(LOOK).await;
         }
     }
-    // If the executor has gone already, so be it.
+    // The executor may already have stopped.
     let _ = executor.begin_now(EndCatchingUp()).await;
 }
 
@@ -44,7 +47,8 @@ fn has_caught_up(group: &Group) -> bool {
     let status = group.status();
     let applied = status.applied.map_or(0, |last| last + 1);
     let has_all = |(_, commits)| applied >= commits && !status.snapshot_waits;
-    // A leader had all of it when it was elected. A node that was removed gets no more.
+    // A leader had all committed entries when it was elected. A removed node receives no more
+    // entries.
     matches!(group.leadership().get(), Leadership::Leader(_))
         || status.removed
         || group.is_stopping()

@@ -1,8 +1,10 @@
-//! An I/O thread: it reads its connections, finds the commands in what has come, and writes replies. It executes nothing.
+//! An I/O thread reads from its connections, parses commands and writes replies. It never executes
+//! commands.
 //!
-//! Of each connection at most one batch is on its way to the executor; until it is back, nothing more is read. When the queue to the
-//! executor is full, what has been read stays here, and nothing more is read. Nothing to do means sleeping in `epoll`, without a time-out,
-//! after a moment's wait for replies if some are due.
+//! Each connection has at most one batch in flight to the executor, and is not read again until
+//! that batch returns. If the queue to the executor is full, the thread buffers what it has read
+//! and stops reading. When idle, it spins briefly if replies are expected, then sleeps in `epoll`
+//! without a timeout.
 
 use super::wire::{Framing, FromIo, ToIo, Wire};
 use holdfast_executor::executor::{Close, Flow, IoThreadStats};
@@ -16,24 +18,25 @@ use std::time::{Duration, Instant};
 
 const WAKER: Token = Token(usize::MAX);
 const EVENTS_MAX: usize = 1024;
-/// Bytes read from one connection at a time.
+/// Maximum number of bytes per read from a connection.
 const READ_BYTES: usize = 64 * 1024;
-/// Written to one connection before others have their turn.
+/// Maximum number of bytes written to one connection before serving the others.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Messages of the executor that are looked at before sockets are.
+/// Maximum number of executor messages handled before returning to the sockets.
 const MESSAGES_MAX: usize = 256;
-/// After so many batches the executor is woken, if it sleeps; the others come while it works.
+/// Number of queued batches after which a sleeping executor is woken. Later batches arrive while it
+/// works.
 const WAKE_EVERY: usize = 8;
 
-/// How long it stays awake for replies to what it has sent. The executor takes less than a microsecond for most commands: while it is at work, they are
-/// there before this thread would be asleep, and the executor need not wake it.
+/// How long to spin for replies before sleeping. Most commands take under a microsecond, so an
+/// active executor replies before this thread would be asleep and does not need to wake it.
 const AWAKE: Duration = Duration::from_micros(5);
-/// How long it waits for room in the queue to the executor before it looks again.
+/// Retry delay while the queue to the executor is full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
-/// A buffer of replies that has grown beyond this is not used again.
+/// Reply buffers that grow beyond this size are not reused.
 const KEEP_BYTES: usize = 64 * 1024;
 
-/// What wakes a thread that sleeps in `epoll`.
+/// Wakes a thread that is sleeping in `epoll`.
 #[derive(Debug)]
 pub(super) struct Sleeper {
     pub bell: Bell,
@@ -41,26 +44,26 @@ pub(super) struct Sleeper {
 }
 
 impl Sleeper {
-    /// To be called when something was put into one of its queues.
+    /// Wakes the thread if it is asleep. Call this after pushing to one of its queues.
     pub fn wake(&self) {
         if self.bell.must_wake()
             && let Err(e) = self.waker.wake()
         {
-            // It would sleep for ever.
+            // The thread would otherwise sleep forever.
             panic!("a thread cannot be woken: {e}");
         }
     }
 }
 
-/// What the executor's side can see of a thread.
+/// The state that an I/O thread shares with the executor thread.
 #[derive(Debug)]
 pub(super) struct Seen {
     pub sleeper: Sleeper,
-    /// `pthread_t`, once it runs.
+    /// The thread's `pthread_t`, or 0 until it has started.
     pub pthread: AtomicU64,
-    /// What clients may send; changes with the configuration.
+    /// Protocol limits for client input. Updated when the configuration changes.
     pub framing: RwLock<Framing>,
-    /// Counts changes of `framing`.
+    /// Incremented whenever `framing` changes.
     pub framing_version: AtomicU64,
     pub reads: AtomicU64,
     pub writes: AtomicU64,
@@ -81,14 +84,15 @@ impl Seen {
     }
 }
 
-/// Processor time of a thread that has not ended, in microseconds.
+/// Returns the CPU time of a running thread, in microseconds.
 fn cpu_us_of(thread: libc::pthread_t) -> u64 {
     let mut clock = 0;
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the thread runs until the executor has stopped it, which is what asks; both pointers are to places for what is written.
+    // SAFETY: the thread runs until it is stopped by the executor thread, which is the caller. Both
+    // pointers are valid for writes.
     unsafe {
         if libc::pthread_getcpuclockid(thread, &raw mut clock) == 0 {
             libc::clock_gettime(clock, &raw mut time);
@@ -97,24 +101,25 @@ fn cpu_us_of(thread: libc::pthread_t) -> u64 {
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
 }
 
-/// See the module's documentation.
+/// The state of one I/O thread. See the module documentation.
 pub(super) struct IoThread {
     poll: Poll,
     seen: Arc<Seen>,
     executor: Arc<Sleeper>,
     to_executor: Producer<FromIo>,
     from_executor: Consumer<ToIo>,
-    /// By index of the connection; most are other threads'.
+    /// Connections by index. Entries for other threads' connections are `None`.
     wires: Vec<Option<Box<Wire>>>,
-    /// Those that may have something to be read.
+    /// Connections that may have data to read.
     ready: Vec<u32>,
-    /// Those that had too much to be written at once.
+    /// Connections with output left over after reaching `WRITE_BYTES_MAX`.
     unwritten: Vec<u32>,
-    /// Messages for which there was no room. Connections that are in here are not read.
+    /// Messages that did not fit into the executor's queue. No connection is read while this is
+    /// non-empty.
     unsent: Vec<FromIo>,
-    /// Batches since the executor was woken.
+    /// Number of messages queued since the executor was last woken.
     quiet: usize,
-    /// Batches that are about to come back, about.
+    /// Approximate number of batches expected back from the executor soon.
     expected: usize,
     buffer: Box<[u8]>,
     framing: Framing,
@@ -123,10 +128,10 @@ pub(super) struct IoThread {
 }
 
 impl IoThread {
-    /// Makes one, to be run on a thread of its own.
+    /// Creates an I/O thread's state, to be run on a dedicated thread.
     ///
     /// # Errors
-    /// The system has no more file descriptors.
+    /// Fails if no file descriptors are available.
     pub fn new(
         framing: Framing,
         executor: Arc<Sleeper>,
@@ -164,9 +169,9 @@ impl IoThread {
         Ok((thread, seen))
     }
 
-    /// Runs until told to stop.
+    /// Runs the event loop until `ToIo::Stop` arrives.
     pub fn run(mut self) {
-        // SAFETY: it has no arguments and always succeeds.
+        // SAFETY: `pthread_self` takes no arguments and always succeeds.
         let me = unsafe { libc::pthread_self() };
         self.seen.pthread.store(me as u64, Ordering::Release);
         let mut events = Events::with_capacity(EVENTS_MAX);
@@ -217,7 +222,8 @@ impl IoThread {
         }
     }
 
-    /// Looks for replies for a moment, as long as waking up would take. Returns whether there are some.
+    /// Spins for about as long as a wakeup would take. Returns whether a message from the executor
+    /// arrived.
     fn wait_awake(&mut self) -> bool {
         let begin = Instant::now();
         while self.from_executor.is_empty() {
@@ -230,7 +236,7 @@ impl IoThread {
         true
     }
 
-    /// Does what there is to do. Returns whether there is more.
+    /// Runs one iteration of the event loop. Returns whether work remains.
     fn turn(&mut self) -> bool {
         let version = self.seen.framing_version.load(Ordering::Acquire);
         if version != self.framing_version {
@@ -289,7 +295,8 @@ impl IoThread {
             self.send(message);
         }
         if !self.unsent.is_empty() {
-            // The executor has a whole queue to look at. It does not say when it has: this thread looks again after a pause.
+            // The queue is still full, so make sure that the executor is awake. It does not signal
+            // when there is space, so this thread retries after a pause.
             self.executor.wake();
         }
     }
@@ -321,7 +328,8 @@ impl IoThread {
                 }
                 match wire.out.back_mut() {
                     _ if !to_write => {}
-                    // The client reads slowly: what is small is gathered, or buffers would take more than what is in them.
+                    // The client reads slowly. Merge small replies, or the buffers would use more
+                    // memory than their contents.
                     Some(last) if last.buf.len() + replies.buf.len() <= KEEP_BYTES => {
                         last.append(replies);
                     }
@@ -345,7 +353,8 @@ impl IoThread {
                 if let Some(slot) = self.wires.get_mut(conn.index as usize)
                     && slot.as_ref().is_some_and(|w| w.conn == conn)
                 {
-                    // Dropping it closes the socket, which takes it out of the epoll.
+                    // Dropping the connection closes the socket, which also deregisters it from
+                    // epoll.
                     *slot = None;
                 }
             }
@@ -355,7 +364,7 @@ impl IoThread {
                     && slot.as_ref().is_some_and(|w| w.conn == conn)
                     && let Some(mut wire) = slot.take()
                 {
-                    // Closing it would take it out of the epoll, too.
+                    // Errors can be ignored, since closing the socket also deregisters it.
                     let _ = self.poll.registry().deregister(wire.stream.source());
                     (wire.listed, wire.readable) = (false, true);
                     self.send(FromIo::Released(wire));
@@ -399,7 +408,7 @@ impl IoThread {
         }
     }
 
-    /// Puts a connection into the list of those to be read, if it may be.
+    /// Adds a connection to the ready list if it can be read now.
     fn list(&mut self, index: u32) {
         if let Some(Some(wire)) = self.wires.get_mut(index as usize)
             && wire.readable
@@ -427,7 +436,7 @@ impl IoThread {
         }
     }
 
-    /// Reads once, and sends what was found to the executor.
+    /// Reads from a connection once and sends any complete commands to the executor.
     fn read(&mut self, index: u32) {
         let Some(Some(wire)) = self.wires.get_mut(index as usize) else {
             return;
@@ -497,7 +506,7 @@ impl IoThread {
         while let Some(replies) = wire.out.front_mut() {
             if replies.is_empty() {
                 if let Some(replies) = wire.out.pop_front() {
-                    // It goes back for the next ones.
+                    // Recycle the buffer for later replies.
                     wire.keep_replies(replies, KEEP_BYTES);
                 }
                 continue;
@@ -507,7 +516,7 @@ impl IoThread {
                 break;
             }
             match wire.stream.write_parts(replies.parts()) {
-                // A socket never takes nothing; without progress there would be no end here.
+                // Sockets never accept zero bytes, but break anyway to rule out an infinite loop.
                 Ok((0, _)) => break,
                 Ok((n, full)) => {
                     replies.on_written(n);
@@ -545,7 +554,7 @@ impl IoThread {
             && let Some(wire) = slot.take()
         {
             let conn = wire.conn;
-            // Dropping it closes the socket, which takes it out of the epoll.
+            // Dropping the connection closes the socket, which also deregisters it from epoll.
             drop(wire);
             self.send(FromIo::Closed(conn));
         }

@@ -19,29 +19,29 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
-/// The system asks so often whether the other end of an idle link is there.
+/// TCP keepalive interval for an idle link.
 const KEEPALIVE: Duration = Duration::from_secs(1);
-/// A link is lost if the other end's system has taken nothing for so long: what is meant for clients
-/// there would be lost as well. A primary that executes a command for longer while its buffers are
-/// full loses it, too.
+/// A link is dropped if the peer's TCP stack accepts no data for this long, since data for its
+/// clients would be lost as well. This also drops the link to a primary that runs one command for
+/// longer while its buffers are full.
 const SILENCE: Duration = Duration::from_secs(5);
 
 pub(super) struct Links {
-    /// By the executor.
+    /// Requests from the executor.
     asked: mpsc::UnboundedReceiver<ToLinks>,
-    /// To the control thread: links to be made.
+    /// Asks the control thread to establish links.
     wanted: mpsc::UnboundedSender<(u64, NodeId)>,
-    /// Those that are being made.
+    /// Outbound links that are being established.
     awaited: BTreeSet<u64>,
     made: threads::Receiver<Made>,
     open: BTreeMap<LinkId, Link>,
-    /// Some may have bytes or an end, without an event that says so.
+    /// Whether a link may have unread data or a pending close that no poll event will report.
     has_unread: bool,
 }
 
 impl Links {
-    /// The links of an executor that has yet to be told where to ask for them, and the control
-    /// thread's part.
+    /// Creates the link set. Also returns the sender to give to the executor, and the control
+    /// thread's endpoints.
     pub fn new() -> (Links, holdfast_executor::passing::Links, Ends) {
         let (to_links, asked) = mpsc::unbounded_channel();
         let (wanted, wanted_there) = mpsc::unbounded_channel();
@@ -61,7 +61,8 @@ impl Links {
         (links, to_links, ends)
     }
 
-    /// Takes links that the control thread has made. It wakes this thread for each.
+    /// Adopts the links that the control thread has established. The control thread wakes this
+    /// thread for each one.
     pub fn take_made(&mut self, registry: &Registry, mut tell: impl FnMut(FromLinks)) {
         while let Ok(Made { link, stream }) = self.made.try_recv() {
             if let LinkId::Dialled(number) = link
@@ -72,7 +73,7 @@ impl Links {
             let opened = stream.and_then(|it| Link::open(it, registry, token_of(link)));
             let news = match opened {
                 Ok(open) => {
-                    // The handshake may have read more than its own part.
+                    // The handshake may have buffered data beyond its own messages.
                     self.has_unread = true;
                     self.open.insert(link, open);
                     FromLinks::Open { link }
@@ -89,12 +90,12 @@ impl Links {
         }
     }
 
-    /// Whether there may be something to be read now.
+    /// Returns whether any link may have data to read.
     pub fn has_unread(&self) -> bool {
         self.has_unread
     }
 
-    /// An event of the link with this token.
+    /// Handles a poll event for the link with this token.
     pub fn on_event(
         &mut self,
         token: usize,
@@ -112,14 +113,14 @@ impl Links {
         }
     }
 
-    /// Tells what has come, by way of `buffer`.
+    /// Reads from all readable links into `buffer` and passes the data to `tell`.
     pub fn read(&mut self, registry: &Registry, buffer: &mut [u8], tell: impl FnMut(FromLinks)) {
         if std::mem::take(&mut self.has_unread) {
             self.read_some(|_| true, registry, buffer, tell);
         }
     }
 
-    /// Reads only the links that carry subscriber counts. This precedes clients' commands, so that
+    /// Reads only the links that carry subscriber counts. This runs before client commands, so that
     /// `PUBLISH` counts a subscriber that another node has just confirmed.
     pub fn read_peers(
         &mut self,
@@ -161,13 +162,13 @@ impl Links {
         }
     }
 
-    /// Does what the executor has asked for in this turn.
+    /// Executes the link requests that the executor queued during this turn.
     pub fn write(&mut self, registry: &Registry) {
         while let Ok(asked) = self.asked.try_recv() {
             match asked {
                 ToLinks::Dial { link, node } => {
                     self.awaited.insert(link);
-                    // Without a control thread the process is about to end.
+                    // If the control thread has stopped, the process is about to exit.
                     let _ = self.wanted.send((link, node));
                 }
                 ToLinks::Send {
@@ -175,7 +176,7 @@ impl Links {
                     bytes,
                     counted,
                 } => {
-                    // If it is gone, the executor knows.
+                    // If the link is gone, the executor has already been notified.
                     if let Some(link) = self.open.get_mut(&id) {
                         link.pieces.push_back((bytes, counted));
                         self.write_one(id, registry);
@@ -187,7 +188,8 @@ impl Links {
                     }
                     if let Some(link) = self.open.get_mut(&id) {
                         link.is_over = true;
-                        // Nobody waits for it: it must not take the room of other links.
+                        // Stop counting a closing link's queued data against the budget shared with
+                        // other links.
                         for (_, counted) in &mut link.pieces {
                             *counted = CountedBytes::default();
                         }
@@ -203,12 +205,13 @@ impl Links {
             return;
         };
         if let Err(error) = link.write() {
-            // What has come before is read first.
+            // Report the error through the read path, so that data received earlier is delivered
+            // first.
             link.failed = Some(error);
             link.is_readable = true;
             self.has_unread = true;
         } else if link.is_over && !link.has_unwritten() {
-            // If it fails, the other end is gone.
+            // A failed shutdown means that the peer is already gone.
             let _ = link.poll(|stream, cx| stream.poll_shutdown(cx));
             self.drop_link(id, registry);
         }
@@ -216,7 +219,7 @@ impl Links {
 
     fn drop_link(&mut self, id: LinkId, registry: &Registry) {
         if let Some(link) = self.open.remove(&id) {
-            // Closing it takes it out of the epoll anyway.
+            // Errors can be ignored, since closing the socket also deregisters it.
             let _ = registry.deregister(&mut SourceFd(&link.socket));
         }
     }
@@ -224,16 +227,16 @@ impl Links {
 
 struct Link {
     stream: Carried,
-    /// That of `stream`.
+    /// The file descriptor of `stream`.
     socket: RawFd,
-    /// What is to be written; of the first one the first `written` bytes are.
+    /// The chunks waiting to be written. `written` bytes of the first one have been sent.
     pieces: VecDeque<(Vec<u8>, CountedBytes)>,
     written: usize,
     is_flushed: bool,
     is_readable: bool,
-    /// Why nothing can be written any more.
+    /// The error that ended writing, if any.
     failed: Option<io::Error>,
-    /// The executor has closed it.
+    /// Whether the executor has closed the link.
     is_over: bool,
 }
 
@@ -244,7 +247,7 @@ impl Link {
         let alive = socket2::TcpKeepalive::new()
             .with_time(KEEPALIVE)
             .with_interval(KEEPALIVE);
-        // A connection that refuses an option works without it.
+        // The connection still works if an option cannot be set.
         let _ = options.set_tcp_keepalive(&alive);
         let _ = options.set_tcp_user_timeout(Some(SILENCE));
         let socket = socket.as_raw_fd();
@@ -262,7 +265,7 @@ impl Link {
         })
     }
 
-    /// Polls the stream. Events of its socket say when to do so again.
+    /// Polls the stream with a no-op waker. Socket events determine when to poll again.
     fn poll<T>(
         &mut self,
         f: impl FnOnce(Pin<&mut Carried>, &mut Context<'_>) -> Poll<io::Result<T>>,
@@ -271,7 +274,8 @@ impl Link {
         f(Pin::new(&mut self.stream), &mut cx)
     }
 
-    /// Reads what is there, as far as there is room. Returns how much, and why nothing will follow.
+    /// Reads until `buffer` is full or the socket would block. Returns the number of bytes read
+    /// and, if the link has ended, the cause.
     fn read(&mut self, buffer: &mut [u8]) -> (usize, Option<io::Error>) {
         let mut buffer = ReadBuf::new(buffer);
         while buffer.remaining() > 0 {
@@ -294,7 +298,7 @@ impl Link {
         !self.pieces.is_empty() || !self.is_flushed
     }
 
-    /// Writes what there is room for.
+    /// Writes queued data until the socket would block.
     fn write(&mut self) -> io::Result<()> {
         while let Some((bytes, _)) = self.pieces.front() {
             let rest = &bytes[self.written..];
@@ -321,7 +325,8 @@ impl Link {
     }
 }
 
-/// The tokens of links, behind those of connections: two for each number.
+/// The first poll token for links, above those of client connections. Each link number has two
+/// tokens, outbound and inbound.
 const FIRST: usize = 1 << 40;
 
 fn token_of(link: LinkId) -> Token {
@@ -331,7 +336,7 @@ fn token_of(link: LinkId) -> Token {
     })
 }
 
-/// Whether an event with this token is of a link.
+/// Returns whether the poll token belongs to a link.
 pub(super) fn is_link(token: usize) -> bool {
     token >= FIRST
 }

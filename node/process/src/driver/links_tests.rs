@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 const LINK: LinkId = LinkId::Accepted(1);
 const LONG: Duration = Duration::from_secs(10);
 
-/// One end of a link, and what the executor there is told.
+/// One end of a link, recording the notifications that its executor would receive.
 struct End {
     poll: Epoll,
     links: Links,
@@ -43,7 +43,7 @@ impl End {
         end
     }
 
-    /// The control thread has made a link.
+    /// Delivers a link as if the control thread had established it.
     fn make(&mut self, link: LinkId, stream: io::Result<Carried>) {
         let told = self.ends.made.send(Made { link, stream });
         assert!(told.is_ok(), "the driver is there");
@@ -86,7 +86,7 @@ impl End {
     }
 }
 
-/// Turns of both ends, until it is so.
+/// Runs turns on both ends until `is_done` returns true.
 fn run(a: &mut End, b: &mut End, is_done: impl Fn(&End, &End) -> bool) {
     let began = std::time::Instant::now();
     while !is_done(a, b) {
@@ -118,7 +118,7 @@ fn connected_by_tcp(runtime: &Runtime) -> (Carried, Carried) {
     (Carried::Tcp(a), Carried::Tcp(b))
 }
 
-/// As nodes do with `tls-cluster`.
+/// Connects two streams over TLS, as nodes do with `tls-cluster`.
 async fn connected_by_tls() -> (Carried, Carried) {
     let own = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]);
     let own = own.expect("a certificate");
@@ -153,7 +153,7 @@ fn both_ends_say_much_at_once_and_in_order() {
     assert!(matches!(by_tls.0, Carried::Other(_)));
     for (a, b) in [connected_by_tcp(&runtime), by_tls] {
         let (mut a, mut b) = (End::on(a), End::on(b));
-        // More than the sockets hold, in short and long pieces.
+        // Send more than the socket buffers hold, in small and large chunks.
         let pieces = [10, 100_000, 1, 20_000_000, 70_000, 0, 500];
         let all: Vec<u8> = (0..pieces.iter().sum())
             .map(|at| (at % 251) as u8)

@@ -1,4 +1,4 @@
-//! What is listened on, as the configuration says.
+//! Creates the TCP, TLS and Unix socket listeners specified by the configuration.
 
 use super::stream::Stream;
 use holdfast_executor::config::Config;
@@ -18,13 +18,13 @@ use std::os::unix::fs::PermissionsExt;
 /// A socket that clients connect to.
 pub(super) enum Listener {
     Tcp(TcpListener),
-    /// On `tls-port`, with what says how.
+    /// A listener on `tls-port`, with its TLS configuration.
     Tls(TcpListener, Tls),
     Unix(UnixListener, String),
 }
 
 impl Listener {
-    /// What an epoll watches.
+    /// Returns the event source to register with epoll.
     pub(super) fn source(&mut self) -> &mut dyn Source {
         match self {
             Listener::Tcp(l) | Listener::Tls(l, _) => l,
@@ -32,10 +32,10 @@ impl Listener {
         }
     }
 
-    /// The next client, and what is known of it.
+    /// Accepts a client and returns its stream and connection details.
     ///
     /// # Errors
-    /// There is none, or accepting it failed.
+    /// Returns `WouldBlock` if no client is waiting, or the error from accepting.
     pub(super) fn accept(&self) -> io::Result<(Stream, AcceptInfo)> {
         match self {
             Listener::Tcp(l) => {
@@ -57,7 +57,7 @@ impl Listener {
                     tls: true,
                     ..AcceptInfo::default()
                 };
-                // While TLS is being turned off: the listener is about to go, and the client with it.
+                // TLS is being disabled and this listener is about to close, so drop the client.
                 let config = tls.for_clients().ok_or(io::ErrorKind::ConnectionAborted)?;
                 let mut s = TlsStream::new(s, config, tls.held()).map_err(io::Error::other)?;
                 info.names = Some(s.names());
@@ -76,10 +76,10 @@ impl Listener {
     }
 }
 
-/// Tries whether a new port or new addresses can be listened on, before they are accepted.
+/// Checks that a changed port or bind address can be listened on, before `CONFIG SET` accepts it.
 ///
 /// # Errors
-/// The directive at fault, and Valkey's words for it.
+/// Returns the offending directive and Valkey's error message for it.
 pub fn can_listen(old: &Config, new: &Config) -> Result<(), (&'static str, &'static str)> {
     let port = |c: &Config, name: &str| u16::try_from(c.int(name)).unwrap_or(0);
     let addresses = |c: &Config| -> Vec<String> {
@@ -90,7 +90,8 @@ pub fn can_listen(old: &Config, new: &Config) -> Result<(), (&'static str, &'sta
             .collect()
     };
     if old.get("bind") != new.get("bind")
-        // Their own port may be in use by ourselves: any other tells whether the address is there.
+        // Probe with port 0, since this process may be using the configured port and any port shows
+        // whether the address exists.
         && addresses(new).iter().any(|host| listen_tcp(host, 0, 1).is_err())
     {
         return Err(("bind", "Failed to bind to specified addresses."));
@@ -106,7 +107,7 @@ pub fn can_listen(old: &Config, new: &Config) -> Result<(), (&'static str, &'sta
     }
     for name in ["port", "tls-port"] {
         let wanted = port(new, name);
-        // Those that we listen on ourselves will be free.
+        // Skip the ports that this process listens on, since it will release them.
         if [0, port(old, "port"), port(old, "tls-port")].contains(&wanted) {
             continue;
         }
@@ -121,10 +122,11 @@ pub fn can_listen(old: &Config, new: &Config) -> Result<(), (&'static str, &'sta
     Ok(())
 }
 
-/// Begins to listen. A node that `runs` listens where it can: without any of the others nobody could reach it.
+/// Opens all configured listeners. If `runs` is set, the server is already running, and TCP
+/// addresses that fail are skipped so that it stays reachable on the others.
 ///
 /// # Errors
-/// An address cannot be listened on; the text names it.
+/// Fails if an address cannot be listened on. The message names the port or path.
 pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Vec<Listener>> {
     let mut out = Vec::new();
     let backlog = i32::try_from(config.int("tcp-backlog")).unwrap_or(511);
@@ -135,7 +137,7 @@ pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Ve
         }
         let before = out.len();
         for word in config.get("bind").split(' ').filter(|w| !w.is_empty()) {
-            // A leading minus: an address that this machine may lack.
+            // A leading minus marks an address that may be unavailable on this machine.
             let (optional, host) = match word.strip_prefix('-') {
                 Some(rest) => (true, rest),
                 None => (false, word),
@@ -161,7 +163,7 @@ pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Ve
                 }
             }
         }
-        // Without any address, a Unix socket is what is left.
+        // An empty `bind` is not an error, since a Unix socket may be configured instead.
         if out.len() == before && !runs && !config.get("bind").is_empty() {
             return Err(io::Error::other(format!(
                 "Failed listening on port {port} ({kind}), aborting."
@@ -171,7 +173,7 @@ pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Ve
     let path = config.get("unixsocket");
     if !path.is_empty() {
         let path = config.path(path);
-        // One that a dead process left behind would be in the way.
+        // Remove any stale socket file left by a dead process.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path).map_err(|e| {
             let text = format!("Failed opening Unix socket {}: {e}", path.display());
@@ -195,7 +197,7 @@ pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Ve
     Ok(out)
 }
 
-/// The number of a group, as `/etc/group` says.
+/// Looks up a group's ID in `/etc/group`.
 fn group_id(name: &str) -> io::Result<u32> {
     let groups = std::fs::read_to_string("/etc/group")?;
     let found = groups.lines().find_map(|line| {
@@ -205,7 +207,7 @@ fn group_id(name: &str) -> io::Result<u32> {
     found.ok_or_else(|| io::Error::other(format!("Failed to resolve group id for group '{name}'")))
 }
 
-/// An IPv4 client of an IPv6 socket is shown as what it is.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 fn plain(a: SocketAddr) -> SocketAddr {
     SocketAddr::new(a.ip().to_canonical(), a.port())
 }
@@ -215,7 +217,7 @@ mod tests {
     use super::*;
     use std::os::unix::fs::MetadataExt;
 
-    /// A node that runs is not left without listeners because one address is taken.
+    /// A running node must not lose all of its listeners because one address is in use.
     #[test]
     fn a_running_node_listens_where_it_can() {
         let taken = std::net::TcpListener::bind("127.0.0.2:0").expect("a port");
@@ -250,7 +252,7 @@ mod tests {
         let refused = listeners(&config, &Tls::default(), false);
         let refused = refused.err().expect("refused");
         assert!(refused.to_string().contains("'no such group'"), "{refused}");
-        // Root may give a file to any group, others to their own.
+        // Root can assign a file to any group, but other users only to their own.
         let meta = std::fs::metadata(dir.path()).expect("there");
         let groups = std::fs::read_to_string("/etc/group").expect("read");
         let group = groups.lines().find_map(|line| {
@@ -272,7 +274,7 @@ mod tests {
         }
     }
 
-    /// Otherwise every user of the machine could connect.
+    /// Otherwise any local user could connect.
     #[test]
     fn a_unix_socket_is_for_whom_the_configuration_says() {
         let dir = tempfile::tempdir().expect("a folder");

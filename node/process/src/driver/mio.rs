@@ -1,9 +1,12 @@
-//! The production driver: one `epoll`, and all executions. Reads and writes are inline, too, unless there are I/O threads (`io-threads`),
-//! to which the connections belong then.
+//! The production driver: a single `epoll` loop that executes all commands. It also reads and
+//! writes client sockets, unless I/O threads (`io-threads`) own them.
 //!
-//! A turn: wait; accept; read once from every readable connection and execute what came; end the turn; write
-//! once to every connection that has something. Readiness is edge-triggered: a connection that was not read empty stays in
-//! `unread`, and one that must not be read for now (its commands wait) in `stalled`.
+//! Each iteration of the loop (a turn) polls, accepts connections, reads once from every readable
+//! connection and executes its commands, runs the executor's end-of-turn work, and writes to every
+//! connection with pending output.
+//!
+//! Readiness is edge-triggered. A connection that was not drained stays in `unread`, and one that
+//! must not be read for now, because its commands are waiting, stays in `stalled`.
 
 use super::Clock;
 use super::io_thread::Sleeper;
@@ -29,41 +32,45 @@ use std::time::Duration;
 const WAKER: Token = Token(0);
 const FIRST_LISTENER: usize = 1;
 const FIRST_CONNECTION: usize = 64;
-/// Bytes read from one connection in one turn.
+/// Maximum number of bytes read from one connection per turn.
 const READ_BYTES: usize = 64 * 1024;
-/// Bytes of several connections that are read before the first is looked at, about.
+/// Size of the shared buffer into which several connections are read before any is parsed.
 const BUFFER_BYTES: usize = 2 * READ_BYTES;
-/// Where what is read of a connection begins: lines of the cache are not shared.
+/// Alignment of each connection's data in the shared buffer, so that connections do not share cache
+/// lines.
 const READ_ALIGN: usize = 64;
 const EVENTS_MAX: usize = 1024;
-/// A turn reads from further connections, and executes what they have sent, for so long. Thousands
-/// may send without a pause. The control thread's messages wait for the next turn, and a node that
-/// says nothing for long loses its leadership.
+/// Time budget per turn for reading and executing commands. Thousands of clients may send
+/// continuously, while the control thread's messages wait for the next turn, and a node that is
+/// unresponsive for too long loses leadership.
 const READING_US_MAX: u64 = 100_000;
-/// Written to one connection in one turn at most, so that one slow reader of a huge reply does not hold up the rest.
+/// Maximum number of bytes written to one connection per turn, so that one huge reply does not
+/// delay other clients.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Handshakes under way at a time, about; above that the oldest are given up.
+/// Approximate limit on concurrent TLS handshakes. Beyond it, the oldest are aborted.
 const HANDSHAKES_MAX: usize = 1024;
-/// When so many are listed, those that have ended are taken out.
+/// Length of the handshake list at which finished handshakes are purged from it.
 const HANDSHAKES_LISTED_MAX: usize = 4 * HANDSHAKES_MAX;
-/// How long no connection is accepted after the process ran out of file descriptors.
+/// How long accepting is paused after the process runs out of file descriptors.
 const ACCEPT_PAUSE_MS: u64 = 100;
-/// While I/O threads keep it busy, sockets of its own are looked at once in so many turns.
+/// While I/O threads keep the executor busy, its own sockets are polled only once in this many
+/// turns.
 const TURNS_UNPOLLED_MAX: u32 = 16;
-/// But with the next turn if that was so long ago. The control thread's messages wait as well:
-/// writers hear of no commit, and a node that says nothing for long loses its leadership.
+/// Maximum time between polls, regardless of the number of turns. The control thread's messages
+/// also wait for a poll, so a longer gap would delay commit notifications and could cost the node
+/// its leadership.
 const UNPOLLED_US_MAX: u64 = 1000;
 
 struct Socket {
     stream: Stream,
     conn: ConnId,
-    /// It is in `unread` or `stalled`.
+    /// Whether the connection is in `unread` or `stalled`.
     listed: bool,
-    /// The peer has closed its side: read on until that is seen.
+    /// Whether the peer has closed its side. If so, keep reading until EOF.
     peer_closed: bool,
 }
 
-/// The driver and what it owns.
+/// The epoll-based driver. It owns the executor, the listeners and the sockets.
 pub struct MioDriver {
     poll: Poll,
     executor: Executor,
@@ -77,21 +84,21 @@ pub struct MioDriver {
     accept_pending: bool,
     accept_not_before_ms: u64,
     buffer: Box<[u8]>,
-    /// What is in `buffer`, and has not been looked at.
+    /// The ranges of `buffer` that have been read but not yet parsed.
     reads: Vec<Read>,
     dirty: Vec<ConnId>,
-    /// Handshakes under way or ended since, and when they are to be given up.
+    /// TLS handshakes with their deadlines. May include handshakes that have since finished.
     handshakes: VecDeque<(u64, ConnId)>,
     links: Links,
     remotes: Remotes,
     remote_events: Vec<Event>,
     turns_unpolled: u32,
-    /// When the turn before the last one that has polled began.
+    /// The start time of the turn that preceded the most recent poll.
     polled_us: u64,
     title: Option<ProcTitle>,
 }
 
-/// An `epoll` and the queue that wakes it, made before the executor is.
+/// The `epoll` instance and the message queue that wakes it, created before the executor.
 pub struct Parts {
     poll: Poll,
     inbox: ExecutorInbox,
@@ -114,17 +121,17 @@ impl std::fmt::Debug for MioDriver {
     }
 }
 
-/// Makes the queue to an executor that a [`MioDriver`] will run, and what the control thread makes
-/// its links with.
+/// Creates the message queue for an executor that a [`MioDriver`] will run, and the endpoints
+/// through which the control thread establishes links.
 ///
 /// # Errors
-/// The system has no more file descriptors.
+/// Fails if no file descriptors are available.
 pub fn prepare() -> io::Result<(ExecutorHandle, Parts, Ends)> {
     let poll = Poll::new()?;
     let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
     let wakes = waker.clone();
     let wake = move || {
-        // It fails only if the executor's epoll is gone, and then nobody needs waking.
+        // This only fails if the executor's epoll is gone, in which case there is nothing to wake.
         let _ = wakes.wake();
     };
     let (handle, inbox) = executor_queue(Wake::Call(Arc::new(wake)));
@@ -140,10 +147,10 @@ pub fn prepare() -> io::Result<(ExecutorHandle, Parts, Ends)> {
 }
 
 impl MioDriver {
-    /// A driver that listens as the executor's configuration says.
+    /// Creates a driver that listens according to the executor's configuration.
     ///
     /// # Errors
-    /// An address cannot be listened on; the text names it.
+    /// Fails if an address cannot be listened on. The message names the port or path.
     pub fn new(
         parts: Parts,
         mut executor: Executor,
@@ -179,7 +186,7 @@ impl MioDriver {
         };
         driver.set_io_threads();
         driver.listen(false)?;
-        // One of several nodes, as a witness, has its bus.
+        // A node with a bus, such as a witness, can run without a client listener.
         if driver.listeners.is_empty() && !driver.executor.core.settings.mode.has_bus() {
             let text = "Configured to not listen anywhere, exiting.";
             return Err(io::Error::other(text));
@@ -187,7 +194,7 @@ impl MioDriver {
         Ok(driver)
     }
 
-    /// Has the title of the process say what the configuration says, from now on.
+    /// Sets the process title and keeps it in sync with the configuration.
     pub fn set_title(&mut self, title: Option<ProcTitle>) {
         self.title = title;
         self.show_title();
@@ -214,10 +221,10 @@ impl MioDriver {
         Ok(())
     }
 
-    /// Runs until the executor is done.
+    /// Runs the event loop until the executor has shut down.
     ///
     /// # Errors
-    /// `epoll` itself fails.
+    /// Fails if `epoll` fails.
     pub fn run(mut self) -> io::Result<Executor> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         loop {
@@ -278,7 +285,8 @@ impl MioDriver {
                 let executor = &mut self.executor;
                 let tell = |news| executor.on_message(ToExecutor::Passing(news));
                 self.links.take_made(self.poll.registry(), tell);
-                // No more than were there when we woke: senders cannot keep us from the clients.
+                // Handle at most one queue's worth of messages, so that senders cannot starve
+                // clients.
                 for _ in 0..holdfast_executor::seam::TO_EXECUTOR_MAX {
                     let Some(message) = self.inbox.try_next() else {
                         break;
@@ -307,7 +315,8 @@ impl MioDriver {
             } else {
                 self.executor.end_turn();
             }
-            // First, so that who reads the answer to a change finds it done.
+            // Apply configuration changes before writing replies, so that they are in effect when
+            // the client sees OK.
             if !self.executor.core.for_driver.config_changed.is_empty() {
                 self.on_config_changed();
             }
@@ -341,7 +350,7 @@ impl MioDriver {
         self.turns_unpolled == 0
     }
 
-    /// How long there is nothing to do. Whoever has something from then on wakes this thread.
+    /// Returns the poll timeout. From this call on, an I/O thread with new work wakes this thread.
     fn timeout(&mut self) -> Duration {
         let come = self.remotes.exist() && self.remotes.lie_down();
         if come && self.executor.takes_input() {
@@ -349,7 +358,7 @@ impl MioDriver {
         }
         let timeout = self.timeout_of_own();
         match self.remotes.is_congested() {
-            // A queue has room again before long.
+            // A full queue will have space again soon, so retry shortly.
             true => timeout.min(Duration::from_millis(1)),
             false => timeout,
         }
@@ -367,7 +376,7 @@ impl MioDriver {
         let now = self.clock.now().mono_ms();
         let mut at = self.executor.next_deadline_ms();
         if self.accept_pending {
-            // There were no more file descriptors.
+            // Accepting is paused because the process ran out of file descriptors.
             at = at.min(self.accept_not_before_ms);
         }
         Duration::from_millis(at.saturating_sub(now))
@@ -400,8 +409,8 @@ impl MioDriver {
                 match accepted {
                     Ok((stream, info)) => self.add(stream, info),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                        // Nobody came. Otherwise the next listener would seem to have no room, and
-                        // be asked again at once, for ever.
+                        // No client was waiting, so refund the budget. Otherwise the next listener
+                        // would appear to have exhausted it, and the loop would spin.
                         *room += 1;
                         break;
                     }
@@ -427,7 +436,8 @@ impl MioDriver {
         let conn = match self.executor.on_accept(info) {
             Ok(conn) => conn,
             Err(text) => {
-                // If the buffer has no room the unauthenticated peer learns nothing.
+                // Best effort: if the socket buffer is full, the rejected peer gets no error
+                // message.
                 let _ = stream.write(text);
                 return;
             }
@@ -446,7 +456,7 @@ impl MioDriver {
         }
     }
 
-    /// Makes a connection one of this thread.
+    /// Registers a connection with this thread's epoll.
     fn keep(&mut self, conn: ConnId, mut stream: Stream) -> io::Result<()> {
         let token = Token(FIRST_CONNECTION + conn.index as usize);
         let both = Interest::READABLE | Interest::WRITABLE;
@@ -466,7 +476,7 @@ impl MioDriver {
         Ok(())
     }
 
-    /// Executes what the I/O threads have read.
+    /// Executes the commands that the I/O threads have read.
     fn execute_remote(&mut self) {
         if !self.remotes.exist() || !self.executor.takes_input() {
             return;
@@ -489,7 +499,7 @@ impl MioDriver {
                     self.remotes.remove(conn);
                     self.executor.on_closed(conn);
                 }
-                // It was closed while it was on its way.
+                // The connection was closed while in transit between threads.
                 Event::Released(wire) if !self.remotes.has(wire.conn) => drop(wire),
                 Event::Released(wire) if self.remotes.is_used() => {
                     self.remotes.adopt_again(&mut self.executor, wire);
@@ -500,7 +510,7 @@ impl MioDriver {
         self.remote_events = events;
     }
 
-    /// A connection comes back from an I/O thread.
+    /// Takes over a connection that an I/O thread has released.
     fn take_back(&mut self, wire: Wire) {
         let conn = wire.conn;
         self.remotes.remove(conn);
@@ -519,7 +529,7 @@ impl MioDriver {
         self.want_read(conn.index);
     }
 
-    /// Has as many I/O threads as the configuration says, beside this one.
+    /// Adjusts the number of I/O threads to `io-threads`, which includes this thread in its count.
     fn set_io_threads(&mut self) {
         let count = usize::try_from(self.executor.core.config.int("io-threads") - 1).unwrap_or(0);
         let before = self.remotes.used();
@@ -546,7 +556,7 @@ impl MioDriver {
         self.stalled.clear();
     }
 
-    /// What clients may send, for those who look at it elsewhere.
+    /// Returns the parser settings and input limits for the I/O threads.
     fn framing(&self) -> Framing {
         Framing {
             table: self.executor.core.table,
@@ -558,8 +568,8 @@ impl MioDriver {
         }
     }
 
-    /// Reads from several connections, executes what has come, and so on. If that takes long, the
-    /// rest is left to the next turn.
+    /// Alternates between reading a group of connections and executing their commands. Once the
+    /// time budget is used up, the rest are left for the next turn.
     fn read_all(&mut self) {
         let mut list = std::mem::take(&mut self.unread);
         let mut kept = 0;
@@ -579,7 +589,7 @@ impl MioDriver {
             }
             self.executor.on_reads(&self.reads, &self.buffer);
             self.reads.clear();
-            // Most turns end here, and need not know the time.
+            // Avoid reading the clock in the common case of a single group.
             if i < list.len() {
                 let now_us = self.clock.now().mono_us;
                 if now_us >= *end_us.get_or_insert(now_us + READING_US_MAX) {
@@ -587,14 +597,15 @@ impl MioDriver {
                 }
             }
         }
-        // Who was not reached comes first in the next turn.
+        // Connections that were not reached go first in the next turn.
         list.drain(kept..i);
         list.rotate_left(kept);
         list.append(&mut self.unread);
         self.unread = list;
     }
 
-    /// Reads once, to where `at` says, and moves that on. Returns whether there may be more, to be read in the next turn.
+    /// Reads once into `buffer` at offset `at`, and advances `at`. Returns whether more data may be
+    /// available in the next turn.
     fn read_one(&mut self, index: u32, at: &mut usize) -> bool {
         let Some(Some(socket)) = self.sockets.get_mut(index as usize) else {
             return false;
@@ -653,7 +664,8 @@ impl MioDriver {
         }
     }
 
-    /// Bytes of a large argument were read to where it is gathered, where there was so much room. Returns what [`MioDriver::read_one`] does.
+    /// Handles the result of reading a large argument directly into its own buffer, which had
+    /// `room` bytes free. Returns the same as [`MioDriver::read_one`].
     fn on_argument_read(&mut self, index: u32, read: io::Result<usize>, room: usize) -> bool {
         let Some(Some(socket)) = self.sockets.get_mut(index as usize) else {
             return false;
@@ -683,7 +695,7 @@ impl MioDriver {
         more.unwrap_or(false)
     }
 
-    /// The peer has closed its side, or both. If there are replies for it, they are written first.
+    /// Handles EOF from the peer. Any pending replies are written before the connection is closed.
     fn on_input_over(&mut self, index: u32) {
         if let Some(Some(socket)) = self.sockets.get(index as usize)
             && self.executor.on_input_over(socket.conn)
@@ -722,7 +734,8 @@ impl MioDriver {
     }
 
     fn write_one(&mut self, id: ConnId) {
-        // A reply above the limit is not sent in part: the connection is closed instead.
+        // Check the limit first, so that an oversized reply closes the connection instead of being
+        // partly sent.
         self.executor.check_output_limit(id);
         if self.remotes.has(id) {
             return self.remotes.hand_over(&mut self.executor, id);
@@ -752,12 +765,13 @@ impl MioDriver {
                 break;
             }
             if written >= WRITE_BYTES_MAX {
-                // The socket is still writable, so that no event will say so.
+                // The socket is still writable, so no new event will arrive. Schedule the rest for
+                // the next turn.
                 self.executor.core.mark_dirty(id);
                 break;
             }
             match socket.stream.write_parts(c.out.ready()) {
-                // A socket never takes nothing; without progress there would be no end here.
+                // Sockets never accept zero bytes, but break anyway to rule out an infinite loop.
                 Ok((0, _)) => break,
                 Ok((n, full)) => {
                     self.executor.core.stats.writes += 1;
@@ -781,7 +795,8 @@ impl MioDriver {
         self.after_write(id, failed);
     }
 
-    /// Writes to clients with TLS what was held up: no event will say that their sockets have room.
+    /// Resumes TLS writes that were held back. Their sockets are already writable, so no event will
+    /// trigger this.
     fn go_on_with_tls_writes(&mut self) {
         for socket in self.sockets.iter().flatten() {
             if matches!(socket.stream, Stream::Tls(_)) {
@@ -791,7 +806,7 @@ impl MioDriver {
         self.remotes.write_all();
     }
 
-    /// Gives up handshakes that take too long, and the oldest when there are too many.
+    /// Aborts TLS handshakes that have timed out, and the oldest ones if there are too many.
     fn end_handshakes(&mut self) {
         let now = self.executor.core.now.mono_ms();
         let mut too_many = false;
@@ -853,14 +868,15 @@ impl MioDriver {
         }
     }
 
-    /// Listens as the configuration says now. Whether that can be done was tried before it was accepted.
+    /// Applies changed directives to the driver. New listen addresses were already probed before
+    /// `CONFIG SET` accepted them.
     fn on_config_changed(&mut self) {
         let changed = std::mem::take(&mut self.executor.core.for_driver.config_changed);
         if changed
             .iter()
             .any(|n| matches!(*n, "port" | "bind" | "tls-port"))
         {
-            // The old ones must be gone before the same port can be listened on with other addresses.
+            // Close the old listeners first, so that the same port can be bound on other addresses.
             self.listeners.clear();
             if let Err(e) = self.listen(true) {
                 tracing::warn!("Failed listening after CONFIG SET: {e}");
@@ -889,6 +905,6 @@ impl MioDriver {
 }
 
 fn deregister(registry: &Registry, stream: &mut Stream) {
-    // Closing it takes it out of the epoll anyway.
+    // Errors can be ignored, since closing the socket also deregisters it.
     let _ = registry.deregister(stream.source());
 }

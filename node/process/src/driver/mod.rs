@@ -1,4 +1,4 @@
-//! The drivers: what moves bytes between sockets and the executor, and knows the time.
+//! The drivers, which move bytes between sockets and the executor and supply the current time.
 
 mod io_thread;
 mod links;

@@ -1,4 +1,5 @@
-//! The executor's side of the I/O threads: which connection belongs to which, and what goes to and fro.
+//! The executor's side of the I/O threads: assigns connections to threads and exchanges messages
+//! with them.
 
 use super::io_thread::{IoThread, Seen, Sleeper};
 use super::stream::Stream;
@@ -11,28 +12,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-/// Room of a queue in each direction.
+/// Capacity of the queue in each direction.
 const QUEUE_ROOM: usize = 4096;
-/// Batches of one thread that are executed in one turn.
+/// Maximum number of batches per I/O thread that are executed in one turn.
 const TURN_BATCHES: usize = 128;
-/// With so many bytes of a connection on their way to be written, no more are handed over.
+/// Maximum number of unwritten bytes per connection at its I/O thread. Beyond this, no more output
+/// is handed over.
 const IN_FLIGHT_MAX: usize = 256 * 1024;
-/// After so many messages a sleeping thread is woken, if there are more.
+/// Number of queued messages after which a sleeping thread is woken before the end of the turn.
 const WAKE_EVERY: usize = 8;
 
-/// A connection of an I/O thread.
+/// The executor's record of a connection that an I/O thread owns.
 #[derive(Debug)]
 struct Remote {
     conn: ConnId,
     thread: usize,
     flow: Arc<Flow>,
-    /// Its batch, while it may not be read.
+    /// The connection's batch, held here while the connection must not be read.
     batch: Option<Box<Batch>>,
-    /// It has been told to close it; nothing more is sent.
+    /// Whether the thread was asked to close the connection. No more output is sent to it.
     closing: bool,
-    /// It is on its way back from there.
+    /// Whether the connection is being recalled from its thread.
     leaving: bool,
-    /// It is in the list of those that may not be read.
+    /// Whether the connection is in the `stalled` list.
     stalled: bool,
 }
 
@@ -40,9 +42,9 @@ struct Thread {
     to: Producer<ToIo>,
     from: Consumer<FromIo>,
     seen: Arc<Seen>,
-    /// Messages for which there was no room.
+    /// Messages that did not fit into the queue.
     unsent: VecDeque<ToIo>,
-    /// Messages since it was woken.
+    /// Number of messages queued since the thread was last woken.
     quiet: usize,
     handle: Option<JoinHandle<()>>,
 }
@@ -70,22 +72,24 @@ impl Thread {
     }
 }
 
-/// All of them. The connections themselves are in the driver's table.
+/// All I/O threads and their connection assignments. The clients' state stays in the executor's
+/// connection table.
 pub(super) struct Remotes {
     me: Arc<Sleeper>,
     threads: Vec<Thread>,
-    /// How many of them are given connections.
+    /// Number of threads that are assigned connections.
     used: usize,
     next: usize,
-    /// By index of the connection.
+    /// Indexed by connection index.
     conns: Vec<Option<Remote>>,
-    /// Connections that may not be read.
+    /// Connections that must not be read for now.
     stalled: Vec<ConnId>,
-    /// What came in the turn under way. Between turns: what the last one had no time for.
+    /// The batches received in the current turn. Between turns, those that the last turn had no
+    /// time to execute.
     arrived: Vec<(ConnId, Box<Batch>)>,
 }
 
-/// What else an I/O thread has said.
+/// A message from an I/O thread other than a batch of commands.
 pub(super) enum Event {
     InputOver(ConnId),
     Closed(ConnId),
@@ -105,25 +109,27 @@ impl Remotes {
         }
     }
 
-    /// Whether new connections go to I/O threads.
+    /// Returns whether new connections are assigned to I/O threads.
     pub fn is_used(&self) -> bool {
         self.used > 0
     }
 
-    /// How many threads are given connections.
+    /// Returns the number of threads that are assigned connections.
     pub fn used(&self) -> usize {
         self.used
     }
 
-    /// Whether there are any.
+    /// Returns whether any I/O thread has been started.
     pub fn exist(&self) -> bool {
         !self.threads.is_empty()
     }
 
-    /// Has so many threads take connections; those that are missing are started. Threads that are not used any more sleep.
+    /// Sets the number of threads that are assigned connections, starting more if needed. Surplus
+    /// threads stay asleep.
     ///
     /// # Errors
-    /// The system has no more threads or file descriptors: as many as there are are used.
+    /// Fails if the system is out of threads or file descriptors. All existing threads are then
+    /// used.
     pub fn set_used(&mut self, count: usize, framing: Framing) -> io::Result<()> {
         while self.threads.len() < count {
             match self.start(framing) {
@@ -158,7 +164,7 @@ impl Remotes {
         Ok(())
     }
 
-    /// Tells all threads what clients may send now.
+    /// Publishes new input limits to all threads.
     pub fn set_framing(&mut self, framing: Framing) {
         for t in &self.threads {
             if let Ok(mut shared) = t.seen.framing.write() {
@@ -168,7 +174,7 @@ impl Remotes {
         }
     }
 
-    /// Gives a connection to a thread.
+    /// Assigns a connection to an I/O thread.
     pub fn adopt(&mut self, executor: &mut Executor, conn: ConnId, stream: Stream) {
         let thread = self.pick();
         let flow = Arc::new(Flow::default());
@@ -196,7 +202,7 @@ impl Remotes {
         executor.core.mark_dirty(conn);
     }
 
-    /// Gives a connection that has come back to another thread.
+    /// Reassigns a recalled connection to another thread.
     pub fn adopt_again(&mut self, executor: &mut Executor, wire: Box<Wire>) {
         let thread = self.pick();
         if let Some(remote) = self.get_mut(wire.conn) {
@@ -211,8 +217,8 @@ impl Remotes {
         self.next
     }
 
-    /// Asks for connections back: for those of threads that are not used any more, and of the others for as many as would be elsewhere if
-    /// they came anew.
+    /// Rebalances by recalling every connection that is not on the thread that round-robin
+    /// assignment would now choose. This includes all connections of unused threads.
     pub fn recall(&mut self) {
         let mut n = 0;
         for remote in self.conns.iter_mut().flatten() {
@@ -224,29 +230,31 @@ impl Remotes {
         }
     }
 
-    /// To be called before sleeping. Returns whether there is something to do instead.
+    /// Announces that this thread is about to sleep. Returns whether there is work to do instead.
     pub fn lie_down(&mut self) -> bool {
         self.me.bell.lie_down();
         self.has_work()
     }
 
-    /// To be called after sleeping.
+    /// Announces that this thread is awake again.
     pub fn get_up(&mut self) {
         self.me.bell.get_up();
     }
 
-    /// Whether there is something to be executed.
+    /// Returns whether any batch or message is waiting to be handled.
     pub fn has_work(&mut self) -> bool {
         !self.arrived.is_empty() || self.threads.iter_mut().any(|t| !t.from.is_empty())
     }
 
-    /// Whether a queue is full that something waits for.
+    /// Returns whether any message is waiting for space in a full queue.
     pub fn is_congested(&self) -> bool {
         self.threads.iter().any(|t| !t.unsent.is_empty())
     }
 
-    /// Executes what has come; what is not about requests goes to `events`. Once it is late, the rest
-    /// is left to the next turn. Returns whether nothing is left: the events come behind it.
+    /// Executes the received batches and appends other messages to `events`. Once `is_late` returns
+    /// true, the remaining batches are left for the next turn.
+    ///
+    /// Returns whether all batches were executed. Only then may `events` be handled.
     pub fn execute(
         &mut self,
         executor: &mut Executor,
@@ -254,7 +262,7 @@ impl Remotes {
         is_late: impl Fn() -> bool,
     ) -> bool {
         let mut arrived = std::mem::take(&mut self.arrived);
-        // Nothing overtakes what was left.
+        // Take new messages only after the leftovers, to preserve ordering.
         let is_new = arrived.is_empty();
         for t in self.threads.iter_mut().filter(|_| is_new) {
             let full = arrived.len() + TURN_BATCHES;
@@ -262,7 +270,7 @@ impl Remotes {
                 match t.from.pop() {
                     Some(FromIo::Requests(conn, batch)) => arrived.push((conn, batch)),
                     Some(FromIo::InputOver(conn)) => events.push(Event::InputOver(conn)),
-                    // What it sent before is in `arrived`, and executed first.
+                    // The connection's earlier batches are in `arrived` and are executed first.
                     Some(FromIo::Closed(conn)) => events.push(Event::Closed(conn)),
                     Some(FromIo::Look(conn)) => executor.core.mark_dirty(conn),
                     Some(FromIo::Released(wire)) => events.push(Event::Released(wire)),
@@ -277,7 +285,7 @@ impl Remotes {
             done = end;
         }
         for (conn, mut batch) in arrived.drain(..done) {
-            // What has become a value is nobody else's from now on.
+            // Release the large arguments, so that those stored as values are no longer shared.
             batch.large.clear();
             if let Some(remote) = self.get_mut(conn) {
                 remote.batch = Some(batch);
@@ -293,12 +301,12 @@ impl Remotes {
         remote.filter(|r| r.conn == conn)
     }
 
-    /// Whether a connection is one of an I/O thread.
+    /// Returns whether an I/O thread owns the connection.
     pub fn has(&self, conn: ConnId) -> bool {
         matches!(self.conns.get(conn.index as usize), Some(Some(r)) if r.conn == conn)
     }
 
-    /// Whether a connection of an I/O thread has not ended its handshake.
+    /// Returns whether the connection belongs to an I/O thread and is still in its TLS handshake.
     pub fn is_handshaking(&self, conn: ConnId) -> bool {
         matches!(self.conns.get(conn.index as usize), Some(Some(r)) if r.conn == conn && r.flow.is_handshaking())
     }
@@ -309,7 +317,8 @@ impl Remotes {
         }
     }
 
-    /// Gives what a connection has to be written to its thread, and lets that read on, as far as it may.
+    /// Hands a connection's pending output to its I/O thread, and lets the thread resume reading if
+    /// the executor wants more input.
     pub fn hand_over(&mut self, executor: &mut Executor, conn: ConnId) {
         let Some(Some(remote)) = self.conns.get_mut(conn.index as usize) else {
             return;
@@ -321,7 +330,8 @@ impl Remotes {
             return;
         }
         if c.close == Close::Now {
-            // It is gone for everybody; its thread will have closed it before it can get another of the same index.
+            // Forget the connection immediately. Its thread closes it before receiving another
+            // connection with the same index.
             if !remote.leaving {
                 let thread = &mut self.threads[remote.thread];
                 thread.send(ToIo::Close(conn));
@@ -333,7 +343,8 @@ impl Remotes {
             return;
         }
         let thread = &mut self.threads[remote.thread];
-        // What there is no room for is said again when the client is looked at next.
+        // If the queue is full, skip the trim request. It is repeated the next time the client's
+        // buffers are checked.
         if let Some(trim) = c.out.take_trim()
             && thread.unsent.is_empty()
         {
@@ -385,7 +396,7 @@ impl Remotes {
         }
     }
 
-    /// Lets those be read again that may be.
+    /// Resumes reading from stalled connections that can accept input again.
     pub fn revive_stalled(&mut self, executor: &mut Executor) {
         if self.stalled.is_empty() {
             return;
@@ -412,7 +423,8 @@ impl Remotes {
         });
     }
 
-    /// Sends what there was no room for, and wakes the threads that have got something.
+    /// Retries messages that did not fit into the queues, and wakes the threads that have new
+    /// messages.
     pub fn end_turn(&mut self) {
         for t in &mut self.threads {
             while let Some(message) = t.unsent.pop_front() {
@@ -428,29 +440,29 @@ impl Remotes {
         }
     }
 
-    /// Has all threads write what they have.
+    /// Asks all threads to write their pending output.
     pub fn write_all(&mut self) {
         self.threads.iter_mut().for_each(|t| t.send(ToIo::Write));
     }
 
-    /// Has all threads write what they have, and end.
+    /// Asks all threads to write their pending output and exit, and joins them.
     pub fn stop(&mut self) {
         for t in &mut self.threads {
             t.unsent.push_back(ToIo::Stop);
         }
         self.end_turn();
         for t in &mut self.threads {
-            // One whose queue is full at the very end is left to the end of the process.
+            // A thread whose queue is full never gets `Stop`, so leave it to the process exit.
             if t.unsent.is_empty()
                 && let Some(handle) = t.handle.take()
             {
-                // If it has panicked, the log says so.
+                // A panic in the thread has already been logged.
                 let _ = handle.join();
             }
         }
     }
 
-    /// What `INFO` tells of the threads.
+    /// Returns a function that collects the threads' statistics for `INFO`.
     pub fn stats(&self) -> Box<dyn Fn() -> Vec<IoThreadStats> + Send> {
         let seen: Vec<Arc<Seen>> = self.threads.iter().map(|t| t.seen.clone()).collect();
         let used = self.used;

@@ -1,6 +1,7 @@
-//! What bytes of a client come from and go to.
+//! Client streams over TCP, Unix sockets and TLS.
 //!
-//! TCP sockets are read and written without the C library, whose functions see to the cancellation of threads first.
+//! TCP sockets are read and written without libc, which avoids the overhead of its thread
+//! cancellation checks.
 
 use holdfast_net::tls::session::TlsStream;
 use mio::event::Source;
@@ -12,19 +13,21 @@ use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Read of TLS at once, at most.
+/// Maximum number of decrypted bytes per TLS read.
 const OPENED_BYTES: usize = 64 << 10;
-/// Parts that are written at once, at most.
+/// Maximum number of slices per vectored write.
 const PARTS_MAX: usize = 64;
-/// What is no longer than this is written as one part: to copy it into memory that is at hand costs less than the system spends on parts that
-/// lie apart. Measured with strings of 16 to 256 KiB.
+/// Output up to this size is copied into one buffer and written in one piece. Copying into cached
+/// memory costs less than the kernel's handling of scattered slices. Measured with strings of 16 to
+/// 256 KiB.
 const TOGETHER_BYTES_MAX: usize = 128 << 10;
 
 thread_local! {
     static TOGETHER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Writes the first of these parts, with what follows if it is short: each write makes a record of its own.
+/// Writes the first part over TLS. A short part is merged with those after it, because each write
+/// produces its own TLS record.
 fn write_sealed(tls: &mut TlsStream<TcpStream>, parts: &[IoSlice<'_>]) -> io::Result<usize> {
     const SHORT: usize = 16 << 10;
     const ENOUGH: usize = 64 << 10;
@@ -41,16 +44,17 @@ fn write_sealed(tls: &mut TlsStream<TcpStream>, parts: &[IoSlice<'_>]) -> io::Re
     }
 }
 
-/// A client's socket, which never blocks.
+/// A non-blocking client socket.
 pub(super) enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
-    /// Its handshake goes on within [`Stream::read`]. Boxed: it is larger than the others by far.
+    /// The handshake is driven by [`Stream::read`]. Boxed because it is much larger than the other
+    /// variants.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// What an epoll watches.
+    /// Returns the event source to register with epoll.
     pub(super) fn source(&mut self) -> &mut dyn Source {
         match self {
             Stream::Tcp(s) => s,
@@ -59,10 +63,11 @@ impl Stream {
         }
     }
 
-    /// Reads what is there. Afterwards ask [`Stream::may_have_more`] and [`Stream::take_write_ready`].
+    /// Reads the available bytes. Afterwards, check [`Stream::may_have_more`] and
+    /// [`Stream::take_write_ready`].
     ///
     /// # Errors
-    /// As the system's: `WouldBlock` when nothing is there.
+    /// Returns any I/O error, including `WouldBlock` if no data is available.
     pub(super) fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(s) => Ok(recv(&*s, buf, RecvFlags::empty())?.0),
@@ -81,11 +86,11 @@ impl Stream {
         }
     }
 
-    /// Reads what is there to behind the bytes of a buffer, into room that it has, and says how much room that was. Otherwise as
-    /// [`Stream::read`].
+    /// Like [`Stream::read`], but appends to the spare capacity of `buf`. Also returns the capacity
+    /// that was offered.
     ///
     /// # Errors
-    /// As [`Stream::read`].
+    /// See [`Stream::read`].
     pub(super) fn read_behind(&mut self, buf: &mut Vec<u8>) -> (io::Result<usize>, usize) {
         let have = buf.len();
         let room = buf.capacity() - have;
@@ -103,10 +108,10 @@ impl Stream {
         (read.map_err(io::Error::from), room)
     }
 
-    /// Writes what there is room for.
+    /// Writes as much of `buf` as the socket accepts.
     ///
     /// # Errors
-    /// As the system's: `WouldBlock` when there is no room.
+    /// Returns any I/O error, including `WouldBlock` if the socket buffer is full.
     pub(super) fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(s) => Ok(send(&*s, buf, SendFlags::NOSIGNAL)?),
@@ -115,11 +120,11 @@ impl Stream {
         }
     }
 
-    /// Writes of these parts what there is room for. Beside how much that was: whether there was no room for more, so that an event will say when
-    /// there is.
+    /// Writes as much of `parts` as the socket accepts. Returns the number of bytes written and
+    /// whether the socket buffer is full, in which case a writable event will follow.
     ///
     /// # Errors
-    /// As [`Stream::write`].
+    /// See [`Stream::write`].
     pub(super) fn write_parts<'a>(
         &mut self,
         mut parts: impl Iterator<Item = &'a [u8]>,
@@ -154,12 +159,14 @@ impl Stream {
         Ok((n, n < offered))
     }
 
-    /// Whether less than all is written although the socket may have room.
+    /// Returns whether the stream uses TLS, where a short write does not imply a full socket
+    /// buffer.
     fn seals(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
-    /// Whether another read may give something although no event will say so: `n` bytes came when there was room for `room`.
+    /// Returns whether another read may yield data without a new readiness event, given that the
+    /// last read returned `n` of a possible `room` bytes.
     pub(super) fn may_have_more(&self, n: usize, room: usize) -> bool {
         match self {
             Stream::Tcp(_) | Stream::Unix(_) => n == room,
@@ -167,7 +174,8 @@ impl Stream {
         }
     }
 
-    /// Whether something is to be [flushed](Stream::flush) when the socket is writable, beside what the connection has in its output.
+    /// Returns whether the stream has internally buffered output to [flush](Stream::flush) once the
+    /// socket is writable.
     pub(super) fn wants_write(&self) -> bool {
         match self {
             Stream::Tcp(_) | Stream::Unix(_) => false,
@@ -175,10 +183,10 @@ impl Stream {
         }
     }
 
-    /// Writes what was taken before and the socket had no room for.
+    /// Writes previously accepted output that did not fit into the socket buffer.
     ///
     /// # Errors
-    /// As the system's, but never `WouldBlock`.
+    /// Returns any I/O error except `WouldBlock`.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         match self {
             Stream::Tcp(_) | Stream::Unix(_) => Ok(()),
@@ -186,7 +194,8 @@ impl Stream {
         }
     }
 
-    /// Whether a write that had to wait for the end of the handshake can go on now, although no event will say so. Says it once.
+    /// Returns whether a write that was waiting for the handshake can now proceed, and clears that
+    /// flag. No readiness event reports this.
     pub(super) fn take_write_ready(&mut self) -> bool {
         match self {
             Stream::Tcp(_) | Stream::Unix(_) => false,
@@ -194,7 +203,7 @@ impl Stream {
         }
     }
 
-    /// Whether the client has yet to show that it knows how to speak to us, and may not take long about it.
+    /// Returns whether the TLS handshake, which is subject to a timeout, is still in progress.
     pub(super) fn is_handshaking(&self) -> bool {
         match self {
             Stream::Tcp(_) | Stream::Unix(_) => false,
@@ -202,7 +211,7 @@ impl Stream {
         }
     }
 
-    /// Logs why a handshake has failed.
+    /// Logs why a TLS handshake failed.
     pub(super) fn log_failure(&mut self, reason: &dyn std::fmt::Display) {
         if let Stream::Tls(s) = self {
             let text = |a: io::Result<SocketAddr>| a.map_or("?".into(), |a| a.to_string());
@@ -213,18 +222,19 @@ impl Stream {
         }
     }
 
-    /// Sends at once, and finds out about peers that are gone, after so many seconds without a sign of them; 0 is never.
+    /// Sets `TCP_NODELAY`, and enables keepalive probes after `keepalive_s` idle seconds unless it
+    /// is 0.
     pub(super) fn set_options(&mut self, keepalive_s: u64, is_local: bool) {
         let s = match self {
             Stream::Tcp(s) => s,
             Stream::Tls(s) => s.socket(),
             Stream::Unix(_) => return,
         };
-        // A connection that refuses an option works without it.
+        // The connection still works if an option cannot be set.
         let _ = s.set_nodelay(true);
         if is_local {
-            // Nothing is congested on the way to this machine itself. Elsewhere what the system has been told to use is right; here its models
-            // of the network and its timers for pacing take processor time, at each packet.
+            // Loopback has no congestion, so use Reno and avoid the per-packet CPU cost of network
+            // modelling and pacing timers. Remote connections keep the system's default algorithm.
             let _ = socket2::SockRef::from(&*s).set_tcp_congestion(b"reno");
         }
         if keepalive_s > 0 {

@@ -1,7 +1,8 @@
-//! A connection as an I/O thread has it, and what that thread and the executor tell each other.
+//! An I/O thread's state for a connection, and the messages between I/O threads and the executor.
 //!
-//! Such a connection has one [`Batch`]. It goes to the executor with what has been read, and comes back, with the replies,
-//! when more may be read: so the commands of a connection stay in order, and no more than one buffer of each is on the way.
+//! Each connection has one [`Batch`]. It carries input to the executor, and returns with the
+//! replies once more may be read. This keeps a connection's commands in order and limits it to one
+//! buffer in flight.
 
 use super::stream::Stream;
 use holdfast_executor::commands::Table;
@@ -15,21 +16,22 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-/// What I/O threads tell the executor.
+/// A message from an I/O thread to the executor.
 #[derive(Debug)]
 pub enum FromIo {
     Requests(ConnId, Box<Batch>),
-    /// The peer has closed its sending side. Everything that it has sent has gone to the executor.
+    /// The peer has closed its sending side. All of its input has been sent to the executor.
     InputOver(ConnId),
-    /// The peer is gone, or the connection was closed as told.
+    /// The peer disconnected, or the connection was closed on request.
     Closed(ConnId),
-    /// The connection is to be looked at: more may be handed over to be written, which was waited for, or it takes more memory.
+    /// The executor should revisit the connection: either it can accept more output again, or its
+    /// memory usage has grown.
     Look(ConnId),
-    /// The connection that was asked for.
+    /// Returns a connection in response to `ToIo::Release`.
     Released(Box<Wire>),
 }
 
-/// What the executor tells an I/O thread.
+/// A message from the executor to an I/O thread.
 #[derive(Debug)]
 pub enum ToIo {
     /// Take over a connection.
@@ -37,52 +39,54 @@ pub enum ToIo {
     Replies {
         conn: ConnId,
         batch: Box<Batch>,
-        /// The batch is the connection's own: read on.
+        /// Whether `batch` is the connection's own batch, which lets the thread resume reading.
         own: bool,
-        /// What is read is not to be looked at, since what came before has not been executed.
+        /// Whether input must be forwarded unparsed, because earlier input has not been executed
+        /// yet.
         raw: bool,
-        /// Whether and when it is to be closed.
+        /// Whether and when to close the connection.
         close: Close,
     },
-    /// Give back what a connection's buffers have not needed lately.
+    /// Free buffer capacity that the connection has not used recently.
     Trim(ConnId, Trim),
-    /// Close a connection. Nothing more is said of it.
+    /// Close a connection without sending a confirmation.
     Close(ConnId),
-    /// Give a connection up.
+    /// Return a connection to the executor thread.
     Release(ConnId),
-    /// Write what there is.
+    /// Write all pending output.
     Write,
-    /// Write what there is, and end.
+    /// Write all pending output and exit.
     Stop,
 }
 
-/// A connection, as an I/O thread has it.
+/// An I/O thread's state for one connection.
 pub struct Wire {
     pub conn: ConnId,
     pub(super) stream: Stream,
     pub(super) flow: Arc<Flow>,
-    /// The beginning of a command.
+    /// The query buffer, which holds an incomplete command.
     pub(super) query: Vec<u8>,
-    /// The most bytes that were in there, or passed by it, since the last look at its size.
+    /// The largest input seen since the query buffer was last trimmed, including input that
+    /// bypassed the buffer.
     query_peak: usize,
-    /// The batch has taken the query buffer along.
+    /// Whether the query buffer was lent to the batch.
     lent_query: bool,
-    /// Large arguments of it, which lie elsewhere.
+    /// Large arguments of the incomplete command, stored outside the query buffer.
     pub(super) large: Option<Box<LargeArguments>>,
     pub(super) parser: RequestParser,
-    /// What that took when the executor was last told.
+    /// The input buffers' capacity at the last check for growth.
     pub(super) told_bytes: usize,
-    /// Its own, while nothing of it waits for the executor.
+    /// The connection's batch, or `None` while the executor has it.
     pub(super) batch: Option<Box<Batch>>,
     pub(super) raw: bool,
-    /// What is to be written.
+    /// Pending output.
     pub(super) out: VecDeque<Replies>,
     pub(super) close: Close,
-    /// There may be something to be read.
+    /// Whether the socket may have data to read.
     pub(super) readable: bool,
-    /// The peer has closed its side: read on until that is seen.
+    /// Whether the peer has closed its side. If so, keep reading until EOF.
     pub(super) peer_closed: bool,
-    /// It is in the list of those to be read.
+    /// Whether the connection is in the thread's ready list.
     pub(super) listed: bool,
 }
 
@@ -92,11 +96,11 @@ impl std::fmt::Debug for Wire {
     }
 }
 
-/// What is known of all connections when their bytes are looked at.
+/// Parser settings shared by all connections.
 #[derive(Clone, Copy)]
 pub struct Framing {
     pub table: &'static Table,
-    /// What clients may send.
+    /// Protocol limits for client input.
     pub limits: Limits,
     /// `client-query-buffer-limit`
     pub query_bytes_max: usize,
@@ -109,7 +113,7 @@ impl std::fmt::Debug for Framing {
 }
 
 impl Wire {
-    /// A new one, of which nothing has been read, or only what the executor has.
+    /// Creates the state for a connection. Any input that was read earlier stays with the executor.
     pub(super) fn new(conn: ConnId, stream: Stream, flow: Arc<Flow>, raw: bool) -> Wire {
         Wire {
             conn,
@@ -131,7 +135,8 @@ impl Wire {
         }
     }
 
-    /// The socket, what is still to be written, and what has been read and not sent.
+    /// Returns the socket, the unwritten output, and the input that has not been sent to the
+    /// executor.
     pub(super) fn into_parts(mut self) -> (Stream, Replies, Vec<u8>) {
         self.intake().put_together();
         let mut unwritten = Replies::default();
@@ -147,9 +152,10 @@ impl Wire {
         }
     }
 
-    /// Looks at what was read. Returns whether the batch has something for the executor.
+    /// Parses new input into the batch. Returns whether the batch has data for the executor.
     ///
-    /// `fresh` are bytes behind those that are there; they are empty if what was read has been put there.
+    /// `fresh` holds the bytes that follow the buffered input. It is empty if the read went
+    /// directly into the connection's own buffers.
     pub(super) fn frame(&mut self, fresh: &[u8], framing: &Framing) -> bool {
         let Some(mut batch) = self.batch.take() else {
             return false;
@@ -175,7 +181,7 @@ impl Wire {
         }
         let data: &[u8] = if in_query { &self.query } else { fresh };
         let mut at = 0;
-        // Only what fits the spans is looked at; the executor can do it, too.
+        // Argument spans are 32-bit, so leave longer input for the executor to parse.
         let mut whole = data.len() > u32::MAX as usize;
         let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
         while !whole && at < data.len() {
@@ -188,11 +194,12 @@ impl Wire {
                     batch.push(data, &argv, framing.table.find(&argv), at);
                 }
                 Ok(Parse::Incomplete { .. }) => break,
-                // Whatever it is, the executor's parser will say.
+                // Leave inline commands and protocol errors to the executor's parser.
                 _ => whole = true,
             }
         }
-        // They are the first command's, and not all of them have come while that has not.
+        // Large arguments belong to the first command, so they stay here until that command is
+        // complete.
         let large = self.large.as_mut().filter(|_| in_query);
         let apart = large.as_ref().map_or(0, |large| large.wire_bytes());
         whole |= data.len() - at + if at == 0 { apart } else { 0 } > framing.query_bytes_max;
@@ -212,7 +219,7 @@ impl Wire {
             batch.bytes.extend_from_slice(&fresh[..end]);
             self.intake().keep(&fresh[end..]);
         } else if end > 0 && end < QUERY_BYTES_MIN {
-            // The buffer stays, for the next one that does not come in one piece.
+            // Copy the bytes out and keep the buffer for the next command that spans several reads.
             batch.bytes.extend_from_slice(&self.query[..end]);
             self.query.drain(..end);
         } else if end > 0 {
@@ -233,7 +240,7 @@ impl Wire {
         self.flow.note_query(len, self.gathered_capacity());
     }
 
-    /// Takes the batch back.
+    /// Takes the batch back from the executor.
     pub(super) fn take_back(&mut self, mut batch: Box<Batch>) {
         if std::mem::take(&mut self.lent_query)
             && self.query.is_empty()
@@ -248,7 +255,7 @@ impl Wire {
         self.note_reply_room();
     }
 
-    /// Keeps a buffer that has been written for the next replies, if it has more room than the one that is there.
+    /// Recycles a fully written buffer for later replies, if it is larger than the current one.
     pub(super) fn keep_replies(&mut self, mut replies: Replies, keep_bytes: usize) {
         if let Some(batch) = &mut self.batch
             && batch.replies.buf.capacity() < replies.buf.capacity()
@@ -266,14 +273,14 @@ impl Wire {
         }
     }
 
-    /// Gives back what the buffers have not needed lately.
+    /// Frees buffer capacity that has not been used recently.
     pub(super) fn trim(&mut self, trim: Trim) {
         let awaited = self.parser.awaited_bulk();
         let idle_ms = u64::from(trim.idle_ms);
         shrink_query(&mut self.query, &mut self.query_peak, awaited, idle_ms);
         shrink_large(&mut self.large, idle_ms);
         self.note_query();
-        // While it is with the executor, it is used.
+        // A batch that is with the executor is in use and is not trimmed.
         let (Some(room), Some(batch)) = (trim.reply_room, &mut self.batch) else {
             return;
         };
@@ -286,13 +293,14 @@ impl Wire {
         self.note_reply_room();
     }
 
-    /// The memory that the beginning of a command takes.
+    /// Returns the memory allocated for the incomplete command.
     fn gathered_capacity(&self) -> usize {
         let large = self.large.as_ref().map_or(0, |l| l.capacity());
         self.query.capacity() + large
     }
 
-    /// Whether the executor is to be told that the beginning of a command takes more memory.
+    /// Returns whether the memory for the incomplete command has grown enough to notify the
+    /// executor.
     pub(super) fn has_grown(&mut self) -> bool {
         const LARGE: usize = 32 * 1024;
         let now = self.gathered_capacity();
@@ -301,8 +309,11 @@ impl Wire {
         grown
     }
 
-    /// Reads what is there: a large argument to where it is gathered, anything else to `buffer`. Returns how many bytes came, and how many of them are in the
-    /// buffer; and how much there was room for.
+    /// Reads from the socket, directly into a large argument's buffer if one is pending and into
+    /// `buffer` otherwise.
+    ///
+    /// Returns the total number of bytes read and the number placed in `buffer`, along with the
+    /// capacity that was offered.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> (io::Result<(usize, usize)>, usize) {
         let intake = Intake {
             parser: &mut self.parser,
@@ -357,7 +368,7 @@ mod tests {
     }
 
     proptest! {
-        /// However the bytes are cut, the same commands come out, with nothing lost and nothing twice.
+        /// However the input is split, the same commands are parsed, with none lost or duplicated.
         #[test]
         fn all_commands_are_found(
             commands in prop::collection::vec(
@@ -390,7 +401,7 @@ mod tests {
             prop_assert_eq!(bytes, all);
         }
 
-        /// Whatever else comes reaches the executor whole and in order.
+        /// Arbitrary input reaches the executor complete and in order.
         #[test]
         fn no_byte_is_lost(
             pieces in prop::collection::vec(prop_oneof![
@@ -463,7 +474,7 @@ mod tests {
         assert!(was.1 >= all.len());
         w.take_back(batch);
         assert_eq!((w.query.as_ptr(), w.flow.query().1), was);
-        // What is used is small now.
+        // Only a small part of the buffer is used from here on.
         assert!(w.frame(b"*1\r\n$4\r\nPING\r\n", &framing));
         w.trim(idle(10, None));
         assert!(w.frame(b"*1\r\n$4\r\nPING\r\n", &framing));
@@ -503,7 +514,7 @@ mod tests {
         let left = batch.bytes.capacity() + batch.commands.capacity();
         assert_eq!((w.flow.reply_room(), left), (0, 0));
     }
-    /// Gives a wire bytes as they come from a socket, to where it wants them. Returns whether the batch has something.
+    /// Feeds bytes to a `Wire` as a socket read would. Returns whether the batch has data.
     fn come(w: &mut Wire, bytes: &mut &[u8], most: usize, framing: &Framing) -> bool {
         let n = most.min(bytes.len());
         let Some(room) = w.intake().room() else {
@@ -530,7 +541,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// Large arguments are gathered apart and are parts of their commands all the same.
+        /// Large arguments are buffered separately but still appear in their commands.
         #[test]
         fn large_arguments_are_found(commands in large_commands(), cuts in some_cuts()) {
             let all: Vec<u8> = commands.iter().flat_map(|c| command(c)).collect();
@@ -557,7 +568,8 @@ mod tests {
             prop_assert!(found == commands && bytes == all);
         }
 
-        /// Nothing of them is lost when nobody looks at what has come, or it is too much, or the connection is given up.
+        /// No bytes of large arguments are lost when parsing is disabled, the query buffer limit is
+        /// exceeded, or the connection is released.
         #[test]
         fn no_byte_of_large_arguments_is_lost(
             commands in large_commands(),
@@ -579,7 +591,7 @@ mod tests {
                 if rest.len() < left || rest.is_empty() {
                     break;
                 }
-                // A wire that is raw reads to the buffer.
+                // In raw mode, reads always go to the shared buffer.
                 w.raw = *raw == 0;
                 let sent = match w.raw {
                     true => {

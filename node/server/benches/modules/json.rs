@@ -1,4 +1,4 @@
-//! Documents.
+//! JSON document data sets.
 
 use std::fmt::Write;
 
@@ -47,7 +47,7 @@ pub const DATA_SETS: &[DataSet] = &[
     },
 ];
 
-/// The text that a name in braces stands for.
+/// Returns the expansion of the placeholder `{name}`.
 pub fn text(name: &str, key: u64) -> String {
     match name {
         "repository" => repository(key),
@@ -67,7 +67,7 @@ pub fn text(name: &str, key: u64) -> String {
     }
 }
 
-/// What an API tells of a repository, without blanks between words.
+/// Returns a typical API response that describes a repository. It contains no spaces.
 fn repository(id: u64) -> String {
     let mut numbers = Numbers(id + 1);
     let (owner, stars) = (numbers.below(100_000), numbers.below(50_000));

@@ -1,13 +1,18 @@
-//! Documents, sketches and time series beside servers with the real modules: memory a key, and processor time a command.
+//! Benchmarks JSON documents, sketches and time series against servers that load the original
+//! modules: memory per key and CPU time per command.
 //!
 //! `HOLDFAST_REDIS_STACK=/opt/redis-stack cargo bench -p holdfast-server --bench modules`
 //!
-//! That is the folder of a Redis Stack, with `bin` and `lib`. `HOLDFAST_VALKEY_MODULES` is a folder with Valkey's modules
-//! (`libjson.so`, `libvalkey_bloom.so`), which the `valkey-server` on the path loads, or that of `HOLDFAST_VALKEY`. What is
-//! missing is left out. `PART` chooses `json`, `bf` or `timeseries`, and `ONLY` a part of the names of data sets. `ROUNDS` (3) is how
-//! often each command is measured.
+//! - `HOLDFAST_REDIS_STACK`: a Redis Stack directory, containing `bin` and `lib`.
+//! - `HOLDFAST_VALKEY_MODULES`: a directory with Valkey's modules (`libjson.so`,
+//!   `libvalkey_bloom.so`). They are loaded into `HOLDFAST_VALKEY`, or the `valkey-server` on
+//!   `PATH`.
+//! - `PART`: selects `json`, `bf` or `timeseries`.
+//! - `ONLY`: selects the data sets whose name contains this string.
+//! - `ROUNDS` (3): the number of measurements per command.
 //!
-//! To add a command, write it into a data set of `modules/json.rs`, `sketches.rs` or `series.rs`.
+//! A server whose module is missing is skipped. To benchmark another command, add it to a data set
+//! in `modules/json.rs`, `sketches.rs` or `series.rs`.
 
 mod json;
 mod series;
@@ -24,37 +29,40 @@ use support::{is_wanted, percentile, process, setting, valkey_server};
 
 /// Keys of one kind, and the commands that are timed on them.
 ///
-/// Commands are words between blanks. In a word `{key}` is the number of a key, `{count}` how many commands came before on
-/// that key while it is made, and over all keys later, `{time}` a second for each of these in milliseconds, `{level}` a
-/// number that changes with every tenth, `{random}` a number below a million, and another name in braces a text of
-/// [`json::text`].
+/// Commands are templates of space-separated arguments, with these placeholders:
+/// - `{key}`: the key's number.
+/// - `{count}`: a command counter, per key while filling and across all keys while timing.
+/// - `{time}`: a timestamp in milliseconds that advances one second per `{count}`.
+/// - `{level}`: a number that changes every tenth command.
+/// - `{random}`: a random number below one million.
+/// - Any other name in braces is expanded by [`json::text`].
 struct DataSet {
-    /// As `PART` calls it.
+    /// The module's name in `PART`.
     module: &'static str,
     name: &'static str,
     keys: u64,
-    /// What makes a key: commands, and how often each is sent.
+    /// The commands that populate one key, each with its repeat count.
     fill: &'static [(u64, &'static str)],
     timed: &'static [&'static str],
 }
 
 const DATA_SETS: [&[DataSet]; 3] = [json::DATA_SETS, sketches::DATA_SETS, series::DATA_SETS];
 
-/// Files of modules in Redis Stack, and beside Valkey.
+/// Each module's name, its library file in Redis Stack, and its library file for Valkey.
 const FILES: [(&str, &str, &str); 3] = [
     ("json", "rejson.so", "libjson.so"),
     ("bf", "redisbloom.so", "libvalkey_bloom.so"),
     ("timeseries", "redistimeseries.so", ""),
 ];
 
-/// A server to measure, and its module's file if it has to load that.
+/// A server to measure, and the module library that it must load, if any.
 struct Server {
     name: &'static str,
     program: PathBuf,
     module: Option<PathBuf>,
 }
 
-/// All servers that have a module, ours first.
+/// Returns the servers that provide `module`, Holdfast first.
 fn servers(module: &str) -> Vec<Server> {
     let (_, stack_file, valkey_file) = FILES
         .into_iter()
@@ -98,7 +106,7 @@ fn servers(module: &str) -> Vec<Server> {
     all
 }
 
-/// Puts numbers and texts into a command.
+/// Splits a command template into arguments and expands its placeholders.
 fn words(command: &str, key: u64, count: u64, numbers: &mut Numbers) -> Vec<Vec<u8>> {
     let mut word = |word: &str| {
         let (mut out, mut rest) = (String::new(), word);
@@ -127,7 +135,7 @@ fn push(pipe: &mut Pipe, words: &[Vec<u8>]) {
     pipe.push(&words);
 }
 
-/// Makes all keys, and returns how many bytes of arguments one has taken.
+/// Populates all keys and returns the mean number of argument bytes per key.
 fn fill(port: u16, set: &DataSet) -> u64 {
     let mut pipe = Pipe::connect(port);
     let (mut numbers, mut bytes) = (Numbers(1), 0);
@@ -149,7 +157,7 @@ fn fill(port: u16, set: &DataSet) -> u64 {
     bytes / set.keys
 }
 
-/// The server's error if it cannot execute a command.
+/// Returns the error if the server fails to execute `command`.
 fn refusal(port: u16, command: &str) -> Option<String> {
     let words = words(command, 0, 1 << 31, &mut Numbers(1));
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
@@ -160,7 +168,7 @@ fn refusal(port: u16, command: &str) -> Option<String> {
     }
 }
 
-/// Processor time of a server for so many commands: ten clients send 16 at a time.
+/// Returns the server's CPU time for `requests` commands, sent by ten clients at pipeline depth 16.
 fn measure(
     port: u16,
     pid: u32,
@@ -189,7 +197,7 @@ fn measure(
     process::cpu_time(pid) - before
 }
 
-/// Prints a row: a figure for each server, and ours by each other one.
+/// Prints a row with each server's result and Holdfast's ratio to each other server.
 fn row(name: &str, figures: &[Result<f64, String>], unit: &str) {
     print!("  {name:<46}");
     let ours = figures[0].as_ref().ok();
@@ -212,7 +220,7 @@ fn row(name: &str, figures: &[Result<f64, String>], unit: &str) {
 }
 
 fn compare(cluster: &mut Cluster, set: &DataSet, servers: &[(&Server, NodeRef)]) {
-    /// A measurement below this would be lost in the kernel's clock of processor time.
+    /// Minimum duration of a measurement, given the resolution of the kernel's CPU time accounting.
     const SHORTEST: Duration = Duration::from_millis(300);
     let (mut memory, mut bytes) = (Vec::new(), 0);
     for (server, node) in servers {

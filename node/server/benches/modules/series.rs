@@ -1,4 +1,4 @@
-//! Time series.
+//! Time series data sets.
 
 use super::DataSet;
 

@@ -1,4 +1,4 @@
-//! Filters and other sketches.
+//! Data sets for Bloom filters, cuckoo filters and other sketches.
 
 use super::DataSet;
 

@@ -1,10 +1,13 @@
-//! Search beside Redis Stack: memory of indexes, and processor time of writes and queries.
+//! Benchmarks search against Redis Stack: index memory, and CPU time of writes and queries.
 //!
-//! `HOLDFAST_REDIS_STACK=/opt/redis-stack VECTORS=words.fvecs cargo bench -p holdfast-server --bench search`
+//! `HOLDFAST_REDIS_STACK=/opt/redis-stack VECTORS=words.fvecs cargo bench -p holdfast-server
+//! --bench search`
 //!
-//! That is the folder of a Redis Stack, with `bin` and `lib`. `node/modules/vector/benches/peers.py words FILE` writes the vectors.
-//! Without `VECTORS` they are generated. `PART` chooses `text` or `vectors`. `DOCUMENTS` (100,000 of text, 50,000 vectors)
-//! is the size of the index, and `ROUNDS` (3) how often each query is measured. `GET` is timed for `SECONDS` (3).
+//! `HOLDFAST_REDIS_STACK` is a Redis Stack directory, containing `bin` and `lib`. Create the
+//! `VECTORS` file with `node/vector/benches/peers.py words FILE`, or leave it unset to use
+//! synthetic vectors. `PART` selects `text` or `vectors`. `DOCUMENTS` (100,000 for text, 50,000 for
+//! vectors) sets the index size, and `ROUNDS` (3) the number of measurements per query. `GET`
+//! latency is measured for `SECONDS` (3).
 
 use holdfast_benchmarks as support;
 mod text;
@@ -22,7 +25,7 @@ use support::{generator, is_wanted, ms, percentile, process, setting, until};
 
 type Command = Vec<Vec<u8>>;
 
-/// A command whose arguments have `|` between them.
+/// Parses a command whose arguments are separated by `|`.
 fn command(line: &str) -> Command {
     line.split('|').map(Vec::from).collect()
 }
@@ -37,7 +40,7 @@ struct Server {
     pid: u32,
 }
 
-/// Holdfast, and Redis Stack if it is there.
+/// Starts Holdfast and, if it is installed, Redis Stack.
 fn start(cluster: &mut Cluster) -> Vec<Server> {
     let stack = std::env::var_os("HOLDFAST_REDIS_STACK");
     let stack = stack.map_or_else(|| "/opt/redis-stack".into(), PathBuf::from);
@@ -45,7 +48,7 @@ fn start(cluster: &mut Cluster) -> Vec<Server> {
     let ours = support::harness::cluster::server_program();
     let mut programs = vec![("Holdfast", ours, None)];
     if module.is_file() {
-        // Without these it would cut answers short.
+        // Without these options, RediSearch would truncate its results.
         let load = format!(
             "loadmodule {} TIMEOUT 0 MAXPREFIXEXPANSIONS 100000",
             module.display()
@@ -71,7 +74,7 @@ impl Server {
         Client::connect_within(self.port, patience).expect("a client")
     }
 
-    /// Sends commands 16 at a time, and returns the processor time of the server.
+    /// Sends `commands` at pipeline depth 16 and returns the CPU time that the server used.
     fn send(&self, commands: impl Iterator<Item = Command>) -> Duration {
         let mut pipe = Pipe::connect(self.port);
         let before = process::cpu_time(self.pid);
@@ -87,9 +90,10 @@ impl Server {
         process::cpu_time(self.pid) - before
     }
 
-    /// Microseconds of processor time for one of these queries, which are sent in turn.
+    /// Runs `queries` repeatedly and returns the median CPU time per query, in microseconds.
     fn time(&self, queries: &[Command]) -> f64 {
-        /// Less would be lost in the kernel's clock of processor time.
+        /// Minimum duration of a measurement, given the resolution of the kernel's CPU time
+        /// accounting.
         const SHORTEST: Duration = Duration::from_millis(300);
         let round = |_| {
             let (mut time, mut count) = (Duration::ZERO, 0);
@@ -106,8 +110,9 @@ impl Server {
         percentile(&times, 50.0)
     }
 
-    /// Indexes nine tenths of the documents as old keys, and the rest as they are written.
-    /// Returns resident bytes of the index and microseconds, all for one document.
+    /// Writes 90% of the documents before creating the index and the rest afterwards. Returns the
+    /// index's resident bytes per document, and the CPU microseconds to index an existing key and
+    /// to write a new one.
     fn fill(&self, create: &str, count: usize, document: &dyn Fn(usize) -> Command) -> [f64; 3] {
         let old = count / 10 * 9;
         self.send((0..old).map(document));
@@ -120,7 +125,7 @@ impl Server {
         until(|| words(&client.run("FT.INFO index")).contains(" indexing 0 "));
         let built = process::cpu_time(self.pid) - time;
         let bytes = process::resident_bytes(self.pid).saturating_sub(bytes);
-        // The query has all writes indexed.
+        // The trailing query forces all pending writes to be indexed.
         let query = command("FT.SEARCH|index|nothing|LIMIT|0|0");
         let written = self.send((old..count).map(document).chain([query]));
         [
@@ -130,7 +135,7 @@ impl Server {
         ]
     }
 
-    /// The p99 of `GET` while 1,000 of these queries run a second.
+    /// Returns the p99 latency of `GET` while `queries` run at 1,000 per second.
     fn p99_beside(&self, clients: usize, queries: &[Command]) -> Duration {
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -159,7 +164,7 @@ impl Server {
     }
 }
 
-/// Prints a figure for each server, and ours by the other one.
+/// Prints a row with each server's result and Holdfast's ratio to the other server.
 fn row(name: &str, figures: &[f64], unit: &str) {
     print!("  {name:<44}");
     for figure in figures {
@@ -171,7 +176,7 @@ fn row(name: &str, figures: &[f64], unit: &str) {
     }
 }
 
-/// Fills all servers, and prints what that has taken.
+/// Populates all servers and prints the memory and CPU time used.
 fn fill(servers: &[Server], create: &str, count: usize, document: &dyn Fn(usize) -> Command) {
     print!("  {:<44}", "");
     servers.iter().for_each(|it| print!("{:>14}", it.name));
@@ -190,7 +195,7 @@ fn fill(servers: &[Server], create: &str, count: usize, document: &dyn Fn(usize)
     }
 }
 
-/// Prints how much queries delay other clients. Each server has its own queries.
+/// Prints how much queries delay other clients. `queries` has one list per server.
 fn delays(servers: &[Server], queries: &[Vec<Command>]) {
     for (server, queries) in servers.iter().zip(queries) {
         for clients in [1, 50] {
@@ -207,7 +212,7 @@ fn delays(servers: &[Server], queries: &[Vec<Command>]) {
     }
 }
 
-/// Draws microseconds for a query as queries a second.
+/// Charts the results, converting microseconds per query to queries per second.
 fn draw(name: &str, title: &str, servers: &[Server], rows: &[(String, Vec<f64>)]) {
     let groups: Vec<String> = rows.iter().map(|(name, _)| name.clone()).collect();
     let series = |(at, server): (usize, &Server)| Series {

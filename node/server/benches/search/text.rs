@@ -1,4 +1,5 @@
-//! Generated articles: a title of 6 words, a body of 60, tags and a price. Words are as unevenly frequent as in a language.
+//! Full-text search benchmark. Each generated article has a 6-word title, a 60-word body, tags and
+//! a price. Word frequencies are skewed as in natural language.
 
 use holdfast_resp::reply::Reply;
 
@@ -12,7 +13,7 @@ const WORDS: f64 = 50_000.0;
 const CREATE: &str = "FT.CREATE index PREFIX 1 article: SCHEMA title TEXT body TEXT brand TAG \
                       colours TAG price NUMERIC SORTABLE";
 
-/// The word of this rank. Frequent ones are short.
+/// Returns the word with the given frequency rank. Frequent words are short.
 fn word(rank: u64) -> String {
     let (mut word, mut rest) = (String::new(), rank + 100);
     while rest > 0 {
@@ -23,7 +24,7 @@ fn word(rank: u64) -> String {
     word
 }
 
-/// By Zipf's law, without the ten most frequent words, which an index leaves out.
+/// Generates words that follow Zipf's law, omitting the ten most frequent as stop words.
 fn sentence(numbers: &mut Numbers, words: usize) -> String {
     let mut rank = || 10.0 * (WORDS / 10.0).powf(numbers.below(1 << 20) as f64 / 1_048_576.0);
     let words: Vec<_> = (0..words).map(|_| word(rank() as u64)).collect();
@@ -43,7 +44,7 @@ fn article(number: usize) -> Command {
     ))
 }
 
-/// Makes the query with this number.
+/// Builds the query with the given sequence number.
 type Query = fn(u64) -> String;
 
 const QUERIES: [(&str, Query); 10] = [
@@ -76,7 +77,7 @@ fn searches(query: Query) -> Vec<Command> {
     (0..64).map(search).collect()
 }
 
-/// The matches of all queries together.
+/// Returns the total number of matches across all `queries`.
 fn matches(server: &Server, queries: &[Command]) -> i64 {
     let mut client = server.client();
     let total = |query| match client.try_call(&borrowed(query)) {

@@ -1,4 +1,5 @@
-//! The ten nearest vectors among all documents, and among those that a filter leaves. Servers are compared at one recall.
+//! Vector search benchmark: the ten nearest neighbours, with and without a filter. Servers are
+//! compared at equal recall.
 
 use holdfast_resp::reply::Reply;
 
@@ -10,7 +11,7 @@ use crate::{Command, Server, borrowed, command, delays, draw, fill, row};
 const QUERIES: usize = 128;
 const RECALL: f64 = 0.95;
 
-/// Of length 1.
+/// A unit vector.
 type Vector = Vec<f32>;
 
 fn product(a: &[f32], b: &[f32]) -> f32 {
@@ -26,7 +27,7 @@ fn normal(vector: Vec<f32>) -> Vector {
     vector.iter().map(|number| number / length).collect()
 }
 
-/// Those of the file, or groups around 1,000 centres.
+/// Reads vectors from the `VECTORS` file, or generates clusters around about 1,000 centres.
 fn vectors(count: usize) -> Vec<Vector> {
     let Some(file) = std::env::var_os("VECTORS") else {
         let mut numbers = Numbers(1);
@@ -50,12 +51,12 @@ fn bytes(vector: &[f32]) -> Vec<u8> {
     vector.iter().flat_map(|it| it.to_le_bytes()).collect()
 }
 
-/// Each document has a number below 100. A filter leaves those below its percentage.
+/// Returns the document's filter attribute, in `0..100`. An n% filter matches values below n.
 fn share(document: usize) -> usize {
     document % 100
 }
 
-/// The keys of the ten nearest.
+/// Returns the keys of the exact ten nearest neighbours that pass the filter.
 fn nearest(base: &[Vector], target: &Vector, percent: usize) -> Vec<String> {
     let left = (0..base.len()).filter(|at| share(*at) < percent);
     let mut all: Vec<_> = left.map(|at| (product(&base[at], target), at)).collect();
@@ -90,7 +91,8 @@ fn recall(server: &Server, queries: &[Command], truth: &[Vec<String>]) -> f64 {
     queries.iter().zip(truth).map(hits).sum::<usize>() as f64 / (10 * truth.len()) as f64
 }
 
-/// The narrowest search that reaches [`RECALL`], to a tenth: its width and its recall.
+/// Finds the smallest search width that reaches [`RECALL`], to within 10%. Returns the width and
+/// its recall.
 fn narrowest(recall: impl Fn(usize) -> f64) -> (usize, f64) {
     let (mut low, mut high) = (9, (10, recall(10)));
     while high.1 < RECALL && high.0 < 5000 {

@@ -1,5 +1,6 @@
-//! What it costs to fill a large collection from another one of the same elements: they come in the order of that one's table.
-//! The nodes have one `hash-seed` from start to start, so that a file has the order of the table into which it is loaded.
+//! Measures the cost of filling a large collection from another one, where elements arrive in the
+//! source's hash table order. The nodes use a fixed `hash-seed`, so that the order in an RDB file
+//! also matches the table that it is loaded into.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use super::support::{process, until};
 use super::{Client, Cluster, Pipe, group, only, setting, support, valkey_server, word};
 use holdfast_resp::reply::Reply;
 
-/// Name, command that fills it, numbers in front of the members, command that makes another one of it.
+/// For each collection: its name, the command that fills it, whether each member is paired with a
+/// number, and the command that copies it.
 const COLLECTIONS: [(&str, &str, bool, &[&[u8]]); 3] = [
     (
         "set",
@@ -24,7 +26,7 @@ const COLLECTIONS: [(&str, &str, bool, &[&[u8]]); 3] = [
     ),
 ];
 
-/// Elements that a command adds.
+/// Number of elements added per command.
 const BATCH: u64 = 100;
 
 fn call(port: u16, args: &[&[u8]]) -> Reply {
@@ -32,7 +34,8 @@ fn call(port: u16, args: &[&[u8]]) -> Reply {
     client.try_call(args).expect("a reply")
 }
 
-/// Prints the processor time that the servers take for each way, in microseconds an element.
+/// Prints each server's CPU time per element, in microseconds, for each way of filling a
+/// collection.
 pub fn copies() {
     let elements = setting("ELEMENTS", 400_000);
     println!(
@@ -65,7 +68,8 @@ pub fn copies() {
                     let members = (first..first + BATCH).flat_map(|n| {
                         let number = has_numbers.then(|| (n % 1000).to_string());
                         let mut words: Vec<String> = number.into_iter().chain([word(n)]).collect();
-                        // A score stands in front of its member, and a value behind its field.
+                        // `ZADD` takes the score before the member, but `HSET` takes the value
+                        // after the field.
                         if *verb == "HSET" {
                             words.reverse();
                         }

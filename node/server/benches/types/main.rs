@@ -1,10 +1,14 @@
-//! The data types beside Valkey: memory a key or element, processor time a command, and what a snapshot costs.
+//! Benchmarks the data types against Valkey: memory per key or element, CPU time per command, and
+//! the cost of a snapshot.
 //!
 //! `cargo bench -p holdfast-server --bench types`
 //!
-//! Prints tables and writes `types-memory.svg` and `types-speed.svg`. Set `HOLDFAST_VALKEY` to compare with another valkey-server than the
-//! one on the path. `PART` chooses `memory`, `speed`, `copies`, `snapshot` or `stall`; `KEYS` (5000000) is the size of the large data sets, `ONLY` a part of the
-//! names of data sets or commands, `ROUNDS` (3) and `REQUESTS` (400000) the length of a measurement of speed.
+//! `HOLDFAST_VALKEY` overrides the `valkey-server` on `PATH`. `PART` selects `memory`, `speed`,
+//! `copies`, `snapshot` or `stall`. `KEYS` (5000000) sets the size of the large data sets. `ONLY`
+//! selects the data sets or commands whose name contains it. `ROUNDS` (3) and `REQUESTS` (400000)
+//! set the length of a speed measurement.
+//!
+//! Prints tables and writes `types-memory.svg` and `types-speed.svg`.
 
 mod copies;
 mod stall;
@@ -43,7 +47,7 @@ fn only(name: &str) -> bool {
     std::env::var("ONLY").map_or(true, |only| name.contains(&only))
 }
 
-/// A fresh pair of servers, ours first.
+/// Configures a fresh Holdfast server and Valkey server, in that order, without starting them.
 fn pair() -> (Cluster, [NodeRef; 2]) {
     let mut cluster = Cluster::in_dir(&support::output_dir());
     let lone = support::STANDALONE;
@@ -86,7 +90,7 @@ fn report(name: &str, title: &str, groups: &[String], [ours, theirs]: [Vec<f64>;
     println!("chart: {}", path.display());
 }
 
-/// What speed is measured with: commands that prepare, and the command.
+/// A speed measurement: the setup commands and the command to time.
 struct Case {
     name: &'static str,
     prepare: &'static [(u64, Make)],
@@ -123,7 +127,7 @@ fn numbered(letter: char, n: &mut Numbers, of: u64) -> String {
     format!("{letter}{}", n.below(of))
 }
 
-/// Loads a function that gets a key.
+/// Loads a Lua function that reads a key.
 const FUNCTION: (u64, Make) = (1, |p, _| {
     let code = b"#!lua name=l\nserver.register_function{function_name='read', callback=function(k) return \
                  server.call('get', k[1]) end, flags={'no-writes'}}";
@@ -305,7 +309,7 @@ const CASES: &[Case] = &[
     },
 ];
 
-/// Processor time of the server for each command, in microseconds: 50 clients, 16 commands at a time.
+/// Returns the server's CPU time per command in microseconds, with 50 clients at pipeline depth 16.
 fn measure(cluster: &Cluster, node: NodeRef, case: &Case, requests: u64, seed: u64) -> f64 {
     const CLIENTS: u64 = 50;
     const DEPTH: u64 = 16;

@@ -1,8 +1,10 @@
-//! The longest step: what a client waits for while a node grows, saves, shrinks, expires and is flushed.
+//! Measures the longest client stall while a node grows, saves, expires keys, shrinks and is
+//! flushed.
 //!
-//! A node that stands alone, one of a cluster with all keys in one slot, and Valkey go through the same phases. Beside them a client sends
-//! one small command after the other and notes its longest wait; of ours `INFO` tells the longest step of its own, in processor time and by
-//! the clock (in which is what others have taken of the processor meanwhile).
+//! A standalone node, a cluster node with all keys in one slot, and Valkey run the same phases. A
+//! probe client sends small commands sequentially and records its highest latency. For Holdfast,
+//! `INFO` also reports the longest background step, in CPU time and in wall-clock time (which
+//! includes preemption).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -10,10 +12,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::support::until;
 use super::{Client, Cluster, NodeRef, Pipe, Reply, setting, support, valkey_server};
 
-/// At least so many are written and saved.
+/// Conservative estimate of the number of keys written and saved per second.
 const KEYS_A_SECOND: u64 = 150_000;
 
-/// Waits between two commands of the client that measures.
+/// Delay between two commands of the probe client.
 const PAUSE: Duration = Duration::from_micros(500);
 
 struct Subject {
@@ -30,7 +32,7 @@ fn int(client: &mut Client, command: &str) -> i64 {
     }
 }
 
-/// `SET` and `PING` in turns until told to stop; the longest wait.
+/// Alternates `SET` and `PING` until `stop` is set. Returns the highest latency.
 fn probe(port: u16, tag: &str, stop: &AtomicBool) -> Duration {
     let mut pipe = Pipe::connect(port);
     let mut longest = Duration::ZERO;
@@ -51,7 +53,7 @@ fn probe(port: u16, tag: &str, stop: &AtomicBool) -> Duration {
     longest
 }
 
-/// Many commands, 200 at a time.
+/// Sends the commands that `push` queues for `range`, at pipeline depth 200.
 fn all(port: u16, range: std::ops::Range<u64>, mut push: impl FnMut(&mut Pipe, u64)) {
     let mut pipe = Pipe::connect(port);
     for i in range {
@@ -65,7 +67,7 @@ fn all(port: u16, range: std::ops::Range<u64>, mut push: impl FnMut(&mut Pipe, u
     pipe.settle();
 }
 
-/// Does something while a client measures, and prints how it went.
+/// Runs `work` while the probe client measures latency, and prints the results.
 fn phase(s: &Subject, port: u16, name: &str, work: impl FnOnce()) {
     let mut client = Client::connect(port).expect("a client");
     client.ok("CONFIG RESETSTAT");
@@ -96,7 +98,7 @@ fn phases(s: &Subject, cluster: &Cluster, keys: u64) {
     let mut client = Client::connect(port).expect("a client");
     let key = |i: u64| format!("{}{i:010}", s.tag);
     client.ok("DEBUG SET-ACTIVE-EXPIRE 0");
-    // Every other key expires, all at the same time, when all have been written and saved.
+    // Half of the keys share one expiry time, chosen to fall after all keys are written and saved.
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let due = now.expect("a clock") + Duration::from_secs(20 + keys / KEYS_A_SECOND);
     let due = due.as_millis().to_string();

@@ -1,4 +1,4 @@
-//! The program: the server, and the commands of `holdfast`.
+//! The `holdfast-server` binary: the server and the `holdfast` subcommands.
 
 #[global_allocator]
 static ALLOCATOR: holdfast_os::memory::Counting = holdfast_os::memory::Counting;

@@ -1,4 +1,4 @@
-//! The same program as `holdfast-server`, under the name that people type.
+//! The `holdfast` binary: the same program as `holdfast-server`, named for interactive use.
 
 #[global_allocator]
 static ALLOCATOR: holdfast_os::memory::Counting = holdfast_os::memory::Counting;

@@ -1,4 +1,4 @@
-//! What goes on beside something that is measured: clients that wait for a `PING`, and a load.
+//! Background activity during a measurement: `PING` latency probes and a client load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -11,14 +11,14 @@ use holdfast_bench::run::{self, Watcher};
 use super::harness::Client;
 use super::harness::cluster::PATIENCE;
 
-/// Between an answer and the next `PING`.
+/// Delay between a reply and the next `PING`.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Sends `PING` to each port again and again while `work` runs. What that returns, and by port the
-/// longest time that an answer took. An error such as `-LOADING` is an answer.
+/// Pings each port repeatedly while `work` runs. Returns the result of `work` and the highest
+/// latency for each port. An error such as `-LOADING` counts as a reply.
 ///
 /// # Panics
-/// If a server does not answer for a minute.
+/// If a server does not reply for a minute.
 pub fn while_pinged<T, const N: usize>(
     ports: [u16; N],
     work: impl FnOnce() -> T,
@@ -46,8 +46,8 @@ fn longest_ping(mut client: Client, is_over: &AtomicBool) -> Duration {
     longest
 }
 
-/// Loads a server while `work` runs, which begins after the load's warm-up. Returns what `work`
-/// does.
+/// Runs `work` while the server is under load and returns its result. `work` starts after the
+/// load's warm-up.
 ///
 /// # Panics
 /// If the server refuses a command or closes a connection.
@@ -56,7 +56,7 @@ pub fn while_loaded<T>(plan: &Plan, work: impl FnOnce() -> T) -> T {
     scope(|scope| {
         let (begun, has_begun) = mpsc::channel();
         let load = scope.spawn(move || run::run(plan, &mut Beside { is_over, begun }));
-        // If the load has failed, this fails as well. The reason is told below.
+        // This fails if the load failed. The cause is reported when the thread is joined below.
         let _ = has_begun.recv();
         let end = End(is_over);
         let result = work();
@@ -68,7 +68,8 @@ pub fn while_loaded<T>(plan: &Plan, work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// Ends what goes on beside, also if the work panics: the scope waits for its threads.
+/// Stops the background threads on drop. Without it, a panic in `work` would leave the thread scope
+/// waiting forever.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -84,7 +85,7 @@ struct Beside<'a> {
 
 impl Watcher for Beside<'_> {
     fn on_begin(&mut self) {
-        // Nobody waits any more if the work has panicked.
+        // The receiver is gone if `work` panicked.
         let _ = self.begun.send(());
     }
 

@@ -7,13 +7,13 @@ use holdfast_bench::chart::{self, Axis, Panel, Values};
 /// Number of characters that fit below one panel, for all group names together.
 const LABEL_CHARS_MAX: usize = 110;
 
-/// One colour of bars, with a value for each group.
+/// A series of same-coloured bars, with one value per group.
 pub struct Series {
     pub name: String,
     pub values: Vec<f64>,
 }
 
-/// Bars in groups; written to `name`.svg in the output folder, whose path is returned.
+/// Writes a grouped bar chart to `name`.svg in the output directory and returns its path.
 pub fn bars(
     name: &str,
     title: &str,

@@ -7,15 +7,15 @@ use crate::process::resident_bytes;
 /// The number of keys for which [`DataSet::commands`] is given.
 pub const FULL_SIZE: u64 = 5_000_000;
 
-/// Adds the `i`-th command.
+/// Queues the `i`-th command.
 pub type Make = fn(&mut Pipe, u64);
 
-/// What memory is measured with.
+/// A data set for the memory measurement.
 pub struct DataSet {
     pub name: &'static str,
-    /// Number of commands that fill it, for five million keys.
+    /// Number of commands that populate the data set when `KEYS` is five million.
     pub commands: u64,
-    /// Things that one command adds, which the memory is divided by.
+    /// Number of items that one command adds. Memory is reported per item.
     pub things: u64,
     pub make: Make,
 }
@@ -24,7 +24,7 @@ pub fn key(i: u64) -> String {
     format!("key:{i:012}")
 }
 
-/// Twelve bytes that no encoding takes for a number.
+/// Returns a 12-byte string that cannot be encoded as a number.
 pub fn word(i: u64) -> String {
     format!("w{:011}", i.wrapping_mul(2_654_435_761) % 100_000_000_000)
 }

@@ -100,7 +100,7 @@ impl Deployment {
     }
 }
 
-/// Runs the load; also returns the microseconds of processor time that the servers used for a request.
+/// Runs the load. Returns its results and the servers' CPU time per request, in microseconds.
 pub fn measured(pids: &[u32], spec: &Spec) -> (Figures, f64) {
     let used = || pids.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
     let before = used();

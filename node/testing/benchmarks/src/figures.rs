@@ -1,4 +1,4 @@
-//! Figures of this server beside Valkey's: tables that grow row by row, and a chart of the ratios.
+//! Reports benchmark results against Valkey: tables printed row by row, and a chart of the ratios.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use holdfast_bench::report::latency;
 
 use crate::chart::{self, Series};
 
-/// Whose figures these are, in their order.
+/// The names of the compared servers, in column order.
 pub const NAMES: [&str; 2] = ["holdfast", "valkey"];
 
-/// All that a benchmark has measured so far.
+/// The results that a benchmark has collected so far.
 #[derive(Default)]
 pub struct Figures {
     tables: Vec<Table>,
@@ -35,10 +35,10 @@ impl Figures {
         });
     }
 
-    /// Prints a row of the last table. `show` gives a value its unit.
+    /// Prints a row of the current table. `show` formats a value with its unit.
     ///
     /// # Panics
-    /// If no table has begun.
+    /// If no table has been started.
     pub fn row(&mut self, name: &str, [ours, theirs]: [f64; 2], show: impl Fn(f64) -> String) {
         let ratio = ours / theirs;
         println!(
@@ -48,18 +48,18 @@ impl Figures {
         );
         let table = self.tables.last_mut().expect("a table");
         table.names.push(name.to_owned());
-        // There is no ratio to nothing.
+        // The ratio is undefined if Valkey's value is zero.
         table
             .ratios
             .push(if ratio.is_finite() { ratio } else { 0.0 });
     }
 
-    /// As [`Figures::row`], of times.
+    /// Like [`Figures::row`], for durations.
     pub fn times(&mut self, name: &str, times: [Duration; 2]) {
         self.row(name, times.map(|time| time.as_nanos() as f64), latency);
     }
 
-    /// Draws all ratios into `name`.svg.
+    /// Plots all ratios in `name`.svg.
     pub fn draw(&self, name: &str) {
         let panels: Vec<Panel> = self.tables.iter().flat_map(Table::panels).collect();
         if panels.is_empty() {

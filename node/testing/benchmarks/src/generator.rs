@@ -1,4 +1,5 @@
-//! A load generator: many connections on one thread, each sending its next request when the last is answered.
+//! A closed-loop load generator. One thread drives many connections, each with one request in
+//! flight.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,27 +9,27 @@ use holdfast_resp::reply::{self, Reply};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 
-/// What to send, where to, for how long.
+/// The parameters of a load.
 pub struct Spec<'a> {
     pub port: u16,
     pub connections: usize,
     pub warm_up: Duration,
     pub duration: Duration,
-    /// Appends the request with this number.
+    /// Appends the request with the given sequence number to the buffer.
     pub request: &'a dyn Fn(&mut Vec<u8>, u64),
-    /// Replies to one request (it may be more than one command).
+    /// Number of replies per request. A request may consist of several commands.
     pub replies: usize,
 }
 
-/// What came of it.
+/// The results of a load.
 pub struct Figures {
     pub requests: u64,
-    /// With those of the warm-up: for whoever looks at what the servers used.
+    /// Number of requests sent, including the warm-up. Used to compute server cost per request.
     pub sent: u64,
     pub elapsed: Duration,
-    /// Sorted.
+    /// Request latencies in ascending order.
     pub latencies: Vec<Duration>,
-    /// Replies that were errors.
+    /// Number of error replies.
     pub errors: u64,
     pub first_error: Option<String>,
 }
@@ -45,7 +46,7 @@ struct Connection {
     written: usize,
     received: Vec<u8>,
     due: usize,
-    /// One of the replies to the request was an error, so it does not count.
+    /// Whether the current request got an error reply, which excludes it from the results.
     failed: bool,
     sent_at: Instant,
 }
@@ -77,7 +78,7 @@ impl Connection {
 /// Runs the load.
 ///
 /// # Panics
-/// If the server closes a connection, or does not answer for 30 s.
+/// If the server closes a connection or does not reply for 30 s.
 pub fn run(spec: &Spec) -> Figures {
     let mut poll = Poll::new().expect("epoll");
     let mut events = Events::with_capacity(1024);
@@ -85,7 +86,8 @@ pub fn run(spec: &Spec) -> Figures {
     let mut connections: Vec<Connection> = (0..spec.connections)
         .map(|index| {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, spec.port));
-            // Connected before it is made non-blocking, so that 500 at once do not overflow the backlog.
+            // Connect in blocking mode, so that 500 simultaneous connects do not overflow the
+            // listen backlog.
             let stream = std::net::TcpStream::connect(address).expect("connected");
             stream.set_nodelay(true).expect("no delay");
             stream.set_nonblocking(true).expect("non-blocking");

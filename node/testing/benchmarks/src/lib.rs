@@ -1,4 +1,4 @@
-//! What the benchmarks share: the harness of the tests, a load generator, figures and charts.
+//! Shared benchmark support: the test harness, a load generator, result tables and charts.
 
 pub mod beside;
 pub mod chart;
@@ -21,27 +21,27 @@ use std::time::{Duration, Instant};
 /// Directives of a standalone server without persistence.
 pub const STANDALONE: [&str; 3] = ["cluster-enabled no", "save \"\"", "appendonly no"];
 
-/// Where charts, and the nodes' folders while they run, are put: on the disk of the workspace, since a
-/// temporary folder may be in memory.
+/// Returns the directory for charts and for the data directories of running nodes. It is on the
+/// workspace's disk, because a temporary directory may be memory-backed.
 pub fn output_dir() -> PathBuf {
     let dir = holdfast_testkit::tools::workspace().join("target/bench");
     std::fs::create_dir_all(&dir).expect("a folder for the output");
     dir.canonicalize().expect("just made")
 }
 
-/// The servers that are compared, ours first.
+/// Returns the server binaries to compare, Holdfast first.
 pub fn programs() -> [PathBuf; 2] {
     [harness::cluster::server_program(), valkey_server()]
 }
 
-/// Whether a part of a benchmark is to run: `PART` names it, among others with commas, or is not
-/// set.
+/// Returns whether the named part should run: `PART` is unset, or its comma-separated list contains
+/// `name`.
 pub fn is_wanted(name: &str) -> bool {
     let parts = std::env::var("PART").unwrap_or_default();
     parts.is_empty() || parts.split(',').any(|part| part == name)
 }
 
-/// The program's own words about its version.
+/// Returns the output of `program --version`.
 pub fn version(program: &Path) -> String {
     let output = std::process::Command::new(program)
         .arg("--version")
@@ -58,7 +58,7 @@ pub fn version(program: &Path) -> String {
     }
 }
 
-/// A number from the environment, for runs that are shorter or longer than the default.
+/// Reads a numeric setting from the environment variable `name`, falling back to `default`.
 pub fn setting(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text
@@ -68,15 +68,15 @@ pub fn setting(name: &str, default: u64) -> u64 {
     }
 }
 
-/// Says what a benchmark is doing, where that takes a while.
+/// Prints a progress message for a slow step.
 pub fn progress(what: &str) {
     eprintln!("  {what} ...");
 }
 
-/// Asks every 20 ms whether something is done.
+/// Polls `is_done` every 20 ms until it returns true.
 ///
 /// # Panics
-/// If it is not within 15 minutes.
+/// After 15 minutes.
 pub fn until(mut is_done: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !is_done() {
@@ -85,7 +85,7 @@ pub fn until(mut is_done: impl FnMut() -> bool) {
     }
 }
 
-/// The value below which `percent` of the sorted values lie.
+/// Returns the given percentile of a sorted slice.
 pub fn percentile<T: Copy + Default>(sorted: &[T], percent: f64) -> T {
     let last = sorted.len().saturating_sub(1);
     let index = (last as f64 * percent / 100.0).round() as usize;
@@ -101,7 +101,7 @@ pub fn median_by<T>(mut samples: Vec<T>, key: impl Fn(&T) -> f64) -> T {
     samples.swap_remove(samples.len() / 2)
 }
 
-/// Milliseconds with two digits.
+/// Formats a duration as milliseconds with two decimal places.
 pub fn ms(duration: Duration) -> String {
     format!("{:.2} ms", duration.as_secs_f64() * 1000.0)
 }

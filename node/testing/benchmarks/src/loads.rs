@@ -1,4 +1,4 @@
-//! Loads of `holdfast bench` on servers of this machine.
+//! Helpers that run `holdfast bench` loads against local servers.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use holdfast_bench::plan::{Load, Plan, Work};
 use holdfast_bench::run::{self, Watcher};
 use holdfast_bench::sizes::Sizes;
 
-/// The server on a port of this machine.
+/// Returns the target for a server on a local port.
 pub fn local(port: u16) -> Target {
     Target::plain(Address::Tcp("127.0.0.1".to_owned(), port))
 }
 
-/// Commands by their names in `holdfast bench`, each with its weight.
+/// Builds a workload from pairs of `holdfast bench` command name and weight.
 pub fn work(mix: &[(&str, u64)], value_bytes: u64, keys: u64) -> Work {
     let mut work = Work {
         keys,
@@ -26,7 +26,7 @@ pub fn work(mix: &[(&str, u64)], value_bytes: u64, keys: u64) -> Work {
     work
 }
 
-/// A load on the server of a port.
+/// Builds a plan that runs a load against the local server on `port`.
 pub fn plan(port: u16, load: &Load, work: &Work) -> Plan {
     Plan {
         target: local(port),
@@ -36,12 +36,12 @@ pub fn plan(port: u16, load: &Load, work: &Work) -> Plan {
     }
 }
 
-/// Shows how far a load is.
+/// Creates a live progress display.
 pub fn live() -> Live {
     Live::new(Style::suitable(), Arc::default())
 }
 
-/// Fills the keys that the commands look for.
+/// Preloads the keys that the workload accesses.
 ///
 /// # Panics
 /// If the server refuses a command.

@@ -1,11 +1,11 @@
-//! Commands that are sent many at a time, and numbers to make them of.
+//! A pipelining client, and a pseudo-random number generator for building commands.
 
 use std::io::Write;
 
 use crate::harness::client::{Client, Reply, encode};
 use crate::harness::cluster::PATIENCE;
 
-/// A small generator of numbers that are as good as random, the same in every run.
+/// A deterministic xorshift pseudo-random number generator.
 pub struct Numbers(pub u64);
 
 impl Numbers {
@@ -17,11 +17,11 @@ impl Numbers {
     }
 }
 
-/// A connection that sends many commands before it reads the replies.
+/// A connection that pipelines commands.
 pub struct Pipe {
     client: Client,
     out: Vec<u8>,
-    /// Replies that are due.
+    /// Number of outstanding replies.
     pub waiting: usize,
 }
 
@@ -47,7 +47,7 @@ impl Pipe {
         self.out.clear();
     }
 
-    /// Reads all replies that are due.
+    /// Reads all outstanding replies.
     pub fn settle(&mut self) {
         for _ in 0..std::mem::take(&mut self.waiting) {
             if let Reply::Error(text) = self.client.receive().expect("the server answers") {

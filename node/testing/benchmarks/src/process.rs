@@ -1,32 +1,33 @@
-//! What the kernel knows about a process.
+//! Process statistics read from `/proc`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Processor time so far, user and system, as a file `stat` says.
+/// Parses the user and system CPU times from the contents of a `stat` file.
 fn times(stat: &str) -> [Duration; 2] {
-    // The name, in parentheses, may hold blanks; utime and stime are the 12th and 13th field behind it.
+    // The parenthesized process name may contain spaces. utime and stime are the 12th and 13th
+    // fields after it.
     let (_, rest) = stat.rsplit_once(')').expect("a name in parentheses");
     let mut fields = rest.split_ascii_whitespace().skip(11);
-    // USER_HZ is 100 on every Linux that Rust runs on.
+    // USER_HZ is 100 on every Linux target that Rust supports.
     [(); 2].map(|()| {
         let ticks = fields.next().and_then(|field| field.parse::<u64>().ok());
         Duration::from_millis(ticks.expect("a number") * 10)
     })
 }
 
-/// Processor time used so far, user and system.
+/// Returns the user plus system CPU time that the process has used.
 pub fn cpu_time(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
     times(&stat).iter().sum()
 }
 
-/// What a thread has done so far.
+/// Cumulative statistics of a thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Thread {
     pub user: Duration,
     pub system: Duration,
-    /// How often it has waited for something, and so was woken up.
+    /// Number of voluntary context switches.
     pub sleeps: u64,
 }
 
@@ -43,13 +44,13 @@ impl Thread {
     }
 }
 
-/// The threads of a process, by name. Those of one name are added up.
+/// Returns a process's thread statistics by thread name, summing threads that share a name.
 pub fn threads(pid: u32) -> BTreeMap<String, Thread> {
     let mut threads: BTreeMap<String, Thread> = BTreeMap::new();
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs");
     for task in tasks.flatten() {
         let read = |file: &str| std::fs::read_to_string(task.path().join(file));
-        // It may just have ended.
+        // The thread may have just exited.
         let (Ok(stat), Ok(status)) = (read("stat"), read("status")) else {
             continue;
         };
@@ -67,7 +68,8 @@ pub fn threads(pid: u32) -> BTreeMap<String, Thread> {
     threads
 }
 
-/// Memory of a process and its children, without what they share being counted twice.
+/// Returns the proportional set size (PSS) of a process and its children, which counts shared pages
+/// only once.
 pub fn proportional_bytes(pid: u32) -> u64 {
     let children = format!("/proc/{pid}/task/{pid}/children");
     let children = std::fs::read_to_string(children).unwrap_or_default();
@@ -84,7 +86,7 @@ pub fn proportional_bytes(pid: u32) -> u64 {
         * 1024
 }
 
-/// Resident memory in bytes.
+/// Returns the resident set size in bytes.
 pub fn resident_bytes(pid: u32) -> u64 {
     holdfast_bench::server::resident_bytes(pid).expect("the process runs")
 }

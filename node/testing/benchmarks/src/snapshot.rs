@@ -35,7 +35,8 @@ pub fn measure(cluster: &Cluster, node: NodeRef, keys: u64) -> Save {
     let (port, pid) = (cluster.port(node), cluster.pid(node));
     fill(port, &DATA_SETS[0], keys);
     let mut client = Client::connect(port).expect("a client");
-    // To look at a process's memory stops it for milliseconds: that is another save's.
+    // Sampling a process's memory stalls it for milliseconds, so memory is measured during a second
+    // save.
     let (took, latencies_us) = save_under_writes(&mut client, port, keys, &mut || {});
     let bytes_before = process::proportional_bytes(pid);
     let mut bytes_peak = 0;
@@ -52,7 +53,8 @@ pub fn measure(cluster: &Cluster, node: NodeRef, keys: u64) -> Save {
     }
 }
 
-/// Writes at a fixed rate until told to stop; latencies from when each was due, in microseconds.
+/// Writes at a fixed rate until `stop` is set. Returns each batch's latency in microseconds,
+/// measured from its scheduled send time.
 fn writes(port: u16, keys: u64, per_ms: u64, stop: &std::sync::atomic::AtomicBool) -> Vec<u64> {
     let mut pipe = Pipe::connect(port);
     let mut numbers = Numbers(77);
@@ -73,7 +75,8 @@ fn writes(port: u16, keys: u64, per_ms: u64, stop: &std::sync::atomic::AtomicBoo
     latencies
 }
 
-/// Has a node save under 50,000 writes a second, looking at it from time to time. How long that took, and the writes' latencies in order.
+/// Runs `BGSAVE` under 50,000 writes per second, calling `look` on each poll for completion.
+/// Returns the duration of the save and the sorted write latencies.
 fn save_under_writes(
     client: &mut Client,
     port: u16,

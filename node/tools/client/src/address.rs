@@ -52,7 +52,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Where clients and other servers reach a server.
+/// The address at which clients and other servers reach a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub host: String,

@@ -1,6 +1,8 @@
-//! `holdfast check-aof FILE`: whether an append-only file is whole. `--fix` cuts off what is not, and
-//! `--truncate-to-timestamp` what came after a time. Output and exit status are those of
-//! `valkey-check-aof`, under whose name the program can be called, too.
+//! `holdfast check-aof FILE`: validates an append-only file.
+//!
+//! `--fix` truncates an invalid tail, and `--truncate-to-timestamp` removes everything after a
+//! given time. Output and exit status match `valkey-check-aof`, and the program can also be invoked
+//! under that name.
 
 use holdfast_executor::persist::log::Manifest;
 use holdfast_rdb::{RdbReader, ReadOptions};
@@ -10,21 +12,21 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The names under which the program is this command.
+/// Program names that invoke this command.
 const NAMES: [&str; 2] = ["valkey-check-aof", "redis-check-aof"];
-/// Read of an argument at a time.
+/// Chunk size for reading an argument.
 const PIECE_BYTES: u64 = 64 << 10;
-/// The longest line before an argument.
+/// Maximum length of a RESP header line or annotation.
 const LINE_BYTES_MAX: u64 = 1024;
 
-/// Whether the program was called under one of the command's names.
+/// Returns whether `program` is one of the names that invoke this command.
 pub fn is_name(program: &std::ffi::OsStr) -> bool {
     let name = Path::new(program).file_name().unwrap_or(program);
     let name = name.to_string_lossy();
     NAMES.iter().any(|n| name.contains(n))
 }
 
-/// Runs the command with the arguments behind its name.
+/// Runs the command. `args` excludes the command name.
 pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
     let args: Vec<String> = args.map(|a| a.to_string_lossy().into_owned()).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
@@ -70,14 +72,14 @@ pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
     }
 }
 
-/// What is to be done.
+/// The options of a check.
 struct Check {
     fix: bool,
     /// Unix time in seconds.
     until_s: Option<i64>,
 }
 
-/// What a file turned out to be.
+/// The result of checking one file.
 enum Found {
     Whole,
     Empty,
@@ -85,7 +87,7 @@ enum Found {
     CutToTime,
 }
 
-/// Where a file is at fault.
+/// A message that describes why the check failed.
 type Fault = String;
 
 impl Check {
@@ -119,7 +121,7 @@ impl Check {
             let path: PathBuf = dir.join(&*String::from_utf8_lossy(&base.name));
             let head = head_of(&path)?;
             if head.is_empty() && base.is_rdb() {
-                // The server does not start with it.
+                // The server refuses to start from an empty RDB base file.
                 let name = String::from_utf8_lossy(&base.name);
                 return Err(format!("BASE AOF {name} is empty, aborting..."));
             }
@@ -149,7 +151,7 @@ impl Check {
         }
     }
 
-    /// Checks one file; only the last one may be cut.
+    /// Checks one file. Only the last file may be truncated.
     fn one(&self, name: &str, path: &Path, is_last: bool) -> Result<Found, Fault> {
         let file = File::options().read(true).write(true).open(path);
         let file = file.map_err(|e| cannot_open(path, &e))?;
@@ -205,10 +207,10 @@ impl Check {
             "This will shrink the AOF {name} from {size} bytes, with {rest} bytes, to {} bytes",
             scan.good
         );
-        // What was typed before the question is no answer to it. Only a terminal forgets that.
+        // Discard input typed before the prompt. This only affects terminals.
         let _ = tcflush(io::stdin(), QueueSelector::IFlush);
         print!("Continue? [y/N]: ");
-        // Whoever cannot see the question can still answer it.
+        // The prompt can still be answered if stdout is unwritable.
         let _ = io::stdout().flush();
         let mut answer = String::new();
         let asked = io::stdin().read_line(&mut answer);
@@ -258,7 +260,7 @@ fn head_of(path: &Path) -> Result<Vec<u8>, Fault> {
     Ok(head)
 }
 
-/// Whether a file names others. Both kinds may begin with notes.
+/// Returns whether the file is a manifest rather than an AOF. Both may start with `#` lines.
 fn is_manifest(path: &Path) -> Result<bool, Fault> {
     let file = File::open(path).map_err(|e| cannot_open(path, &e))?;
     let mut from = BufReader::new(file);
@@ -278,7 +280,7 @@ fn is_rdb(head: &[u8]) -> bool {
     head.starts_with(b"REDIS0") || head.starts_with(b"VALKEY")
 }
 
-/// Where the RDB file ends with which a file begins, if it is sound.
+/// Returns the offset at which the file's RDB preamble ends, or `None` if it is invalid.
 fn end_of_rdb(path: &Path) -> Option<u64> {
     let mut file = File::open(path).ok()?;
     let mut reader = RdbReader::with_options(ReadOptions::default());
@@ -291,19 +293,19 @@ fn end_of_rdb(path: &Path) -> Option<u64> {
     Some(reader.offset())
 }
 
-/// What comes next in a file of commands.
+/// The next item in an append-only file.
 enum Next {
     Command,
-    /// A note of the time, and where it stands.
+    /// A timestamp annotation: its offset and Unix time.
     Time(u64, i64),
     End,
 }
 
-/// Reads commands without keeping them.
+/// Validates commands without retaining them.
 struct Scan<'f> {
     from: BufReader<&'f File>,
     at: u64,
-    /// Up to here all is whole.
+    /// Length of the valid prefix of the file.
     good: u64,
     line: u64,
     in_transaction: bool,
@@ -325,7 +327,7 @@ impl<'f> Scan<'f> {
         format!("0x{:>16x}: {what}", self.at)
     }
 
-    /// A line without its end. `None` at the end of the file.
+    /// Reads a line without its terminator. Returns `None` at end of file.
     fn text(&mut self) -> Result<Option<Vec<u8>>, Fault> {
         let mut line = Vec::new();
         let read = Read::by_ref(&mut self.from)
@@ -364,7 +366,8 @@ impl<'f> Scan<'f> {
         })
     }
 
-    /// Skips an argument, and returns it if it is short.
+    /// Consumes an argument. Returns its contents if it fits in one chunk, and an empty vector
+    /// otherwise.
     fn argument(&mut self) -> Result<Vec<u8>, Fault> {
         let len = self.number(b'$')?;
         let mut short = Vec::new();
@@ -468,7 +471,7 @@ mod tests {
         }
     }
 
-    /// With `aof-timestamp-enabled` each file of commands does.
+    /// With `aof-timestamp-enabled`, every command file starts with an annotation.
     #[test]
     fn a_file_of_commands_may_begin_with_a_note() {
         let dir = tempfile::tempdir().expect("a folder");

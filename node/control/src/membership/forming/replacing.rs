@@ -1,8 +1,9 @@
-//! What the leader of a durable server does about nodes that have lost their place in the list.
+//! How the leader of a durable server handles displaced nodes: those that are no longer listed in
+//! `durable-nodes`, or whose address another node has taken.
 //!
-//! The shard's log moves a displaced node's vote to its replacement. This module tells it which
-//! nodes those are, and finds the ones to remove. A node that answers is never removed: the leader's
-//! own list may be the one that is wrong.
+//! The shard's log transfers a displaced node's vote to its replacement. This module identifies the
+//! displaced nodes and decides which to remove. A responsive node is never removed, because the
+//! leader's own list may be wrong.
 
 use super::Forming;
 use crate::event_loop::Control;
@@ -13,18 +14,19 @@ use holdfast_raft_log::MemberStatus;
 use std::collections::BTreeSet;
 use tracing::{info, warn};
 
-/// A node is removed when it has been silent for this long while the server was complete.
+/// How long a displaced node must be unresponsive, while the server is otherwise complete, before
+/// it is removed.
 const REPLACED_MS: u64 = 10_000;
 
 impl Forming {
-    /// The nodes that are not on the list, or whose address another node has taken.
+    /// Returns the nodes that are not listed, or whose address another node has taken.
     pub(super) fn displaced(
         &self,
         me: &NodeView,
         others: &[NodeView],
         silent: &[NodeView],
     ) -> BTreeSet<NodeId> {
-        // This node may have yet to learn its own address.
+        // This node may not know its own address yet.
         let running = others.iter().chain(Some(me).filter(|me| !me.ip.is_empty()));
         let unlisted = running.filter(|node| self.is_elsewhere(node));
         let lost = silent.iter().filter(|it| self.has_lost_place(it, others));
@@ -33,7 +35,8 @@ impl Forming {
 }
 
 impl Control {
-    /// Whether this node leads, and is the only voter whose vote a waiting replacement could take.
+    /// Returns whether this node is the leader and the only displaced voter, while a replacement is
+    /// waiting to become a voter.
     pub(super) fn blocks_replacement(&self, displaced: &BTreeSet<NodeId>, wanted: usize) -> bool {
         let leads = self.shard.leads && !displaced.is_empty();
         let Some(group) = self.own_group().filter(|_| leads) else {
@@ -48,7 +51,7 @@ impl Control {
             && status.learners().any(waits)
     }
 
-    /// Transfers the leadership, unless a transfer is in progress.
+    /// Transfers leadership, unless a transfer is already in progress.
     pub(super) fn yield_to_replacement(&self) {
         let is_idle = self.handover.handing_over.try_lock().is_ok();
         let Some(group) = self.own_group().filter(|_| is_idle).cloned() else {
@@ -68,7 +71,7 @@ impl Control {
         });
     }
 
-    /// Warns on the leader if more members run than the list names.
+    /// On the leader, logs a warning if more members are running than `durable-nodes` lists.
     pub(super) fn tell_spare(&self, forming: &mut Forming, now_ms: u64) {
         let group = self.own_group().filter(|_| self.shard.leads);
         let members = group.map(|group| group.status().members);
@@ -78,7 +81,7 @@ impl Control {
             forming.spare_told_at = None;
             return;
         }
-        // One that is being replaced may have failed a moment ago.
+        // Delay the warning, since a member that is being replaced may have only just failed.
         let tell_at = *forming.spare_told_at.get_or_insert(now_ms + REPLACED_MS);
         if now_ms >= tell_at {
             forming.spare_told_at = Some(u64::MAX);
@@ -89,8 +92,8 @@ impl Control {
         }
     }
 
-    /// On the leader of a complete server: a node that has been silent for long, and whose place
-    /// another one has. And whether the shard counts it as a member.
+    /// Returns a displaced node that has been unresponsive long enough to be removed, and whether
+    /// it is still a member of the shard. Only the leader of a complete server returns a node.
     pub(super) fn replaced(
         &self,
         forming: &mut Forming,
@@ -104,7 +107,7 @@ impl Control {
         let is_complete = self.shard.leads && status.reachable_voters() >= forming.places.len();
         let lost = |id: &NodeId| match silent.iter().find(|node| node.id == *id) {
             Some(node) => forming.has_lost_place(node, others),
-            // One that answers on the bus is only slow.
+            // A node that still responds on the bus is merely slow.
             None => !others.iter().any(|node| node.id == *id),
         };
         let members = status.members.iter().filter(|it| !it.is_reachable());
@@ -123,7 +126,8 @@ impl Control {
         let (node, since) = forming.silent?;
         let has_copy = |it: &&MemberStatus| it.is_reachable() && it.keeps_up;
         let copies = status.voters().filter(has_copy).count();
-        // The new node may be a witness by mistake, or have no room for the data. The old disk counts then.
+        // Keep the old data voter until two others are up to date. Its replacement may be
+        // misconfigured as a witness, or lack space for the data.
         let may_go = copies > 1 || !status.voters().any(|it| id_of(it) == node);
         let is_due = now_ms.saturating_sub(since) >= REPLACED_MS;
         (is_due && may_go).then(|| (node, is_member(&node)))

@@ -18,7 +18,7 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 /// Delay between attempts, and the shortest timeout for a reply.
 const TICK: Duration = Duration::from_millis(200);
 
-/// A server, and how to authenticate to it.
+/// A server's address and credentials.
 #[derive(Clone, Debug)]
 pub struct Server {
     pub place: Place,

@@ -1,5 +1,7 @@
-//! `holdfast check-rdb FILE`: whether an RDB file is whole, and what is in it. Output and exit status are those of
-//! `valkey-check-rdb`, under whose name the program can be called, too.
+//! `holdfast check-rdb FILE`: validates an RDB file and summarizes its contents.
+//!
+//! Output and exit status match `valkey-check-rdb`, and the program can also be invoked under that
+//! name.
 
 mod stats;
 
@@ -12,16 +14,16 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Bytes read at a time.
+/// Chunk size for reading the file.
 const READ_BYTES: usize = 256 << 10;
-/// The newest version that is ours; those between 12 and 79 are others'.
+/// The newest native RDB version. Versions 12 to 79 belong to other servers.
 const NEWEST: u32 = 80;
 const FOREIGN: std::ops::RangeInclusive<u32> = 12..=79;
 
-/// The names under which the program is this command.
+/// Program names that invoke this command.
 const NAMES: [&str; 2] = ["valkey-check-rdb", "redis-check-rdb"];
 
-/// What the values of each type are called.
+/// Display names of the RDB value types, indexed by type code.
 const KINDS: [&str; 23] = [
     "string",
     "list-linked",
@@ -48,7 +50,7 @@ const KINDS: [&str; 23] = [
     "hash-volatile-items",
 ];
 
-/// How statistics are shown.
+/// Output format of the statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Format {
     Table,
@@ -56,14 +58,14 @@ enum Format {
     Csv,
 }
 
-/// Whether the program was called under one of the command's names.
+/// Returns whether `program` is one of the names that invoke this command.
 pub fn is_name(program: &std::ffi::OsStr) -> bool {
     let name = Path::new(program).file_name().unwrap_or(program);
     let name = name.to_string_lossy();
     NAMES.iter().any(|n| name.contains(n))
 }
 
-/// Runs the command with the arguments behind its name.
+/// Runs the command. `args` excludes the command name.
 pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
     let args: Vec<String> = args.map(|a| a.to_string_lossy().into_owned()).collect();
     let mut out = io::stdout().lock();
@@ -91,10 +93,10 @@ pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
     }
 }
 
-/// Checks a file and prints what is found. Whether it is sound.
+/// Checks a file and writes a report to `out`. Returns whether the file is valid.
 ///
 /// # Errors
-/// Nothing can be printed.
+/// Fails if writing to `out` fails.
 pub fn report(path: &Path, out: &mut dyn Write) -> io::Result<bool> {
     let options = Options {
         file: path.to_path_buf(),
@@ -151,7 +153,7 @@ impl Options {
     }
 }
 
-/// What is known of the file so far.
+/// Counters accumulated while reading the file.
 #[derive(Default)]
 struct Seen {
     keys: u64,
@@ -205,7 +207,7 @@ fn check(options: &Options, out: &mut dyn Write) -> io::Result<bool> {
     Ok(result.is_ok())
 }
 
-/// Reads the file to its end. The inner error is what is wrong with it, if that is not just that it cannot be read.
+/// Reads the whole file. The inner error is the RDB error, or `None` if reading the file failed.
 fn read(
     options: &Options,
     mut file: File,

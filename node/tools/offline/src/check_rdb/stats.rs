@@ -1,4 +1,4 @@
-//! How many keys of which type, and how large they are: `check-rdb --stats`.
+//! Key counts and size statistics per type, for `check-rdb --stats`.
 
 use super::Format;
 use holdfast_engine::ValueRef;
@@ -6,13 +6,14 @@ use holdfast_resp::number::format_double;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-/// The types, as they are shown, by their numbers.
+/// Display names of the types, indexed by type number.
 const TYPES: [&str; 7] = ["string", "list", "set", "zset", "hash", "module", "stream"];
 
-/// Numbers of elements, and sizes of one, that percentiles know.
+/// Upper bounds on the element counts and element sizes included in percentiles.
 const COUNT_MAX: u64 = 1 << 18;
 const SIZE_MAX: u64 = 1 << 21;
-/// Up to here a [`Spread`] is exact, and then to so many parts.
+/// A [`Spread`] records values below this exactly. Larger values are rounded up, with a relative
+/// precision of about one part in this many.
 const EXACT: u64 = 2048;
 
 const FIELDS: [&str; 18] = [
@@ -36,7 +37,7 @@ const FIELDS: [&str; 18] = [
     "elements.size.p50",
 ];
 
-/// Counts of values, to three significant digits.
+/// A histogram with three significant digits of precision.
 #[derive(Default)]
 struct Spread {
     counts: BTreeMap<u64, u64>,
@@ -141,14 +142,15 @@ impl OfType {
     }
 }
 
-/// Of each database and type.
+/// Statistics per database and type.
 #[derive(Default)]
 pub(super) struct Stats {
     all: BTreeMap<(u32, usize), OfType>,
 }
 
 impl Stats {
-    /// Counts a key. `lives`: whether its time is still to come, if it expires.
+    /// Records a key. `lives` is `None` if the key has no expiry time, and `Some(false)` if it has
+    /// expired.
     pub fn add(&mut self, db: u32, key: &[u8], value: ValueRef<'_>, lives: Option<bool>) {
         let kind = value.ty().number() as usize;
         let of = self.all.entry((db, kind)).or_default();
@@ -159,7 +161,7 @@ impl Stats {
         of.value(value);
     }
 
-    /// Prints them, for databases up to `last`.
+    /// Prints the statistics for databases `0..=last`.
     pub fn show(&self, format: Format, last: u32, out: &mut dyn Write) -> io::Result<()> {
         let none = OfType::default();
         for db in 0..=last {
