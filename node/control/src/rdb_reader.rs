@@ -1,4 +1,4 @@
-//! Decoding an RDB file, for an executor that takes the pieces between its turns.
+//! Decodes an RDB file into batches that the executor loads between its turns.
 
 use holdfast_engine::LoadBatch;
 use holdfast_executor::persist::{Databases, Failure, LoadRequest, Loaded, RdbIn};
@@ -9,16 +9,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
-/// Batches that may wait for the executor, and emptied ones for the reader.
+/// Capacity of the queues of decoded batches to the executor, and of emptied batches back to the
+/// reader.
 const QUEUE: usize = 8;
-/// Bytes read at a time.
+/// Read size in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// A batch has at most so many keys, and is handed over when it has come from so many bytes.
+/// A batch is handed over once it reaches this many keys or input bytes.
 const BATCH: BatchSize = BatchSize {
     keys: 512,
     bytes: 64 << 10,
 };
-/// A key takes so many bytes of a file at least: type, two lengths, and most have a name.
+/// Minimum size of a key in the file: a type byte, two lengths and, usually, a non-empty name.
 const KEY_BYTES_MIN: u64 = 4;
 
 struct FileIn {
@@ -28,10 +29,10 @@ struct FileIn {
     total: u64,
 }
 
-/// Takes what was read.
+/// A callback that receives the decoded output.
 type Give = Box<dyn Fn(Loaded) -> Result<(), Gone> + Send>;
 
-/// The reader's side of a file, and the executor's.
+/// Creates the reader's and the executor's halves of a load.
 fn sides(
     request: LoadRequest,
     total: u64,
@@ -56,10 +57,11 @@ fn sides(
     (reading, Box::new(input))
 }
 
-/// Has a thread read a file: first `survey`, if that is there, which is the same file.
+/// Decodes `source` on a new thread. `survey`, if given, is a second handle to the same file, which
+/// is validated in full first.
 ///
 /// # Errors
-/// There is no thread to be had.
+/// Fails if the thread cannot be spawned.
 #[cfg(not(madsim))]
 pub fn read_from(
     request: LoadRequest,
@@ -76,7 +78,7 @@ pub fn read_from(
     Ok(input)
 }
 
-/// Reads a whole file before it returns: the simulator has no threads.
+/// Decodes the whole file synchronously, since the simulator has no threads.
 #[cfg(madsim)]
 pub fn read_at_once(request: LoadRequest, file: &[u8]) -> Box<dyn RdbIn> {
     let (to, from) = std::sync::mpsc::channel();
@@ -87,7 +89,7 @@ pub fn read_at_once(request: LoadRequest, file: &[u8]) -> Box<dyn RdbIn> {
     input
 }
 
-/// The other side has given the file up.
+/// The executor has cancelled the load.
 struct Gone;
 
 fn failure(e: &RdbError) -> Failure {
@@ -106,7 +108,7 @@ fn other(line: String) -> Failure {
 
 type Outcome = Result<Result<(), Failure>, Gone>;
 
-/// What the reader has.
+/// The reader's state.
 struct Reading {
     request: LoadRequest,
     to: Give,
@@ -127,21 +129,22 @@ impl Reading {
             Ok(Err(failure)) => Loaded::Failed(failure),
             Err(Gone) => return,
         };
-        // Nobody may want to know any more.
+        // The executor may have cancelled the load.
         let _ = self.send(last);
     }
 
-    /// Reads as this does, and gives nothing away.
+    /// Returns a reader with the same settings that only validates the file and discards its
+    /// output.
     fn surveyor(&self) -> Reading {
         let (back, emptied) = sync_channel(1);
         let progress = Arc::downgrade(&self.progress);
         let drop_it = move |loaded: Loaded| {
             if let Loaded::Keys(mut batch) = loaded {
                 batch.clear();
-                // One that nobody has room for is freed.
+                // If the queue is full, the batch is dropped.
                 let _ = back.try_send(batch);
             }
-            // The executor's side has the other one, as long as it wants the file.
+            // The executor holds the second reference until it cancels the load.
             match progress.strong_count() {
                 0 | 1 => Err(Gone),
                 _ => Ok(()),
@@ -163,7 +166,7 @@ impl Reading {
         (self.to)(loaded)
     }
 
-    /// Hands a batch over and puts an empty one in its place.
+    /// Sends a non-empty batch to the executor and replaces it with an empty one.
     fn hand_over(&self, batch: &mut LoadBatch) -> Result<(), Gone> {
         if batch.is_empty() {
             return Ok(());
@@ -249,14 +252,15 @@ impl Reading {
         }
     }
 
-    /// Passes a hint on; it is not to be trusted.
+    /// Forwards a key count hint. The hint is untrusted, so it is capped by the file's size.
     fn expect(&self, db: u32, slot: Option<u16>, keys: u64) -> Result<(), Gone> {
         let keys = usize::try_from(keys.min(self.total / KEY_BYTES_MIN)).unwrap_or(0);
         self.send(Loaded::Expect { db, slot, keys })
     }
 }
 
-/// Waits behind a batch, which has one key, or as many as the setting says.
+/// Sleeps after a batch, for `key-load-delay`. A positive setting is microseconds per key. A
+/// negative one is the number of keys per microsecond.
 fn delay(setting: i64) {
     let us = u64::try_from(setting).unwrap_or(1);
     std::thread::sleep(Duration::from_micros(us));
@@ -276,7 +280,7 @@ impl RdbIn for FileIn {
     }
 
     fn give_back(&mut self, batch: LoadBatch) {
-        // One that nobody has room for is freed.
+        // If the queue is full, the batch is dropped.
         let _ = self.back.try_send(batch);
     }
 

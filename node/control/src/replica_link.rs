@@ -1,8 +1,8 @@
-//! The link of a replica to its primary: Valkey's replication protocol, from the replica's side. For a
-//! replica under `durability async`, and for the leader of a durable shard that follows a primary.
+//! The replica side of Valkey's replication protocol. Used by a replica under `durability async`,
+//! and by the leader of a durable shard that replicates from an external primary.
 //!
-//! One task for each link. The executor decides (`holdfast_executor::following`): what to connect to,
-//! what to ask for, and whether the link is still wanted.
+//! Each link runs as one task. The executor (`holdfast_executor::following`) decides which primary
+//! to connect to, which offset to request, and whether the link is still needed.
 
 mod dual_channel;
 mod logged;
@@ -33,52 +33,55 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{info, warn};
 
-/// How often the primary hears how far this node is, and that it is there.
+/// Interval between acknowledgements to the primary, which also serve as heartbeats.
 const ACK_PERIOD: Duration = Duration::from_secs(1);
-/// Between two attempts, unless there was a stream.
+/// Delay before reconnecting, unless the previous attempt reached the streaming phase.
 const RETRY: Duration = Duration::from_secs(1);
-/// The same behind a file that the shard's log cannot take. The next one is hardly any better, and
-/// costs the primary as much.
+/// Delay before reconnecting after an RDB file that could not be written to the shard's log. The
+/// next file will probably fail too, and is just as expensive for the primary to produce.
 const FILE_RETRY: Duration = Duration::from_secs(30);
-/// Until the shard's log is looked at again, when something waits for it.
+/// Polling interval while waiting for the shard's log.
 const LOG_POLL: Duration = Duration::from_millis(2);
-/// Read at once. What it holds is executed in one piece, which should take less than a millisecond.
+/// Read size. A chunk is executed as one batch, which should take less than a millisecond.
 const CHUNK_BYTES: usize = 64 << 10;
-/// How long a dense stream gathers before more of it is read. A write is shown that much later.
+/// How long to let a dense (high-rate) stream accumulate between reads. Writes become visible that
+/// much later.
 const GATHER: Duration = Duration::from_micros(400);
-/// A stream is dense with so many commands a second. One client that waits for replies sends fewer.
+/// Commands per second at which a stream counts as dense. A single client without pipelining stays
+/// below this rate.
 const DENSE_RATE: f64 = 25_000.0;
-/// For how long they are counted.
+/// The window over which the command rate is measured.
 const COUNT_PERIOD: Duration = Duration::from_millis(10);
-/// The longest line of the handshake.
+/// Maximum length of a handshake line.
 const LINE_BYTES_MAX: usize = 4096;
-/// How a server that is no replica answers when it is to take over.
+/// The reply to `PSYNC FAILOVER` from a server that is not a replica.
 const LEADS: &str = "-ERR PSYNC FAILOVER can't be sent to a master";
-/// How a primary is asked for its name in the cluster.
+/// The handshake command that asks for the primary's cluster node id.
 const WHO: &str = "CLUSTER MYID";
-/// How it is told of this node's version.
+/// The handshake command that announces this node's version.
 const VERSION: &str = "REPLCONF VERSION";
-/// How a server answers that which is in no cluster.
+/// The reply to `CLUSTER MYID` from a server that is not in cluster mode.
 const NOBODY: &str = "-ERR This instance has cluster support disabled";
-/// The mark that ends a file of unknown length.
+/// Length of the EOF marker that terminates an RDB file of unknown size.
 const MARK_BYTES: usize = 40;
 
-/// Why a link ends.
+/// The reason why a link ended.
 enum End {
-    /// It is wanted no more.
+    /// The executor no longer needs the link.
     Unwanted,
-    /// It broke, or the primary refuses, for this reason.
+    /// The connection failed or the primary refused a request, for the given reason.
     Broken(String),
-    /// The primary's file cannot be loaded. The executor has recorded the reason.
+    /// The primary's RDB file could not be loaded. The executor has recorded the reason.
     Unloadable,
-    /// The shard's log cannot take the primary's file. This node's log has the reason.
+    /// The primary's RDB file could not be written to the shard's log. The reason is in the server
+    /// log.
     Useless,
 }
 
 type Step<T> = Result<T, End>;
 
-/// Has another thread do what may have to wait for a disk. This one has the cluster bus and the
-/// log to serve as well.
+/// Runs blocking disk I/O on another thread, because this thread also serves the cluster bus and
+/// the log.
 #[cfg(not(madsim))]
 async fn beside<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -87,26 +90,26 @@ async fn beside<T: Send + 'static>(
     done.unwrap_or_else(|panic| Err(io::Error::other(panic)))
 }
 
-/// The simulated disk has nobody wait here.
+/// Runs `work` inline, since the simulated disk does not block.
 #[cfg(madsim)]
 async fn beside<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     work()
 }
 
-/// The reason goes to the log.
+/// Logs `reason` and returns it as [`End::Broken`].
 fn broken(reason: impl std::fmt::Display) -> End {
     warn!("{reason}");
     End::Broken(reason.to_string())
 }
 
-/// Delay after this many consecutive files that could not be loaded. Each attempt makes the primary
-/// save all of its data, so the delay doubles up to [`FILE_RETRY`].
+/// Returns the retry delay after `failed_loads` consecutive RDB files failed to load. Each attempt
+/// makes the primary save its whole dataset, so the delay doubles up to [`FILE_RETRY`].
 fn load_retry(failed_loads: u32) -> Duration {
     let factor = 2_u32.saturating_pow(failed_loads.saturating_sub(1));
     RETRY.saturating_mul(factor).min(FILE_RETRY)
 }
 
-/// Follows the primary until this link is wanted no more.
+/// Replicates from the primary, reconnecting as needed, until the executor cancels the link.
 pub async fn follow(executor: ExecutorHandle, tls: Tls, files: Arc<dyn SyncFiles>, link: u64) {
     loop {
         let Ok(Some(plan)) = executor.run(PlanLink(link)).await else {
@@ -142,7 +145,7 @@ pub async fn follow(executor: ExecutorHandle, tls: Tls, files: Arc<dyn SyncFiles
             return;
         }
         let has_streamed = session.has_streamed;
-        // What it has gathered is not kept until the next attempt.
+        // Free the buffered stream before sleeping.
         drop(session);
         if !has_streamed {
             tokio::time::sleep(retry).await;
@@ -155,16 +158,17 @@ struct Session {
     files: Arc<dyn SyncFiles>,
     link: u64,
     plan: LinkPlan,
-    /// What was read and not used yet.
+    /// Bytes read but not yet consumed.
     buf: Vec<u8>,
-    /// What was read before that, while the file was not loaded.
+    /// Stream data buffered while the RDB file was loading. Precedes `buf`.
     ahead: Gathered,
-    /// It receives the file, and another session the stream.
+    /// Whether this session receives only the RDB file, while another session receives the stream.
     is_file_channel: bool,
     has_streamed: bool,
-    /// Takes the primary's file into the shard's log. It ends with the session: the next file begins anew.
+    /// The task that writes the primary's RDB file to the shard's log. Aborted with the session,
+    /// since the next attempt starts over with a new file.
     logging: Option<JoinHandle<()>>,
-    /// Length of that file.
+    /// Size of the RDB file being written to the log.
     file_bytes: u64,
 }
 
@@ -176,11 +180,11 @@ impl Drop for Session {
     }
 }
 
-/// What the primary answers to `PSYNC`.
+/// The primary's reply to `PSYNC`.
 enum Answer {
     Continue(Option<String>),
     Full(StreamStart),
-    /// The file is to be fetched on another connection.
+    /// The RDB file must be fetched on a second connection.
     DualChannel,
 }
 
@@ -214,7 +218,7 @@ impl Session {
         connected.map_err(|error| broken(format!("Error condition on socket for SYNC: {error}")))
     }
 
-    /// For how long the primary may be silent now.
+    /// Returns the current replication timeout.
     fn limit(&self) -> Duration {
         Duration::from_millis(self.plan.timeout_ms.load(Ordering::Relaxed))
     }
@@ -238,7 +242,8 @@ impl Session {
         }
     }
 
-    /// Reads more to behind what is there. The primary may be silent for the configured time.
+    /// Appends more input to `buf`. Fails if the primary is silent for longer than the replication
+    /// timeout.
     async fn read_more(&mut self, stream: &mut PeerStream) -> Step<usize> {
         self.buf.reserve(CHUNK_BYTES);
         let began = Instant::now();
@@ -253,7 +258,7 @@ impl Session {
         }
     }
 
-    /// The next line that is not empty, without its end.
+    /// Reads the next non-empty line and strips its terminator.
     async fn line(&mut self, stream: &mut PeerStream) -> Step<String> {
         loop {
             if let Some(end) = self.buf.iter().position(|b| *b == b'\n') {
@@ -271,7 +276,7 @@ impl Session {
         }
     }
 
-    /// Appends `AUTH`, if the primary wants it.
+    /// Appends `AUTH` if a password is configured. Returns whether it did.
     fn write_auth(&self, out: &mut Vec<u8>) -> bool {
         let Some(password) = &self.plan.password else {
             return false;
@@ -288,7 +293,7 @@ impl Session {
         write::command(&mut out, &["PING"]);
         self.send(stream, &out).await?;
         let pong = self.line(stream).await?;
-        // Who has no password there yet may still be let in.
+        // Authentication errors are expected here, since `AUTH` is sent after `PING`.
         let known = ["+", "-NOAUTH", "-NOPERM", "-ERR operation not permitted"];
         if !known.iter().any(|start| pong.starts_with(start)) {
             return Err(broken(format!(
@@ -333,7 +338,7 @@ impl Session {
         for what in told {
             let mut answer = self.line(stream).await?;
             if answer.starts_with('$') {
-                // That is its length.
+                // Skip the bulk string's length header.
                 answer = self.line(stream).await?;
             }
             let meant = self.plan.primary.as_ref().filter(|_| what == WHO);
@@ -347,10 +352,11 @@ impl Session {
                 true if what == "AUTH" => {
                     return Err(broken(format!("Unable to AUTH to PRIMARY: {answer}")));
                 }
-                // Not every version knows all of them.
+                // Older primaries do not support all of these commands.
                 true => {
                     info!("(Non critical) Primary does not understand {what}: {answer}");
-                    // Every Valkey that can load modules for JSON understands it, and no Redis does.
+                    // Every Valkey version that can load the JSON module supports
+                    // `REPLCONF version`, and no Redis version does.
                     is_redis |= what == VERSION;
                 }
                 false => {}
@@ -360,7 +366,7 @@ impl Session {
         noted.await.map_err(|_| End::Unwanted)
     }
 
-    /// Sends a command, and returns the line that answers it.
+    /// Sends a command and returns its one-line reply.
     async fn question(&mut self, stream: &mut PeerStream, words: &[&str]) -> Step<String> {
         let mut out = Vec::new();
         write::command(&mut out, words);
@@ -368,7 +374,7 @@ impl Session {
         self.line(stream).await
     }
 
-    /// Asks for the stream from where this node is.
+    /// Sends `PSYNC` with this node's replication id and offset.
     async fn ask(&mut self, stream: &mut PeerStream) -> Step<Answer> {
         let (id, next) = (self.plan.stream.clone(), self.plan.next.to_string());
         match self.plan.next {
@@ -380,8 +386,9 @@ impl Session {
         let first = if takes_over { &asked[..] } else { usual };
         let mut answer = self.question(stream, first).await?;
         if takes_over && answer.starts_with(LEADS) {
-            // It may have taken over already, and the answer was lost. Then it goes on where this
-            // node is. A file would have other data.
+            // The target may already have taken over, with its reply lost. In that case it can
+            // continue from this node's offset. Do not accept a full resynchronization, which would
+            // bring different data.
             let again = self.question(stream, usual).await?;
             if again.starts_with("+CONTINUE") {
                 answer = again;
@@ -407,7 +414,7 @@ impl Session {
             }
             "+DUALCHANNELSYNC" => Ok(Answer::DualChannel),
             word => {
-                // Looked at with the next step anyhow.
+                // A failure here is detected by the next request to the executor.
                 let _ = self.executor.run(NoteRefusal(self.link)).await;
                 Err(broken(match word {
                     "-NOMASTERLINK" | "-LOADING" => format!(
@@ -419,7 +426,7 @@ impl Session {
         }
     }
 
-    /// Receives the primary's file and has it loaded.
+    /// Receives the primary's RDB file and waits until it is loaded.
     async fn receive_file(&mut self, stream: &mut PeerStream, start: StreamStart) -> Step<()> {
         let head = self.line(stream).await?;
         let what = head.strip_prefix('$').ok_or_else(|| match head.strip_prefix('-') {
@@ -475,11 +482,11 @@ impl Session {
             let Kept { to, whole } = kept.map_err(failed)?;
             self.pass_on(stream, length, &to, add).await?;
             let make_way = self.executor.run(MakeWayForSync(self.link));
-            // If the executor has ended, nobody writes files.
+            // If the executor has exited, no concurrent save can be writing the file.
             if !make_way.await.unwrap_or(true) {
                 return Err(End::Unwanted);
             }
-            // An empty piece says that it is whole.
+            // An empty chunk marks the end of the file.
             let written = match to.send(Vec::new()).await {
                 Ok(()) => whole.await,
                 Err(_) => whole.await,
@@ -498,7 +505,8 @@ impl Session {
             let opened = beside(move || files.open(request)).await;
             let input = opened.map_err(failed)?;
             if self.plan.is_logged {
-                // The log is the data's place. Another node may lead before it has all of the file.
+                // The data belongs in the log, so do not keep the file. Another node may become
+                // leader before the log contains all of it.
                 let (files, path) = (self.files.clone(), self.plan.file[0].clone());
                 let unlinked = beside(move || files.unlink(&path)).await;
                 unlinked.map_err(failed)?;
@@ -515,13 +523,13 @@ impl Session {
         self.wait_loaded(stream, loaded).await
     }
 
-    /// Has the executor load a file. What became of it comes later.
+    /// Starts loading an RDB file. Returns a receiver for the result.
     fn load(&mut self, input: Box<dyn RdbIn>, start: StreamStart) -> oneshot::Receiver<SyncEnd> {
         let (tell, told) = oneshot::channel();
         if self.plan.is_logged {
             let (executor, link) = (self.executor.clone(), self.link);
             self.logging = Some(tokio::spawn(async move {
-                // If nobody waits, so be it.
+                // The receiver may have been dropped.
                 let _ = tell.send(logged::log_file(executor, link, input, start).await);
             }));
             return told;
@@ -531,7 +539,7 @@ impl Session {
             if gone.is_some() {
                 drop_elsewhere(gone);
             }
-            // If nobody waits, so be it.
+            // The receiver may have been dropped.
             let _ = tell.send(end);
         });
         let mut load = SyncLoad::new(start, beside, done);
@@ -539,7 +547,7 @@ impl Session {
         load.kept = is_kept.then(|| self.plan.file[0].clone());
         let (executor, link) = (self.executor.clone(), self.link);
         tokio::spawn(async move {
-            // If the executor has ended, `tell` is gone.
+            // If the executor has exited, `tell` is dropped, which the receiver observes.
             let _ = executor.run(LoadSync(link, input, Box::new(load))).await;
         });
         told
@@ -553,21 +561,21 @@ impl Session {
         if self.plan.is_logged {
             return self.wait_logged(stream, loaded).await;
         }
-        // The primary closes a file channel behind the file. Without any connection the file is of
-        // use all the same: the next one goes on behind it. Otherwise whoever loads for longer than
-        // a connection lasts would never be done.
+        // The primary closes an RDB channel after sending the file. Keep loading even without a
+        // connection: the next connection resumes from the file's offset. Otherwise a load that
+        // outlasts the connection could never complete.
         let mut is_lost = self.is_file_channel;
         loop {
             match timeout(ACK_PERIOD, &mut loaded).await {
                 Ok(end) => return outcome(end.ok()),
                 Err(_) if is_lost => {}
-                // The primary is to know that this node is there.
+                // Send a keepalive so that the primary does not time out this replica.
                 Err(_) => is_lost = self.send(stream, b"\n").await.is_err(),
             }
         }
     }
 
-    /// Hands the file's bytes on, up to its end.
+    /// Forwards the bytes of the RDB file to `to`, up to the end of the file.
     async fn pass_on(
         &mut self,
         stream: &mut PeerStream,
@@ -587,7 +595,7 @@ impl Session {
             let ready = match (&length, is_over) {
                 (Length::Known(_), true) => left as usize,
                 (Length::Known(_), false) => self.buf.len(),
-                // It may have begun.
+                // Hold back the tail, which may be the start of the EOF marker.
                 (Length::Mark(_), _) => self.buf.len().saturating_sub(MARK_BYTES),
             };
             if ready > 0 {
@@ -596,7 +604,7 @@ impl Session {
                 count(piece.len());
                 left -= piece.len() as u64;
                 if to.send(piece).await.is_err() {
-                    // Whoever takes them has ended, and says why.
+                    // The consumer has stopped and reports the error itself.
                     return Ok(());
                 }
             }
@@ -610,7 +618,7 @@ impl Session {
         }
     }
 
-    /// Has the stream executed until it ends.
+    /// Feeds the replication stream to the executor until the link ends.
     async fn stream(&mut self, stream: &mut PeerStream) -> Step<()> {
         let link = self.link;
         let mut ticks = interval(ACK_PERIOD);
@@ -626,12 +634,12 @@ impl Session {
                 let was_held = last.is_some_and(|at| at.is_held);
                 let is_ahead = !self.ahead.is_empty();
                 let piece = match is_ahead {
-                    // It is kept here until the log has room.
+                    // Keep the data buffered until the log has capacity.
                     true if was_held => Vec::new(),
                     true => self.ahead.take().unwrap_or_default(),
                     false => std::mem::take(&mut self.buf),
                 };
-                // Behind a whole chunk there may be more.
+                // Do not delay after a full chunk, since more data is probably waiting.
                 let gathers = density.is_dense && (1..CHUNK_BYTES).contains(&piece.len());
                 let Ok(applied) = self.executor.begin(ApplyStream(link, piece)).await else {
                     return Err(End::Unwanted);
@@ -643,7 +651,7 @@ impl Session {
                     return Err(End::Unwanted);
                 };
                 let Some(at) = at else {
-                    // What cannot be executed comes again: not at once.
+                    // The primary will resend the failing command, so back off before reconnecting.
                     self.has_streamed = false;
                     let reason = "The primary's stream cannot be executed: see the server's log";
                     return Err(End::Broken(reason.into()));
@@ -652,7 +660,7 @@ impl Session {
                     density.note(commands, at.is_asked_for, Instant::now());
                 }
                 if is_ahead {
-                    // The primary hears of it once all of that is executed.
+                    // Acknowledge only after the whole buffered stream has been executed.
                     last = at.is_held.then_some(at);
                     if self.ahead.is_empty() && !self.plan.is_logged {
                         info!(
@@ -670,7 +678,7 @@ impl Session {
                         asked.note(at.executed);
                     }
                     let is_there = asked.is_answered_by(at.offset);
-                    // The ticks have no turn while there is always more to read.
+                    // The biased `select!` starves the ticker while input is always available.
                     let is_late = acked.elapsed() >= 2 * ACK_PERIOD;
                     if is_there || is_first || is_late {
                         acked = Instant::now();
@@ -710,7 +718,8 @@ impl Session {
                     };
                     acked = Instant::now();
                     let told = self.acknowledge(stream, at).await;
-                    // What is here is of use without the connection.
+                    // Ignore a write error while buffered data remains, since it can be applied
+                    // without the connection.
                     if self.ahead.is_empty() {
                         told?;
                     }
@@ -732,11 +741,12 @@ impl Session {
     }
 }
 
-/// Whether another server than `meant` has answered who it is. Its data would take the place of
-/// those that are here, which may be the last copy.
+/// Returns whether the reply to `CLUSTER MYID` shows that the peer is not the node `meant`. Syncing
+/// from the wrong server would replace the local data, which may be the last copy.
 ///
-/// Some do not say it: the user of `primaryauth` may lack the right to ask. They count as the right
-/// one. One that is still starting does not. It says it soon, and may send its data before that.
+/// A peer that refuses the command is accepted, because the `primaryauth` user may lack permission
+/// for it. A peer that is still loading is rejected: it will be able to answer soon, and could
+/// otherwise send its data without having been identified.
 fn is_unrelated(answer: &str, meant: &str) -> bool {
     match answer.starts_with('-') {
         true => answer == NOBODY || answer.starts_with("-LOADING "),
@@ -744,7 +754,8 @@ fn is_unrelated(answer: &str, meant: &str) -> bool {
     }
 }
 
-/// Takes what else is there already, up to a chunk. An end or an error behind it comes again.
+/// Reads any immediately available input, up to one chunk. An EOF or error is left for the next
+/// read to report.
 async fn read_rest(stream: &mut (impl AsyncRead + Unpin), buf: &mut Vec<u8>) {
     while buf.len() < CHUNK_BYTES {
         let read = tokio::select! {
@@ -758,12 +769,14 @@ async fn read_rest(stream: &mut (impl AsyncRead + Unpin), buf: &mut Vec<u8>) {
     }
 }
 
-/// Lets a dense stream gather, so that many writes share what it costs to hand them over. The
-/// executor is at work meanwhile, and need not wake this thread when it is done.
+/// Pauses so that a dense stream accumulates, which amortizes the handoff to the executor over many
+/// writes. The executor keeps working in the meantime, and does not need to wake this thread when
+/// it finishes.
 ///
-/// This blocks the thread: every packet would wake it otherwise, and tokio's timers take a
-/// millisecond at least. So nothing else here is due more exactly than that. No log of a durable
-/// shard waits for this thread: those that follow do not gather.
+/// This deliberately blocks the thread: otherwise every packet would wake it, and tokio's timers
+/// have a resolution of one millisecond, so no timer on this thread is more precise than the pause
+/// anyway. The pause never delays a durable shard's log, because durable shards do not batch the
+/// stream.
 async fn gather() {
     #[cfg(not(madsim))]
     std::thread::sleep(GATHER);
@@ -771,12 +784,12 @@ async fn gather() {
     tokio::time::sleep(GATHER).await;
 }
 
-/// Whether the stream is dense. Then it gathers.
+/// Measures the command rate to decide whether the stream is dense enough to batch.
 struct Density {
-    /// So many commands have come since then.
+    /// Commands received since `since`.
     commands: u64,
     since: Instant,
-    /// How it was in the last period.
+    /// Whether the stream was dense in the last completed period.
     is_dense: bool,
 }
 
@@ -789,8 +802,9 @@ impl Density {
         }
     }
 
-    /// So many commands have come. Where the primary asks for an acknowledgement, clients wait for
-    /// it. They are about to do so again, so nothing gathers for a while.
+    /// Records `commands` received commands. A request for an acknowledgement means that clients
+    /// are waiting on this replica and are likely to do so again, so it disables batching for the
+    /// next period.
     fn note(&mut self, commands: u64, is_asked_for: bool, now: Instant) {
         self.commands += commands;
         let took = now.saturating_duration_since(self.since);
@@ -804,8 +818,7 @@ impl Density {
     }
 }
 
-/// Offsets at which the primary has asked how far this node is, and has heard nothing yet: the
-/// first and the last one.
+/// The first and last offsets of the primary's unanswered acknowledgement requests.
 #[derive(Default)]
 struct Asked(Option<(u64, u64)>);
 
@@ -819,8 +832,9 @@ impl Asked {
         self.0.is_some()
     }
 
-    /// Whether the primary is to hear of this offset now. The last place is not waited for: while
-    /// others write it asks again and again, and the disk or the quorum is always a little behind.
+    /// Returns whether `offset` should be acknowledged now, which is the case once it covers the
+    /// first pending request. Waiting for the last one could take indefinitely: under write load
+    /// the primary keeps asking, and the disk or quorum always lags slightly.
     fn is_answered_by(&mut self, offset: u64) -> bool {
         let Some((_, last)) = self.0.filter(|(first, _)| offset >= *first) else {
             return false;
@@ -830,7 +844,8 @@ impl Asked {
     }
 }
 
-/// What the end of a file's loading means for the link. `None`: nobody can tell any more.
+/// Maps the result of loading an RDB file to the link's next step. `None` means that the loader was
+/// dropped without a result.
 fn outcome(end: Option<SyncEnd>) -> Step<()> {
     match end {
         Some(SyncEnd::Loaded) => Ok(()),
@@ -839,7 +854,7 @@ fn outcome(end: Option<SyncEnd>) -> Step<()> {
     }
 }
 
-/// How the end of a file is known.
+/// How the end of an RDB transfer is detected.
 enum Length {
     Known(u64),
     Mark(Vec<u8>),
@@ -876,7 +891,7 @@ mod tests {
         }
     }
 
-    /// Clients that say `WAIT` would wait for a second otherwise.
+    /// Otherwise `WAIT` would block until the next periodic acknowledgement, up to a second later.
     #[test]
     fn a_primary_that_asks_again_and_again_is_answered() {
         let mut asked = Asked::default();
@@ -884,7 +899,7 @@ mod tests {
         let mut answers = 0;
         for place in 1..=10 {
             asked.note(place * 10);
-            // The disk has all but the last piece.
+            // Everything but the latest chunk is on disk.
             answers += u32::from(asked.is_answered_by(place * 10 - 10));
         }
         assert_eq!(answers, 9);
@@ -892,7 +907,7 @@ mod tests {
         assert!(asked.is_answered_by(100) && !asked.is_open());
     }
 
-    /// For 100 ms there is a command each time so many microseconds have passed. Returns the end.
+    /// Simulates one command every `gap_us` microseconds for 100 ms. Returns the end time.
     fn send(density: &mut Density, mut now: Instant, gap_us: u64) -> Instant {
         for _ in 0..100_000 / gap_us {
             now += Duration::from_micros(gap_us);
@@ -913,7 +928,7 @@ mod tests {
         assert!(!density.is_dense, "a write behind a pause");
     }
 
-    /// `WAIT` would take longer.
+    /// Batching would add latency to `WAIT`.
     #[test]
     fn a_stream_that_asks_for_acknowledgements_does_not_gather() {
         let begin = Instant::now();
@@ -941,7 +956,7 @@ mod tests {
         let long = vec![0_u8; 3 * CHUNK_BYTES];
         read_rest(&mut &long[..], &mut buf).await;
         assert!((CHUNK_BYTES..2 * CHUNK_BYTES).contains(&buf.len()));
-        // Nothing comes for now.
+        // No input is available yet.
         let (mut stream, _other) = tokio::io::duplex(8);
         buf.clear();
         read_rest(&mut stream, &mut buf).await;

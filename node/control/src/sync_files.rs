@@ -5,46 +5,47 @@ use std::io;
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot};
 
-/// Where the pieces of a file go.
+/// The sender for the chunks of an incoming file.
 pub type Pieces = mpsc::Sender<Vec<u8>>;
 
-/// A file that is being kept as it comes.
+/// An incoming file that is being written to disk.
 #[derive(Debug)]
 pub struct Kept {
-    /// Takes its pieces, in order. An empty one says that it is whole. Dropped before that, it leaves
-    /// nothing behind.
+    /// Accepts the file's chunks in order. An empty chunk marks the end. If dropped before then,
+    /// the partial file is removed.
     pub to: Pieces,
-    /// Says when it has its name, or what went wrong.
+    /// Yields `None` once the file has its final name, or the error message.
     pub whole: oneshot::Receiver<Option<String>>,
 }
 
-/// What the link of a replica does with the file that its primary sends. The simulator has its own.
+/// The file operations that a replica needs for its primary's RDB file. The simulator has its own
+/// implementation.
 pub trait SyncFiles: Send + Sync {
-    /// Keeps a file that comes in pieces, durably: under the second name until it is whole, then
-    /// under the first.
+    /// Starts storing an incoming file durably. It is written to `names[1]` and renamed to
+    /// `names[0]` when complete.
     ///
     /// # Errors
-    /// It cannot be begun.
+    /// Fails if the file cannot be created.
     fn keep(&self, names: &[PathBuf; 2]) -> io::Result<Kept>;
 
-    /// Begins to read a file.
+    /// Starts reading a file.
     ///
     /// # Errors
-    /// It cannot be opened.
+    /// Fails if the file cannot be opened.
     fn open(&self, request: LoadRequest) -> io::Result<Box<dyn RdbIn>>;
 
-    /// Takes its name from a file that is being read: its space is free when it has been read, or
-    /// when the process ends.
+    /// Unlinks a file that is being read. Its space is freed when reading finishes or the process
+    /// exits.
     ///
     /// # Errors
-    /// The name stays.
+    /// Fails if the file cannot be unlinked.
     fn unlink(&self, path: &Path) -> io::Result<()>;
 
-    /// Begins to read a file that comes in pieces, of `total` bytes if that is known. It ends when the
-    /// sender is dropped.
+    /// Starts reading a file that arrives in chunks. `total` is its size, if known. Dropping the
+    /// sender signals the end of the file.
     ///
     /// # Errors
-    /// It cannot be begun.
+    /// Fails if the reader cannot be started.
     fn open_fed(
         &self,
         request: LoadRequest,

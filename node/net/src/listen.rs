@@ -1,14 +1,15 @@
-//! Listening on an address of `bind`, or of a directive like it.
+//! Creates TCP listeners for the addresses in `bind` and similar directives.
 
 use std::io;
 #[cfg(not(madsim))]
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 
-/// Connections that wait to be accepted. For those of clients `tcp-backlog` says how many.
+/// The listen backlog. Client listeners use `tcp-backlog` instead.
 #[cfg(not(madsim))]
 pub const BACKLOG: i32 = 1024;
 
-/// This machine has no such address, or no such kind of address.
+/// Returns whether the error means that the address or address family is unavailable on this
+/// machine.
 pub fn is_absent(e: &io::Error) -> bool {
     const EAFNOSUPPORT: i32 = 97;
     matches!(
@@ -17,10 +18,10 @@ pub fn is_absent(e: &io::Error) -> bool {
     ) || e.raw_os_error() == Some(EAFNOSUPPORT)
 }
 
-/// The first address of a host.
+/// Resolves a host name to its first address.
 #[cfg(not(madsim))]
 fn resolve(name: &str, port: u16) -> io::Result<SocketAddr> {
-    // Without what the standard library puts in front of it.
+    // Report the resolver's message without the prefix that the standard library adds.
     let unknown = || io::Error::other("Name or service not known");
     match (name, port).to_socket_addrs() {
         Ok(mut all) => all.next().ok_or_else(unknown),
@@ -31,21 +32,22 @@ fn resolve(name: &str, port: u16) -> io::Result<SocketAddr> {
     }
 }
 
-/// How the system finds out that another end is gone which says nothing.
+/// TCP keepalive settings for detecting dead peers on idle connections.
 #[cfg(not(madsim))]
 pub const KEEPALIVE: socket2::TcpKeepalive = socket2::TcpKeepalive::new()
     .with_time(std::time::Duration::from_secs(10))
     .with_interval(std::time::Duration::from_secs(3));
 
-/// Listens on a port at all `hosts`, which are written as in `bind`. `what` is for the error.
+/// Listens on `port` at every address in `hosts`, which uses the syntax of `bind`. `what` names the
+/// service in error messages.
 ///
 /// # Errors
-/// One of them cannot be listened on.
+/// Fails if a required address cannot be bound.
 #[cfg(not(madsim))]
 pub fn listen_all(hosts: &str, port: u16, what: &str) -> io::Result<Vec<TcpListener>> {
     let mut out = Vec::new();
     for word in hosts.split_whitespace() {
-        // A leading minus: an address that this machine may lack.
+        // A leading minus marks the address as optional.
         let (optional, host) = match word.strip_prefix('-') {
             Some(rest) => (true, rest),
             None => (false, word),
@@ -62,13 +64,13 @@ pub fn listen_all(hosts: &str, port: u16, what: &str) -> io::Result<Vec<TcpListe
     Ok(out)
 }
 
-/// A listener that does not block. `*` is any address of IPv4, and `::*` any of IPv6.
+/// Creates a non-blocking listener. `*` is the IPv4 wildcard address and `::*` the IPv6 one.
 ///
-/// One for IPv6 leaves IPv4 to others. Otherwise a port could not have both, as `bind` has it by
-/// default.
+/// IPv6 listeners set `IPV6_V6ONLY`, so that both families can be bound on the same port, as the
+/// default `bind` requires.
 ///
 /// # Errors
-/// The address cannot be listened on.
+/// Fails if the address cannot be resolved or bound.
 #[cfg(not(madsim))]
 pub fn listen_tcp(host: &str, port: u16, backlog: i32) -> io::Result<TcpListener> {
     let address: SocketAddr = match host {

@@ -31,7 +31,7 @@ impl Drop for Locale {
     }
 }
 
-/// The locale that a value of `locale-collate` selects. An empty one defers to the environment.
+/// Returns the locale name for a `locale-collate` value. An empty value defers to the environment.
 pub fn name(configured: &str) -> String {
     let environment = ["LC_ALL", "LC_COLLATE", "LANG"].into_iter();
     let mut names = std::iter::once(configured.to_owned())
@@ -39,7 +39,7 @@ pub fn name(configured: &str) -> String {
     names.find(|name| !name.is_empty()).unwrap_or("C".into())
 }
 
-/// `Ok(None)` is the C locale.
+/// Loads a locale. Returns `Ok(None)` for the C locale.
 fn load(name: &str) -> Result<Option<Locale>, String> {
     if matches!(name, "C" | "POSIX") {
         return Ok(None);
@@ -54,7 +54,7 @@ fn load(name: &str) -> Result<Option<Locale>, String> {
     }
 }
 
-/// Whether [`select`] would succeed.
+/// Returns whether [`select`] would succeed.
 pub fn exists(name: &str) -> bool {
     load(name).is_ok()
 }
@@ -71,17 +71,17 @@ pub fn select(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the calling thread to the C locale.
+/// Resets the calling thread to the C locale.
 pub fn reset() {
     CURRENT.set(None);
 }
 
-/// The calling thread's order of strings, unless it is that of their bytes.
+/// Returns the calling thread's collation function, or `None` for plain byte order.
 pub fn current() -> Option<Collate> {
     CURRENT.with_borrow(Option::is_some).then_some(compare)
 }
 
 fn compare(a: &CStr, b: &CStr) -> Ordering {
-    // SAFETY: both are C strings.
+    // SAFETY: both arguments are valid C strings.
     unsafe { libc::strcoll(a.as_ptr(), b.as_ptr()) }.cmp(&0)
 }

@@ -1,19 +1,21 @@
-//! How many files the process may have open, and how many clients there is room for.
+//! Raises the file descriptor limit and derives the maximum number of clients from it.
 //!
-//! The node needs files for itself: its data, its log, links to other nodes. It has few of them at
-//! rest, and more in a large cluster or while it saves. So the limit for clients follows what is
-//! really open: the system gives each new file the lowest number that is free.
+//! The node needs descriptors of its own for data files, the log and links to other nodes: few when
+//! idle, more in a large cluster or while saving. Client admission therefore depends on the number
+//! actually open. That number is inferred from a new socket's descriptor, since the kernel always
+//! assigns the lowest free one.
 
 use holdfast_config::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// What any node has open soon after its start.
+/// Descriptors that every node has open shortly after startup.
 const OWN_FILES: u64 = 32;
-/// Kept free for what the node opens later: an eighth of all files, and between these.
+/// Lower and upper bound of the descriptors reserved for the node's later use. Within these bounds,
+/// the reserve is an eighth of the limit.
 const SPARE_FILES: [u64; 2] = [32, 256];
-/// A large cluster has more links, and so may unauthenticated peers at its port. With all clients there, they
-/// would take the files that the log needs. So the system is asked for these as well. If it does
-/// not give them, no client has to go for that.
+/// Extra descriptors requested for links: those of a large cluster, and connections from
+/// unauthenticated peers. At `maxclients`, such links would otherwise use up the descriptors that
+/// the log needs. If the kernel does not grant the extra, `maxclients` is not reduced.
 const LINK_FILES: u64 = 10_000;
 
 fn spare(files: u64) -> u64 {
@@ -21,13 +23,13 @@ fn spare(files: u64) -> u64 {
     (files / 8).clamp(least, most)
 }
 
-/// How many clients so many files are enough for.
+/// Returns how many clients fit within a limit of `files` descriptors.
 fn room(files: u64) -> u64 {
     files.saturating_sub(OWN_FILES + spare(files)).max(1)
 }
 
-/// Allows as many open files as clients may connect, and some for ourselves. Returns how many
-/// clients there is room for: no more than that.
+/// Raises the descriptor limit to cover `clients` plus the node's own needs. Returns the number of
+/// clients that fit, at most `clients`.
 pub fn allow_clients(clients: u64) -> u64 {
     let wanted = clients.saturating_add(OWN_FILES + SPARE_FILES[1] + LINK_FILES);
     let limit = getrlimit(Resource::Nofile);
@@ -49,7 +51,7 @@ pub fn allow_clients(clients: u64) -> u64 {
     room(files).min(clients)
 }
 
-/// Makes room for the clients that may connect. Where there is none, fewer may.
+/// Raises the descriptor limit for `maxclients`, and lowers `maxclients` if that is not possible.
 pub fn raise(config: &mut Config) {
     let clients = config.size("maxclients") as u64;
     let possible = allow_clients(clients);
@@ -60,12 +62,12 @@ pub fn raise(config: &mut Config) {
              ('ulimit -n', or LimitNOFILE of a systemd service).",
             getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
         );
-        // A number within the directive's range.
+        // Cannot fail: the value is within the directive's range.
         let _ = config.force("maxclients", &possible.to_string());
     }
 }
 
-/// Whether the node has enough files left if a new client's socket has this number.
+/// Returns whether enough descriptors remain for the node after accepting a client on `fd`.
 pub fn has_room_beside(fd: i32) -> bool {
     let files = getrlimit(Resource::Nofile).current;
     let open = u64::try_from(fd).unwrap_or(0);
@@ -76,7 +78,7 @@ pub fn has_room_beside(fd: i32) -> bool {
 mod tests {
     use super::*;
 
-    /// Some hosts and service managers allow no more.
+    /// Some hosts and service managers impose limits this low.
     #[test]
     fn few_files_are_enough_for_many_clients() {
         let files = [40, 256, 1024, 4096, 20_000];

@@ -6,11 +6,12 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
-/// Where the log is made, in the server's directory.
+/// The subdirectory of the server's directory in which the log is built.
 pub const MAKING: &str = "making-durable";
 
-/// Only a shard's log has a place of its own there. All other files are named by the configuration,
-/// and several nodes may keep theirs side by side, as Valkey's `create-cluster` has them do.
+/// Locks the data directory of a durable node. Plain nodes take no lock, because only a shard's log
+/// has a fixed path. All other file names are configurable, so several nodes may share a directory,
+/// as with Valkey's `create-cluster`.
 pub fn lock_dir(config: &Config) -> io::Result<Option<File>> {
     if config.get("durability") != "quorum" {
         return Ok(None);
@@ -26,7 +27,7 @@ pub fn lock_dir(config: &Config) -> io::Result<Option<File>> {
     })
 }
 
-/// Locks a file, which is made if need be. `None`: another process has it.
+/// Locks a file, creating it if necessary. Returns `None` if another process holds the lock.
 pub fn lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options()
         .create(true)
@@ -37,16 +38,16 @@ pub fn lock(path: &Path) -> io::Result<Option<File>> {
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
-        // Some file systems have no locks.
+        // Some file systems do not support locks.
         Err(TryLockError::Error(error)) => Err(at(path, error)),
     }
 }
 
-/// Marks the directory as used by a server until the result is dropped. Several servers may share
-/// a directory. `None`: it cannot be locked, which does not keep a server from starting.
+/// Takes a shared lock on the data directory, held until the result is dropped. Several servers may
+/// share a directory. Returns `None` if locking fails, which does not prevent startup.
 ///
 /// # Errors
-/// `holdfast make-durable` is converting the directory.
+/// Fails if `holdfast make-durable` is converting the directory.
 pub fn mark_in_use(config: &Config) -> io::Result<Option<File>> {
     let Ok(dir) = File::open(config.dir()) else {
         return Ok(None);

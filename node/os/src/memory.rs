@@ -1,18 +1,20 @@
-//! The process's allocator, and how much it has given out.
+//! The global allocator, which tracks memory usage.
 //!
-//! [`Counting`] hands everything on to the system's allocator and counts what is in use, rounded up to what the allocator really sets aside: this is,
-//! with what entries take of the engine's own pages, `used_memory`, and what `maxmemory` is compared with. Each thread counts for itself and adds to the common figure in steps, so
-//! that counting touches no cache line of another thread.
+//! [`Counting`] wraps the system allocator and counts the bytes in use, rounded up to the
+//! allocator's actual block sizes. This count, plus the space that entries occupy in the engine's
+//! own pages, is `used_memory`, which is compared with `maxmemory`. Each thread keeps a local count
+//! and adds it to the global counter in batches, to avoid cache line contention.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
-/// The allocator of the programs: install it with `#[global_allocator]`.
+/// The counting allocator. Binaries install it with `#[global_allocator]`.
 #[derive(Debug)]
 pub struct Counting;
 
-/// What a thread has not yet added to [`USED`] is below this: with a few threads far below a thousandth.
+/// Threshold at which a thread flushes its local count to [`USED`]. With a few threads, the
+/// resulting error stays far below 0.1 %.
 const STEP: usize = 64 * 1024;
 
 static USED: AtomicIsize = AtomicIsize::new(0);
@@ -23,7 +25,8 @@ thread_local! {
 
 #[inline]
 fn count(bytes: isize) {
-    // A thread that is ending has no cell any more; what it frees then is little.
+    // The thread-local is unavailable while a thread exits. The little that is freed then goes
+    // uncounted.
     let _ = PENDING.try_with(|pending| {
         let sum = pending.get() + bytes;
         if sum.unsigned_abs() < STEP {
@@ -35,7 +38,8 @@ fn count(bytes: isize) {
     });
 }
 
-/// What a request for so many bytes really takes of glibc: 8 bytes more, in steps of 16, 32 at least; above 128 KiB whole pages.
+/// Estimates the size of glibc's block for `layout`: 8 bytes of overhead, rounded up to a multiple
+/// of 16 with a minimum of 32, or to whole pages above 128 KiB.
 #[inline]
 fn taken(layout: Layout) -> isize {
     let size = layout.size() + 8;
@@ -46,11 +50,12 @@ fn taken(layout: Layout) -> isize {
     }
 }
 
-// SAFETY: everything is handed on unchanged to an allocator that keeps the contract; counting allocates nothing.
+// SAFETY: every call is forwarded unchanged to the system allocator, which upholds the contract.
+// Counting does not allocate.
 unsafe impl GlobalAlloc for Counting {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         let memory = unsafe { System.alloc(layout) };
         if !memory.is_null() {
             count(taken(layout));
@@ -60,7 +65,7 @@ unsafe impl GlobalAlloc for Counting {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
         let memory = unsafe { System.alloc_zeroed(layout) };
         if !memory.is_null() {
             count(taken(layout));
@@ -70,14 +75,15 @@ unsafe impl GlobalAlloc for Counting {
 
     #[inline]
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { System.dealloc(memory, layout) };
         count(-taken(layout));
     }
 
     #[inline]
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: as the caller promises; a layout of the new size is valid then.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`, which also guarantees
+        // that the new layout is valid.
         let (moved, new) = unsafe {
             (
                 System.realloc(memory, layout, size),
@@ -91,7 +97,8 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// Bytes in use, to within 64 KiB a thread. 0 in programs without [`Counting`].
+/// Returns the bytes in use, accurate to 64 KiB per thread. Returns 0 if [`Counting`] is not
+/// installed.
 #[inline]
 pub fn used() -> usize {
     let _ = PENDING.try_with(|pending| {

@@ -1,26 +1,27 @@
-//! `oom-score-adj`: which processes the kernel ends first when memory is short.
+//! `oom-score-adj`: influences which process the kernel's OOM killer chooses.
 
 use holdfast_config::Config;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// What the kernel adds to this process's score.
+/// The file that holds this process's OOM score adjustment.
 const FILE: &str = "/proc/self/oom_score_adj";
-/// What it takes there.
+/// The kernel accepts values from `-SCORE_MAX` to `SCORE_MAX`.
 const SCORE_MAX: i32 = 1000;
 
-/// This process's score. Clones are the same one.
+/// A shared handle to this process's OOM score adjustment.
 #[derive(Debug, Clone, Default)]
 pub struct OomScore {
-    /// What it was, if this server has changed it.
+    /// The original value, if this server has changed it.
     before: Arc<Mutex<Option<i32>>>,
 }
 
 impl OomScore {
-    /// Has the kernel go by the configuration. If that wants nothing, the score is what it was.
+    /// Applies the configured adjustment. With `oom-score-adj no`, restores the original value.
     ///
     /// # Errors
-    /// The kernel refuses it: few processes may lower their score. It stays as it is then.
+    /// Fails, leaving the value unchanged, if the kernel rejects it. Lowering the score requires
+    /// privileges.
     pub fn set(&self, config: &Config, is_replica: bool) -> io::Result<()> {
         let mut before = self.before.lock().unwrap_or_else(PoisonError::into_inner);
         let how = config.get("oom-score-adj");
@@ -31,7 +32,7 @@ impl OomScore {
             Some(score) => score,
             None => read()?,
         };
-        // The third value is for processes that save files. There are none.
+        // The third value is for background save processes, which Holdfast does not use.
         let mut values = config.get("oom-score-adj-values").split(' ');
         let value = values.nth(usize::from(is_replica));
         let value: i32 = value.and_then(|value| value.parse().ok()).unwrap_or(0);

@@ -1,19 +1,20 @@
-//! The title of the process, which is what `ps` and `/proc/<pid>/cmdline` show instead of the arguments.
+//! Sets the process title, which `ps` and `/proc/<pid>/cmdline` show instead of the arguments.
 //!
-//! Linux keeps no title of its own: it shows what lies where the arguments were put when the program was started, and goes on into the
-//! environment, which lies behind them, if the last byte of the arguments is not zero.
+//! Linux has no separate title. It shows the memory that held the arguments at startup, and
+//! continues into the environment that follows if the last byte of the argument area is not zero.
 //!
 //! ```text
 //! arg_start                      arg_end = env_start                 env_end
-//! | server \0 --port \0 7777 \0 | HOME=/ \0 PATH=/bin \0 ...         |      before
-//! | a title \0 \0 ... \0 \0 '.' | \0 \0 ...                          |      a short one
-//! | a title that is too long for| the arguments \0 \0 ...            |      a long one
+//! | server \0 --port \0 7777 \0 | HOME=/ \0 PATH=/bin \0 ...         |      original
+//! | a title \0 \0 ... \0 \0 '.' | \0 \0 ...                          |      short title
+//! | a title that is too long for| the arguments \0 \0 ...            |      long title
 //! ```
 //!
-//! So the title is written there, through `/proc/self/mem`. Nobody may read the old contents then. Arguments are copied by `std::env::args`, which
-//! must not be asked again. Each variable of the environment is set to what it is, before there is a second thread: the C library
-//! makes a copy for that, and keeps to it. What it keeps pointing at is its name of the program, for messages; that becomes the title, and ends
-//! with a zero still.
+//! The title is written over that memory through `/proc/self/mem`, after which nothing may read the
+//! old contents. The arguments are copied with `std::env::args`, which must not be called again.
+//! Before any other thread starts, each environment variable is set to its current value, which
+//! makes the C library use its own copy. The library's program name, used in messages, still points
+//! into the area. It becomes the title, and stays NUL-terminated.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -21,26 +22,28 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 
-/// Where a title can be put, and who it is of.
+/// The memory area for the title, and the program's name.
 #[derive(Debug)]
 pub struct ProcTitle {
     program: String,
     place: Place,
 }
 
-/// Addresses in the process's memory.
+/// The location of the argument area in the process's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     start: u64,
-    /// How long the arguments were, with the zero at their end.
+    /// Length of the arguments, including the final NUL.
     args: usize,
-    /// How long they were with the environment, if that can be used.
+    /// Length available for the title: the arguments plus the environment, if that can be
+    /// overwritten.
     room: usize,
 }
 
-/// How many threads there are, and the places of arguments and environment, by `/proc/self/stat`.
+/// Parses the thread count and the bounds of the arguments and environment from `/proc/self/stat`.
 fn parse_stat(stat: &str) -> Option<(u64, [u64; 4])> {
-    // The name of the program may hold anything, parentheses too. What follows it is counted from 3, as in proc(5).
+    // The program name may contain any character, including parentheses. The fields after it are
+    // numbered from 3, as in proc(5).
     let (_, rest) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let field = |n: usize| fields.get(n - 3)?.parse::<u64>().ok();
@@ -63,12 +66,13 @@ impl Place {
         })
     }
 
-    /// What has to lie there for a title to be shown: as much of it as there is room for, and zeros.
+    /// Returns the bytes to write for `title`: the title, truncated to fit and padded with zeros.
     fn contents(&self, title: &str) -> Vec<u8> {
         let mut bytes = vec![0; self.room];
         let len = title.len().min(self.room - 1);
         bytes[..len].copy_from_slice(&title.as_bytes()[..len]);
-        // Without it, all the zeros up to there would be shown as well.
+        // A non-zero last byte makes the kernel stop at the first NUL instead of showing the
+        // padding.
         if len < self.args - 1 {
             bytes[self.args - 1] = b'.';
         }
@@ -76,16 +80,17 @@ impl Place {
     }
 }
 
-/// Has the C library make copies of all variables of the environment. Returns whether it has.
+/// Makes the C library copy all environment variables. Returns whether that was possible.
 fn copy_environment() -> bool {
     let all: Vec<_> = std::env::vars_os().collect();
     let can_be_set = |name: &OsStr| !name.is_empty() && !name.as_bytes().contains(&b'=');
     if !all.iter().all(|(name, _)| can_be_set(name)) {
         return false;
     }
-    // Of two of the same name the first counts.
+    // Iterate in reverse, so that the first of two duplicate names wins.
     for (name, value) in all.iter().rev() {
-        // SAFETY: the caller has seen that no other thread is there that could look at the environment.
+        // SAFETY: the caller has verified that no other thread exists that could access the
+        // environment.
         unsafe {
             std::env::remove_var(name);
             std::env::set_var(name, value);
@@ -95,10 +100,11 @@ fn copy_environment() -> bool {
 }
 
 impl ProcTitle {
-    /// To be called while the process has one thread only, and has its arguments. `program` is how it was started.
+    /// Prepares for setting the title. Must be called while the process is single-threaded and its
+    /// arguments are intact. `program` is the name under which it was started.
     ///
     /// # Errors
-    /// The system does not say where the arguments are, or there are other threads.
+    /// Fails if the arguments cannot be located or other threads exist.
     pub fn new(program: &str) -> io::Result<ProcTitle> {
         let stat = std::fs::read_to_string("/proc/self/stat")?;
         let unknown = || io::Error::other("/proc/self/stat has not what is needed");
@@ -113,18 +119,18 @@ impl ProcTitle {
         })
     }
 
-    /// How the process was started.
+    /// Returns the name under which the process was started.
     pub fn program(&self) -> &str {
         &self.program
     }
 
-    /// Shows a title from now on.
+    /// Sets the title.
     ///
     /// # Errors
-    /// The system does not let the process write there.
+    /// Fails if `/proc/self/mem` is not writable.
     pub fn set(&self, title: &str) -> io::Result<()> {
         let memory = File::options().write(true).open("/proc/self/mem")?;
-        // Nothing of the program lies there any more; see the module's documentation.
+        // The program no longer uses this memory. See the module documentation.
         memory.write_all_at(&self.place.contents(title), self.place.start)
     }
 }

@@ -1,4 +1,4 @@
-//! A thread that frees what is large, so that the executor need not.
+//! A background thread that frees large values on behalf of the executor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,10 +6,11 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 
 use holdfast_engine::{Reaper, Value};
 
-/// Values on their way to the thread; what is beyond, the executor frees in small steps.
+/// Capacity of the queue to the thread. When it is full, the executor frees values itself,
+/// incrementally.
 const WAITING_MAX: usize = 1024;
 
-/// Hands values to the thread.
+/// A handle that sends values to the thread.
 pub struct ReaperThread {
     to: SyncSender<Value>,
     pending: Arc<AtomicUsize>,
@@ -22,7 +23,8 @@ impl std::fmt::Debug for ReaperThread {
 }
 
 impl ReaperThread {
-    /// Starts the thread; it ends when this is dropped. `None` if the system has no thread for us: nothing is lost then.
+    /// Starts the thread, which exits when the handle is dropped. Returns `None` if it cannot be
+    /// spawned, in which case the executor frees values itself.
     pub fn start() -> Option<ReaperThread> {
         let (to, values) = sync_channel::<Value>(WAITING_MAX);
         let pending = Arc::new(AtomicUsize::new(0));

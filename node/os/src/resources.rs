@@ -2,33 +2,35 @@
 
 use std::path::Path;
 
-/// Has the calling thread, and those that it starts, run before others of the machine, where the process may ask for that
-/// (`CAP_SYS_NICE`, or systemd's `LimitNICE`).
+/// Raises the scheduling priority of the calling thread and the threads that it spawns, if
+/// permitted (`CAP_SYS_NICE`, or systemd's `LimitNICE`).
 ///
-/// A shorter slice (`sched_setattr`), which anybody may ask for, was tried on two cores under a load of 10: no difference.
+/// The unprivileged alternative, a shorter time slice (`sched_setattr`), made no difference on two
+/// cores at a load of 10.
 pub fn run_first() {
-    // Only on Linux is this a thread's own.
+    // The nice value is per-thread only on Linux.
     #[cfg(target_os = "linux")]
     {
         use rustix::process::{getpriority_process, setpriority_process};
         const EARLIER: i32 = 5;
         if let Ok(nice) = getpriority_process(None) {
-            // Most processes may not.
+            // Most processes lack the privilege.
             let _ = setpriority_process(None, nice - EARLIER);
         }
     }
 }
 
-/// Has the allocator give large blocks back to the system as soon as they are free, from the first thread on.
+/// Makes glibc use a single arena and return large blocks to the system as soon as they are freed.
+/// Must run before other threads start.
 ///
-/// A witness holds little at any moment, but every entry passes through it. glibc keeps what it has freed, in a pool a
-/// thread, and takes ever larger blocks from there: 41 MiB for three shards
-/// under bulk writes, where it now uses 24. (mimalloc, once tried here, kept 95.)
+/// A witness holds little data at any time, but every entry passes through it. By default glibc
+/// retains freed memory in per-thread arenas and keeps raising its mmap threshold. With three
+/// shards under bulk writes, these settings reduce a witness from 41 MiB to 24 MiB.
 pub fn return_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         const BYTES: libc::c_int = 128 << 10;
-        // SAFETY: no pointers are involved; an option that glibc does not take leaves things as they were.
+        // SAFETY: the calls take no pointers, and an unsupported option has no effect.
         unsafe {
             libc::mallopt(libc::M_ARENA_MAX, 1);
             libc::mallopt(libc::M_MMAP_THRESHOLD, BYTES);
@@ -37,31 +39,34 @@ pub fn return_memory() {
     }
 }
 
-/// Has the kernel give us no huge pages (`disable-thp`): with them, memory comes and goes in pieces of 2 MiB, most of which may not be used.
+/// Disables transparent huge pages (`disable-thp`). With them, memory is allocated and freed in 2
+/// MiB units that may be mostly unused.
 pub fn refuse_huge_pages() {
     #[cfg(target_os = "linux")]
-    // SAFETY: no pointers are involved; a kernel that does not know it leaves things as they were.
+    // SAFETY: the call takes no pointers, and has no effect on a kernel that does not support it.
     unsafe {
         libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0);
     }
 }
 
-/// Processor time of the calling thread so far, in microseconds.
+/// Returns the calling thread's CPU time in microseconds.
 pub fn thread_cpu_us() -> u64 {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the pointer is to a place for the time. A clock that is not there leaves zeros.
+    // SAFETY: the pointer refers to a valid `timespec`. If the clock is unsupported, it stays
+    // zeroed.
     unsafe {
         libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time);
     }
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
 }
 
-/// Processor time of the process or of the calling thread, in the system and in itself, in seconds.
+/// Returns the system and user CPU time, in seconds, of the process or the calling thread.
 pub fn cpu_seconds(whose: libc::c_int) -> (f64, f64) {
-    // SAFETY: zeros are a value of this plain structure, and the pointer is to it. Failing leaves them.
+    // SAFETY: all-zero is a valid `rusage`, and the pointer refers to it. On failure, it stays
+    // zeroed.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(whose, &raw mut usage);
@@ -71,7 +76,7 @@ pub fn cpu_seconds(whose: libc::c_int) -> (f64, f64) {
     (seconds(usage.ru_stime), seconds(usage.ru_utime))
 }
 
-/// What the control group of this process, such as that of a container or a service, may use at most.
+/// Returns the memory limit of this process's cgroup, such as that of a container or service.
 pub fn memory_limit_of_group() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;

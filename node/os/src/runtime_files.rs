@@ -1,5 +1,5 @@
-//! Files that tell other programs that the server runs: the Unix socket and the PID file. They are
-//! removed on every exit except a crash.
+//! Files that show other programs that the server is running: the Unix socket and the PID file.
+//! They are removed on every exit except a crash.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -12,21 +12,21 @@ pub enum Kind {
     Socket,
 }
 
-/// With the identity that each file had when it was created.
+/// The registered files, each with the identity that it had when it was created.
 static FILES: Mutex<BTreeMap<PathBuf, (Kind, Identity)>> = Mutex::new(BTreeMap::new());
 
 #[derive(PartialEq, Eq)]
 enum Identity {
-    /// A PID file is overwritten in place.
+    /// The file's contents. Used for a PID file, which another server would overwrite in place.
     Content(Vec<u8>),
-    /// Device, inode and modification time. Inode numbers are reused.
+    /// Device, inode and modification time. The time is needed because inode numbers are reused.
     Inode(u64, u64, std::time::SystemTime),
 }
 
 fn identity(path: &Path, kind: Kind) -> Option<Identity> {
     let file = std::fs::metadata(path).ok()?;
     match kind {
-        // Not a device, such as `/dev/null`.
+        // Never remove a device such as `/dev/null`.
         Kind::Pid if !file.is_file() => None,
         Kind::Pid => std::fs::read(path).ok().map(Identity::Content),
         Kind::Socket => Some(Identity::Inode(

@@ -7,15 +7,16 @@ use holdfast_raft_log::disk;
 use std::fs::File;
 use std::io;
 
-/// Two nodes with one `nodes.conf` would be one node for all others. It may be outside of their
-/// directories, and somebody may have copied the configuration of one for the other.
+/// Locks `nodes.conf`, since two nodes that share it would have the same identity. The directory
+/// lock is not enough: the file may be outside the directory, and one node's configuration may have
+/// been copied from another's.
 pub fn lock_cluster_file(config: &Config) -> io::Result<Option<File>> {
     if !config.yes("cluster-enabled") {
         return Ok(None);
     }
     let path = config.path(config.get("cluster-config-file"));
-    // The file itself is replaced whenever it changes. But where no other file can be made, it is
-    // written in place.
+    // Lock a separate file, because `nodes.conf` is replaced on every change. Where no other file
+    // can be created, `nodes.conf` is written in place and can be locked directly.
     let locked = match lock(&disk::with_suffix(&path, ".lock")) {
         Err(e) if path.exists() && disk::cannot_replace(&e) => lock(&path)?,
         locked => locked?,
@@ -29,8 +30,8 @@ pub fn lock_cluster_file(config: &Config) -> io::Result<Option<File>> {
     })
 }
 
-/// Whether this node reads the data that its directory holds. Under another `durability` it would start without them,
-/// and serve its slots as if they were empty.
+/// Checks that the data in the directory matches the configured `durability`. Otherwise the node
+/// would ignore the data and serve its slots as empty.
 pub fn reads_what_is_kept(config: &Config) -> io::Result<()> {
     let logs = config.raft_dir();
     let has_logs = match std::fs::read_dir(&logs) {
@@ -56,7 +57,7 @@ pub fn reads_what_is_kept(config: &Config) -> io::Result<()> {
             Err(_) => path.try_exists().map_err(|e| at(&path, e))?,
         };
         if has_keys {
-            // The file may also be a backup that this node has made under 'durability quorum'.
+            // The file may also be a backup that this node made under `durability quorum`.
             return Err(io::Error::other(format!(
                 "{} holds keys, and there is no log in {}. 'durability quorum' reads nothing else. \
                  If this node has lost its log, start with an empty directory, join the node with \
@@ -75,8 +76,8 @@ pub fn reads_what_is_kept(config: &Config) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Both would be one node for all others. The one without a log of that name would advise to
-    /// remove the file.
+    /// Both nodes would have the same identity, and the one without the matching log would advise
+    /// removing the file.
     #[test]
     fn two_nodes_do_not_share_a_nodes_conf() {
         let dir = tempfile::tempdir().expect("a folder");

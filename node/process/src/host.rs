@@ -23,14 +23,14 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-/// What production does for the executor.
+/// The production implementation of the executor's [`Host`].
 #[derive(Debug, Clone, Default)]
 pub struct StdHost {
-    /// TLS as it is in force.
+    /// The current TLS configuration.
     pub tls: Tls,
-    /// The executor's own queue, for those who have done something for it.
+    /// The executor's queue, through which background threads wake it.
     pub executor: Option<ExecutorHandle>,
-    /// How the process was started: the program's name first.
+    /// The original command line, starting with the program's name.
     pub arguments: Vec<OsString>,
     pub oom_score: OomScore,
     pub build: Build,
@@ -82,7 +82,7 @@ impl Host for StdHost {
         let name = rustix::system::uname();
         let words = [name.sysname(), name.release(), name.machine()];
         let words = words.map(|w| w.to_string_lossy().into_owned());
-        // Where it fails, the figure is a wrong one in a report.
+        // A failure only causes a wrong number in a report.
         let pages = rustix::system::sysinfo();
         let bytes = pages.totalram as u64 * u64::from(pages.mem_unit);
         (words.join(" "), bytes)
@@ -105,7 +105,7 @@ impl Host for StdHost {
     }
 
     fn can_use_dir(&self, path: &std::path::Path) -> Result<(), String> {
-        // With what is behind it, so that it has to be a directory that may be entered.
+        // Append `.`, so that the path must be a directory with search permission.
         match std::fs::metadata(path.join(".")) {
             Ok(_) => Ok(()),
             Err(e) => Err(system_words(&e)),
@@ -155,12 +155,12 @@ impl Host for StdHost {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        // Another name for a symbolic link would be of no use.
+        // Resolve symlinks first, since a hard link to a symlink would not preserve the data.
         let from = std::fs::canonicalize(from)?;
         if std::fs::hard_link(&from, to).is_err() {
             std::fs::copy(&from, to)?;
         }
-        // Whoever has put it there may not have synced it.
+        // The file's creator may not have synced it.
         File::open(to)?.sync_all()?;
         sync_dir_of(to)
     }
@@ -231,7 +231,7 @@ impl Host for StdHost {
     }
 
     fn pause_process(&self) {
-        // SAFETY: no memory is involved.
+        // SAFETY: `raise` does not access memory.
         unsafe { libc::raise(libc::SIGSTOP) };
     }
 
@@ -273,15 +273,15 @@ fn sync_dir_of(path: &Path) -> io::Result<()> {
     disk::sync_names(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// Makes a directory, unless it is there. Its name is durable then: with it all would be lost that is
-/// synced in there. If it is new, so are the names on the way to it, as far as this node may sync
-/// them. It may have made them as well.
+/// Creates a directory if necessary and syncs its parent, since a crash that lost the directory
+/// entry would lose every file synced inside it. For a new directory, also syncs all further
+/// ancestors that it can, since they may be new too.
 pub fn make_dir(path: &Path) -> io::Result<()> {
     let is_new = !path.is_dir();
     std::fs::create_dir_all(path)?;
     let mut parents = path.ancestors().skip(1);
     match parents.next().map_or(Ok(()), disk::sync_names) {
-        // One that it may not even read was not made by it.
+        // A parent that this process cannot even read was not created by it.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
         synced => synced?,
     }
@@ -295,12 +295,12 @@ pub fn make_dir(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Folders that are shared with a host are such. A node would not start there with an
-    /// append-only file, and after a save that counts as failed it takes no writes.
+    /// Directories shared with a VM or container host can behave like this. Otherwise a node would
+    /// not start there with an AOF, and would reject writes after a supposedly failed save.
     #[cfg(target_os = "linux")]
     #[test]
     fn directories_that_cannot_be_synced_are_taken_as_they_are() {
-        // The kernel's own.
+        // procfs does not support syncing directories.
         let dir = Path::new("/proc");
         StdHost::default().sync_dir(dir).expect("nothing to do");
         sync_dir_of(&dir.join("file")).expect("nothing to do");

@@ -1,9 +1,10 @@
-//! Removes what killed processes have left: files that were about to become others.
+//! Removes temporary files left by killed processes.
 //!
-//! Several servers may keep their files in one folder, also a Valkey, or a container whose processes
-//! have the same ids. So the kernel is asked whether anybody has a file open: only then does it
-//! refuse a lease. A file is removed if it is free twice, some time apart, since a writer closes it a
-//! moment before it gets its last name. Where the file system knows no leases, all files stay.
+//! Several servers may share a directory, including a Valkey or a container with the same process
+//! ids, so the file name does not show whether a file is in use. Instead we request a write lease
+//! (`F_SETLEASE`), which the kernel refuses if any process has the file open. A file is removed
+//! only if it is unused in two checks some time apart, because a writer closes it just before
+//! renaming it. On a file system without leases, nothing is removed.
 
 use crate::files::file;
 use holdfast_executor::config::Config;
@@ -14,13 +15,14 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Has another signal than `SIGIO` say that a lease ends. `libc` lacks its number.
+/// The `fcntl` command that replaces `SIGIO` as the lease-break signal. Not defined by `libc`.
 const F_SETSIG: libc::c_int = 10;
 
-/// From a writer's last sync to the rename is far less.
+/// Delay between the two checks. Much longer than the gap between a writer's last sync and its
+/// rename.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Removes what earlier processes have left where this node has its files.
+/// Removes stale temporary files from this node's directories.
 pub fn remove(config: &Config) {
     let mut left = named(&config.dir(), is_unfinished);
     let logs = config.log_path(config.get("appenddirname"));
@@ -31,7 +33,7 @@ pub fn remove(config: &Config) {
     let users = Some(config.get("aclfile")).filter(|name| !name.is_empty());
     let users = users.map(|name| config.home_path(name));
     for path in config.file().map(PathBuf::from).into_iter().chain(users) {
-        // It may be a link to one elsewhere.
+        // The path may be a symlink into another directory.
         let path = std::fs::canonicalize(&path).unwrap_or(path);
         if let Some((dir, file)) = path.parent().zip(path.file_name()) {
             left.extend(named(dir, |name| {
@@ -56,16 +58,17 @@ pub fn remove(config: &Config) {
     }
 }
 
-/// The files of a folder with such names.
+/// Returns the files in `dir` whose names match `is_left`.
 fn named(dir: &Path, is_left: impl Fn(&str) -> bool) -> Vec<PathBuf> {
-    // There may be no such folder yet.
+    // The directory may not exist yet.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let left = entries.filter(|it| it.file_name().to_str().is_some_and(&is_left));
     left.map(|it| it.path()).collect()
 }
 
-/// Whether RDB files and bases of append-only files have such names until they are whole, here or in
-/// a Valkey: `temp-7-1.rdb`, `temp-7.rdb`, `temp-1700000000.7.rdb`, `temp-rewriteaof-bg-7.aof`.
+/// Returns whether `name` is a temporary name that Holdfast or Valkey uses while writing an RDB
+/// file or AOF base: `temp-7-1.rdb`, `temp-7.rdb`, `temp-1700000000.7.rdb`,
+/// `temp-rewriteaof-bg-7.aof`.
 fn is_unfinished(name: &str) -> bool {
     let Some((name, "rdb" | "aof")) = name.rsplit_once('.') else {
         return false;
@@ -79,7 +82,8 @@ fn is_unfinished(name: &str) -> bool {
     numbers.split(['-', '.']).all(is_number)
 }
 
-/// The name of the file that one with this name was to replace. Earlier versions had other names.
+/// Returns the name of the file that the temporary file `name` was meant to replace. Also
+/// recognizes the naming scheme of older versions.
 fn replaces(name: &str) -> Option<&str> {
     replaced_by(name).or_else(|| {
         let (file, process) = name.rsplit_once(".tmp-")?;
@@ -87,7 +91,7 @@ fn replaces(name: &str) -> Option<&str> {
     })
 }
 
-/// Whether no process of this machine has a file open.
+/// Returns whether no process on this machine has the file open.
 fn is_free(path: &Path) -> bool {
     let mut options = File::options();
     options.read(true);
@@ -96,8 +100,9 @@ fn is_free(path: &Path) -> bool {
         return false;
     };
     let fd = file.as_raw_fd();
-    // SAFETY: no pointers are involved. The lease ends with the file, at the end of this function.
-    // If somebody opens the file before that, this process gets a signal: one that it ignores.
+    // SAFETY: the calls take no pointers. The lease is released when `file` is closed at the end of
+    // this function. If another process opens the file before then, we receive `SIGURG`, which is
+    // ignored.
     unsafe {
         libc::fcntl(fd, F_SETSIG, libc::SIGURG) == 0
             && libc::fcntl(fd, libc::F_SETLEASE, libc::F_WRLCK) == 0
@@ -135,7 +140,7 @@ mod tests {
         assert_eq!(replaces("a.conf"), None);
     }
 
-    /// Another server in the same folder may save just now.
+    /// Another server that shares the directory may be in the middle of a save.
     #[test]
     fn files_in_use_stay() {
         let dir = tempfile::tempdir().expect("a folder");

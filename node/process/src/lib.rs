@@ -3,7 +3,7 @@
 //! This crate performs the I/O of the executor and starts the control thread. The simulator replaces
 //! it.
 
-// Links the value types that live in crates of their own.
+// Links the value types that are defined in separate crates.
 use holdfast_modules as _;
 
 mod background;

@@ -1,4 +1,4 @@
-//! The log: `tracing` events in Valkey's format and levels.
+//! The server log: writes `tracing` events using Valkey's format and levels.
 //!
 //! | `tracing` | Valkey | mark |
 //! |---|---|---|
@@ -29,13 +29,13 @@ use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-/// The lowest level that is written, as a number of [`rank`].
+/// The minimum level that is logged, as a [`rank`].
 static LEVEL: AtomicU8 = AtomicU8::new(2);
 
-/// Whether lines say that a replica writes them.
+/// Whether log lines show the replica role.
 static IS_REPLICA: AtomicBool = AtomicBool::new(false);
 
-/// What this node is from now on: lines begin with its process, and `M` or `S`.
+/// Sets the role shown after the pid in each line: `S` for a replica, otherwise `M`.
 pub fn show_replica(replica: bool) {
     IS_REPLICA.store(replica, Ordering::Relaxed);
 }
@@ -49,14 +49,14 @@ fn rank(level: &Level) -> u8 {
     }
 }
 
-/// Logs as the configuration says from now on. Where the log goes stays as it is.
+/// Applies the logging directives, except for the log's destination.
 pub fn configure(config: &Config) {
     set_level(config.get("loglevel"));
     Style::named(config.get("log-format"), config.get("log-timestamp-format")).take_effect();
     crash::set_wanted(config.yes("crash-log-enabled"));
 }
 
-/// Sets the level by its name in `loglevel`.
+/// Sets the level from a `loglevel` value.
 fn set_level(name: &str) {
     let n = match name {
         "debug" => 0,
@@ -66,31 +66,32 @@ fn set_level(name: &str) {
         _ => 2,
     };
     if LEVEL.swap(n, Ordering::Relaxed) != n {
-        // Each place that logs has asked once whether to, and remembers the answer.
+        // Every call site caches whether it is enabled.
         tracing::callsite::rebuild_interest_cache();
     }
 }
 
-/// Whether lines of this [`rank`] are written.
+/// Returns whether lines of this [`rank`] are logged.
 fn writes(rank: u8) -> bool {
     rank >= LEVEL.load(Ordering::Relaxed)
 }
 
-/// Whether an event of this kind is written at `lowest`, a number of [`rank`].
+/// Returns whether an event is logged when the minimum [`rank`] is `lowest`.
 fn is_written(metadata: &Metadata<'_>, lowest: u8) -> bool {
     let level = rank(metadata.level());
     if level < lowest {
         return false;
     }
-    // Other crates warn at every attempt to reach a node that is down; what matters of it we say ourselves.
+    // Dependencies warn on every attempt to reach a node that is down, and we log the relevant
+    // failures ourselves. Show their warnings only at `verbose` or `debug`.
     metadata.target().starts_with("holdfast") || (level >= 3 && lowest < 2)
 }
 
-/// Writes the log of the whole process from now on: to `logfile`, or to standard output if there
-/// is none.
+/// Installs the process-wide logger, which writes to `logfile`, or to standard output if that is
+/// unset.
 ///
 /// # Errors
-/// The file cannot be opened.
+/// Fails if the file cannot be opened.
 pub fn init(config: &Config) -> io::Result<()> {
     configure(config);
     let path = Some(config.get("logfile")).filter(|name| !name.is_empty());
@@ -100,7 +101,7 @@ pub fn init(config: &Config) -> io::Result<()> {
         crash::log_to(&file.spare);
     }
     crash::watch();
-    // A test may have installed one before; the first stays.
+    // A test may have installed a subscriber already, which is then kept.
     let _ = tracing::subscriber::set_global_default(Log {
         file: file.map(Mutex::new),
         syslog: Syslog::named(config),
@@ -113,11 +114,12 @@ struct Log {
     syslog: Option<Syslog>,
 }
 
-/// The log's file. When another program has moved it away, a new one is begun.
+/// The log file. It is recreated if another program, such as logrotate, moves it away.
 struct LogFile {
     path: PathBuf,
     file: File,
-    /// Another descriptor of the file. It keeps its number: the handler of signals writes there.
+    /// A duplicate descriptor for the crash handler. Its number stays the same when the file is
+    /// reopened.
     spare: OwnedFd,
 }
 
@@ -135,12 +137,13 @@ impl LogFile {
         })
     }
 
-    /// Whoever reads the log goes on with a file that this process has begun.
+    /// Copies the old file's access rights to a newly created log file, so that log readers keep
+    /// their access.
     fn share(&self, new: &File) {
         if new.metadata().is_ok_and(|meta| meta.len() == 0)
             && let Ok(old) = self.file.metadata()
         {
-            // The log is written in any case.
+            // Best effort: logging continues either way.
             let _ = holdfast_raft_log::disk::give_access(new, &old);
         }
     }
@@ -149,10 +152,10 @@ impl LogFile {
         let place = |m: FileMetadata| (m.dev(), m.ino());
         let is_there =
             std::fs::metadata(&self.path).map(place).ok() == self.file.metadata().map(place).ok();
-        // If there can be no new one, the old one is better than none.
+        // If a new file cannot be opened, keep writing to the old one.
         if !is_there && let Ok(new) = open(&self.path) {
             self.share(&new);
-            // This needs no descriptor more, and does not fail.
+            // `dup3` reuses the descriptor number, so it cannot run out of descriptors.
             let _ = rustix::io::dup3(&new, &mut self.spare, rustix::io::DupFlags::CLOEXEC);
             self.file = new;
         }
@@ -165,7 +168,7 @@ fn now_ms() -> u64 {
     since.map_or(0, |d| d.as_millis() as u64)
 }
 
-/// A line of this moment, of this [`rank`].
+/// Builds a line of the given [`rank`] with the current time.
 fn line_of(rank: u8, text: &str) -> Line<'_> {
     Line {
         pid: std::process::id(),
@@ -177,7 +180,7 @@ fn line_of(rank: u8, text: &str) -> Line<'_> {
     }
 }
 
-/// Gathers an event's message, and its other fields behind it.
+/// Collects an event's message and its remaining fields.
 #[derive(Default)]
 struct Text {
     message: String,
@@ -186,7 +189,7 @@ struct Text {
 
 impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = if field.name() == "message" {
             write!(self.message, "{value:?}")
         } else {
@@ -200,8 +203,9 @@ impl Subscriber for Log {
         is_written(metadata, LEVEL.load(Ordering::Relaxed))
     }
 
-    /// Asked again whenever the level changes. The crates under us have hundreds of places that would log on the way of
-    /// one write: the answer is kept there, so that each costs one comparison.
+    /// Called again whenever the level changes. Dependencies have hundreds of call sites on the
+    /// write path. Caching the answer at each call site reduces a disabled one to a single
+    /// comparison.
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         if self.enabled(metadata) {
             Interest::always()
@@ -236,12 +240,12 @@ impl Subscriber for Log {
             syslog.send(rank(event.metadata().level()), &text.message);
         }
         let mut line = String::with_capacity(text.message.len() + 128);
-        // It changes twice a year.
+        // Refresh the UTC offset, which changes with daylight saving time.
         zone::look_up(now_ms());
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = line_of(rank(event.metadata().level()), &text.message)
             .write(Style::current(), &mut line);
-        // A log that cannot be written must not stop the server.
+        // A logging failure must not stop the server.
         let _ = match &self.file {
             Some(file) => match file.lock() {
                 Ok(mut file) => file.write(&line),
@@ -256,7 +260,8 @@ impl Subscriber for Log {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// Makes a panic end the process with a line in the log: state that a broken invariant has touched is not served.
+/// Makes any panic log a line and abort the process, so that possibly corrupt state is never
+/// served.
 pub fn abort_on_panic() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -270,7 +275,8 @@ pub fn abort_on_panic() {
 mod tests {
     use super::*;
 
-    /// Each place that logs remembers whether to: a change of the level must reach it, and back.
+    /// Call sites cache whether they are enabled, so a level change in either direction must
+    /// invalidate the cache.
     #[test]
     fn the_level_changes_at_any_time() {
         let logs = || tracing::enabled!(Level::DEBUG);

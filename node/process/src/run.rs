@@ -48,11 +48,12 @@ Examples:
        holdfast-server /etc/holdfast.conf --loglevel verbose --durability quorum
 ";
 
-/// A variable of the environment: `protected-mode` where neither a file nor an argument says it.
+/// The environment variable that sets `protected-mode` if neither the configuration file nor an
+/// argument does.
 const PROTECTED_MODE: &str = "HOLDFAST_PROTECTED_MODE";
 
-/// What `--version` prints. Test tools of client libraries look for ` v=`, or take the third word, to
-/// learn which commands there are. So the version there is Valkey's.
+/// Returns the output of `--version`. The test tools of client libraries parse ` v=`, or the third
+/// word, to determine which commands exist, so that field holds the compatible Valkey version.
 pub fn version(build: Build) -> String {
     let (own, valkey) = (
         holdfast_executor::VERSION,
@@ -67,7 +68,8 @@ pub fn version(build: Build) -> String {
     )
 }
 
-/// Runs the server with the arguments behind the program's name, until it is told to stop. `program` is how it was started.
+/// Runs the server until it is shut down. `program` is the name under which it was started, and
+/// `args` are the remaining arguments.
 pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) -> ExitCode {
     let args: Vec<String> = args.map(|a| a.to_string_lossy().into_owned()).collect();
     match args.first().map(String::as_str) {
@@ -88,7 +90,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
             return ExitCode::FAILURE;
         }
     };
-    // Set by the container image, whose users have no configuration file at first.
+    // Set by the container image, whose users typically start without a configuration file.
     if let Ok(value) = std::env::var(PROTECTED_MODE)
         && !config.is_given("protected-mode")
         && let Err(reason) = config.force("protected-mode", &value)
@@ -104,14 +106,14 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
     }
     background::leave_session();
     umask::keep_files_private();
-    // The log's file may be in it. If it cannot be made, that is told below.
+    // The log file may be in this directory. A failure to create it is reported later.
     let _ = std::fs::create_dir_all(config.dir());
     if let Err(e) = logging::init(&config) {
         eprintln!("Can't open the log file '{}': {e}", config.get("logfile"));
         return ExitCode::FAILURE;
     }
     logging::abort_on_panic();
-    // Before the process's title takes their place.
+    // Copy the arguments before the process title overwrites them.
     let arguments: Vec<OsString> = std::env::args_os().collect();
     match start(config, program, arguments.clone(), build) {
         Ok(None) => ExitCode::SUCCESS,
@@ -122,7 +124,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
             ExitCode::FAILURE
         }
         Err(e) => {
-            // Without a log line: the error has to be the last one.
+            // Remove the files silently, so that the error is the last log line.
             runtime_files::remove_all();
             tracing::error!("{e}");
             eprintln!("{e}");
@@ -131,28 +133,28 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
     }
 }
 
-/// Puts the program in this process's place, with the same arguments, the program's name first.
-/// Returns only if that fails.
+/// Re-executes the program with `arguments`, which start with the program's name. Returns only on
+/// failure.
 pub(crate) fn begin_anew(arguments: &[OsString]) -> io::Error {
     let Some((name, arguments)) = arguments.split_first() else {
         return io::ErrorKind::Unsupported.into();
     };
     umask::give_back();
     match holdfast_executor::commands::executable() {
-        // Files and sockets are closed by that, but for the standard ones.
+        // `exec` closes all descriptors except the standard streams.
         Ok(program) => Command::new(program).arg0(name).args(arguments).exec(),
         Err(error) => error,
     }
 }
 
-/// Runs the server. Returns whether it is to begin anew, and how long after its end.
+/// Runs the server. Returns the delay before re-executing, if a restart was requested.
 fn start(
     mut config: Config,
     program: &str,
     arguments: Vec<OsString>,
     build: Build,
 ) -> io::Result<Option<Duration>> {
-    // Before the first thread is started.
+    // Must run before any other thread is spawned.
     let title = proc_title(&config, program);
     tracing::info!(
         "Holdfast version={}, bits={}, PID: {}, just started",
@@ -182,7 +184,7 @@ fn start(
             format!("Can't create dir '{}': {e}", config.dir().display()),
         )
     })?;
-    // Held until the process ends, however it ends.
+    // The locks are held until the process exits for any reason.
     let _locks = (lock_dir(&config)?, lock_cluster_file(&config)?);
     let _in_use = mark_in_use(&config)?;
     umask::close_secrets(&config.raft_dir());
@@ -201,7 +203,7 @@ fn start(
     let clock = Clock::default();
     let (handle, parts, links) = prepare()?;
     let (spare, spare_tls) = (handle.clone(), tls.clone());
-    // A server by itself needs one for `MIGRATE` only.
+    // Start the control thread lazily, since a standalone server needs it only for `MIGRATE`.
     let mut control = ControlOut::to_be_started(Box::new(move |config, inbox| {
         control_thread::start(config, spare, inbox, clock, spare_tls, None)
     }));
@@ -236,11 +238,12 @@ fn start(
     }
     watch_signals(handle)?;
     if holdfast_control::is_needed(&config) {
-        // A node that cannot start must not answer clients or report that it is ready. If the
-        // control thread fails, it ends the process.
+        // Wait for the control thread, so that a node that cannot start never serves clients or
+        // reports readiness. If the control thread fails, it exits the process.
         control_thread::wait_until_listening();
     }
-    // Only now: a second server that fails on a busy port must not replace the first one's file.
+    // Write the PID file only now, so that a second server that fails on a busy port does not
+    // overwrite the first one's.
     write_pid_file(&config);
     tracing::info!("Server initialized");
     began.map_err(io::Error::other)?;
@@ -251,7 +254,7 @@ fn start(
     }
     let executor = driver.run()?;
     Manager::of(&config).on_stopping();
-    // Whoever writes a file that was given up may hear of it too late to remove it.
+    // The writer of a cancelled file may not notice in time to remove it.
     let _unfinished = crate::files::file::remove_unfinished();
     if let Some(reason) = executor.fatal() {
         return Err(io::Error::other(reason));
@@ -266,15 +269,16 @@ fn start(
     Ok(executor.core.restart_after())
 }
 
-/// Selects the locale at startup. A missing one is no error: environments often name one, for
-/// example over SSH, and configuration files that earlier releases accepted must still load.
+/// Selects the locale at startup. A missing locale is not an error: the environment often names one
+/// that is not installed, for example over SSH, and configuration files that earlier releases
+/// accepted must still load.
 fn select_locale(configured: &str) {
     if let Err(reason) = collation::select(&collation::name(configured)) {
         tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
     }
 }
 
-/// Where the process's title can be shown, if `set-proc-title` wants that.
+/// Prepares for setting the process title, if `set-proc-title` is enabled.
 fn proc_title(config: &Config, program: &str) -> Option<ProcTitle> {
     if !config.yes("set-proc-title") {
         return None;
@@ -284,10 +288,10 @@ fn proc_title(config: &Config, program: &str) -> Option<ProcTitle> {
         .ok()
 }
 
-/// An executor for production.
+/// Creates an executor with the production host.
 ///
 /// # Errors
-/// The configuration names commands that do not exist.
+/// Fails if the configuration names unknown commands.
 pub fn executor(
     config: Config,
     control: ControlOut,
@@ -308,7 +312,7 @@ fn write_pid_file(config: &Config) {
     let path = config.path(name);
     match std::fs::write(&path, format!("{}\n", std::process::id())) {
         Ok(()) => {
-            // Others may watch the process.
+            // Other users may monitor the process.
             umask::open_to_others(&path, 0o666);
             runtime_files::register(&path, runtime_files::Kind::Pid);
         }

@@ -4,12 +4,12 @@ use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Who asks twice within this time to end the process at once is believed.
+/// A second SIGINT within this time exits immediately.
 const INSISTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// SIGINT and SIGTERM end the process in order, a second SIGINT soon after the first at once.
-/// SIGHUP comes when a terminal is closed, and ends nothing. Nor does SIGALRM, which asks a Valkey
-/// for stack traces.
+/// Spawns the signal handling thread. SIGINT and SIGTERM start a graceful shutdown, and a second
+/// SIGINT soon after the first exits immediately. SIGHUP, sent when a terminal closes, is ignored.
+/// SIGALRM, which makes Valkey print stack traces, is only logged.
 pub fn watch_signals(handle: ExecutorHandle) -> io::Result<()> {
     use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGTERM};
     let mut signals = signal_hook::iterator::Signals::new([SIGALRM, SIGHUP, SIGINT, SIGTERM])?;

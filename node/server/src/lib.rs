@@ -1,4 +1,4 @@
-//! What the program does, by the name and the first word that it is called with.
+//! The program's entry point: dispatches on the executable's name and the first argument.
 
 mod commands;
 mod generate;
@@ -8,10 +8,12 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the program. Under the name `holdfast` it takes a command. Under any other name it is the
-/// server, as `holdfast-server`, `valkey-server` or a link of Redis's name, and takes directives;
-/// there, too, a command may stand first, unless a configuration file has its name. A folder may:
-/// `local-server` makes one.
+/// Runs the program.
+///
+/// When invoked as `holdfast`, it requires a subcommand. Under any other name, such as
+/// `holdfast-server`, `valkey-server` or a `redis-server` link, it runs the server and accepts
+/// directives. A subcommand is then still recognized as the first argument, unless a file of that
+/// name exists. A directory of that name does not count, since `local-server` creates one.
 pub fn main() -> ExitCode {
     end_with_reader();
     let mut args = std::env::args_os();
@@ -33,7 +35,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// What reads our output may have enough, as `head` does. That is no crash.
+/// Exits quietly instead of panicking when stdout is a closed pipe, as with `| head`.
 fn end_with_reader() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -65,7 +67,7 @@ fn build() -> Build {
     }
 }
 
-/// No command stands first.
+/// Handles a first argument that is not a subcommand.
 fn other(args: impl Iterator<Item = OsString>) -> ExitCode {
     let mut args = args.peekable();
     if args

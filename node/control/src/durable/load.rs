@@ -1,4 +1,5 @@
-//! A shard's snapshot file into a fresh engine: RDB, with what the shard's log had decided in auxiliary fields.
+//! Loads a shard's snapshot into a fresh engine. The snapshot is an RDB file whose auxiliary fields
+//! hold the shard's replicated state.
 
 use holdfast_engine::{AccessNote, Engine};
 use holdfast_executor::journal::JournalPos;
@@ -19,9 +20,9 @@ use std::path::Path;
 use std::time::Duration;
 use tracing::warn;
 
-/// Bytes read at a time. Between two reads other tasks of the thread run.
+/// Read size in bytes. The loader yields to other tasks between reads.
 const CHUNK: usize = 256 * 1024;
-/// How long a file waits that cannot be opened, since there are no file descriptors.
+/// Retry delay when a file cannot be opened because the process is out of file descriptors.
 pub(super) const OPEN_RETRY: Duration = Duration::from_secs(1);
 
 fn corrupt(info: &SnapshotInfo, offset: u64, what: &str) -> io::Error {
@@ -32,8 +33,8 @@ fn corrupt(info: &SnapshotInfo, offset: u64, what: &str) -> io::Error {
     )
 }
 
-/// Opens a snapshot. Without file descriptors it waits until others give some back, as the log waits
-/// for room. A node that cannot load its snapshot would have to end.
+/// Opens a snapshot, retrying while the process is out of file descriptors (just as the log waits
+/// for disk space). Failing instead would force the node to exit.
 async fn open(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
     loop {
         match disk.open(path, OpenMode::Read).await {
@@ -46,11 +47,11 @@ async fn open(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
     }
 }
 
-/// Loads a snapshot into `engine`, which is empty, on a node that reads format levels up to `knows`.
-/// `now_ms` is the unix time, for what the file says of accesses to keys.
+/// Loads a snapshot into the empty `engine`. `knows` is the highest log format level that this node
+/// supports. `now_ms` is the Unix time, used to restore the keys' LRU/LFU metadata.
 ///
 /// # Errors
-/// The file cannot be read, or is corrupt; the error names file and offset.
+/// Fails if the file is unreadable or corrupt. The error includes the file name and offset.
 pub async fn load(
     disk: &dyn Disk,
     info: &SnapshotInfo,
@@ -94,17 +95,17 @@ pub async fn load(
                 } => {
                     let db = u16::try_from(db)
                         .map_err(|_| corrupt(info, reader.offset(), "database out of range"))?;
-                    // Another member may have more of them.
+                    // The member that wrote the snapshot may be configured with more databases.
                     engine.make_database(db);
                     engine.load_key(db, &key, expire_at_ms, value);
-                    // If the file says nothing of it, the key counts as new.
+                    // A key without LRU/LFU metadata is treated as just accessed.
                     let idle = AccessNote::IdleSeconds(idle_s.unwrap_or(0));
                     let note = frequency.map_or(idle, AccessNote::Frequency);
                     engine.set_access(db, &key, note, now_ms);
                 }
                 Event::SelectDb(number) => db = number,
                 Event::ResizeDb { keys, .. } => {
-                    // Each takes some bytes of the file.
+                    // Cap the hint: a file cannot hold more keys than it has bytes.
                     let keys = usize::try_from(keys.min(info.len)).unwrap_or(0);
                     if let Ok(db) = u16::try_from(db) {
                         engine.make_database(db);
@@ -182,8 +183,9 @@ pub async fn load(
     Ok((engine, replica))
 }
 
-/// For a file of an earlier version, which does not say what must go. Keys of slots that were given up while it was being
-/// written are in it. So are keys of slots that the shard does not own for another reason, and these cannot be told apart.
+/// Drops the keys of all slots that the shard does not own. Used for snapshots from older versions,
+/// which do not record the emptied slots. Such a snapshot contains keys of slots that were given up
+/// while it was being written, and these cannot be distinguished from keys of other unowned slots.
 fn drop_foreign(engine: &mut Engine, replica: &Replica) {
     if !engine.config().cluster {
         return;
@@ -201,7 +203,8 @@ mod tests {
     use holdfast_raft_log::disk::MemDisk;
     use std::task::{Context, Waker};
 
-    /// Otherwise a node that has lost its leadership would end, if unauthenticated peers hold all descriptors.
+    /// Without the retry, a node that has lost leadership would exit if unauthenticated peers hold
+    /// all file descriptors.
     #[tokio::test]
     async fn a_snapshot_waits_for_a_file_descriptor() {
         let (disk, path) = (MemDisk::new(), Path::new("/snapshot"));

@@ -1,9 +1,9 @@
-//! The durable shard, on the control thread. The executor's part is in `holdfast-executor`.
+//! The control thread's side of a durable shard. The executor's side is in `holdfast-executor`.
 //!
-//! - [`app`]: the log's view of executor and engine.
-//! - [`load`]: a snapshot file into a fresh engine.
-//! - [`news`]: what the control loop hears of it.
-//! - [`waiters`]: who waits for a slot record to be applied.
+//! - [`app`]: the interface through which the log accesses the executor and engine.
+//! - [`load`]: loads a snapshot file into a fresh engine.
+//! - [`news`]: notifies the control loop of changes to the replicated state.
+//! - [`waiters`]: tracks tasks that wait for a slot record to be applied.
 
 pub mod app;
 pub mod load;

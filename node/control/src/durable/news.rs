@@ -1,8 +1,9 @@
-//! What the control loop has yet to hear of the shard's replicated state.
+//! Notifies the control loop of changes to the shard's replicated state.
 //!
-//! The log tells it while it applies entries, and must never wait for the loop: the loop may itself
-//! wait for the log, as it does at a start. So this is no queue. What was told is merged into a value
-//! of bounded size, and the loop takes all of it at once.
+//! The log reports changes while it applies entries. It must never block on the control loop,
+//! because the loop may itself be waiting for the log, for example at startup. Changes are
+//! therefore merged into a single value of bounded size instead of being queued, and the loop takes
+//! that value as a whole.
 
 use super::waiters::Waiters;
 use holdfast_ids::{NodeId, SLOTS};
@@ -12,25 +13,25 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// Everything told since the last look.
+/// The changes accumulated since the last call to [`News::next`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Slots that left this shard for good, and a node of the shard that has them.
+    /// Slots that have permanently left this shard, each mapped to a node of the new owner.
     pub given: BTreeMap<u16, NodeId>,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// `None`: nothing was told.
+    /// `None` if no notification is pending.
     changes: Mutex<Option<Changes>>,
     told: Notify,
 }
 
-/// A handle; clones are the same. Used by the tasks of the control thread.
+/// A shared handle to the pending changes, used by the control thread's tasks.
 #[derive(Clone, Default)]
 pub struct News {
     inner: Arc<Inner>,
-    /// Whoever waits for the outcome of a record hears it here.
+    /// Tasks waiting for the outcome of a slot record.
     pub waiters: Waiters,
 }
 
@@ -42,7 +43,7 @@ impl News {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A slot record was applied.
+    /// Reports that a slot record was applied.
     pub fn record(&self, applied: &AppliedRecord) {
         {
             let mut changes = self.lock();
@@ -59,19 +60,19 @@ impl News {
             }
             debug_assert!(changes.given.len() <= usize::from(SLOTS));
         }
-        // First the loop: an outcome must not be answered before the bus knows of it.
+        // Notify the control loop first: the bus must learn of an outcome before a waiter replies
+        // with it.
         self.inner.told.notify_one();
         self.waiters.on_applied(applied);
     }
 
-    /// The whole state was replaced, by a leader's snapshot or a rebuild.
+    /// Reports that the whole state was replaced, by a snapshot from the leader or by a rebuild.
     pub fn replaced(&self) {
         self.lock().get_or_insert_default();
         self.inner.told.notify_one();
     }
 
-    /// What was told since the last call; waits until there is something. May be dropped and called
-    /// again without loss.
+    /// Waits for a notification and returns the changes since the last call. Cancel safe.
     pub async fn next(&self) -> Changes {
         loop {
             if let Some(changes) = self.lock().take() {

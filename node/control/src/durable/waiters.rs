@@ -1,4 +1,4 @@
-//! Proposed slot records whose outcome somebody waits for.
+//! Lets tasks wait for the outcome of the slot records that they proposed.
 
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::replica::RecordId;
@@ -8,13 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Outcomes kept for waiters that have yet to come: a record can be applied before its proposer's task runs again.
+/// Maximum number of outcomes kept for waiters that have not registered yet. A record can be
+/// applied before the task that proposed it runs again.
 const EARLY_MAX: usize = 1024;
 
-/// What became of a record.
+/// The result of applying a record.
 pub type Outcome = Result<Applied, SlotError>;
 
-/// The record may or may not take effect: no outcome came in time.
+/// The wait for an outcome timed out. The record may or may not take effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unknown;
 
@@ -24,7 +25,7 @@ struct Inner {
     early: BTreeMap<RecordId, Outcome>,
 }
 
-/// A handle; clones are the same. Used by the tasks of the control thread alone.
+/// A shared handle to the waiter registry, used only by the control thread's tasks.
 #[derive(Clone, Default)]
 pub struct Waiters(Arc<Mutex<Inner>>);
 
@@ -33,12 +34,13 @@ impl Waiters {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A record was applied.
+    /// Delivers the outcome of an applied record to its waiter, or stores it until the waiter
+    /// registers.
     pub fn on_applied(&self, applied: &AppliedRecord) {
         let Some(id) = applied.mine else { return };
         let mut inner = self.lock();
         match inner.waiting.remove(&id) {
-            // Whoever waited may have given up.
+            // The waiter may have timed out.
             Some(tx) => drop(tx.send(applied.outcome.clone())),
             None => {
                 inner.early.insert(id, applied.outcome.clone());
@@ -52,7 +54,7 @@ impl Waiters {
     /// Waits for the outcome of a record.
     ///
     /// # Errors
-    /// [`Unknown`] when none came within `limit`.
+    /// Returns [`Unknown`] if no outcome arrives within `limit`.
     pub async fn outcome(&self, id: RecordId, limit: Duration) -> Result<Outcome, Unknown> {
         let rx = {
             let mut inner = self.lock();

@@ -1,4 +1,4 @@
-//! Links that the driver of the executor takes over once they are made.
+//! Establishes links between nodes and hands them over to the executor's driver.
 
 use super::{Nodes, Passing};
 use crate::membership::NodeLinks;
@@ -10,22 +10,22 @@ use std::io;
 use std::sync::mpsc as threads;
 use tokio::sync::mpsc;
 
-/// A link that the driver of the executor is to take over.
+/// The result of establishing a link, for the executor's driver to take over.
 pub struct Made {
     pub link: LinkId,
-    /// [`io::ErrorKind::Unsupported`]: the node takes no such link.
+    /// [`io::ErrorKind::Unsupported`] if the peer does not accept this kind of link.
     pub stream: io::Result<Carried>,
 }
 
-/// What links are made with for the driver of the executor.
+/// The channels to and from the executor's driver.
 pub struct Ends {
-    /// Links to be made, and where they go to.
+    /// Connection requests: the link number and the destination node.
     pub wanted: mpsc::UnboundedReceiver<(u64, NodeId)>,
     pub made: threads::Sender<Made>,
 }
 
 impl Passing {
-    /// Makes links from now on, and hands over those that `server` takes.
+    /// Spawns the task that dials requested links and hands over those that `server` accepts.
     pub fn start(
         executor: ExecutorHandle,
         server: RaftServer,
@@ -41,7 +41,7 @@ impl Passing {
     }
 }
 
-/// What a link is handed over with.
+/// Delivers established links to the executor's driver and wakes it.
 #[derive(Clone)]
 struct Driver {
     made: threads::Sender<Made>,
@@ -50,7 +50,7 @@ struct Driver {
 
 impl Driver {
     async fn take(&self, link: LinkId, stream: io::Result<Carried>) {
-        // Without an executor the process ends.
+        // Fails only if the executor has exited, in which case the process is ending.
         let _ = self.made.send(Made { link, stream });
         let _ = self.executor.send(ToExecutor::Wake).await;
     }

@@ -1,4 +1,5 @@
-//! Makes links between nodes. They carry clients' commands to a primary, and its replies back. What is said there is the executor's ([`holdfast_executor::passing`]).
+//! Establishes the links that forward client commands to a primary and carry its replies back. The
+//! protocol on these links belongs to the executor ([`holdfast_executor::passing`]).
 
 #[cfg(not(madsim))]
 mod made;
@@ -18,7 +19,7 @@ use holdfast_raft_log::{Carried, Group, RaftServer};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The group by which the other nodes of a durable server are reached.
+/// The Raft group through which the other nodes of a durable server are reached.
 #[derive(Clone, Default)]
 struct SharedGroup(Arc<Mutex<Option<Group>>>);
 
@@ -29,7 +30,7 @@ impl SharedGroup {
     }
 }
 
-/// How other nodes are reached.
+/// Opens connections to other nodes.
 #[derive(Clone)]
 struct Nodes {
     group: SharedGroup,
@@ -46,11 +47,11 @@ impl Nodes {
         }
     }
 
-    /// Has the executor see how the shard is.
+    /// Gives the executor callbacks for reading the status of this node's Raft groups.
     async fn show_shard(&self, executor: &ExecutorHandle) {
         let group = self.group.clone();
         let view = ShardView::new(move || group.get().as_ref().map(Group::status));
-        // Without an executor nobody asks.
+        // Fails only if the executor has exited.
         let _ = executor.run_now(SetShardView(view)).await;
         let server = self.server.clone();
         let logs = move || server.groups().iter().map(Group::status).collect();
@@ -75,8 +76,9 @@ pub struct Passing {
 }
 
 impl Passing {
-    /// Whether links of other nodes are taken: by a durable server always, by a node of a cluster if
-    /// `cluster-pass-on` says so. That always takes those for parts of commands.
+    /// Configures which incoming links are accepted. A durable server always accepts forwarding
+    /// links, and a cluster node only with `cluster-pass-on`. A cluster node always accepts links
+    /// for fanned-out commands.
     pub fn on_config(&self, config: &Config) {
         let takes = !config.yes("cluster-enabled") || config.passes_on();
         self.nodes.server.take_clients(takes);
@@ -85,7 +87,7 @@ impl Passing {
         }
     }
 
-    /// The group by which other nodes are reached, as it is now.
+    /// Updates the Raft group through which other nodes are reached.
     pub fn on_group(&self, group: Option<&Group>) {
         let shared = self.nodes.group.0.lock();
         *shared.unwrap_or_else(PoisonError::into_inner) = group.cloned();

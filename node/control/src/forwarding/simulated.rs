@@ -1,11 +1,11 @@
-//! Links in the simulator: a task each. Its connections have no keepalive, so that they need a sign
-//! of life of their own.
+//! Links between nodes in the simulator, one task each. Simulated connections have no TCP
+//! keepalive, so the links send their own heartbeats.
 //!
 //! ```text
 //! frame     length 4, little-endian | bytes
 //! ```
 //!
-//! A frame of length 0 says only that this end is there.
+//! A frame of length 0 is a heartbeat.
 
 use super::{Nodes, Passing};
 use crate::membership::NodeLinks;
@@ -23,24 +23,24 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufWriter, ReadBuf};
 use tokio::sync::mpsc;
 
-/// No link is given up earlier for its silence.
+/// Minimum idle timeout of a link.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 const HEAD: usize = 4;
-/// This end says so often that it is there.
+/// Heartbeat interval.
 const BEAT: Duration = Duration::from_millis(200);
-/// The other end is silent if nothing has come at so many looks in a row. One is not enough: this
-/// thread may have been kept from reading.
+/// Number of consecutive checks without input after which the peer is considered dead. One check is
+/// not enough, because this thread may itself have been stalled.
 const LOOKS: u32 = 4;
-/// What is read at once.
+/// Read buffer size.
 const READ: usize = 128 << 10;
-/// Pieces that are shorter are gathered before they are written.
+/// Write buffer size. Smaller chunks are coalesced.
 const WRITE: usize = 64 << 10;
-/// A longer piece is several frames.
+/// Maximum frame payload. Larger chunks are split into several frames.
 const PART_MAX: usize = 1 << 30;
 
 impl Passing {
-    /// Gives the executor a queue to the links, and takes those of other nodes from `server`.
+    /// Gives the executor a queue to the links, and accepts incoming links from `server`.
     pub fn start(executor: ExecutorHandle, server: RaftServer, links: NodeLinks) -> Passing {
         let clients = server.clients();
         let nodes = Nodes::new(server, links);
@@ -58,9 +58,9 @@ impl Passing {
 struct Driver {
     executor: ExecutorHandle,
     nodes: Nodes,
-    /// What is sent here goes out on the link. It is closed when its sender is dropped.
+    /// The send queue of each link. Dropping a sender closes the link.
     links: BTreeMap<LinkId, mpsc::UnboundedSender<Piece>>,
-    /// Links of other nodes so far.
+    /// Number of incoming links accepted so far.
     accepted: u64,
 }
 
@@ -92,7 +92,7 @@ impl Driver {
                 counted,
             } => {
                 if let Some(pieces) = self.links.get(&link) {
-                    // If the link is lost, the executor is about to read so.
+                    // If the link has failed, the executor is about to be notified.
                     let _ = pieces.send(Piece { bytes, counted });
                 }
             }
@@ -130,23 +130,22 @@ impl Driver {
         pieces
     }
 
-    /// For how long nothing comes before a link counts as lost: until the shard has another leader,
-    /// if that was the node.
+    /// Returns the idle timeout of a link: long enough for the shard to elect a new leader if the
+    /// peer was the leader.
     fn silence(&self) -> Duration {
         let election = self.nodes.group.get().as_ref().map(Group::election_timeout);
         SILENCE_MIN.max(election.unwrap_or_default() * 2)
     }
 }
 
-/// What is to be sent.
+/// A chunk of bytes to send.
 struct Piece {
     bytes: Vec<u8>,
-    /// Dropped once they are written.
+    /// Accounts for the bytes until they are written, and is then dropped.
     counted: CountedBytes,
 }
 
-/// Carries what is said on a connection until one of the ends closes it, or it is `silent` for so
-/// long.
+/// Runs a link until either end closes it or nothing is received for `silence`.
 async fn serve(
     stream: Carried,
     link: LinkId,
@@ -169,16 +168,16 @@ async fn serve(
     lose(link, &pieces, executor).await;
 }
 
-/// Tells the executor that a link is lost, unless it has closed it.
+/// Notifies the executor that a link was lost, unless the executor closed it.
 async fn lose(link: LinkId, pieces: &mpsc::UnboundedReceiver<Piece>, executor: &ExecutorHandle) {
     if !pieces.is_closed() {
         let lost = ToExecutor::Passing(FromLinks::Lost { link });
-        // Without an executor the process ends.
+        // Fails only if the executor has exited, in which case the process is ending.
         let _ = executor.send(lost).await;
     }
 }
 
-/// Writes pieces until all their senders are dropped.
+/// Writes chunks and heartbeats until all senders are dropped.
 async fn write(
     to: impl AsyncWrite + Unpin,
     pieces: &mut mpsc::UnboundedReceiver<Piece>,
@@ -215,7 +214,7 @@ async fn write(
     }
 }
 
-/// Gives the executor what comes in, until the other end closes the link.
+/// Passes incoming data to the executor until the peer closes the link.
 async fn read(
     mut from: impl AsyncRead + Unpin,
     link: LinkId,
@@ -251,8 +250,8 @@ async fn read(
     }
 }
 
-/// Reads all that is there, as far as there is room: sealed connections bring one record at a time.
-/// 0: the connection has ended.
+/// Reads all available input that fits in `buffer`, since encrypted connections yield one record
+/// per read. Returns 0 at EOF.
 fn fill(
     from: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],
@@ -263,7 +262,7 @@ fn fill(
         let before = buffer.filled().len();
         match Pin::new(&mut *from).poll_read(cx, &mut buffer) {
             Poll::Ready(Ok(())) if buffer.filled().len() > before => {}
-            // What ends the connection is found again, behind what came before.
+            // Return the data first. An EOF or error is seen again on the next call.
             _ if before > 0 => break,
             Poll::Ready(ended) => return Poll::Ready(ended.map(|()| 0)),
             Poll::Pending => return Poll::Pending,
@@ -272,17 +271,17 @@ fn fill(
     Poll::Ready(Ok(buffer.filled().len()))
 }
 
-/// Takes frames apart that come in any pieces.
+/// An incremental frame decoder.
 #[derive(Default)]
 struct Frames {
-    /// What has come of the next frame's length.
+    /// The bytes of the next frame's length prefix received so far.
     head: Vec<u8>,
-    /// Bytes of the present frame that are missing.
+    /// Remaining payload bytes of the current frame.
     missing: usize,
 }
 
 impl Frames {
-    /// The bytes that frames hold, without the frames.
+    /// Strips the framing from `read` and returns the payload bytes.
     fn open(&mut self, mut read: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(read.len());
         while !read.is_empty() {

@@ -1,8 +1,9 @@
-//! `MIGRATE`: keys sent to another server and deleted here once it has them, durably.
+//! `MIGRATE`: sends keys to another server, and deletes them here once that server has stored them
+//! durably.
 //!
-//! Valkey stops for the time that it takes; here only writes to the slots of the keys wait. A key is deleted only if no
-//! write can have come between: when the pause has ended early, because this node lost its leadership, the keys stay on
-//! both sides and the command fails.
+//! Valkey blocks entirely for the duration. Holdfast pauses only writes to the keys' slots. A key
+//! is deleted only if no write can have intervened: if the pause ends early because this node loses
+//! leadership, the command fails and the keys remain on both sides.
 
 use super::peer::{Credentials, connect_from_any, read_reply};
 use super::sockets::{KEPT_FOR, Sockets};
@@ -18,16 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
-/// A primary may be without a lease for a moment. So often it is asked for the keys.
+/// Number of attempts to make while the primary is briefly without a lease.
 const LEASE_TRIES: u32 = 100;
-/// The time between two of these attempts.
+/// Delay between these attempts.
 const LEASE_WAIT: Duration = Duration::from_millis(10);
 
-/// Why keys are sent no longer.
+/// The error returned when sending is aborted because leadership may have been lost.
 const REPLACED: &str =
     "IOERR another node may lead this shard by now. The keys may be on both sides";
 
-/// Carries a `MIGRATE` out. `db` is the client's database.
+/// Executes a `MIGRATE` command. `db` is the client's selected database.
 pub async fn run(
     executor: ExecutorHandle,
     sockets: Arc<Sockets>,
@@ -46,7 +47,7 @@ pub async fn run(
                 let collect = CollectKeys(token, db, command.keys.clone());
                 let dumped = executor.run(collect).await;
                 match dumped {
-                    // That ends by itself.
+                    // The pause is temporary, so retry without a limit.
                     Ok(Err(Hindrance::Paused)) => {}
                     Ok(Err(Hindrance::NotLeading)) if tries < LEASE_TRIES => tries += 1,
                     dumped => break dumped,
@@ -79,7 +80,7 @@ pub async fn run(
     }
     loop {
         let finish = FinishMigrate(token, db, gone.clone(), answer.clone(), sockets.count());
-        // If the executor has ended nobody waits.
+        // If the executor has exited, no client is waiting for the reply.
         if executor.run(finish).await != Ok(false) {
             return;
         }
@@ -87,21 +88,22 @@ pub async fn run(
     }
 }
 
-/// Closes a kept connection when its time has passed.
+/// Closes a cached connection after its idle timeout.
 async fn expire(executor: ExecutorHandle, sockets: Arc<Sockets>, number: u64) {
     tokio::time::sleep(KEPT_FOR).await;
     sockets.expire(number);
-    // As above.
+    // Fails only if the executor has exited.
     let _ = executor.run(NoteSockets(sockets.count())).await;
 }
 
-/// What the other side has acknowledged, what went wrong, and the number of the connection if it is kept.
+/// The keys that the target acknowledged, the error if any, and the connection's number if it was
+/// cached.
 type Sent = (Vec<Vec<u8>>, Option<String>, Option<u64>);
 
-/// Gives up sending keys once another node may lead the shard.
+/// Runs `sending`, but aborts it once another node may have become the shard's leader.
 ///
-/// The network may have cut this node off, and hold the keys back. When it heals, they would still
-/// come. Clients may have deleted them by then, or changed them at their new place.
+/// During a partition, the keys could sit in the send buffer and arrive after the network heals. By
+/// then, clients may have deleted them or modified them on the target.
 async fn while_leading(
     executor: &ExecutorHandle,
     token: DeferredToken,
@@ -110,7 +112,7 @@ async fn while_leading(
     tokio::select! {
         biased;
         sent = sending => sent,
-        // The connection is closed, and the system drops what it has not sent yet.
+        // Dropping the future resets the connection, so the kernel discards unsent data.
         () = until_replaced(executor, token) => (Vec::new(), Some(REPLACED.into()), None),
     }
 }
@@ -123,7 +125,7 @@ async fn until_replaced(executor: &ExecutorHandle, token: DeferredToken) {
         match executor.read_now(move |ex| ex.sends_keys(token)).await {
             Ok(Some(true)) => tries = 0,
             Ok(Some(false)) => tries += 1,
-            // Without an executor there is no leadership either.
+            // If the executor has exited, this node is no longer the leader.
             Ok(None) | Err(_) => return,
         }
     }
@@ -134,7 +136,7 @@ async fn send(command: &Migrate, dumped: &[Dumped], asking: bool, sockets: &Sock
     if let Some(stream) = sockets.take(host, port) {
         let sent = send_on(stream, command, dumped, asking, sockets).await;
         match sent {
-            // The other side may have closed it meanwhile: once more on a new one.
+            // The peer may have closed the cached connection. Retry once on a new one.
             Err(Broken { heard: false, .. }) => {}
             Err(broken) => return (broken.there, Some(broken.error), None),
             Ok(sent) => return sent,
@@ -151,11 +153,11 @@ async fn send(command: &Migrate, dumped: &[Dumped], asking: bool, sockets: &Sock
     }
 }
 
-/// A connection that broke, or took too long.
+/// A transfer that failed with a connection error or a timeout.
 struct Broken {
     there: Vec<Vec<u8>>,
     error: String,
-    /// The other side has answered something, or may be about to.
+    /// Whether the peer has replied or may still do so, in which case a retry is unsafe.
     heard: bool,
 }
 
@@ -210,7 +212,8 @@ async fn send_on(
             Ok(Ok(Reply::Error(error))) => {
                 let text = String::from_utf8_lossy(&error).into_owned();
                 refused.get_or_insert(format!("ERR Target instance replied with error: {text}"));
-                // After a refused AUTH or SELECT nothing that follows goes where it should.
+                // If `AUTH` or `SELECT` failed, the keys that follow do not reach the intended
+                // database.
                 misplaced |= i < before;
             }
             Ok(Ok(_)) => {
@@ -242,7 +245,7 @@ mod tests {
     use std::io::{ErrorKind, Read};
     use std::net::TcpListener;
 
-    /// The other side would execute the command once the network lets it through.
+    /// Otherwise the target would execute the delayed command once the network heals.
     #[tokio::test]
     async fn keys_are_not_sent_without_leadership() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

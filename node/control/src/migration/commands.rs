@@ -1,4 +1,4 @@
-//! The commands of slot migration, from arguments to requests and from jobs to replies.
+//! Parses slot migration commands into requests, and formats their replies.
 
 use super::directory::Directory;
 use holdfast_executor::migrate::stream::TAKES_CHUNKS;
@@ -6,12 +6,12 @@ use holdfast_ids::{ID_TEXT_LEN, JobId, NodeId, SLOTS, ShardId, SlotRanges};
 use holdfast_resp::{Proto, parse_i64, write};
 use holdfast_slot_migration::{JobView, Request, SlotEpochs};
 
-/// A command's error, with its code word.
+/// An error reply, including its error code prefix.
 pub type CommandError = String;
 
 const SYNTAX: &str = "ERR syntax error";
 
-/// One group of `CLUSTER MIGRATESLOTS`.
+/// One `SLOTSRANGE … NODE …` group of `CLUSTER MIGRATESLOTS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
     pub slots: SlotRanges,
@@ -26,7 +26,8 @@ fn slot(arg: &[u8]) -> Result<u16, CommandError> {
         .ok_or_else(|| "ERR Invalid or out of range slot".to_string())
 }
 
-/// Reads pairs of slots up to the first argument that is no number. Returns how many arguments that were.
+/// Parses slot pairs up to the first non-numeric argument. Also returns the number of arguments
+/// consumed.
 fn ranges(argv: &[&[u8]]) -> Result<(SlotRanges, usize), CommandError> {
     let mut ranges = Vec::new();
     let mut at = 0;
@@ -44,10 +45,10 @@ fn ranges(argv: &[&[u8]]) -> Result<(SlotRanges, usize), CommandError> {
     Ok((slots, at))
 }
 
-/// The node that owns all of the slots, as the bus sees it.
+/// Returns the node that owns all of `slots`, according to the cluster bus.
 ///
 /// # Errors
-/// Valkey's texts: one of them has no owner, or another one.
+/// Returns Valkey's error text if a slot is unassigned or the slots have different owners.
 pub fn owner_of(slots: &SlotRanges, directory: &Directory) -> Result<NodeId, CommandError> {
     let mut owner = None;
     for slot in slots.iter() {
@@ -61,15 +62,17 @@ pub fn owner_of(slots: &SlotRanges, directory: &Directory) -> Result<NodeId, Com
     owner.ok_or_else(|| "ERR No slot ranges specified".into())
 }
 
-/// A word without what follows a zero byte, as Valkey compares it: `valkey-cli --cluster rebalance` of 9.1.2 sends one.
+/// Truncates an argument at its first NUL byte, as Valkey's comparison does.
+/// `valkey-cli --cluster rebalance` 9.1.2 sends such a keyword.
 fn keyword(word: &[u8]) -> &[u8] {
     word.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-/// `CLUSTER MIGRATESLOTS SLOTSRANGE a b [a b …] NODE id [SLOTSRANGE … NODE …]`, from the third argument on.
+/// Parses `CLUSTER MIGRATESLOTS SLOTSRANGE a b [a b …] NODE id [SLOTSRANGE … NODE …]`, starting at
+/// the third argument.
 ///
 /// # Errors
-/// Valkey's texts.
+/// Returns Valkey's error texts.
 pub fn migrate_slots(
     args: &[&[u8]],
     me: NodeId,
@@ -133,7 +136,8 @@ pub fn migrate_slots(
     }
 }
 
-/// The nodes that a whole command brings slots to (`MIGRATESLOTS`) or from (`SYNCSLOTS ESTABLISH`).
+/// Returns the target nodes of a `MIGRATESLOTS` command, or the source node of
+/// `SYNCSLOTS ESTABLISH`. `argv` is the full command.
 pub fn other_sides(argv: &[&[u8]]) -> Vec<NodeId> {
     let before: &[u8] = match argv {
         [_, name, ..] if name.eq_ignore_ascii_case(b"migrateslots") => b"node",
@@ -146,7 +150,7 @@ pub fn other_sides(argv: &[&[u8]]) -> Vec<NodeId> {
     named.filter_map(|pair| NodeId::parse(pair[1])).collect()
 }
 
-/// `ESTABLISH` as its source sent it.
+/// A parsed `CLUSTER SYNCSLOTS ESTABLISH` from a migration source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Establish {
     pub job: JobId,
@@ -154,19 +158,20 @@ pub struct Establish {
     /// The node that opened the link.
     pub source_node: NodeId,
     pub source: ShardId,
-    /// The slots' epochs there; `None` from a node that knows of none.
+    /// The slots' epochs on the source, or `None` if the source does not support slot epochs.
     pub epochs: Option<SlotEpochs>,
 }
 
-/// Reads the epochs of exactly these slots.
+/// Parses slot epochs. Returns `None` unless they cover exactly `slots`.
 pub fn epochs_of(slots: &SlotRanges, text: &[u8]) -> Option<SlotEpochs> {
     SlotEpochs::parse(text).filter(|epochs| epochs.iter().map(|(slot, _)| slot).eq(slots.iter()))
 }
 
-/// `CLUSTER SYNCSLOTS ESTABLISH …`, from the fourth argument on; in any order.
+/// Parses `CLUSTER SYNCSLOTS ESTABLISH …`, starting at the fourth argument. Options may appear in
+/// any order.
 ///
 /// # Errors
-/// Valkey's texts.
+/// Returns Valkey's error texts.
 pub fn establish(
     args: &[&[u8]],
     me: NodeId,
@@ -184,7 +189,7 @@ pub fn establish(
                 return Err("ERR Source node is target node itself".into());
             }
             if peer.shard_is_guessed {
-                // Whom would this shard ask for the outcome?
+                // The target must know which shard to ask for the job's outcome later.
                 return Err(
                     "ERR Target node does not know the shard of the source node yet".into(),
                 );
@@ -219,8 +224,9 @@ pub fn establish(
     })
 }
 
-/// A question of another shard's primary: `CLUSTER SYNCSLOTS`, from the third argument on. Ours alone; Valkey has no
-/// such thing. The shard that is asked is named, since an answer of another one would be believed.
+/// Parses a `CLUSTER SYNCSLOTS` request from another shard's primary, starting at the third
+/// argument. These requests are a Holdfast extension. Each names the shard that it is addressed to,
+/// because the sender would otherwise trust a reply from the wrong shard.
 ///
 /// ```text
 /// OUTCOME NAME <job> SHARD <asked>                          +HANDED-OFF, +ABORTED or +UNSURE
@@ -229,7 +235,7 @@ pub fn establish(
 /// HAND-OFF NAME <job> SHARD <asked>                         +OK
 /// ```
 ///
-/// `None` when it is something else.
+/// Returns `None` for any other subcommand.
 pub fn request(args: &[&[u8]]) -> Option<Result<(ShardId, Request), CommandError>> {
     let (word, rest) = args.split_first()?;
     let word = word.to_ascii_uppercase();
@@ -284,7 +290,7 @@ fn slots_len(rest: &[&[u8]]) -> usize {
     rest.len().saturating_sub(7)
 }
 
-/// The arguments of a question, as [`request`] reads them.
+/// Encodes a request in the form that [`request`] parses.
 pub fn request_argv(asked: ShardId, request: &Request) -> Vec<Vec<u8>> {
     let mut argv = vec!["CLUSTER".to_string(), "SYNCSLOTS".into()];
     let named = |word: &str, job: &JobId| {
@@ -325,7 +331,7 @@ pub fn request_argv(asked: ShardId, request: &Request) -> Vec<Vec<u8>> {
     argv.into_iter().map(String::into_bytes).collect()
 }
 
-/// The arguments of `ESTABLISH`. `epochs` are for nodes that know of them.
+/// Encodes an `ESTABLISH` command. Pass `epochs` only if the target supports slot epochs.
 pub fn establish_argv(
     job: JobId,
     source: NodeId,
@@ -353,14 +359,14 @@ pub fn establish_argv(
     argv.into_iter().map(String::into_bytes).collect()
 }
 
-/// The reply to `ESTABLISH`: the source's data may come.
+/// Returns the reply to `ESTABLISH` that tells the source to start sending data.
 pub fn established() -> Vec<u8> {
     let mut out = Vec::new();
     write::simple(&mut out, TAKES_CHUNKS);
     out
 }
 
-/// The reply to `CLUSTER GETSLOTMIGRATIONS`.
+/// Writes the reply to `CLUSTER GETSLOTMIGRATIONS`.
 pub fn write_views(views: &[JobView], proto: Proto, out: &mut Vec<u8>) {
     write::array(out, views.len());
     for view in views {
@@ -389,7 +395,7 @@ pub fn write_views(views: &[JobView], proto: Proto, out: &mut Vec<u8>) {
         };
         text("state", view.state);
         text("message", &view.message);
-        // Snapshots here copy nothing when they are written over.
+        // Always 0, since Holdfast's snapshots do not use copy-on-write.
         int(out, "cow_size", 0);
         int(out, "remaining_repl_size", view.remaining_bytes);
     }

@@ -1,4 +1,4 @@
-//! What migrations know of the cluster: which node is where, in which shard, and who owns which slot.
+//! The cluster topology as migrations see it: node addresses, shard membership and slot ownership.
 
 use holdfast_cluster_bus::{self as bus, Bus};
 use holdfast_ids::{NodeId, SLOTS, ShardId, SlotRanges};
@@ -6,45 +6,46 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// A node that serves data.
+/// A data node (not a witness).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub node: NodeId,
     pub shard: ShardId,
     pub host: String,
     pub port: u16,
-    /// TLS port for clients; 0 if it has none.
+    /// The TLS client port, or 0 if there is none.
     pub tls_port: u16,
-    /// Whether the bus takes it for a primary.
+    /// Whether the bus considers the node a primary.
     pub primary: bool,
-    /// Whether a log decides about its slots, so that they have epochs. `None` while that is not
-    /// known: see [`Bus::has_log`].
+    /// Whether the node's slots are governed by a log and therefore have epochs. `None` while
+    /// unknown: see [`Bus::has_log`].
     pub has_log: Option<bool>,
-    /// It has been met just now, and has yet to say what its shard is.
+    /// Whether the node was only just met and has not reported its shard yet.
     pub shard_is_guessed: bool,
 }
 
-/// The cluster at one moment, as the bus sees it.
+/// A snapshot of the bus's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     peers: Vec<Peer>,
     /// For each slot, an index into `peers`, or [`bus::NO_OWNER`].
     owners: Vec<u16>,
     witnesses: Vec<NodeId>,
-    /// What other shards' logs own, as their leaders said when this was made.
+    /// The slot claims of other shards' logs, as reported by their leaders when this snapshot was
+    /// taken.
     heard: bus::ClaimsOfLeaders,
-    /// An epoch above all that the bus knows.
+    /// A slot epoch greater than any known to the bus.
     pub next_epoch: u64,
-    /// The present history of this shard's log: see [`Bus::set_lines`].
+    /// The current lineage id of this shard's log: see [`Bus::set_lines`].
     pub line: Option<u64>,
-    /// Slots are open here by `SETSLOT … MIGRATING`.
+    /// Whether any slot on this node is marked by `SETSLOT … MIGRATING`.
     pub migrates_by_hand: bool,
-    /// Slots are open here by `SETSLOT … IMPORTING`.
+    /// Whether any slot on this node is marked by `SETSLOT … IMPORTING`.
     pub imports_by_hand: bool,
 }
 
 impl Directory {
-    /// What the bus says now.
+    /// Captures the bus's current view.
     pub fn of(bus: &Bus, now: bus::Now) -> Directory {
         let mut out = Directory {
             next_epoch: bus.next_slot_epoch(),
@@ -70,7 +71,7 @@ impl Directory {
             out.peers.push(Peer {
                 node: node.id,
                 shard: node.shard,
-                // A node that has not learned its own address yet is reached where everything local is.
+                // Use loopback for a node that has not learned its own address yet.
                 host: if node.ip.is_empty() {
                     "127.0.0.1".into()
                 } else {
@@ -87,7 +88,7 @@ impl Directory {
         out
     }
 
-    /// A directory of these peers and owners, for tests and tools.
+    /// Builds a directory from explicit peers and slot owners, for tests and tools.
     pub fn new(peers: Vec<Peer>, owned: &[(SlotRanges, NodeId)]) -> Directory {
         let mut owners = vec![bus::NO_OWNER; usize::from(SLOTS)];
         for (slots, node) in owned {
@@ -114,53 +115,54 @@ impl Directory {
         }
     }
 
-    /// A node that has not said yet of which shard it is.
+    /// Returns a node that has not reported its shard yet, if there is one.
     pub fn unplaced(&self) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.shard_is_guessed)
     }
 
-    /// All nodes that serve data.
+    /// Returns all data nodes.
     pub fn into_peers(self) -> Vec<Peer> {
         self.peers
     }
 
-    /// The node of that name.
+    /// Looks up a data node by id.
     pub fn peer(&self, node: NodeId) -> Option<&Peer> {
         self.peers.iter().find(|p| p.node == node)
     }
 
-    /// Whether a log decides about the slots of a node. `None` if that is not known.
+    /// Returns whether the node's slots are governed by a log, or `None` if unknown.
     pub fn has_log(&self, node: NodeId) -> Option<bool> {
         self.peer(node)?.has_log
     }
 
-    /// Whether a node is a witness.
     pub fn is_witness(&self, node: NodeId) -> bool {
         self.witnesses.contains(&node)
     }
 
-    /// Another shard's claim to a slot, from its leader, which is heard at present; the newest of
-    /// several. What `nodes.conf` says of owners does not count: it may be old.
+    /// Returns the newest claim to `slot` from a currently reachable leader of another shard.
+    /// Ownership loaded from `nodes.conf` is ignored, since it may be stale.
     pub fn heard_elsewhere(&self, slot: u16) -> Option<&bus::SlotClaim> {
         self.heard.get(slot)
     }
 
-    /// Whether another shard's claim to a slot surely counts more than the least one.
+    /// Returns whether another shard's claim to `slot` is certain to outrank a claim with the
+    /// lowest epoch.
     ///
-    /// Earlier versions assigned slots under the least one, too. Of two such claims the names of the
-    /// shards decide. The shard raises its claim once it has settled in the cluster.
+    /// Older versions also assigned slots with the lowest epoch, and such ties are broken by shard
+    /// id. A shard raises its claim once it has settled in the cluster.
     pub fn outranks_least(&self, slot: u16) -> bool {
         let claim = self.heard_elsewhere(slot);
         claim.is_some_and(|claim| claim.epoch.taken > 0)
     }
 
-    /// The owner of a slot.
+    /// Returns the owner of a slot.
     pub fn owner(&self, slot: u16) -> Option<&Peer> {
         let index = *self.owners.get(usize::from(slot))?;
         self.peers.get(usize::from(index))
     }
 
-    /// The nodes of a shard in the order in which to ask them: `first`, then primaries, then the rest.
+    /// Returns a shard's nodes in the order in which to try them: primaries before replicas, and
+    /// `first` ahead of others with the same role.
     pub fn of_shard(&self, shard: ShardId, first: Option<NodeId>) -> Vec<Peer> {
         let mut peers: Vec<Peer> = self
             .peers
@@ -173,7 +175,7 @@ impl Directory {
     }
 }
 
-/// The newest directory, shared by the tasks of the control thread.
+/// The latest [`Directory`], shared by the control thread's tasks.
 #[derive(Clone, Debug, Default)]
 pub struct SharedDirectory {
     newest: Arc<Mutex<Arc<Directory>>>,
@@ -181,23 +183,23 @@ pub struct SharedDirectory {
 }
 
 impl SharedDirectory {
-    /// Puts a newer one in place.
+    /// Replaces the directory.
     pub fn set(&self, directory: Directory) {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(directory);
     }
 
-    /// Asks for a newer one. It is not replaced by itself when an owner of slots is heard for the
-    /// first time.
+    /// Requests a refresh. The directory is not refreshed automatically on first contact with a
+    /// slot owner.
     pub fn want_newer(&self) {
         self.wanted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a newer one was asked for since the last call.
+    /// Returns and clears the refresh request.
     pub fn take_wish(&self) -> bool {
         self.wanted.swap(false, Ordering::Relaxed)
     }
 
-    /// The newest one.
+    /// Returns the latest directory.
     pub fn get(&self) -> Arc<Directory> {
         self.newest
             .lock()
@@ -211,7 +213,8 @@ mod tests {
     use super::*;
     use holdfast_ids::{SETTLED, SlotEpoch};
 
-    /// The owner of the slot might put its keys aside, and not the shard that wants to.
+    /// In a tie, the slot's actual owner might quarantine its keys instead of the shard that
+    /// intends to.
     #[test]
     fn the_least_claim_does_not_outrank_another_one() {
         for (taken, expected) in [(0, false), (SETTLED, true)] {

@@ -1,13 +1,15 @@
-//! Slots whose keys a shard has and nobody sees: put aside, since another shard was found to have
-//! the slots, or in doubt, since the shard that decides about them does not answer. Or the shard does
-//! not own the slots for another reason, as after a restore. They are kept until an operator says
-//! what is to become of them.
+//! Operator commands for held keys: keys that a shard stores but hides from clients.
+//!
+//! Keys are held if they were quarantined (`put-aside`) because another shard turned out to own
+//! their slots, if their migration is in doubt because the deciding shard does not respond, or if
+//! the shard does not own the slots for another reason, such as a restore. They are kept until an
+//! operator decides what to do with them.
 //!
 //! ```text
-//! CLUSTER GETHELDSLOTS                      what there is
-//! CLUSTER ADOPTHELDSLOTS name               this shard owns the slots from now on, with these keys
-//! CLUSTER DROPHELDSLOTS name                the keys are deleted
-//! CLUSTER EXPORTHELDSLOTS name file         the keys are written to an RDB file in the node's directory
+//! CLUSTER GETHELDSLOTS                  lists the held slots
+//! CLUSTER ADOPTHELDSLOTS name           takes ownership of the slots, with these keys
+//! CLUSTER DROPHELDSLOTS name            deletes the keys
+//! CLUSTER EXPORTHELDSLOTS name file     writes the keys to an RDB file in the node's directory
 //! ```
 
 use super::directory::Directory;
@@ -31,12 +33,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// Why nobody is told of held keys.
+/// The error returned while held keys are unavailable because the node is loading.
 const LOADING: &str = "This node is loading its data. Try again later";
-/// How often it is looked whether keys may be deleted again.
+/// Retry interval while key deletion is blocked.
 const DROP_POLL: Duration = Duration::from_millis(20);
 
-/// What a shard's log owns, as its leader tells it on the bus.
+/// Converts the slots owned by a shard's log into the claims that its leader announces on the bus.
 pub fn claims_of(slots: &ShardSlots) -> Vec<bus::SlotClaim> {
     let owner = slots.shard();
     let runs = slots.epochs().runs();
@@ -49,8 +51,8 @@ pub fn claims_of(slots: &ShardSlots) -> Vec<bus::SlotClaim> {
     runs.map(claim).collect()
 }
 
-/// Has the shard's log give up slots to which others have newer claims. What fails is tried again by the caller, as long as the
-/// claims stand.
+/// Commits records that give up the slots on which other shards have newer claims. The caller
+/// retries after a failure for as long as the claims persist.
 pub async fn give_up(executor: &ExecutorHandle, waiters: &Waiters, claims: Vec<bus::SlotClaim>) {
     let records = executor.read(move |ex| {
         let slots = ex.core.shard.journal.slots()?;
@@ -66,7 +68,7 @@ pub async fn give_up(executor: &ExecutorHandle, waiters: &Waiters, claims: Vec<b
     }
 }
 
-/// Says in the log what has been put aside, and what can be done about it.
+/// Logs a warning that keys were quarantined, with a pointer to the remedy.
 pub fn warn_of_aside(name: JobId, slots: &SlotRanges, owner: ShardId) {
     let owner = match owner == ShardId::NONE {
         true => "a node without a log".to_owned(),
@@ -78,21 +80,21 @@ pub fn warn_of_aside(name: JobId, slots: &SlotRanges, owner: ShardId) {
     );
 }
 
-/// What the commands need.
+/// The context for the held-slot commands.
 #[derive(Clone)]
 pub struct HeldContext {
     pub executor: ExecutorHandle,
-    /// Who waits for records.
+    /// Used to wait for the outcome of proposed records.
     pub waiters: Waiters,
     /// The cluster as the bus sees it.
     pub directory: Arc<Directory>,
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
-    /// Nodes of other shards that answer, also if they were forgotten.
+    /// Reachable nodes of other shards, including forgotten ones.
     pub others: Vec<bus::OtherNode>,
-    /// A node that may have slots of which this one does not know: see [`bus::Bus::awaited`].
+    /// A node that may own slots but has not reported them yet: see [`bus::Bus::awaited`].
     pub awaited: Option<NodeId>,
-    /// An epoch of the cluster above all that are known.
+    /// A slot epoch greater than any known in the cluster.
     pub taken: u64,
 }
 
@@ -112,17 +114,17 @@ fn which(argv: &[Bytes]) -> Option<(&'static str, usize)> {
     cluster.eq_ignore_ascii_case(b"cluster").then_some(*found)
 }
 
-/// Whether a command is one of these.
+/// Returns whether `argv` is a held-slot command.
 pub fn is_ours(argv: &[Bytes]) -> bool {
     which(argv).is_some()
 }
 
-/// Whether a command takes slots, so that it needs an epoch of its own.
+/// Returns whether the command takes ownership of slots and therefore needs a fresh epoch.
 pub fn takes_slots(argv: &[Bytes]) -> bool {
     which(argv).is_some_and(|(name, _)| name == "adoptheldslots")
 }
 
-/// Carries a command out and returns its reply.
+/// Executes a command and returns its encoded reply.
 pub async fn run(cx: HeldContext, argv: Vec<Bytes>, proto: Proto) -> Vec<u8> {
     let mut reply = Vec::new();
     let Some((command, words)) = which(&argv) else {
@@ -173,7 +175,8 @@ async fn execute(
         .executor
         .read(|ex| ex.core.shard.journal.serving().is_some());
     if command != "exportheldslots" && !leads.await.map_err(refused)? {
-        // Replicas list them as well. What else is to be done would be done in the wrong place.
+        // Replicas list held slots too. Reject early, since the advice in later errors applies only
+        // to the leader.
         return Err(ShardError::NotLeader);
     }
     match command {
@@ -181,7 +184,7 @@ async fn execute(
             may_adopt(it, cx)?;
             let slots = it.slots.clone();
             let record = match it.reason {
-                // The log has no name for them.
+                // The log has no job id for these slots.
                 Reason::Foreign => SlotRecord::Assign { slots, taken },
                 Reason::PutAside | Reason::InDoubt | Reason::Rebuilt => {
                     SlotRecord::Take { job, taken }
@@ -217,10 +220,11 @@ async fn execute(
     Ok(())
 }
 
-/// Deletes what a job has brought. With most jobs it goes with the record that ends them.
+/// Deletes the keys that a job imported. For most jobs, the `Abort` record deletes them.
 ///
-/// Not with a claim (`SETSLOT … NODE`): its keys came before it, one by one, and stay if it fails.
-/// Once the slot is not open either, they are keys of a slot that this shard does not own.
+/// A claim (`SETSLOT … NODE`) is different: its keys arrived individually beforehand, and survive
+/// its abort. Once the slot is no longer importing either, they are deleted as keys of an unowned
+/// slot.
 async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
     let job = held.name;
     let is_claim = cx.executor.read(move |ex| {
@@ -228,7 +232,8 @@ async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
         log.is_some_and(|log| log.claims().contains_key(&job))
     });
     let is_claim = is_claim.await.map_err(refused)?;
-    // Before the claim ends: nobody can open them again until then.
+    // Clear the importing state before aborting the claim, which prevents the slots from being
+    // reopened in between.
     for slot in held.slots.iter().filter(|_| is_claim) {
         commit(&cx.executor, &cx.waiters, SlotRecord::SetStable { slot }).await?;
     }
@@ -239,7 +244,8 @@ async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
     }
 }
 
-/// Deletes keys of slots that this shard does not own. The slots may be empty in part if it fails.
+/// Deletes the keys of slots that this shard does not own. A failure may leave some of them
+/// deleted.
 async fn drop_foreign(cx: &HeldContext, slots: &SlotRanges) -> Result<(), ShardError> {
     let (mut from, mut since) = (0, Instant::now());
     loop {
@@ -263,7 +269,7 @@ async fn drop_foreign(cx: &HeldContext, slots: &SlotRanges) -> Result<(), ShardE
     }
 }
 
-/// Nobody else may have the slots.
+/// Checks that no other node owns, or might own, the slots.
 fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     let owned = |slot: u16| Some((slot, cx.directory.owner(slot)?.node));
     if let Some((slot, node)) = held.slots.iter().find_map(owned) {
@@ -272,7 +278,7 @@ fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
              good, CLUSTER FORGET for its nodes"
         )));
     }
-    // A forgotten node may go on serving them. Or their shard has yet to elect a leader.
+    // A forgotten node may still serve the slots, or their shard may not have elected a leader yet.
     let claimed = |other: &bus::OtherNode| {
         let is_claimed = |slot: &u16| other.claims.iter().any(|it| it.has(*slot));
         Some((held.slots.iter().find(is_claimed)?, other.id))
@@ -292,19 +298,21 @@ fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     }
 }
 
-/// What is in doubt is dropped only if nobody can settle the doubt any more: these may be the only copies.
+/// Checks that the keys may be dropped. In-doubt keys may be the only copy, so they are dropped
+/// only if no known node can resolve the doubt.
 fn may_drop(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     let directory = &cx.directory;
     let in_doubt = match held.reason {
         Reason::PutAside | Reason::Foreign => false,
-        // The source may be there and not know what has become of the job. Then it settles nothing.
-        // It does if others have the slots.
+        // Even a reachable source may not know the job's outcome. The doubt is resolved if all of
+        // the slots now belong to a third party.
         Reason::InDoubt | Reason::Rebuilt => !held
             .slots
             .iter()
             .all(|slot| is_given_away(slot, held, directory)),
     };
-    // It may have no slots any more: these may have been its last ones.
+    // Also check which shard the node leads: the source has no claims left if these were its last
+    // slots.
     let decides = |other: &&bus::OtherNode| {
         let owners = other.claims.iter().map(|it| it.owner);
         let mut shards = owners.chain(other.leads);
@@ -341,8 +349,8 @@ fn may_drop(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     }
 }
 
-/// Whether a slot is heard to be a third shard's: neither this one's nor that of the shard that
-/// decides about it. Or that of a node without a log.
+/// Returns whether `slot` is known to belong to a third shard (neither this one nor the deciding
+/// one), or to a node without a log.
 fn is_given_away(slot: u16, held: &Held, directory: &Directory) -> bool {
     let claim = directory.heard_elsewhere(slot);
     let is_third = claim.is_some_and(|claim| claim.owner != held.shard);
@@ -393,16 +401,18 @@ fn write_held(all: &[Held], proto: Proto, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes the keys to a new file that any server of this kind can load.
+/// Writes the keys to a new RDB file that Holdfast or Valkey can load.
 async fn export(cx: &HeldContext, held: &Held, path: &Path) -> std::io::Result<()> {
-    // What older servers read as well, unless there is something in it that they do not know.
+    // Prefer the RDB version that older servers can read, and fall back to the newer one if a key
+    // needs it.
     let mut written = write_file(cx, held, path, RdbVersion::V11).await;
     if matches!(written, Ok(false)) {
         cx.disk.remove(path).await?;
         written = write_file(cx, held, path, RdbVersion::V80).await;
     }
     if written.is_err() {
-        // Half a file is of no use. It may not be ours, if it could not be created.
+        // Remove the partial file, unless creation failed because a file of that name already
+        // existed.
         let ours = !matches!(&written, Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists);
         if ours && let Err(error) = cx.disk.remove(path).await {
             warn!("{}: {error}", path.display());
@@ -411,7 +421,7 @@ async fn export(cx: &HeldContext, held: &Held, path: &Path) -> std::io::Result<(
     written.map(drop)
 }
 
-/// `Ok(false)` if the format cannot hold one of the keys.
+/// Writes the RDB file. Returns `Ok(false)` if `version` cannot represent one of the keys.
 async fn write_file(
     cx: &HeldContext,
     held: &Held,
@@ -433,7 +443,7 @@ async fn write_file(
         };
         let len = bytes.len() as u64;
         if let Err(error) = file.write_at(offset, bytes.into()).await {
-            // Without an executor there is no snapshot either.
+            // If the executor has exited, there is no export to abort.
             let _ = cx.executor.run(AbortHeldExport(id)).await;
             return Err(error);
         }
@@ -455,7 +465,7 @@ mod tests {
     use holdfast_executor::seam::{Wake, executor_queue};
     use holdfast_raft_log::disk::MemDisk;
 
-    /// Keys in doubt, and a node that knows nobody by name.
+    /// Returns in-doubt keys and a context with an empty directory.
     fn in_doubt() -> (Held, HeldContext) {
         let held = Held {
             name: JobId([1; 20]),
@@ -478,7 +488,7 @@ mod tests {
         (held, cx)
     }
 
-    /// These may have been its last slots, and it may have handed them off.
+    /// The source has no claims, because it may have handed off its last slots.
     #[test]
     fn keys_in_doubt_are_kept_while_a_forgotten_source_answers() {
         let (held, mut cx) = in_doubt();
@@ -491,7 +501,7 @@ mod tests {
         assert!(may_drop(&held, &cx).is_err());
     }
 
-    /// The source was rebuilt, and can never say what has become of the job. Its slots have gone on to
+    /// The source was rebuilt and can never report the job's outcome. Its slots have since moved to
     /// a node without a log.
     #[test]
     fn keys_in_doubt_can_go_once_others_have_their_slots() {
@@ -513,7 +523,7 @@ mod tests {
         }
     }
 
-    /// Its claim would be the older one.
+    /// The awaited node's claim would be outranked by the new epoch.
     #[test]
     fn no_slots_are_adopted_that_a_node_may_have_that_was_not_heard() {
         let (held, mut cx) = in_doubt();

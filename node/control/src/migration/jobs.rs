@@ -1,14 +1,17 @@
-//! The jobs of this node, as a task of the control thread: it owns [`Migrations`] and does what they want done.
+//! The control thread task that runs this node's slot migration jobs. It owns the [`Migrations`]
+//! state machine and performs its actions.
 //!
-//! Everything that happens comes in by one queue of [`Input`]s: from the executor, from links, from answers of other
-//! shards, from commands. Actions are carried out in their order, those for the executor by waiting for it.
+//! All events arrive through one queue of [`Input`]s: from the executor, migration links, other
+//! shards' replies and client commands. Actions are performed in order, and each request to the
+//! executor is awaited before the next action.
 //!
-//! The loop is in this file. Its parts:
+//! This file contains the event loop. The submodules are:
 //!
-//! - `handle`: how the rest of the node talks to it. `client_commands`: what operators ask of it.
-//! - `source`, `target`: slots that leave this shard, and slots that come to it.
-//! - `setslot`: the same in the older way, by `CLUSTER SETSLOT`.
-//! - `questions`: what primaries ask each other about jobs.
+//! - `handle`: the interface for the rest of the node.
+//! - `client_commands`: operator commands.
+//! - `source`, `target`: outgoing and incoming migrations.
+//! - `setslot`: legacy migration with `CLUSTER SETSLOT`.
+//! - `questions`: requests between primaries about jobs.
 
 mod client_commands;
 mod handle;
@@ -38,41 +41,43 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 
-/// How often a running job's figures are looked at, beside the events that it has.
+/// Interval at which a running job's progress counters are polled, in addition to its events.
 const LOOK_MS: u64 = 20;
-/// How long a command waits until its node is heard. A source gives up only later.
+/// How long a command waits for first contact with the node that it names. Shorter than the
+/// source's handshake timeout.
 const HEARD_WITHIN_MS: u64 = 3000;
 
-/// Why slots cannot come here yet.
+/// The error returned while the target shard has a member that does not support slot epochs.
 const OLDER_MEMBER: &str = "The target shard has a member of an older version, which knows no epochs of slots: \
                             try again when all of its members have been upgraded";
 
-/// What the task is told.
+/// An event for the migration task.
 #[derive(Debug)]
 pub enum Input {
     Exec(ExecEvent),
-    /// A command of a client, to be answered.
+    /// A client command that needs a reply.
     Command {
         token: DeferredToken,
         argv: Vec<Bytes>,
         proto: Proto,
     },
-    /// By a link of ours.
+    /// An event on an outgoing migration link.
     Link(JobId, LinkEvent),
-    /// A step of a job's snapshot was made.
+    /// Progress of a job's snapshot.
     Snapshot(JobId, ExportStep),
-    /// A target shard was told of a hand-off.
+    /// The result of notifying the target shard of a hand-off.
     Delivered(JobId, Result<(), String>),
-    /// A source shard was asked for an outcome.
+    /// The source shard's reply to a request for a job's outcome.
     Answered(JobId, Result<JobOutcome, String>),
-    /// The same, and it was rebuilt since the job began: it cannot say.
+    /// The source shard does not know the job's outcome, because it was rebuilt after the job
+    /// began.
     Unsure(JobId),
-    /// A source shard was asked for something on behalf of a claim.
+    /// The source shard's reply to a request made for a claim.
     Claimed(ClaimId, ClaimAnswer),
     /// `SETSLOT … NODE <this node>`.
     Take {
         slot: u16,
-        /// Its owner by the bus.
+        /// The slot's current owner, according to the cluster bus.
         from: NodeId,
         done: oneshot::Sender<Result<(), String>>,
     },
@@ -81,35 +86,35 @@ pub enum Input {
         slot: u16,
         done: oneshot::Sender<Result<(), String>>,
     },
-    /// The configuration has changed.
+    /// New values for the limits, the job history length and the credentials.
     Configure(Limits, usize, Credentials),
 }
 
-/// An answer to a claim's request.
+/// The reply to a request made for a claim.
 #[derive(Debug)]
 pub enum ClaimAnswer {
-    /// To the request for a job.
+    /// The reply to `Request::Export`.
     Exported(Result<(JobId, SlotEpochs), String>),
-    /// To the request for the hand-off.
+    /// The reply to `Request::HandOff`.
     HandedOff(Result<(), String>),
-    /// To the question for the outcome.
+    /// The reply to `Request::Outcome`.
     Outcome(Result<JobOutcome, String>),
 }
 
-/// What the task needs.
+/// The migration task's dependencies and settings.
 #[derive(Clone, Debug)]
 pub struct MigrationContext {
     pub me: NodeId,
     pub executor: ExecutorHandle,
-    /// The cluster, kept up to date by the bus's driver.
+    /// The cluster topology, kept up to date by the bus driver.
     pub directory: SharedDirectory,
-    /// How nodes authenticate with each other.
+    /// Credentials for connections to other nodes.
     pub credentials: Credentials,
     pub limits: Limits,
     /// `cluster-slot-migration-log-max-len`
     pub log_max: usize,
-    /// The shard was rebuilt from this node (`rebuild-shard`). Later logs say so themselves
-    /// ([`SlotRecord::Rebuilt`]). Those that an earlier version has rebuilt do not.
+    /// Whether the shard was rebuilt from this node (`rebuild-shard`). Needed for logs rebuilt by
+    /// older versions, which lack the [`SlotRecord::Rebuilt`] record.
     pub is_rebuilt: bool,
 }
 
@@ -118,7 +123,7 @@ struct Running {
     flow: Arc<Flow>,
 }
 
-/// A command, and until when it may wait.
+/// A client command, with the deadline until which it may be deferred.
 struct Asked {
     token: DeferredToken,
     argv: Vec<Bytes>,
@@ -126,13 +131,13 @@ struct Asked {
     until_ms: u64,
 }
 
-/// Tells the task what has come of something that it began. This does not keep the task: it ends
-/// when the node has another name, and another task.
+/// Sends the results of background operations back to the task. The sender is weak, so that the
+/// task can exit when the node gets a new id and starts a new task.
 #[derive(Clone)]
 struct Outcomes(mpsc::WeakUnboundedSender<Input>);
 
 impl Outcomes {
-    /// `None`: the task has ended.
+    /// Returns `None` if the task has exited.
     fn send(&self, input: Input) -> Option<()> {
         self.0.upgrade()?.send(input).ok()
     }
@@ -142,26 +147,27 @@ struct Task {
     cx: MigrationContext,
     tx: Outcomes,
     jobs: Migrations,
-    /// The number of the leadership in which this node serves its shard, as far as `jobs` know.
+    /// The number of the leadership under which this node serves its shard, as last reported to
+    /// `jobs`.
     leadership: Option<u64>,
     started: Instant,
     running: BTreeMap<JobId, Running>,
-    /// Commands about nodes that have not told yet whether they have a log. One a client at most.
+    /// Deferred commands that name a node not yet known to be durable or plain. At most one per
+    /// client.
     unheard: Vec<Asked>,
-    /// Clients whose `ESTABLISH` waits for its job.
+    /// Clients whose `ESTABLISH` is waiting for its job to start.
     establishing: BTreeMap<JobId, DeferredToken>,
-    /// Clients, that is other primaries, whose question waits; and the job of which they ask what
-    /// has become of it.
+    /// Pending requests from other primaries: the reply token and, for an outcome request, the job.
     asking: BTreeMap<RequestId, (DeferredToken, Option<JobId>)>,
     taking: BTreeMap<ClaimId, oneshot::Sender<Result<(), String>>>,
     claim_sources: BTreeMap<ClaimId, NodeId>,
-    /// Stagings that were there when this node took leadership.
+    /// Jobs whose imports were already staged when this node became leader.
     inherited: BTreeSet<JobId>,
     next_request: u64,
 }
 
-/// Says in the log if a job's slots come to a shard that loses them with one disk. `info` is what a
-/// member of that shard says in `INFO durability`.
+/// Logs a warning if the target shard has a single voter, since one disk failure would lose the
+/// slots. `info` is the `INFO durability` output of a member of that shard.
 fn warn_of_one_voter(job: JobId, info: &str) {
     if info.lines().any(|line| line == "durability_voters:1") {
         tracing::warn!(
@@ -207,7 +213,7 @@ impl Task {
             if !self.running.is_empty() || !self.unheard.is_empty() {
                 due = due.min(now + LOOK_MS);
             }
-            // Sleeping less than a millisecond is not sleeping.
+            // Wait at least a millisecond, to avoid spinning.
             let wait = Duration::from_millis(due.saturating_sub(now).max(1));
             match tokio::time::timeout(wait, rx.recv()).await {
                 Ok(None) => return self.end().await,
@@ -226,7 +232,7 @@ impl Task {
         }
     }
 
-    /// Nobody asks this task any more. Who waits for a node to be heard is answered.
+    /// Fails all deferred commands once the last handle has been dropped.
     async fn end(self) {
         for asked in &self.unheard {
             let error = "ERR This node has been reset".into();
@@ -234,7 +240,7 @@ impl Task {
         }
     }
 
-    /// Tells the running jobs how long their streams are.
+    /// Reports each running job's streamed and unacknowledged byte counts to its state machine.
     fn look(&mut self) {
         let now = self.now();
         for (&job, running) in &self.running {
@@ -296,7 +302,7 @@ impl Task {
             Input::Take { slot, from, done } => self.take(slot, from, done),
             Input::Give { slot, done } => {
                 let owns = self.jobs.slots().map(|slots| slots.owns(slot));
-                // Whoever asked may have gone.
+                // The requester may have given up.
                 let _ = done.send(match owns {
                     None => Err("Please use SETSLOT only with masters.".into()),
                     Some(false) => Ok(()),
@@ -342,7 +348,7 @@ impl Task {
                 self.jobs.source(job, now, |it| it.on_refused(why, now));
             }
             ExecEvent::Flushed => self.jobs.on_flushed(now),
-            // A log says of slots what there is to say.
+            // Not needed in a durable shard, where the log records all slot changes.
             ExecEvent::Notice(_) | ExecEvent::Resynced => {}
         }
     }
@@ -367,7 +373,7 @@ impl Task {
         });
     }
 
-    /// Does what the jobs want done.
+    /// Performs all pending actions of the jobs.
     async fn drive(&mut self) {
         while let Some(action) = self.jobs.poll_action() {
             match action {
@@ -385,14 +391,15 @@ impl Task {
         }
     }
 
-    /// Proposes a record. If this node has lost its leadership, the jobs hear of that by itself.
+    /// Proposes a record. If leadership has been lost, the jobs are notified by a separate event.
     async fn propose(&self, record: SlotRecord) {
         self.leading(ProposeSlots(self.leadership, record)).await;
     }
 
-    /// Has the executor do something in the leadership of which `jobs` know. `None`: that is over.
+    /// Runs an executor request that is tied to the leadership known to `jobs`. Returns `None` if
+    /// that leadership has ended.
     async fn leading<T>(&self, ask: impl Ask<Answer = Option<T>>) -> Option<T> {
-        // Without an executor there is no leadership either.
+        // If the executor has exited, this node is no longer the leader.
         self.cx.executor.run(ask).await.ok().flatten()
     }
 
@@ -402,7 +409,7 @@ impl Task {
             write::error(&mut out, error.as_bytes());
             out
         });
-        // Without an executor nobody waits.
+        // If the executor has exited, no client is waiting.
         let _ = self
             .cx
             .executor
@@ -410,7 +417,7 @@ impl Task {
             .await;
     }
 
-    /// Whether every member of the shard knows of epochs.
+    /// Returns whether every member of the shard supports slot epochs.
     async fn logs_epochs(&self) -> bool {
         let logs = self
             .cx
@@ -419,19 +426,20 @@ impl Task {
         logs.await.unwrap_or(false)
     }
 
-    /// Whether a node is known to have a log.
+    /// Returns whether `node` is known to be durable, that is, to have a log.
     fn has_log(&self, node: NodeId) -> bool {
         self.cx.directory.get().has_log(node) == Some(true)
     }
 
-    /// Whether a node is known to have the log of this shard.
+    /// Returns whether `node` is known to be a durable member of `shard`.
     ///
-    /// Looked at again when all data of a job are there: its node may have gone to another shard
-    /// just before it began. Source and target ask each other's shard later what has become of the
-    /// job. A wrong one knows nothing of it, which means that it was given up.
+    /// This is checked again once all of a job's data has been transferred, because the node may
+    /// have moved to another shard just before the job began. Source and target later ask each
+    /// other's shard for the job's outcome. The wrong shard would not know the job, which is
+    /// interpreted as an abort.
     ///
-    /// The bus may not have said so yet. So source and target also tell each other on the link,
-    /// unless one of them has an earlier version: see [`LinkMessage`].
+    /// The bus may not have reported the move yet, so source and target also exchange their shard
+    /// ids on the link, unless one of them runs an older version. See [`LinkMessage`].
     fn is_member(&self, node: NodeId, shard: ShardId) -> bool {
         let directory = self.cx.directory.get();
         let peer = directory.peer(node);
@@ -448,7 +456,8 @@ mod tests {
     use holdfast_ids::SlotRanges;
     use holdfast_slot_migration::{ShardSlots, SourceAction};
 
-    /// A node without a log would drop the only keys if the link broke behind the decision.
+    /// A target without a log would drop the only copy of the keys if the link failed after the
+    /// hand-off.
     #[tokio::test]
     async fn slots_go_only_where_a_log_is_known_to_be() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
@@ -518,7 +527,7 @@ mod tests {
         }
         assert_eq!(task.unheard.len(), 1, "the first one waits");
 
-        // The node has gone to another shard since.
+        // The target node has since moved to another shard.
         know(Some(true), 3);
         let job = task.jobs.views()[0].job;
         let decision = SourceAction::Propose(SlotRecord::HandOff { job });

@@ -1,4 +1,5 @@
-//! A source's link to a target: one connection, carrying the stream one way and messages both ways.
+//! The migration link from source to target: one connection that carries the data stream to the
+//! target and control messages in both directions.
 
 use super::directory::Peer;
 use super::exec::message;
@@ -14,31 +15,32 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// A target's message is short; whatever is longer is none.
+/// Maximum size of an argument in a target's message. Valid messages are much shorter.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
-/// Pieces of the stream are written together up to this size. Longer ones are not copied for that.
+/// Stream chunks are coalesced into writes of about this size. Larger chunks are written without
+/// copying.
 const WRITE_BYTES: usize = 64 * 1024;
 
-/// What a link tells the control thread.
+/// An event that a link reports to the control thread.
 #[derive(Debug)]
 pub enum LinkEvent {
-    /// The connection is open, authentication begins.
+    /// The connection is open and authentication has started.
     Authenticating,
-    /// It is ready for `ESTABLISH`.
+    /// The link is ready for `ESTABLISH`.
     Connected,
-    /// The answer to `ESTABLISH`.
+    /// The reply to `ESTABLISH`.
     Established(Result<(), String>),
-    /// The target said something.
+    /// A message from the target.
     Message(LinkMessage),
-    /// It could not be opened, or broke.
+    /// The connection could not be opened, or has failed.
     Down(String),
 }
 
-/// Bytes on their way out. Unbounded as a queue: what bounds it is the job, whose snapshot waits while much is on its
-/// way and which ends when writes come faster than the link takes them.
+/// The link's send queue. It is unbounded because the job limits it: the snapshot pauses while too
+/// much is in flight, and the job fails if writes outpace the link.
 pub type LinkOut = mpsc::UnboundedSender<Vec<u8>>;
 
-/// What the task of a link tells besides its events.
+/// State shared between a link's task and its handle.
 #[derive(Debug, Default)]
 struct Shared {
     written: AtomicU64,
@@ -48,7 +50,7 @@ struct Shared {
 /// A running link. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct Link {
-    /// What is put in here is sent, in order. The first thing must be `ESTABLISH`.
+    /// Bytes to send, in order. The first item must be `ESTABLISH`.
     pub out: LinkOut,
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -61,7 +63,7 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Opens a link; `event` is called with what happens to it.
+    /// Opens a link, which reports its events through `event`.
     pub fn open(
         peer: Peer,
         credentials: Credentials,
@@ -82,12 +84,12 @@ impl Link {
         Link { out, shared, task }
     }
 
-    /// Bytes that the system has taken to send them, behind `ESTABLISH`.
+    /// Returns the number of bytes written to the socket after `ESTABLISH`.
     pub fn written(&self) -> u64 {
         self.shared.written.load(Ordering::Relaxed)
     }
 
-    /// The form of keys that the target reads, once it has answered `ESTABLISH`.
+    /// Returns the key encoding that the target accepts. Valid once it has replied to `ESTABLISH`.
     pub fn key_form(&self) -> KeyForm {
         match self.shared.takes_chunks.load(Ordering::Relaxed) {
             true => KeyForm::Chunks,
@@ -179,7 +181,7 @@ async fn run(
                 && let Ok(more) = rx.try_recv()
             {
                 if more.len() >= WRITE_BYTES {
-                    // A huge key would keep this thread from all else while it is copied.
+                    // Copying a huge key would block this thread for too long.
                     long = Some(more);
                     break;
                 }

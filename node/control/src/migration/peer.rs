@@ -1,4 +1,4 @@
-//! Questions to another node, each on a connection of its own: a command, a reply.
+//! Requests to other nodes. Each uses a new connection for one command and its reply.
 
 use super::directory::Peer;
 use holdfast_net::tls::peer::PeerStream;
@@ -9,21 +9,21 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How long a connection may take to open.
+/// Connect timeout.
 pub const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// How long an answer may take: it waits for a commit at the other side.
+/// Reply timeout. The peer may have to commit a record before it replies.
 pub const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// The longest answer that is read.
+/// Maximum reply size.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// How nodes authenticate with each other (`primaryuser`, `primaryauth`).
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// User, if not the default one.
+    /// The user name, or `None` for the default user.
     pub user: Option<String>,
     /// Password; `None` for no authentication.
     pub password: Option<String>,
-    /// What their connections are protected by.
+    /// The TLS configuration for these connections.
     pub tls: Tls,
 }
 
@@ -36,7 +36,7 @@ impl PartialEq for Credentials {
 impl Eq for Credentials {}
 
 impl std::fmt::Debug for Credentials {
-    /// Without the password: this ends up in logs.
+    /// Omits the password, since this output may be logged.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials")
             .field("user", &self.user)
@@ -45,7 +45,7 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Appends the `AUTH` command, if one is needed.
+    /// Appends `AUTH` if a password is set. Returns whether it did.
     pub fn write(&self, out: &mut Vec<u8>) -> bool {
         let Some(password) = &self.password else {
             return false;
@@ -58,10 +58,10 @@ impl Credentials {
     }
 }
 
-/// Opens a connection to a node's clients' port.
+/// Connects to a node's client port.
 ///
 /// # Errors
-/// A text for the user.
+/// Returns a user-facing message.
 pub async fn connect_to(peer: &Peer, tls: &Tls, limit: Duration) -> Result<PeerStream, String> {
     let link = Link::Replication;
     let port = match tls.is_for(link) {
@@ -71,10 +71,10 @@ pub async fn connect_to(peer: &Peer, tls: &Tls, limit: Duration) -> Result<PeerS
     connect(&peer.host, port, (tls, link), limit).await
 }
 
-/// Opens a connection, as connections of its kind are to be.
+/// Opens a connection, using TLS if it is configured for this kind of `link`.
 ///
 /// # Errors
-/// A text for the user.
+/// Returns a user-facing message.
 pub async fn connect(
     host: &str,
     port: u16,
@@ -84,10 +84,10 @@ pub async fn connect(
     shake_hands(tls.reach(host, port), (tls, link), limit).await
 }
 
-/// The same for `MIGRATE`. As in Valkey, it comes from any address of this machine.
+/// Like [`connect`], but does not bind a source address, matching Valkey's `MIGRATE`.
 ///
 /// # Errors
-/// A text for the user.
+/// Returns a user-facing message.
 pub async fn connect_from_any(
     host: &str,
     port: u16,
@@ -107,11 +107,11 @@ async fn shake_hands(
         Ok(Err(error)) => return Err(error.to_string()),
         Err(_) => return Err("timed out".into()),
     };
-    // Small messages wait for nobody; a platform that cannot do it is only slower.
+    // Disable Nagle's algorithm. A failure only costs latency.
     let _ = stream.set_nodelay(true);
-    // Whoever closes a connection wants nothing more of it. Otherwise the system would go on for
-    // minutes to send what a broken network has held up. A key could come that clients have deleted
-    // since, or a pause end on which the next attempt counts.
+    // Reset the connection on close, discarding unsent data. Otherwise the kernel would keep
+    // retransmitting for minutes after a network failure. That could deliver a key that clients
+    // have since deleted, or end a pause on which the next attempt relies.
     #[cfg(not(madsim))]
     let _ = socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO));
     let handshake = tls.connect(link, stream);
@@ -122,10 +122,10 @@ async fn shake_hands(
     }
 }
 
-/// Reads one reply. `buf` keeps what follows it.
+/// Reads one reply, leaving any further bytes in `buf`.
 ///
 /// # Errors
-/// A text for the user.
+/// Returns a user-facing message.
 pub async fn read_reply<S: AsyncReadExt + Unpin>(
     stream: &mut S,
     buf: &mut Vec<u8>,
@@ -152,7 +152,7 @@ pub async fn read_reply<S: AsyncReadExt + Unpin>(
 /// Sends one command to one node and returns its reply.
 ///
 /// # Errors
-/// A text: it could not be asked, or authentication failed.
+/// Fails if the node is unreachable, times out or rejects authentication.
 pub async fn call(
     peer: &Peer,
     credentials: &Credentials,
@@ -177,10 +177,10 @@ pub async fn call(
     }
 }
 
-/// Sends one command to the nodes of a shard, one after the other, until one of them, its primary, answers.
+/// Sends a command to each node of a shard in turn, until the primary answers it.
 ///
 /// # Errors
-/// Why the primary refuses. If none of the nodes is the primary, the last one's error.
+/// Returns the primary's error reply, or the last node's error if none of them is the primary.
 pub async fn call_shard(
     peers: &[Peer],
     credentials: &Credentials,
@@ -192,7 +192,7 @@ pub async fn call_shard(
         match call(peer, credentials, argv).await {
             Ok(Reply::Error(error)) => {
                 last = String::from_utf8_lossy(&error).into_owned();
-                // Others answer `NOTPRIMARY`, or that they are loading.
+                // Only the primary replies with `ERR`. Other nodes reply `NOTPRIMARY` or `LOADING`.
                 if last.starts_with("ERR ") {
                     refusal = Some(last.clone());
                 }

@@ -1,31 +1,35 @@
-//! Slot migration without a log (`durability async`), by Valkey's commands and on Valkey's wire. The other
-//! side may be a Valkey 9.1 or one of our own nodes.
+//! Slot migration without a log (`durability async`), using Valkey's commands and wire protocol.
+//! The peer may be Valkey 9.1 or Holdfast.
 //!
-//! # Who does what
+//! # Responsibilities
 //!
-//! - [`PlainMigrations`] has the jobs: when to pause, to grant, to claim, to give up.
-//! - This module carries that out, as a task of the control thread. It has the links to targets.
-//! - The executor has the data (`executor/src/migrate`): it sends a snapshot and then the effects, executes
-//!   what comes, hides keys that are not ours yet, and tells the replicas by notices in its stream.
-//! - The control thread's loop has the bus: it claims slots ([`Claim`]) and says when the view has changed.
+//! - [`PlainMigrations`] is the jobs' state machine. It decides when to pause, grant, claim and
+//!   abort.
+//! - This module performs those actions in a control thread task, and owns the links to targets.
+//! - The executor handles the data (`executor/src/migrate`). It sends a snapshot followed by
+//!   effects, executes incoming data, hides keys of slots that are not owned yet, and informs
+//!   replicas through notices in the replication stream.
+//! - The control loop owns the bus. It claims slots ([`Claim`]) and reports changes of the cluster
+//!   view.
 //!
 //! # The hand-over
 //!
 //! ```text
 //! source                                          target
-//!   writes to the slots wait
-//!   ── PAUSED ──────────────────────────────►     all data are executed
+//!   pauses writes to the slots
+//!   ── PAUSED ──────────────────────────────►     has executed all data
 //!   ◄──────────────────── REQUEST-FAILOVER ──
-//!   ── FAILOVER-GRANTED ────────────────────►     Claim: a new config epoch; nodes.conf is written; keys are
-//!                                                 shown; the routing table names this node
+//!   ── FAILOVER-GRANTED ────────────────────►     Claim: takes a new config epoch,
+//!                                                 writes nodes.conf, exposes the keys,
+//!                                                 updates the routing table
 //!   ◄─────────────────────────── the bus ────
-//!   the routing table names the target; then the writes go on, and are redirected; the keys are deleted
+//!   updates the routing table, resumes and redirects the writes, deletes the keys
 //! ```
 //!
-//! A write is lost only if the claim reaches the source after it has given up waiting. The order at the
-//! source prevents another loss: the executor has the new table before it is told to let writes go on. So
-//! [`PlainMigration::on_view`] is called only when the table has been handed over. And it is the
-//! loop that tells the executor to let them go on ([`Wish::Resume`]).
+//! A write is lost only if the claim reaches the source after the source has timed out waiting for
+//! it. To rule out any other loss, the source's executor must have the new routing table before
+//! writes resume. [`PlainMigration::on_view`] is therefore called only after the table has been
+//! sent, and the resume request goes through the control loop ([`Wish::Resume`]).
 
 use super::commands;
 use super::directory::Directory;
@@ -54,13 +58,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 use tokio::sync::mpsc;
 
-/// How often a running job's figures are looked at, beside the events that it has.
+/// Interval at which a running job's progress counters are polled, in addition to its events.
 const LOOK_MS: u64 = 20;
-/// A claim that has waited for longer is not made: see [`PlainMigrations`] for how long the source waits.
+/// A claim that cannot be made within this time is abandoned. See [`PlainMigrations`] for how long
+/// the source waits.
 const CLAIM_WITHIN: Duration = Duration::from_millis(750);
-/// Steps in which a failed job's keys are deleted before anything else is done.
+/// Number of deletion steps for a failed job's keys that run inline before the rest moves to a
+/// background task.
 const DROPS_AT_ONCE: usize = 8;
-/// How long to wait when keys cannot be deleted now.
+/// Retry delay while key deletion is blocked.
 const DROP_WAIT: Duration = Duration::from_millis(100);
 
 const IMPORTS: &[u8] = b"-ERR Slot import in progress.\r\n";
@@ -71,43 +77,45 @@ const HAS_LOG: &str = "ERR The other node is under 'durability quorum': its shar
                        node has none. Move the slots with CLUSTER SETSLOT and MIGRATE";
 const DISAGREES: &str = "ERR Target node does not agree about current slot ownership";
 
-/// The loop is to take slots for this node, if they are still the source's.
+/// Asks the control loop to claim slots for this node, provided that the source still owns them.
 #[derive(Debug)]
 pub struct Claim {
-    /// The job that has brought them.
+    /// The job that imported the slots.
     pub job: JobId,
     pub slots: SlotRanges,
-    /// Who has granted them.
+    /// The node that granted the slots.
     pub source: NodeId,
-    /// When this was said. While this machine is suspended the source does not wait for it.
+    /// When the claim was requested. The clock includes system suspend, during which the source's
+    /// timeout keeps running.
     pub at: Moment,
 }
 
 impl Claim {
-    /// The source may let writes go on later than that.
+    /// Returns the claim's deadline, after which the source may resume writes.
     pub fn until(&self) -> Moment {
         self.at.after(CLAIM_WITHIN)
     }
 }
 
-/// What the loop is to do on the bus.
+/// A request from the migration task to the control loop, which owns the bus.
 #[derive(Debug)]
 pub enum Wish {
     Claim(Claim),
-    /// Ask the source of this job to let writes wait, once this node may take slots.
+    /// Ask this job's source to pause writes, once this node may take slots.
     AskForPause(JobId),
     /// Call [`PlainMigration::on_pause_asked`] once this node may give slots away.
     HearOfPause(JobId),
-    /// Let a node take these slots, whatever its epoch is. It hears of that only when this waits here.
+    /// Accept a node's claim to these slots regardless of its config epoch. The node is sent the
+    /// grant only after this request has been queued.
     Grant(SlotRanges, NodeId),
-    /// Let it do so no longer.
+    /// Revoke a grant.
     EndGrant(SlotRanges),
-    /// Have the writes go on that wait for this job. The loop may know already that the slots are
-    /// another node's, and wait for a disk before it tells the executor.
+    /// Resume the writes paused for this job. Routed through the loop, which may already know that
+    /// the slots have moved but be waiting for the disk before it informs the executor.
     Resume(JobId),
 }
 
-/// What the task is told.
+/// An event for the migration task.
 #[derive(Debug)]
 enum Input {
     Exec(ExecEvent),
@@ -126,29 +134,30 @@ enum Input {
     Configure(Limits, usize, Credentials),
 }
 
-/// Which jobs run: slots are not opened by hand meanwhile.
+/// The kinds of jobs that are running. `CLUSTER SETSLOT` is rejected while any are.
 #[derive(Debug, Default)]
 struct Busy {
     imports: AtomicBool,
     exports: AtomicBool,
 }
 
-/// What the task needs.
+/// The migration task's dependencies and settings.
 #[derive(Clone, Debug)]
 pub struct PlainContext {
     pub me: NodeId,
     pub executor: ExecutorHandle,
-    /// How nodes authenticate with each other.
+    /// Credentials for connections to other nodes.
     pub credentials: Credentials,
     pub limits: Limits,
     /// `cluster-slot-migration-log-max-len`
     pub log_max: usize,
 }
 
-/// A handle of the task.
+/// A handle to the migration task.
 #[derive(Clone, Debug)]
 pub struct PlainMigration {
-    /// Unbounded as a queue: what bounds it are the clients, of which each waits for its answer, and the jobs.
+    /// Unbounded, but limited in practice by the number of jobs and clients, since each client
+    /// waits for its reply.
     tx: mpsc::UnboundedSender<Input>,
     busy: Arc<Busy>,
 }
@@ -159,7 +168,7 @@ fn is(argv: &[Bytes], i: usize, word: &str) -> bool {
 }
 
 impl PlainMigration {
-    /// Starts the task. Its wishes come out of the queue.
+    /// Spawns the task. Also returns the receiver of its requests to the control loop.
     pub fn start(cx: PlainContext) -> (PlainMigration, mpsc::UnboundedReceiver<Wish>) {
         let (tx, rx) = mpsc::unbounded_channel();
         let (wishes, wished) = mpsc::unbounded_channel();
@@ -179,7 +188,7 @@ impl PlainMigration {
         (PlainMigration { tx, busy }, wished)
     }
 
-    /// The handle of a task that is giving slots away.
+    /// Returns a test handle that reports an export in progress.
     #[cfg(all(test, not(madsim)))]
     pub fn exporting() -> PlainMigration {
         let (tx, _) = mpsc::unbounded_channel();
@@ -188,12 +197,12 @@ impl PlainMigration {
         PlainMigration { tx, busy }
     }
 
-    /// Whether a command is `DEBUG SLOTMIGRATION`.
+    /// Returns whether `argv` is `DEBUG SLOTMIGRATION`.
     pub fn is_debug(argv: &[Bytes]) -> bool {
         is(argv, 0, "debug") && is(argv, 1, "slotmigration")
     }
 
-    /// Why a command has to wait until the jobs are over, as an encoded reply: `CLUSTER SETSLOT`.
+    /// Returns the encoded error reply if `argv` is `CLUSTER SETSLOT` and a job is running.
     pub fn refusal(&self, argv: &[Bytes]) -> Option<&'static [u8]> {
         if !is(argv, 0, "cluster") || !is(argv, 1, "setslot") {
             return None;
@@ -205,7 +214,7 @@ impl PlainMigration {
         exports.then_some(EXPORTS)
     }
 
-    /// Takes a command that is ours. Its answer goes to the executor.
+    /// Submits a slot migration command. The reply is sent to the executor.
     pub fn command(
         &self,
         token: DeferredToken,
@@ -222,29 +231,31 @@ impl PlainMigration {
         });
     }
 
-    /// The bus's view has changed, and the executor has been sent the table that says so.
+    /// Reports a changed cluster view. The matching routing table must already have been sent to
+    /// the executor.
     pub fn on_view(&self, me: NodeId, directory: Directory) {
         self.send(Input::View(me, Arc::new(directory)));
     }
 
-    /// The slots of a [`Claim`] are this node's, or were no longer the source's.
+    /// Reports the result of a [`Claim`]. `is_ours` is false if the source no longer owned the
+    /// slots.
     pub fn on_claimed(&self, job: JobId, is_ours: bool) {
         self.send(Input::Claimed(job, is_ours));
     }
 
-    /// The target of a job from this node has asked it to let writes wait, and it may give the slots
-    /// away.
+    /// Reports that the job's target has requested a write pause and that this node may give the
+    /// slots away.
     pub fn on_pause_asked(&self, job: JobId) {
         self.send(Input::PauseAsked(job));
     }
 
-    /// Puts other limits in force for new jobs, and other credentials for new connections.
+    /// Updates the limits for new jobs and the credentials for new connections.
     pub fn configure(&self, limits: Limits, log_max: usize, credentials: Credentials) {
         self.send(Input::Configure(limits, log_max, credentials));
     }
 
     fn send(&self, input: Input) {
-        // The task runs as long as the process.
+        // Cannot fail: the task runs for the lifetime of the process.
         let _ = self.tx.send(input);
     }
 }
@@ -262,9 +273,9 @@ struct Task {
     busy: Arc<Busy>,
     started: Moment,
     running: BTreeMap<JobId, Running>,
-    /// Clients whose `ESTABLISH` waits for its answer.
+    /// Clients whose `ESTABLISH` is waiting for a reply.
     establishing: BTreeMap<JobId, DeferredToken>,
-    /// As the last view had it.
+    /// The most recent cluster view.
     directory: Arc<Directory>,
 }
 
@@ -282,7 +293,7 @@ impl Task {
     async fn run(mut self, mut rx: mpsc::UnboundedReceiver<Input>) {
         let events = self.tx.clone();
         let hear = HearMigrations(Box::new(move |event| {
-            // The control thread ends before the executor does.
+            // Sending can fail at shutdown, since the control thread exits before the executor.
             let _ = events.send(Input::Exec(event));
         }));
         let Ok(known) = self.cx.executor.run(hear).await else {
@@ -295,7 +306,7 @@ impl Task {
             if !self.running.is_empty() {
                 due = due.min(now + LOOK_MS);
             }
-            // Sleeping less than a millisecond is not sleeping.
+            // Wait at least a millisecond, to avoid spinning.
             let wait = Duration::from_millis(due.saturating_sub(now).max(1));
             match tokio::time::timeout(wait, rx.recv()).await {
                 Ok(None) => return,
@@ -312,7 +323,7 @@ impl Task {
         }
     }
 
-    /// Imports that the executor knows of, and no job here.
+    /// Starts tracking imports that the executor knows about but that have no job here.
     fn follow(&mut self, known: Vec<ImportNotice>) {
         let now = self.now();
         for notice in known {
@@ -326,8 +337,8 @@ impl Task {
         self.busy.exports.store(exports, Ordering::Relaxed);
     }
 
-    /// Tells the running jobs how long their streams are. A Valkey does not say how much it has executed: what the
-    /// link has taken counts.
+    /// Reports each running job's stream progress to its state machine. Valkey does not acknowledge
+    /// executed bytes, so bytes written to the socket are used instead.
     fn look(&mut self) {
         let now = self.now();
         for (&job, running) in &self.running {
@@ -377,7 +388,8 @@ impl Task {
 
     async fn on_view(&mut self, me: NodeId, directory: Arc<Directory>) {
         if me != self.cx.me {
-            // `CLUSTER RESET HARD`. What runs ends: no write may go on waiting for it.
+            // The node id changed (`CLUSTER RESET HARD`). End all running jobs, so that no write
+            // stays paused.
             let now = self.now();
             self.jobs.on_view(false, |_| None, now);
             self.drive().await;
@@ -415,7 +427,7 @@ impl Task {
             ExecEvent::Flushed => self.jobs.on_flushed(now),
             ExecEvent::Notice(notice) => self.on_notice(notice, now),
             ExecEvent::Resynced => self.jobs.on_resync(now),
-            // There is no log.
+            // These occur only in a durable shard.
             ExecEvent::Leadership(_) | ExecEvent::Record(_) => {}
         }
     }
@@ -430,7 +442,7 @@ impl Task {
     async fn on_link(&mut self, job: JobId, event: LinkEvent) {
         self.look();
         if let LinkEvent::Message(LinkMessage::RequestFailover(_)) = event {
-            // Without an executor nothing can be granted, either.
+            // If the executor has exited, refuse the grant.
             let may = self.cx.executor.read(|ex| ex.may_grant_slots()).await;
             if !may.unwrap_or_default() {
                 let (now, why) = (self.now(), "A failover or a shutdown is under way");
@@ -484,7 +496,7 @@ impl Task {
                 .map_err(|error| format!("ERR {error}")),
             b"syncslots" if !rest.is_empty() => {
                 match self.sync_slots(token, rest, directory, now) {
-                    // The answer comes later.
+                    // The reply is sent later.
                     Ok(()) => return,
                     Err(error) => Err(error),
                 }
@@ -502,14 +514,15 @@ impl Task {
     }
 
     async fn reply(&self, token: DeferredToken, bytes: Vec<u8>) {
-        // Whoever is answered may ask for something next that the jobs forbid.
+        // Update the flags before replying, since the client's next command may conflict with a
+        // job.
         self.show_busy();
         let reply = ToExecutor::Reply { token, bytes };
-        // Without an executor nobody waits.
+        // If the executor has exited, no client is waiting.
         let _ = self.cx.executor.send(reply).await;
     }
 
-    /// `DEBUG SLOTMIGRATION`, from the third argument on.
+    /// Handles `DEBUG SLOTMIGRATION`, starting at the third argument.
     fn hinder(&mut self, args: &[&[u8]], now: Now) {
         let [which, value] = args else { return };
         let on = *value != b"0";
@@ -519,7 +532,7 @@ impl Task {
         }
     }
 
-    /// Whether jobs may begin here at all.
+    /// Checks whether this node can start any job.
     fn check(&self, directory: &Directory) -> Result<(), String> {
         let nothing = SlotRanges::default();
         self.jobs
@@ -544,7 +557,7 @@ impl Task {
         let me = self.cx.me;
         let is_mine = |slot| directory.owner(slot).is_some_and(|owner| owner.node == me);
         let moves = commands::migrate_slots(args, me, is_mine, directory)?;
-        // All or none.
+        // Validate every group first, so that either all jobs start or none.
         for m in &moves {
             self.jobs
                 .check_start(&m.slots)
@@ -567,7 +580,7 @@ impl Task {
         Ok(())
     }
 
-    /// An `Ok` means that the answer comes later.
+    /// Handles `CLUSTER SYNCSLOTS`. `Ok` means that the reply is sent later.
     fn sync_slots(
         &mut self,
         token: DeferredToken,
@@ -600,11 +613,11 @@ impl Task {
     }
 
     fn wish(&self, wish: Wish) {
-        // The control thread's loop ends only with the process.
+        // Cannot fail: the control loop runs for the lifetime of the process.
         let _ = self.wishes.send(wish);
     }
 
-    /// Does what the jobs want done.
+    /// Performs all pending actions of the jobs.
     async fn drive(&mut self) {
         while let Some(action) = self.jobs.poll_action() {
             match action {
@@ -629,8 +642,8 @@ impl Task {
         }
     }
 
-    /// Deletes the keys of a job that has failed. If they are few, at once: the link is closed behind that, and
-    /// whoever sees it closed may offer the slots again.
+    /// Deletes the keys of a failed import. A small number are deleted inline, before the link is
+    /// closed, because the source may retry the migration as soon as it sees the close.
     async fn drop_import(&mut self, job: JobId, message: String) {
         let executor = self.cx.executor.clone();
         for _ in 0..DROPS_AT_ONCE {
@@ -647,7 +660,7 @@ impl Task {
         let tx = self.tx.clone();
         tokio::spawn(async move {
             if drop_keys(&executor, job, message).await {
-                // The task runs as long as the process.
+                // Cannot fail: the task runs for the lifetime of the process.
                 let _ = tx.send(Input::Dropped(job));
             }
         });
@@ -678,7 +691,7 @@ impl Task {
                     let argv = commands::establish_argv(job, self.cx.me, it.slots(), None);
                     let mut bytes = Vec::new();
                     encode_command(&argv, &mut bytes);
-                    // A link that is down says so itself.
+                    // A failed link reports its own `Down` event.
                     let _ = running.link.out.send(bytes);
                 }
             }
@@ -690,7 +703,7 @@ impl Task {
                 if let Some(running) = self.running.get(&job) {
                     let mut bytes = Vec::new();
                     message.encode(&mut bytes);
-                    // As above.
+                    // A failed link reports its own `Down` event.
                     let _ = running.link.out.send(bytes);
                 }
             }
@@ -713,14 +726,14 @@ impl Task {
             SourceAction::Resume => self.wish(Wish::Resume(job)),
             SourceAction::CloseLink => {
                 self.running.remove(&job);
-                // As above.
+                // Fails only if the executor has exited.
                 let _ = executor.run(EndExport(job)).await;
             }
             SourceAction::Finished(ending) => {
                 self.running.remove(&job);
                 tracing::info!("Slot migration {job} away from here: {}", ending.as_str());
             }
-            // The jobs answer these themselves.
+            // `PlainMigrations` handles these internally.
             SourceAction::Propose(_) | SourceAction::Deliver(_) => {}
         }
     }
@@ -762,22 +775,22 @@ impl Task {
             }
             TargetAction::Send(LinkMessage::RequestPause) => self.wish(Wish::AskForPause(job)),
             TargetAction::Send(message) => {
-                // Without an executor there is no link.
+                // If the executor has exited, the link is gone too.
                 let _ = executor.run(SendOnImport(job, message)).await;
             }
             TargetAction::CloseLink => {
-                // As above.
+                // Fails only if the executor has exited.
                 let _ = executor.run(CloseImport(job)).await;
             }
             TargetAction::Finished(ending) => {
                 tracing::info!("Slot migration {job} to here: {}", ending.as_str());
             }
-            // The jobs answer these themselves.
+            // `PlainMigrations` handles these internally.
             TargetAction::Propose(_) | TargetAction::Ask { .. } => {}
         }
     }
 
-    /// Answers `ESTABLISH`. What the client sends from then on is data.
+    /// Replies to `ESTABLISH`. On success, the connection carries migration data from then on.
     async fn begin_import(&mut self, job: JobId, token: DeferredToken, reply: Result<(), String>) {
         let it = self.jobs.target_job(job);
         let Some((source, slots)) = it.map(|it| (it.source_node(), it.slots().clone())) else {
@@ -800,7 +813,7 @@ impl Task {
     }
 }
 
-/// `+OK`, or the error.
+/// Encodes `result` as `+OK` or an error reply.
 fn encoded(result: &Result<(), String>) -> Vec<u8> {
     let mut out = Vec::new();
     match result {
@@ -810,8 +823,8 @@ fn encoded(result: &Result<(), String>) -> Vec<u8> {
     out
 }
 
-/// Deletes the keys of a job that has failed, in steps between which clients have their turn. Whether it was this
-/// node's to do.
+/// Deletes the keys of a failed import in steps, so that clients are served in between. Returns
+/// whether this node was responsible for the deletion and completed it.
 async fn drop_keys(executor: &ExecutorHandle, job: JobId, message: String) -> bool {
     loop {
         match executor.run(DropPlainImport(job, message.clone())).await {
@@ -834,8 +847,8 @@ mod tests {
             .collect()
     }
 
-    /// It knows whether slots could be taken. And it may have heard of the target's claim, and wait for
-    /// room for `nodes.conf`.
+    /// Only the control loop knows whether slots can be taken. It may also have received the
+    /// target's claim while waiting for disk space to write `nodes.conf`.
     #[tokio::test]
     async fn writes_wait_and_go_on_when_the_loop_says_so() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

@@ -1,4 +1,4 @@
-//! The pace of a job's snapshot: as fast as its link takes it.
+//! Flow control for a job's snapshot: produces it only as fast as the link accepts it.
 
 use super::exec::{ExportStep, Flow};
 use holdfast_executor::requests::StepExport;
@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the snapshot sleeps when enough of it is on its way.
+/// How long the snapshot sleeps while the send window is full.
 const WINDOW_WAIT: Duration = Duration::from_millis(1);
 
-/// Takes a job's snapshot step by step, as fast as the link takes it. `tell` hears of some steps, and of the last.
+/// Advances a job's snapshot step by step, pausing while `window` bytes are in flight. Calls `tell`
+/// periodically and for the last step.
 pub(super) async fn pump(
     job: JobId,
     executor: ExecutorHandle,
@@ -31,7 +32,7 @@ pub(super) async fn pump(
         }
         match executor.run(StepExport(job)).await {
             Ok(Some(step)) => {
-                // Not every step is news.
+                // Report progress only every 1,000 keys.
                 if step.done || step.keys >= told + 1000 {
                     told = step.keys;
                     tell(step);
@@ -43,7 +44,7 @@ pub(super) async fn pump(
                     tokio::time::sleep(WINDOW_WAIT).await;
                 }
             }
-            // The job is over.
+            // The job has ended.
             Ok(None) | Err(_) => return,
         }
     }

@@ -1,4 +1,4 @@
-//! Connections that `MIGRATE` keeps for a while, for the next keys to the same server.
+//! The `MIGRATE` connection cache, which reuses connections for further keys to the same server.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,25 +7,25 @@ use std::time::Duration;
 use holdfast_net::tls::Tls;
 use holdfast_net::tls::peer::PeerStream;
 
-/// Connections that are kept at a time.
+/// Maximum number of cached connections.
 const KEPT_MAX: usize = 64;
-/// How long one is kept.
+/// Idle timeout of a cached connection.
 pub const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// By host and port.
+/// The cache key: host and port.
 type Place = (String, u16);
 
-/// See the module's documentation.
+/// A cache of idle connections, at most one per server.
 #[derive(Debug, Default)]
 pub struct Sockets {
-    /// What new ones are protected by.
+    /// The TLS configuration for new connections.
     pub tls: Tls,
     kept: Mutex<Kept>,
 }
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// With a number that tells which came first.
+    /// Each connection has a sequence number that orders it by age.
     streams: BTreeMap<Place, (u64, PeerStream)>,
     next: u64,
 }
@@ -42,18 +42,19 @@ impl Sockets {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many are kept.
+    /// Returns the number of cached connections.
     pub fn count(&self) -> usize {
         self.lock().streams.len()
     }
 
-    /// Takes the connection to a server, if one is kept.
+    /// Removes and returns the cached connection to a server, if there is one.
     pub fn take(&self, host: &str, port: u16) -> Option<PeerStream> {
         let found = self.lock().streams.remove(&(host.to_string(), port));
         found.map(|(_, stream)| stream)
     }
 
-    /// Keeps a connection on which nothing is outstanding. The number is for [`expire`](Self::expire), when its time has passed.
+    /// Caches a connection that has no outstanding replies. Returns the number to pass to
+    /// [`expire`](Self::expire) after the idle timeout.
     pub fn keep(&self, host: &str, port: u16, stream: PeerStream) -> u64 {
         let mut kept = self.lock();
         let number = kept.next;
@@ -69,7 +70,7 @@ impl Sockets {
         number
     }
 
-    /// Closes a connection unless it has been used since.
+    /// Closes the connection cached as `number`, unless it has been reused since.
     pub fn expire(&self, number: u64) {
         self.lock().streams.retain(|_, (n, _)| *n != number);
     }

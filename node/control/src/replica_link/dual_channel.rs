@@ -1,9 +1,8 @@
-//! Full synchronizations on two connections (`dual-channel-replication-enabled`), the replica's
-//! side.
+//! The replica side of dual-channel full synchronization (`dual-channel-replication-enabled`).
 //!
-//! The primary's file comes on a connection of its own, the *file channel*. Meanwhile the main
-//! connection asks for what is behind the file, and keeps it until the file is loaded. So the
-//! primary need not. See the primary's side in `holdfast_executor::followers`.
+//! The primary's RDB file arrives on a separate connection, the *RDB channel*. Meanwhile the main
+//! connection requests the stream from the file's offset and buffers it until the file is loaded,
+//! so that the primary does not have to. The primary side is in `holdfast_executor::followers`.
 
 use super::{ACK_PERIOD, CHUNK_BYTES, End, MARK_BYTES, RETRY, Session, Step, broken};
 use holdfast_executor::COMPATIBLE_VALKEY_VERSION;
@@ -19,14 +18,14 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
-/// More pieces than these are freed by a thread of their own.
+/// A buffer with more chunks than this is freed on a background thread.
 const FREED_HERE_MAX: usize = 16;
 
-/// What has come of the stream before the file was loaded, in order.
+/// The replication stream buffered while the RDB file loads, in order.
 #[derive(Default)]
 pub(super) struct Gathered {
     pieces: VecDeque<Vec<u8>>,
-    /// What the executor knows of it.
+    /// Buffer statistics shared with the executor.
     told: Arc<Ahead>,
 }
 
@@ -38,12 +37,11 @@ impl Gathered {
         }
     }
 
-    /// Whether there is nothing more.
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// One more piece, which has been counted.
+    /// Appends a chunk. The caller has already added its size to the statistics.
     pub fn push(&mut self, piece: Vec<u8>) {
         self.pieces.push_back(piece);
     }
@@ -65,23 +63,23 @@ impl Drop for Gathered {
         let pieces = std::mem::take(&mut self.pieces);
         if pieces.len() > FREED_HERE_MAX {
             self.told.note_freed(pieces.len());
-            // Without a thread they are freed here.
+            // If spawning fails, the chunks are freed on this thread.
             #[cfg(not(madsim))]
             let _ = std::thread::Builder::new().spawn(move || drop(pieces));
         }
     }
 }
 
-/// What the primary says in front of a file.
+/// The primary's `$ENDOFF` line, which precedes the RDB file.
 struct Offer {
-    /// Where the stream goes on behind it.
+    /// The position at which the stream continues after the file.
     start: StreamStart,
-    /// The file channel, as the primary calls it.
+    /// The primary's client id for the RDB channel.
     client: String,
 }
 
 impl Session {
-    /// Has the primary's file come on another connection, and the stream behind it on this one.
+    /// Receives the RDB file on a second connection, and the stream that follows it on `main`.
     pub(super) async fn receive_apart(&mut self, main: &mut PeerStream, tls: &Tls) -> Step<()> {
         info!("Dual channel replication: PSYNC is not possible, initialize RDB channel.");
         let mut channel = Session {
@@ -102,7 +100,8 @@ impl Session {
             loop {
                 match timeout(ACK_PERIOD, &mut asked).await {
                     Ok(offer) => break offer?,
-                    // Others may get a file first. The primary closes clients that are silent.
+                    // Other replicas may be served first. Send a keepalive, since the primary
+                    // closes idle clients.
                     Err(_) => self.send(main, b"\n").await?,
                 }
             }
@@ -112,7 +111,7 @@ impl Session {
             .await;
         if received.is_err() {
             info!("Dual channel replication: Aborting dual channel sync");
-            // If the executor has ended, nothing is loaded.
+            // If the executor has exited, there is no load to abort.
             let _ = self.executor.run(AbandonSync(self.link)).await;
         }
         received
@@ -137,13 +136,14 @@ impl Session {
                     answer = &mut asked => break answer?,
                     loaded = &mut file, if !is_loaded => {
                         if matches!(loaded, Err(End::Broken(_) | End::Unloadable)) {
-                            // The primary's log says why the stream cannot go on there. So it is
-                            // asked all the same. Nothing else is tried before that time.
+                            // Let `PSYNC` finish anyway, so that the primary logs why it cannot
+                            // continue the stream. This costs no time, since the next attempt would
+                            // not start sooner.
                             let _ = timeout(RETRY, &mut asked).await;
                         }
                         loaded?;
                         is_loaded = true;
-                        // There is no stream yet.
+                        // The stream is not established yet.
                         let noted = executor.run(NoteLink(link, Stage::Handshake));
                         if !noted.await.unwrap_or(false) {
                             return Err(End::Unwanted);
@@ -163,7 +163,7 @@ impl Session {
         }
     }
 
-    /// Asks for the file, on its own connection.
+    /// Requests the RDB file on the RDB channel.
     async fn ask_for_file(&mut self, stream: &mut PeerStream) -> Step<Offer> {
         let mut out = Vec::new();
         let mut answers = 1 + usize::from(self.write_auth(&mut out));
@@ -203,7 +203,7 @@ impl Session {
         let line = self.line(stream).await?;
         let words = line.strip_prefix("$ENDOFF:").unwrap_or_default();
         let words: Vec<&str> = words.split(' ').collect();
-        // The file itself says which database the stream has selected.
+        // Ignore the database number: the RDB file also records the stream's selected database.
         if let [offset, id, _, client] = words[..]
             && let Ok(offset) = offset.parse()
             && id.len() == MARK_BYTES
@@ -221,7 +221,7 @@ impl Session {
         )))
     }
 
-    /// Asks for what is behind the file, on the main connection.
+    /// Requests the stream from the RDB file's offset on the main connection.
     async fn ask_behind(&mut self, main: &mut PeerStream, offer: &Offer) -> Step<()> {
         let mut out = Vec::new();
         write::command(&mut out, &["REPLCONF", "set-rdb-client-id", &offer.client]);
@@ -232,7 +232,7 @@ impl Session {
                 "Dual channel replication: the primary does not know its RDB channel: {answer}"
             )));
         }
-        // If the executor has ended, the next step finds out.
+        // If the executor has exited, the next step detects it.
         let _ = self.executor.read(|ex| ex.pause_before_stream()).await;
         let (id, next) = (&offer.start.id, (offer.start.offset + 1).to_string());
         info!(
@@ -243,8 +243,8 @@ impl Session {
         self.send(main, &out).await?;
         let answer = self.line(main).await?;
         let mut words = answer.split(' ');
-        // Under another name the stream may have another history behind the file. The next attempt
-        // hears from where on.
+        // With a different replication id, the history may have diverged after the file. The next
+        // attempt finds out whether it can continue.
         let goes_on =
             words.next() == Some("+CONTINUE") && words.next().is_none_or(|name| name == id);
         if !goes_on {
@@ -258,10 +258,10 @@ impl Session {
         Ok(())
     }
 
-    /// Keeps what comes of the stream. Ends only if the connection does.
+    /// Buffers the incoming stream. Returns only if the connection fails.
     async fn gather(&mut self, main: &mut PeerStream) -> Step<()> {
         let max = self.plan.ahead_bytes_max as u64;
-        // Some may have come with the primary's last line.
+        // Part of the stream may have been read along with the `PSYNC` reply.
         self.plan.ahead.add(self.buf.len());
         loop {
             if self.buf.len() >= CHUNK_BYTES {
@@ -275,7 +275,7 @@ impl Session {
                 );
                 return std::future::pending().await;
             }
-            // Each piece is filled, however little comes at a time.
+            // Fill each chunk completely, even if the reads are small.
             if self.buf.capacity() < CHUNK_BYTES {
                 self.buf.reserve_exact(CHUNK_BYTES - self.buf.len());
             }

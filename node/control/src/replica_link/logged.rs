@@ -1,8 +1,8 @@
-//! Full synchronizations of a durable shard: its log takes the primary's file.
+//! Full synchronization of a durable shard, which writes the primary's RDB file to the shard's log.
 //!
-//! That may take longer than the primary keeps what is written meanwhile. So the stream is read at
-//! the same time, and kept here until the log has the file. Otherwise the next attempt would need a
-//! new file, and so would each one after it.
+//! This may take longer than the primary retains new writes. The replication stream is therefore
+//! read concurrently and buffered until the log contains the whole file. Otherwise every attempt
+//! would end in another full synchronization.
 
 use super::{ACK_PERIOD, CHUNK_BYTES, End, LOG_POLL, Session, Step, outcome};
 use holdfast_executor::following::{StreamStart, Taken};
@@ -17,12 +17,12 @@ use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-/// At least so much of the stream is kept, as a part of the file before it. The longer that is,
-/// the longer the log takes for it, and the more is written meanwhile.
+/// The stream buffer may always grow to the RDB file's size divided by this value. A larger file
+/// takes longer to log, so more writes arrive in the meantime.
 const KEPT_PART: u64 = 8;
 
-/// How much of the stream is kept until the log has a file of this length. 0: all. `limit`: how far
-/// a replica may lag behind this node (`client-output-buffer-limit`).
+/// Returns the stream buffer limit while a file of `file_bytes` is being logged, or 0 for no limit.
+/// `limit` is this node's `client-output-buffer-limit` for replicas.
 fn kept_bytes_max(limit: usize, file_bytes: u64) -> u64 {
     match limit as u64 {
         0 => 0,
@@ -30,7 +30,7 @@ fn kept_bytes_max(limit: usize, file_bytes: u64) -> u64 {
     }
 }
 
-/// Has the shard's log take the primary's file, as fast as it commits what is in it.
+/// Writes the primary's RDB file to the shard's log, at the rate at which the log commits.
 pub(super) async fn log_file(
     executor: ExecutorHandle,
     link: u64,
@@ -56,24 +56,24 @@ pub(super) async fn log_file(
 }
 
 impl Session {
-    /// Keeps the primary's stream until the log has the file, up to [`kept_bytes_max`]. The primary
-    /// has to keep what is behind that.
+    /// Buffers the replication stream until the log contains the RDB file, up to
+    /// [`kept_bytes_max`]. The primary must retain anything beyond that limit.
     pub(super) async fn wait_logged(
         &mut self,
         stream: &mut PeerStream,
         mut logged: oneshot::Receiver<SyncEnd>,
     ) -> Step<()> {
         let mut ack = Vec::new();
-        // Some primaries send nothing behind the file before they hear of its end. Nothing of it is
-        // committed for sure.
+        // Some primaries do not start the stream until they receive an acknowledgement of the file.
+        // Acknowledge offset 0, since nothing is known to be committed yet.
         write::command(&mut ack, &["REPLCONF", "ACK", "0"]);
         let mut ticks = interval(ACK_PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let bytes_max = kept_bytes_max(self.plan.ahead_bytes_max, self.file_bytes);
         self.plan.ahead.begin();
-        // Some of it may have come with the end of the file.
+        // Part of the stream may have been read along with the end of the file.
         self.plan.ahead.add(self.buf.len());
-        // What has come is of use without the connection. The next one goes on behind it.
+        // Carry on if the connection is lost: the next connection resumes after the buffered data.
         let mut is_lost = false;
         let mut had_room = true;
         loop {
@@ -90,7 +90,7 @@ impl Session {
                      'client-output-buffer-limit' on all nodes of this shard"
                 );
             }
-            // Each piece is filled, however little comes at a time.
+            // Fill each chunk completely, even if the reads are small.
             if self.buf.capacity() < CHUNK_BYTES {
                 self.buf.reserve_exact(CHUNK_BYTES - self.buf.len());
             }
@@ -119,7 +119,7 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// Otherwise the copy of a large server would begin anew again and again.
+    /// Otherwise the full synchronization of a large server would restart forever.
     #[test]
     fn the_longer_a_file_is_the_more_is_kept_behind_it() {
         const MIB: usize = 1 << 20;

@@ -1,17 +1,18 @@
-//! Keys as the commands that make them: for a base of the append-only file with
+//! Serializes keys as the commands that recreate them, for an AOF base with
 //! `aof-use-rdb-preamble no`.
 //!
-//! Older servers read them, too. Streams and values of modules are the exception: they come as in `DUMP`.
+//! Older servers can read the output too, except for streams and module values, which are written
+//! as `DUMP` payloads.
 
 use holdfast_engine::Value;
 use holdfast_engine::types::hash_value::NO_EXPIRY;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::{format_double, write};
 
-/// Elements that one command adds at most.
+/// Maximum number of elements per command.
 const ELEMENTS: usize = 64;
 
-/// Appends the commands that make a key which is not there yet.
+/// Appends the commands that create `key`, which must not exist yet.
 pub(super) fn make_key(
     out: &mut Vec<u8>,
     codec: &DumpCodec,
@@ -65,7 +66,7 @@ pub(super) fn make_key(
     }
 }
 
-/// Appends commands that add all elements, some with each.
+/// Appends `name` commands that add all elements, up to [`ELEMENTS`] per command.
 fn add<const WORDS: usize>(
     out: &mut Vec<u8>,
     name: &[u8],

@@ -1,4 +1,4 @@
-//! RDB files in production: a thread for each that is written or read.
+//! RDB file I/O outside the simulator. Each file is read or written by its own thread.
 
 use super::commands::make_key;
 use holdfast_control::rdb_reader::read_from;
@@ -19,21 +19,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 use tokio::sync::{mpsc, oneshot};
 
-/// Drafts that may wait for the writing thread, and pieces of a file that comes.
+/// Queue capacity, both for drafts waiting for the writer thread and for chunks of an incoming
+/// file.
 const QUEUE: usize = 8;
-/// Bytes read at a time.
+/// Read size in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// What a file of unknown length is taken for when it says how many keys it has.
+/// The assumed size of a file of unknown length, used to cap its key count hints.
 const UNKNOWN_BYTES: u64 = 64 << 20;
 
-/// The names of files that are being written, until they are whole.
+/// The paths of temporary files that are currently being written.
 static UNFINISHED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 fn unfinished() -> MutexGuard<'static, BTreeSet<PathBuf>> {
     UNFINISHED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A file is being written under this name for as long as this lives.
+/// A guard that keeps a path registered in [`UNFINISHED`].
 struct Unfinished(PathBuf);
 
 impl Unfinished {
@@ -49,40 +50,41 @@ impl Drop for Unfinished {
     }
 }
 
-/// Removes what is being written, for a process that ends at once. Nothing else is begun while
-/// what this returns is held.
+/// Removes all unfinished files before an immediate exit. No new file can be started while the
+/// returned guard is held.
 pub fn remove_unfinished() -> impl Sized {
     let files = unfinished();
     for path in files.iter() {
-        // It may not be there yet, or not any more.
+        // The file may not have been created yet, or may already have been renamed.
         let _ = std::fs::remove_file(path);
     }
     files
 }
 
-/// Ends the process at once, because of an error. What it has begun to write goes: it may be what
-/// fills the disk, and nobody else would remove it.
+/// Exits immediately after a fatal error. Unfinished files are removed first, since they may be
+/// what filled the disk and nothing else would remove them.
 pub fn end_process() -> ! {
     let _unfinished = remove_unfinished();
     holdfast_os::runtime_files::remove_all();
     std::process::exit(1);
 }
 
-/// Removes a file. A thread gives its space back, since that takes long for a large one.
+/// Removes a file. Its space is freed on a background thread, because that is slow for a large
+/// file.
 ///
 /// # Errors
-/// It stays.
+/// Fails if the file cannot be unlinked.
 pub fn remove(path: &Path) -> io::Result<()> {
     let last = unlink(path)?;
     let thread = std::thread::Builder::new().name("unlink".into());
-    // If there is no thread to be had, it is done here.
+    // If spawning fails, the file is closed on this thread.
     let _ = thread.spawn(move || drop(last));
     Ok(())
 }
 
-/// Takes its name from a file. The space is free once what this returns is dropped.
+/// Unlinks a file. Its space is freed when the returned handle is dropped.
 fn unlink(path: &Path) -> io::Result<Option<File>> {
-    // A file that may not be read can be removed all the same.
+    // An unreadable file can still be removed.
     let last = File::open(path).ok();
     std::fs::remove_file(path)?;
     Ok(last)
@@ -94,20 +96,21 @@ enum Message {
 }
 
 struct FileOut {
-    /// Gone once all is given.
+    /// `None` once all input has been sent.
     to: Option<SyncSender<Message>>,
     from: Receiver<Result<(), String>>,
-    /// What followers are to be sent.
+    /// The encoded bytes to send to replicas.
     bytes: Option<Receiver<Vec<u8>>>,
     finishing: bool,
     outcome: Option<Result<(), String>>,
     is_given_up: GivenUp,
 }
 
-/// Whether a file is wanted no more. Held while it takes the old one's place.
+/// Whether the save was cancelled. The lock is held while the new file is renamed over the old one.
 type GivenUp = Arc<Mutex<bool>>;
 
-/// A save that was given up must not put its old data in the place of a newer file, however late it is ready.
+/// Cancels the save, so that it cannot replace a newer file with stale data when it eventually
+/// finishes.
 impl Drop for FileOut {
     fn drop(&mut self) {
         *self
@@ -117,10 +120,10 @@ impl Drop for FileOut {
     }
 }
 
-/// Begins a file.
+/// Starts writing an RDB file on a new thread.
 ///
 /// # Errors
-/// There is no thread to be had.
+/// Fails if the thread cannot be spawned.
 pub fn create(request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
     let (to, drafts) = sync_channel(QUEUE);
     let (say, from) = sync_channel(1);
@@ -138,12 +141,12 @@ pub fn create(request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
                 Some(framing) => transmit(&request, framing, &drafts, &send, &given_up),
             };
             if !matches!(result, Ok(true)) || request.send.is_some() {
-                // It may not be there at all.
+                // The file may not exist.
                 let _ = std::fs::remove_file(&request.temporary);
             }
-            // The next file may have the same name.
+            // Unregister before reporting, since the next save may use the same name.
             drop(unfinished);
-            // Whoever began it may have given it up.
+            // The requester may have cancelled the save.
             let _ = say.send(result.map(|_| ()).map_err(|e| e.to_string()));
         })?;
     Ok(Box::new(FileOut {
@@ -156,7 +159,8 @@ pub fn create(request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
     }))
 }
 
-/// Writes what comes. Whether the file is whole; if not, it was given up.
+/// Writes the incoming drafts to the file. Returns `true` if the file was completed, and `false` if
+/// the save was cancelled.
 fn write(
     request: &SaveRequest,
     drafts: &Receiver<Message>,
@@ -199,15 +203,15 @@ fn write(
     Ok(true)
 }
 
-/// Replaces an RDB file by commands that make the same data. A failure leaves no part of them: the
-/// disk may be full, and the next try would need yet more of it.
+/// Replaces an RDB file with the equivalent commands. On failure the partial output is removed,
+/// because the disk may be full and the next attempt would need still more space.
 pub(super) fn write_commands(path: &Path, notes_time: bool) -> io::Result<()> {
     let other = path.with_extension("aof");
     let _unfinished = Unfinished::begin(&other);
     let written = copy_as_commands(path, &other, notes_time);
     let replaced = written.and_then(|()| std::fs::rename(&other, path));
     if replaced.is_err() {
-        // It may not be there at all.
+        // The file may not exist.
         let _ = std::fs::remove_file(&other);
     }
     replaced
@@ -245,8 +249,9 @@ fn copy_as_commands(path: &Path, other: &Path, notes_time: bool) -> io::Result<(
             match event {
                 Event::Definition(kind, text) => write::command(&mut out, &kind.load(&text)),
                 Event::SlotImport { job, ranges } => {
-                    // Their keys follow. A start that takes them for its own keeps them, though the
-                    // import has failed.
+                    // Preserve the import notice, since the imported keys follow. Without it, a
+                    // restarted node would treat them as its own and keep them even though the
+                    // import failed.
                     let known = JobId::parse(&job).zip(SlotRanges::new(&ranges).ok());
                     if let Some((job, slots)) = known {
                         let source = None;
@@ -276,7 +281,8 @@ fn copy_as_commands(path: &Path, other: &Path, notes_time: bool) -> io::Result<(
     Ok(())
 }
 
-/// Makes the bytes that followers are sent. Whether that was all; if not, it was given up.
+/// Encodes the RDB file for transmission to replicas. Returns `true` if it was completed, and
+/// `false` if it was cancelled.
 fn transmit(
     request: &SaveRequest,
     framing: Framing,
@@ -296,7 +302,8 @@ fn transmit(
                 return Ok(false);
             }
             let mut file = File::open(&request.path)?;
-            // Nobody else is to see it, and it goes with the process.
+            // Unlink the file right away, so that it stays private and is freed even if the process
+            // dies.
             std::fs::remove_file(&request.path)?;
             let len = file.metadata()?.len();
             if to.send(format!("${len}\r\n").into_bytes()).is_err() {
@@ -333,7 +340,7 @@ fn transmit(
 }
 
 impl FileOut {
-    /// The thread has gone, which it does only behind its word.
+    /// Waits for the writer thread's result, which the thread always sends before it exits.
     fn take_outcome(&mut self) {
         self.to = None;
         if self.outcome.is_none() {
@@ -346,7 +353,7 @@ impl FileOut {
 impl RdbOut for FileOut {
     fn offer(&mut self, draft: Draft) -> Result<(), Draft> {
         let Some(to) = &self.to else {
-            // It has failed: what comes is of no use any more.
+            // The save has already failed, so discard the draft.
             return Ok(());
         };
         match to.try_send(Message::Draft(draft)) {
@@ -374,7 +381,7 @@ impl RdbOut for FileOut {
         if let Some(to) = &self.to {
             match to.try_send(Message::Finish) {
                 Ok(()) => self.finishing = true,
-                // Again with the next turn.
+                // Retried in the executor's next turn.
                 Err(TrySendError::Full(_)) => {}
                 Err(TrySendError::Disconnected(_)) => self.take_outcome(),
             }
@@ -404,7 +411,7 @@ impl RdbOut for FileOut {
         if !self.finishing
             && let Some(to) = self.to.take()
         {
-            // If it has ended, it has said why.
+            // If the thread has exited, it has already sent its error.
             let _ = to.send(Message::Finish);
         }
         self.take_outcome();
@@ -412,10 +419,10 @@ impl RdbOut for FileOut {
     }
 }
 
-/// Begins to read a file.
+/// Starts reading an RDB file on a new thread.
 ///
 /// # Errors
-/// It cannot be opened.
+/// Fails if the file cannot be opened.
 pub fn open(request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
     let file = File::open(&request.path)?;
     let total = file.metadata()?.len();
@@ -423,7 +430,7 @@ pub fn open(request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
     read_from(request, survey.transpose()?, file, total)
 }
 
-/// [`SyncFiles`] of the machine: a thread for each.
+/// The [`SyncFiles`] implementation for the real file system. Uses one thread per file.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StdFiles;
 
@@ -456,7 +463,7 @@ impl SyncFiles for StdFiles {
     }
 }
 
-/// A file that comes in pieces.
+/// A reader over chunks that arrive on a channel.
 struct Fed {
     from: mpsc::Receiver<Vec<u8>>,
     piece: Vec<u8>,
@@ -490,17 +497,18 @@ fn keep(names: &[PathBuf; 2]) -> io::Result<Kept> {
             let is_wanted = || !tell.is_closed();
             let kept = keep_pieces(file, from, [&path, &temporary], is_wanted);
             if !matches!(kept, Ok(true)) {
-                // It may have its last name already.
+                // The file may already have been renamed.
                 let _ = std::fs::remove_file(&temporary);
             }
             drop(unfinished);
-            // Whoever wanted it may have gone.
+            // The receiver may have been dropped.
             let _ = tell.send(kept.err().map(|e| e.to_string()));
         })?;
     Ok(Kept { to, whole })
 }
 
-/// Whether it was whole, and still wanted then; if not, it was given up.
+/// Writes the incoming chunks to `temporary`, then renames it to `path`. Returns `false` if the
+/// transfer was incomplete or is no longer wanted.
 fn keep_pieces(
     mut file: File,
     mut from: mpsc::Receiver<Vec<u8>>,
@@ -522,7 +530,7 @@ fn keep_pieces(
     }
     file.sync_all()?;
     if !is_wanted() {
-        // This node may be a primary by now, and have saved its own data.
+        // This node may have become a primary and saved its own data in the meantime.
         return Ok(false);
     }
     std::fs::rename(temporary, path).map_err(|e| {
@@ -543,12 +551,13 @@ mod tests {
     use holdfast_executor::persist::{Databases, Loaded};
     use holdfast_rdb::RdbWriter;
 
-    /// A durable shard would have given up its own data for those.
+    /// Otherwise a durable shard would already have discarded its own data when the file is
+    /// rejected.
     #[test]
     fn a_file_that_uses_a_missing_database_gives_nothing_before_it_is_refused() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("primary.rdb");
-        // A key in database 0, and one in database 5.
+        // One key in database 0 and one in database 5.
         let file = b"REDIS0009\xfe\x00\x00\x01a\x011\xfe\x05\x00\x01b\x011\xff\0\0\0\0\0\0\0\0";
         std::fs::write(&path, file).expect("written");
         let engine = Engine::new(EngineConfig::default(), Box::new(DumpCodec::default()));
@@ -608,7 +617,7 @@ mod tests {
         assert!(save(false).expect("written") && request.path.exists());
     }
 
-    /// Whoever removes it does not wait for that.
+    /// This lets the caller free the space on another thread.
     #[test]
     fn a_file_that_has_no_name_any_more_keeps_its_space_for_a_moment() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -619,7 +628,7 @@ mod tests {
         assert_eq!(last.metadata().expect("it is still there").len(), 3);
     }
 
-    /// What it has written would stay, and so would that of the next try.
+    /// Otherwise every failed attempt would leave a partial file.
     #[test]
     fn commands_that_cannot_be_written_to_their_end_leave_the_disk() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -630,7 +639,8 @@ mod tests {
         assert_eq!(files.count(), 1);
     }
 
-    /// If the node is killed before these are its own, nobody else would delete their keys.
+    /// Without the notice, the keys would never be deleted if the node is killed before it owns the
+    /// slots.
     #[test]
     fn a_base_of_commands_says_which_slots_were_coming_in() {
         let dir = tempfile::tempdir().expect("a folder");

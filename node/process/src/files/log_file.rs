@@ -1,11 +1,13 @@
-//! The append-only file in production. Bytes are written where the executor runs, so that they survive the end
-//! of the process, and synced by a thread. With `appendfsync always` the thread does both, since replies wait
-//! for it anyhow: what comes while it syncs is covered by the next sync.
+//! The append-only file outside the simulator.
 //!
-//! The file grows with each write, so that each sync has to write its length as well. Room made
-//! ahead, as in a shard's log, would spare that. But commands have no checksums. Of a file that only
-//! grows a crash leaves what came first. Of one with room it may leave holes, and the next start would
-//! take them for parts of values. Nor does a Valkey load a file with zeros at its end.
+//! The executor's thread writes the bytes, so that they survive a process crash, and a background
+//! thread syncs them. With `appendfsync always` the background thread does both, since replies wait
+//! for it anyway. Writes that arrive during one sync are covered by the next.
+//!
+//! The file grows with each write, so every sync must also persist its length. Preallocation, as in
+//! a shard's log, would avoid that, but AOF commands have no checksums. A crash leaves a prefix of
+//! a file that only grows, whereas a preallocated file may be left with holes, which the next start
+//! would read as parts of values. Valkey also refuses to load a file with trailing zeros.
 
 use super::file::end_process;
 use holdfast_executor::persist::{LogIn, LogOut, SyncPolicy};
@@ -21,25 +23,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Read at a time: about what the executor does in a step.
+/// Read size: roughly what the executor processes in one step.
 const PIECE_BYTES: usize = 64 << 10;
-/// Pieces that may wait for the executor.
+/// Maximum number of chunks queued for the executor.
 const PIECES: usize = 4;
-/// A buffer that has become larger than this is not kept.
+/// A write buffer that has grown beyond this capacity is freed instead of reused.
 const KEEP_BYTES: usize = 1 << 20;
-/// To sync so many bytes does not take long.
+/// The amount of unsynced data that can be synced without a noticeable stall.
 const SETTLED_BYTES: u64 = 8 << 20;
-/// So often at most all is synced before somebody waits for the rest. More may come each time.
+/// Maximum number of background syncs before the caller blocks on the remainder. New data may
+/// arrive during each round.
 const ROUNDS_MAX: u32 = 5;
 
 enum Job {
-    /// Bytes to be written and synced, and how many there are with those before.
+    /// Write and sync these bytes. The number is the total byte count including them.
     Write(Vec<u8>, u64),
-    /// So many bytes are to be synced. They are written by now, or by the jobs before.
+    /// Sync up to this total byte count. The bytes are already written, or will be by earlier jobs.
     Sync(u64),
-    /// What follows is another file's.
+    /// Use this file for subsequent jobs.
     Switch(File),
-    /// Says when all before it is done.
+    /// Signal once all earlier jobs are done.
     Tell(SyncSender<()>),
 }
 
@@ -57,17 +60,18 @@ impl Shared {
     }
 }
 
-/// See the module's documentation.
+/// The executor's side of the append-only file.
 struct FileLog {
     file: File,
     policy: SyncPolicy,
-    /// Bytes of all files.
+    /// Total bytes appended, across all files.
     given: u64,
-    /// Those that the thread has been told to sync.
+    /// Total bytes for which a sync has been requested.
     syncing: u64,
-    /// What the system did not take yet, or, with [`SyncPolicy::Always`], the thread.
+    /// Bytes not yet passed to the kernel or, with [`SyncPolicy::Always`], to the sync thread.
     unwritten: Vec<u8>,
-    /// For [`LogOut::settles_soon`]: how much is being synced first, and for which time.
+    /// State of [`LogOut::settles_soon`]: the target of the current background sync, and the round
+    /// number.
     ahead: (u64, u32),
     shared: Arc<Shared>,
     jobs: Option<Sender<Job>>,
@@ -78,10 +82,10 @@ fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
-/// Opens a file that effects are appended to. `executor` is woken when something was synced.
+/// Opens a file for appending effects. `executor` is woken after each sync.
 ///
 /// # Errors
-/// It cannot be opened, or there is no thread to be had.
+/// Fails if the file cannot be opened or the thread cannot be spawned.
 pub fn create(
     path: &Path,
     policy: SyncPolicy,
@@ -122,23 +126,23 @@ impl FileLog {
 
     fn send(&self, job: Job) {
         if let Some(jobs) = &self.jobs {
-            // The thread ends only with this.
+            // Cannot fail: the thread runs until `jobs` is dropped.
             let _ = jobs.send(job);
         }
     }
 
-    /// What the system has, or the thread.
+    /// Returns the total bytes passed to the kernel or the sync thread.
     fn taken(&self) -> u64 {
         self.given - self.unwritten.len() as u64
     }
 
-    /// Has all synced that the system has, or the thread.
+    /// Requests a sync of all bytes passed to the kernel or the sync thread.
     fn sync(&mut self) {
         self.syncing = self.taken();
         self.send(Job::Sync(self.syncing));
     }
 
-    /// Hands on what was not taken yet.
+    /// Passes the buffered bytes to the kernel or, with [`SyncPolicy::Always`], to the sync thread.
     fn pass_on(&mut self) {
         if self.unwritten.is_empty() {
             return;
@@ -151,7 +155,8 @@ impl FileLog {
         self.send(Job::Write(bytes, self.given));
     }
 
-    /// Hands the system what it has not taken yet.
+    /// Writes the buffered bytes to the file. On failure, keeps the remainder and records the
+    /// error.
     fn write(&mut self) {
         let mut done = 0;
         let failure = loop {
@@ -198,12 +203,12 @@ impl LogOut for FileLog {
             return;
         }
         if [self.policy, policy].contains(&SyncPolicy::Always) {
-            // What the thread has to write comes first.
+            // The writing thread changes, so let pending writes finish first to preserve the order.
             self.drain();
         }
         self.policy = policy;
         self.sync();
-        // Whoever writes from now on writes what is left as well.
+        // Flush any remaining bytes under the new policy.
         self.pass_on();
     }
 
@@ -264,7 +269,7 @@ impl LogOut for FileLog {
         self.pass_on();
         let (tell, told) = sync_channel(1);
         self.send(Job::Tell(tell));
-        // If the thread has ended, there is nothing to wait for.
+        // If the thread has exited, there is nothing to wait for.
         let _ = told.recv();
     }
 
@@ -277,13 +282,13 @@ impl LogOut for FileLog {
         }
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // It has nothing left to do.
+            // The thread exits after its last job, since `jobs` was dropped.
             let _ = thread.join();
         }
     }
 }
 
-/// What the thread has.
+/// The state of the sync thread.
 struct Syncing {
     file: File,
     shared: Arc<Shared>,
@@ -323,7 +328,7 @@ impl Syncing {
             match then {
                 Some(Job::Switch(file)) => self.file = file,
                 Some(Job::Tell(tell)) => {
-                    // Nobody may wait any more.
+                    // The receiver may have been dropped.
                     let _ = tell.send(());
                 }
                 _ => {}
@@ -331,7 +336,8 @@ impl Syncing {
         }
     }
 
-    /// Writes all. Replies wait for it, and so would everybody if it could not be done: then the process ends, as Valkey's.
+    /// Writes all of `bytes`. On failure, exits the process as Valkey does, since replies would
+    /// otherwise wait forever.
     fn write(&mut self, mut bytes: &[u8]) {
         match self.shared.delay_us.load(Ordering::Relaxed) {
             0 => {}
@@ -352,13 +358,15 @@ impl Syncing {
 
     fn sync(&self, upto: u64) {
         if let Err(e) = self.file.sync_data() {
-            // Nobody knows what is on the disk now, and another sync might say that all is well.
+            // After a failed sync the disk's contents are unknown, and a retry might falsely report
+            // success.
             tracing::error!("The append-only file cannot be synced: {e}. Exiting");
             end_process();
         }
         self.shared.synced.store(upto, Ordering::Release);
         if let Some(executor) = &self.executor {
-            // It looks at the end of each turn. If its queue is full, there is a next one anyhow.
+            // The executor checks at the end of every turn. If its queue is full, another turn is
+            // due anyway.
             let _ = executor.try_send(ToExecutor::Wake);
         }
     }
@@ -371,10 +379,10 @@ fn give_up(error: &io::Error) -> ! {
     end_process();
 }
 
-/// Writes what a file has from `at` on once more, and syncs it.
+/// Rewrites the file's contents in place from offset `at`, and syncs them.
 ///
 /// # Errors
-/// It cannot be read, written or synced.
+/// Fails if the file cannot be read, written or synced.
 pub fn write_back(path: &Path, mut at: u64) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut piece = vec![0; PIECE_BYTES];
@@ -385,7 +393,8 @@ pub fn write_back(path: &Path, mut at: u64) -> io::Result<()> {
             read => read?,
         };
         match file.write_all_at(&piece[..len], at) {
-            // Some file systems need room for that. A node can start on a full disk all the same.
+            // Some file systems need free space to overwrite data. A full disk must not prevent
+            // startup.
             Err(e) if is_full(&e) => break,
             written => written?,
         }
@@ -396,10 +405,10 @@ pub fn write_back(path: &Path, mut at: u64) -> io::Result<()> {
 
 struct FileIn(Receiver<io::Result<Vec<u8>>>);
 
-/// Begins to read a file of commands, from this byte on.
+/// Starts reading a file of commands at byte offset `from`, on a new thread.
 ///
 /// # Errors
-/// It cannot be opened, or there is no thread to be had.
+/// Fails if the file cannot be opened or the thread cannot be spawned.
 pub fn open(path: &Path, from: u64) -> io::Result<Box<dyn LogIn>> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(from))?;
@@ -486,7 +495,7 @@ mod tests {
         (log.expect("a log"), dir)
     }
 
-    /// It would count as memory in use for good, and keys would go for it.
+    /// A retained buffer would permanently count as used memory and cause evictions.
     #[test]
     fn a_large_write_leaves_no_large_buffer() {
         let (mut log, _dir) = file_log(SyncPolicy::EverySecond);
@@ -495,7 +504,7 @@ mod tests {
         log.close();
     }
 
-    /// Otherwise all clients would wait for it with whoever begins the next file.
+    /// Otherwise switching to the next file would block all clients on one long sync.
     #[test]
     fn much_is_synced_before_anybody_waits_for_it() {
         let (mut log, _dir) = file_log(SyncPolicy::Never);
@@ -507,7 +516,7 @@ mod tests {
         log.drain();
         assert_eq!(log.synced(), 1 + SETTLED_BYTES);
         assert!(log.settles_soon());
-        // There is always more.
+        // With a continuous supply of new data, the number of rounds is bounded.
         log.settle().expect("synced");
         let asked = (0..100).find(|_| {
             log.append(&much);
@@ -520,7 +529,7 @@ mod tests {
         log.close();
     }
 
-    /// Clients would be told that their writes are logged.
+    /// Otherwise clients would get acknowledgements for writes that were never logged.
     #[test]
     fn what_a_full_disk_does_not_take_is_kept_and_told() {
         let path = Path::new("/dev/full");

@@ -1,12 +1,15 @@
-//! The append-only file is synced when it should be. That a file has what was written to it says nothing: the system shows it
-//! to everybody before it is on the disk. But `/dev/null` takes all bytes, and refuses to be synced. Then the process ends.
+//! Tests that the append-only file is synced when its policy requires it.
+//!
+//! Reading the file back proves nothing, because the page cache shows unsynced data. Instead the
+//! tests write to `/dev/null`, which accepts writes but fails syncs, so that any sync terminates
+//! the process.
 
 use super::log_file::create;
 use holdfast_executor::persist::SyncPolicy;
 use std::path::Path;
 use std::process::Command;
 
-/// What the process is to do that ends.
+/// The environment variable that passes a task to the child process.
 const TASK: &str = "HOLDFAST_TEST_SYNC";
 const ALIVE: i32 = 7;
 
@@ -18,7 +21,7 @@ fn policy(name: &str) -> SyncPolicy {
     }
 }
 
-/// Executes the task, and ends with [`ALIVE`] if nothing has ended it before.
+/// Runs the task in the child process, and exits with [`ALIVE`] if no sync has terminated it.
 fn execute(task: &str) -> ! {
     let (name, steps) = task.split_once(' ').expect("a policy");
     let mut log = create(Path::new("/dev/null"), policy(name), None).expect("a log");
@@ -33,7 +36,7 @@ fn execute(task: &str) -> ! {
             name => log.set_policy(policy(name)),
         }
     }
-    // Whoever syncs has done so by now.
+    // Wait for any pending sync.
     log.drain();
     std::process::exit(ALIVE);
 }

@@ -1,9 +1,9 @@
-//! What the log says of a signal that ends the process (`crash-log-enabled`).
+//! Logs fatal signals (`crash-log-enabled`).
 //!
-//! The signal's handler may have interrupted anything, also whoever holds the log's lock or the
-//! allocator's. So it takes no memory and no lock, and calls nothing but what POSIX allows there.
-//! It writes to a descriptor that is ready. A stack trace cannot be had like that. Core dumps have
-//! it.
+//! The signal handler may have interrupted any code, including a holder of the log's or the
+//! allocator's lock. It therefore does not allocate or lock, calls only async-signal-safe
+//! functions, and writes to a descriptor opened in advance. This rules out a stack trace; use a
+//! core dump for that.
 
 use super::line::Style;
 use std::ffi::{c_int, c_void};
@@ -13,7 +13,7 @@ use std::ptr::{null, null_mut};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
-/// Signals that faults of the program cause. They end the process unless somebody handles them.
+/// Signals raised by program faults. Their default action terminates the process.
 const FATAL: [c_int; 5] = [
     libc::SIGSEGV,
     libc::SIGBUS,
@@ -22,28 +22,29 @@ const FATAL: [c_int; 5] = [
     libc::SIGABRT,
 ];
 
-/// Where the log goes.
+/// The descriptor to which the handler writes.
 static LOG: AtomicI32 = AtomicI32::new(libc::STDOUT_FILENO);
 
 /// `crash-log-enabled`
 static IS_WANTED: AtomicBool = AtomicBool::new(true);
 
-/// Who has handled [`FATAL`] before: the standard library says more of a stack that is full.
+/// The previous handlers of the [`FATAL`] signals. The standard library's handler reports stack
+/// overflows.
 static BEFORE: OnceLock<[libc::sigaction; FATAL.len()]> = OnceLock::new();
 
-/// Whether crashes are logged from now on.
+/// Enables or disables crash logging.
 pub(super) fn set_wanted(is_wanted: bool) {
     IS_WANTED.store(is_wanted, Ordering::Relaxed);
 }
 
-/// They are logged there. It has to stay open as long as the process runs.
+/// Sets the file to which crashes are logged. It must stay open for the lifetime of the process.
 pub(super) fn log_to(file: &impl AsFd) {
     LOG.store(file.as_fd().as_raw_fd(), Ordering::Relaxed);
 }
 
-/// Handles the signals from now on.
+/// Installs the signal handlers.
 pub(super) fn watch() {
-    // SAFETY: zeros are a value of this plain structure, and the pointers are to such, or null.
+    // SAFETY: all-zero is a valid `sigaction`, and each pointer is either null or points to one.
     let before = FATAL.map(|signal| unsafe {
         let mut before: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal, null(), &raw mut before);
@@ -53,12 +54,12 @@ pub(super) fn watch() {
         return;
     }
     for signal in FATAL {
-        // SAFETY: as above. The handler has the form that `SA_SIGINFO` asks for, and does only
-        // what handlers may do.
+        // SAFETY: as above. The handler has the signature that `SA_SIGINFO` requires and is
+        // async-signal-safe.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             action.sa_sigaction = on_signal as *const () as libc::sighandler_t;
-            // The thread's own stack may be full.
+            // Use the alternate stack, since the thread's own may have overflowed.
             action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
             libc::sigemptyset(&raw mut action.sa_mask);
             libc::sigaction(signal, &raw const action, null_mut());
@@ -66,16 +67,16 @@ pub(super) fn watch() {
     }
 }
 
-/// The handler. The process ends by the same signal as it would without.
+/// Logs the signal, then lets it terminate the process as it would have without this handler.
 extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
-    // SAFETY: the system passes a valid one, since `SA_SIGINFO` is set.
+    // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
     let code = unsafe { (*info).si_code };
     if IS_WANTED.load(Ordering::Relaxed) && super::writes(3) {
-        // Not as a pair: a build without optimizations would have both twice, and the stack for
-        // handlers is small.
+        // Not a tuple: an unoptimized build would keep two copies of each buffer, and the signal
+        // stack is small.
         let mut text = Buffer::new();
         let mut line = Buffer::new();
-        // Both are large enough.
+        // Both buffers are large enough.
         let _ = write!(
             text,
             "Holdfast {} crashed by signal: {signal}, si_code: {code}",
@@ -83,19 +84,20 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
         );
         let _ = super::line_of(3, text.as_str()).write(Style::current(), &mut line);
         let (log, bytes) = (LOG.load(Ordering::Relaxed), line.as_str().as_bytes());
-        // SAFETY: so many bytes are there.
+        // SAFETY: the pointer and length come from a valid slice.
         unsafe { libc::write(log, bytes.as_ptr().cast(), bytes.len()) };
     }
     let at = FATAL.iter().position(|it| *it == signal);
     let before = at.zip(BEFORE.get()).and_then(|(at, all)| all.get(at));
-    // SAFETY: what is put back is what was there, or the default.
+    // SAFETY: restores either the previous handler or the default action.
     unsafe {
         match before {
-            // A fault. It happens again as soon as this returns.
+            // A hardware fault, which recurs when the handler returns.
             Some(before) if code > 0 => {
                 libc::sigaction(signal, before, null_mut());
             }
-            // Somebody has sent it, or `abort` has. It comes again as soon as this returns.
+            // Sent by `kill` or `abort`. The re-raised signal is delivered when the handler
+            // returns.
             _ => {
                 libc::signal(signal, libc::SIG_DFL);
                 libc::raise(signal);
@@ -104,7 +106,7 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
     }
 }
 
-/// Text in memory that is there already.
+/// A fixed-size text buffer that does not allocate.
 struct Buffer {
     bytes: [u8; 256],
     len: usize,

@@ -1,11 +1,11 @@
-//! How lines of the log look (`log-format`, `log-timestamp-format`).
+//! Formats log lines (`log-format`, `log-timestamp-format`).
 //!
-//! Nothing here takes memory or a lock: a signal's handler writes lines, too.
+//! Nothing here allocates or locks, because the crash signal handler also uses it.
 
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// The style in force, as [`Style::number`].
+/// The current style, encoded by [`Style::number`].
 static STYLE: AtomicU8 = AtomicU8::new(0);
 
 /// `log-format`
@@ -31,7 +31,7 @@ pub(super) struct Style {
 }
 
 impl Style {
-    /// What the directives say.
+    /// Parses the values of `log-format` and `log-timestamp-format`.
     pub fn named(format: &str, stamp: &str) -> Style {
         Style {
             format: match format {
@@ -70,7 +70,7 @@ impl Style {
         Style::numbered(STYLE.load(Ordering::Relaxed))
     }
 
-    /// It is in force from now on.
+    /// Makes this the current style.
     pub fn take_effect(self) {
         STYLE.store(self.number(), Ordering::Relaxed);
     }
@@ -83,13 +83,13 @@ pub(super) struct Line<'a> {
     /// From 0 (`debug`) to 3 (`warning`).
     pub rank: u8,
     pub unix_ms: u64,
-    /// How far the clocks on the wall are ahead of UTC, in seconds.
+    /// The local time zone's offset east of UTC, in seconds.
     pub ahead_s: i32,
     pub text: &'a str,
 }
 
 impl Line<'_> {
-    /// Writes the line with its end.
+    /// Writes the line, including the trailing newline.
     pub fn write(&self, style: Style, out: &mut impl Write) -> fmt::Result {
         let rank = usize::from(self.rank).min(3);
         let level = ["debug", "info", "notice", "warning"][rank];
@@ -141,7 +141,7 @@ impl Line<'_> {
     }
 }
 
-/// Milliseconds since 1970, and how many seconds the time that is shown is ahead of UTC.
+/// A timestamp to display: Unix time in milliseconds, UTC offset in seconds, and format.
 struct Time(u64, i32, Stamp);
 
 impl fmt::Display for Time {

@@ -1,4 +1,4 @@
-//! `syslog-enabled`: the log also goes to the system's log, by its socket.
+//! `syslog-enabled`: also sends log lines to the syslog socket.
 
 use holdfast_executor::config::Config;
 use std::io;
@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 const SOCKET: &str = "/dev/log";
-/// The number of `local0`. Those of `local1` to `local7` follow.
+/// The facility code of `local0`. `local1` to `local7` follow consecutively.
 const LOCAL: u8 = 16;
 const USER: u8 = 1;
 
-/// The way to the system's log.
+/// A connection to the syslog daemon.
 pub(super) struct Syslog {
     path: PathBuf,
     ident: String,
@@ -20,7 +20,7 @@ pub(super) struct Syslog {
 }
 
 impl Syslog {
-    /// The one that the directives name, if they want one.
+    /// Creates a sink from the `syslog-*` directives, or returns `None` if syslog is disabled.
     pub fn named(config: &Config) -> Option<Syslog> {
         let facility = match config.get("syslog-facility").strip_prefix("local") {
             Some(number) => LOCAL + number.parse::<u8>().unwrap_or(0),
@@ -39,18 +39,19 @@ impl Syslog {
         }
     }
 
-    /// Sends a line of this [`rank`](super::rank). It is dropped where nobody takes it at once.
+    /// Sends a line of the given [`rank`](super::rank). The line is dropped if it cannot be sent
+    /// without blocking.
     pub fn send(&self, rank: u8, text: &str) {
         let severity = 7 - rank.min(3);
         let priority = self.facility * 8 + severity;
-        // The other side knows the time.
+        // The syslog daemon adds the timestamp.
         let line = format!("<{priority}>{}[{}]: {text}", self.ident, std::process::id());
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
         let is_sent = socket
             .as_ref()
             .is_some_and(|s| s.send(line.as_bytes()).is_ok());
         if !is_sent {
-            // Whoever listens there may have begun anew.
+            // The daemon may have restarted, so reconnect and retry once.
             *socket = self.connect().ok();
             let _ = socket.as_ref().map(|s| s.send(line.as_bytes()));
         }

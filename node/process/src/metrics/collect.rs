@@ -1,4 +1,4 @@
-//! What the executor notes down for the metrics: in steps far below a millisecond each.
+//! Collects metrics from the executor, in steps that each take well under a millisecond.
 
 use holdfast_control::migration::exec::MigrationFigures;
 use holdfast_executor::commands::info_text;
@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Commands that are looked at in one step.
+/// Number of commands whose statistics are read per step.
 const COMMANDS_A_STEP: usize = 64;
-/// Slots that are looked at in one step.
+/// Number of slots whose statistics are read per step.
 const SLOTS_A_STEP: u16 = 2048;
-/// A scrape omits the disk space if the file system takes longer to report it.
+/// Timeout for querying the file system. On expiry, the scrape omits the disk space.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOTS: u16 = 16384;
-/// The sections of `INFO` whose figures are metrics, too.
+/// The `INFO` sections whose numeric fields are exported as metrics.
 const SECTIONS: [&str; 8] = [
     "clients",
     "memory",
@@ -26,32 +26,33 @@ const SECTIONS: [&str; 8] = [
     "tls",
     "cpu",
 ];
-/// Buckets of the histograms: powers of two of nanoseconds, from a microsecond to a second.
+/// Exponents of the histogram bucket bounds: 2^n nanoseconds, from about a microsecond to about a
+/// second.
 pub(super) const POWERS: std::ops::RangeInclusive<u32> = 10..=30;
 
-/// Everything that the text is made of.
+/// The collected data from which the metrics text is rendered.
 #[derive(Debug, Default)]
 pub struct Notes {
-    /// `INFO`, some sections.
+    /// The `INFO` text for [`SECTIONS`].
     pub(super) info: String,
     pub(super) role: &'static str,
-    /// In a cluster: whether all slots are served, and how many have an owner.
+    /// In cluster mode: whether all slots are served, and the number of assigned slots.
     pub(super) cluster: Option<(bool, usize)>,
     /// The directory that holds this node's files.
     pub(super) dir: PathBuf,
     pub(super) disk: Option<DiskSpace>,
     pub(super) uptime_s: u64,
     pub(super) errors: Vec<(String, u64)>,
-    /// Keys, and keys that expire, of each database that has any.
+    /// For each non-empty database: its number, key count and count of keys with a TTL.
     pub(super) databases: Vec<(u16, usize, usize)>,
     pub(super) migrations: MigrationFigures,
-    /// How long writes have waited for the quorum, if any were timed.
+    /// Quorum commit latency of writes, if any were measured.
     pub(super) commits: Option<Durations>,
     pub(super) commands: Vec<CommandNote>,
     pub(super) slots: Vec<SlotNote>,
 }
 
-/// The file system that holds this node's files.
+/// Space on the file system that holds this node's files.
 #[derive(Debug)]
 pub(super) struct DiskSpace {
     pub size_bytes: u64,
@@ -60,8 +61,8 @@ pub(super) struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Asks on another thread, because a file system can hang and `/livez` must not. While one
-    /// call hangs, no other is made.
+    /// Queries the file system on a blocking thread, because the call can hang and `/livez` must
+    /// not. At most one call is in flight.
     async fn query(dir: PathBuf) -> Option<DiskSpace> {
         static CALLS: Semaphore = Semaphore::const_new(1);
         let call = async {
@@ -84,12 +85,13 @@ impl DiskSpace {
     }
 }
 
-/// A histogram: of the durations that were measured, and of no others.
+/// A histogram of durations. The count and sum cover only the events that were timed.
 #[derive(Debug)]
 pub(super) struct Durations {
     pub count: u64,
     pub sum_ns: u64,
-    /// How many of them were at most so many nanoseconds long.
+    /// Cumulative buckets: the upper bound in nanoseconds, and the number of samples at or below
+    /// it.
     pub upto: Vec<(u64, u64)>,
 }
 
@@ -104,7 +106,7 @@ impl From<&Histogram> for Durations {
     }
 }
 
-/// Figures of one command.
+/// Statistics of one command.
 #[derive(Debug)]
 pub(super) struct CommandNote {
     pub name: &'static str,
@@ -112,11 +114,11 @@ pub(super) struct CommandNote {
     pub rejected: u64,
     pub failed: u64,
     pub ns: u64,
-    /// Those that were measured: `latency-tracking` can be turned off and on.
+    /// Latency of the calls made while `latency-tracking` was enabled.
     pub latency: Option<Durations>,
 }
 
-/// Figures of one slot.
+/// Statistics of one slot.
 #[derive(Debug)]
 pub(super) struct SlotNote {
     pub slot: u16,
@@ -124,10 +126,10 @@ pub(super) struct SlotNote {
     pub traffic: SlotTraffic,
 }
 
-/// Asks the executor for everything.
+/// Collects all metrics from the executor.
 ///
 /// # Errors
-/// It has ended.
+/// Fails if the executor has exited.
 pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
     let (mut notes, commands) = executor
         .read_now(|ex| (head(ex), ex.core.table.entries().len()))

@@ -1,7 +1,8 @@
 //! `metrics-port`: `/metrics` for Prometheus, and the health checks `/livez` and `/readyz`.
 //!
-//! A thread of its own serves a few connections at a time. For each answer it asks the executor, which takes notes in short
-//! steps ([`collect`]) and does nothing else: the text is made here ([`text`]).
+//! A dedicated thread serves a limited number of connections. For each scrape, the executor only
+//! gathers raw values, in short steps ([`collect`]). The text is rendered on this thread
+//! ([`text`]).
 
 pub mod collect;
 mod text;
@@ -19,12 +20,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-/// Connections that are served at a time; further ones are closed. Scrapes that wait for a busy
-/// executor must leave room for `/livez`.
+/// Maximum number of concurrent connections; additional ones are closed. Large enough that scrapes
+/// blocked on a busy executor do not crowd out `/livez`.
 const CONNECTIONS_MAX: usize = 64;
-/// Bytes of a request.
+/// Maximum request size in bytes.
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
-/// From accepting a connection until its request is there, and from then on until the answer is written.
+/// Timeout for each phase: reading the request, collecting the metrics and writing the response.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long `/readyz` waits for the executor before it reports the node as busy.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,10 +33,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const OK: &str = "200 OK";
 const UNAVAILABLE: &str = "503 Service Unavailable";
 
-/// Begins to listen, if the configuration says so.
+/// Starts the metrics server if `metrics-port` is set.
 ///
 /// # Errors
-/// An address cannot be listened on, or no thread be started.
+/// Fails if an address cannot be bound or the thread cannot be spawned.
 pub fn start(config: &Config, executor: ExecutorHandle) -> io::Result<()> {
     let port = u16::try_from(config.int("metrics-port")).unwrap_or(0);
     let hosts = config.get("metrics-bind");
@@ -71,7 +72,7 @@ async fn serve(listeners: Vec<TcpListener>, executor: ExecutorHandle) {
         )));
     }
     for task in tasks {
-        // They end with the process.
+        // The accept loops run until the process exits.
         let _ = task.await;
     }
 }
@@ -85,7 +86,7 @@ async fn accept(listener: tokio::net::TcpListener, executor: ExecutorHandle, roo
                 };
                 let executor = executor.clone();
                 tokio::spawn(async move {
-                    // Whoever is slow or gone has to come again.
+                    // A slow or disconnected client is dropped and has to retry.
                     let _ = answer(stream, executor).await;
                     drop(permit);
                 });
@@ -107,7 +108,8 @@ async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<(
                 Ok(Err(_)) | Err(_) => (UNAVAILABLE, "busy\n".to_string()),
             }
         }
-        // This does not ask the executor: a restart helps neither a long load nor a slow command.
+        // Liveness does not depend on the executor: a restart would not help with a long load or a
+        // slow command.
         Some("/livez") => (OK, "ok\n".to_string()),
         Some("/readyz") => readiness(&executor).await,
         Some(_) => (
@@ -132,7 +134,7 @@ async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<(
     tokio::time::timeout(PATIENCE, write).await?
 }
 
-/// The status and body of `/readyz`.
+/// Returns the status and body for `/readyz`.
 async fn readiness(executor: &ExecutorHandle) -> (&'static str, String) {
     let asked = executor.read_now(Executor::condition);
     let condition = match tokio::time::timeout(READY_TIMEOUT, asked).await {
@@ -151,11 +153,11 @@ async fn readiness(executor: &ExecutorHandle) -> (&'static str, String) {
 
 struct Request {
     path: String,
-    /// `GET`, as opposed to `HEAD`.
+    /// True for `GET`, false for `HEAD`.
     wants_body: bool,
 }
 
-/// Reads a request. Returns `None` if it is malformed or has another method.
+/// Reads a request. Returns `None` if it is malformed or is neither `GET` nor `HEAD`.
 async fn request(stream: &mut TcpStream) -> io::Result<Option<Request>> {
     let mut bytes = Vec::new();
     let mut chunk = [0; 1024];

@@ -1,10 +1,11 @@
-//! The notes as text, in Prometheus's format 0.0.4.
+//! Renders the collected metrics in the Prometheus text format, version 0.0.4.
 
 use super::collect::{CommandNote, Durations, Notes, SlotNote};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Figures of `INFO` that only ever grow, beside those whose names begin with `total_`. Others go up and down.
+/// `INFO` fields exported as counters, in addition to those that start with `total_`. Other fields
+/// are gauges.
 const COUNTERS: &[&str] = &[
     "acl_access_denied_auth",
     "acl_access_denied_channel",
@@ -69,7 +70,7 @@ const COUNTERS: &[&str] = &[
     "used_cpu_user_main_thread",
 ];
 
-/// What is there in total at the moment, although the names begin with `total_`.
+/// `INFO` fields that are gauges even though their names start with `total_`.
 const TOTALS_NOW: &[&str] = &[
     "total_blocking_keys",
     "total_blocking_keys_on_nokey",
@@ -77,13 +78,14 @@ const TOTALS_NOW: &[&str] = &[
     "total_watched_keys",
 ];
 
-/// Whether a figure of `INFO` only ever grows, until the next start or `CONFIG RESETSTAT`.
+/// Returns whether an `INFO` field is a counter, reset only by a restart or `CONFIG RESETSTAT`.
 fn only_grows(name: &str) -> bool {
     let total = name.starts_with("total_") && !TOTALS_NOW.contains(&name);
     total || COUNTERS.contains(&name) || name.starts_with("used_active_time_io_thread_")
 }
 
-/// Words of `INFO` that are metrics: 1 if it is this one, else 0.
+/// Textual `INFO` fields exported as boolean gauges, as `(field, value, metric)`. The metric is 1
+/// if the field has that value, and 0 otherwise.
 const WORDS: &[(&str, &str, &str)] = &[
     ("durability_office", "leader", "durability_leading"),
     ("durability_leader", "-", "durability_without_leader"),
@@ -100,7 +102,7 @@ impl Text {
     }
 
     fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(self.0, "{line}");
     }
 
@@ -109,7 +111,7 @@ impl Text {
         self.line(format_args!("holdfast_{name} {value}"));
     }
 
-    /// One metric of all that are listed.
+    /// Writes a metric with one labelled sample per item in `of`.
     fn each<T>(
         &mut self,
         (name, kind): (&str, &str),
@@ -200,8 +202,8 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     Some(fields.find(|(field, _)| *field == name)?.1)
 }
 
-/// On a shard's leader: how far each member is behind, and how long it has been silent. Others do
-/// not know that, not even of themselves.
+/// Writes each member's replication lag and time since last contact. Only the shard's leader has
+/// this information.
 fn members(out: &mut Text, info: &str) {
     if field(info, "durability_office") != Some("leader") {
         return;
@@ -237,13 +239,14 @@ fn members(out: &mut Text, info: &str) {
     }
 }
 
-/// The figures of `INFO`, under its names.
+/// Exports the numeric `INFO` fields under their own names.
 fn info(out: &mut Text, text: &str) {
     for line in text.lines() {
         let Some((name, value)) = line.split_once(':') else {
             continue;
         };
-        // `INFO` says 0 where there is no certificate, as if it had expired.
+        // Skip the expiry of a missing certificate. `INFO` reports 0, which would look like an
+        // expired one.
         let certificate = name.strip_suffix("_expires_in_seconds");
         if certificate.is_some_and(|it| field(text, &format!("{it}_serial")) == Some("none")) {
             continue;
@@ -283,7 +286,7 @@ fn commands(out: &mut Text, all: &[CommandNote]) {
     }
 }
 
-/// One series of a histogram: how many values there are, their sum, and how many are not above each bound.
+/// Writes one histogram series: the cumulative buckets, the sum and the count.
 fn histogram(out: &mut Text, name: &str, label: &str, measured: &Durations) {
     let total = measured.count;
     let comma = if label.is_empty() { "" } else { "," };
@@ -337,7 +340,7 @@ mod tests {
         })
     }
 
-    /// An alert would go off on every replica that is well.
+    /// Otherwise a lag alert would fire on every healthy replica.
     #[test]
     fn only_the_leader_says_how_far_members_are_behind() {
         let of = |leadership| {

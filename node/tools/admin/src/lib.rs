@@ -1,6 +1,6 @@
 //! Operator commands that act on running servers, such as `form`, `migrate` and `restore`.
 
-// Links the value types that live in crates of their own.
+// Links the value types that are defined in separate crates.
 use holdfast_modules as _;
 
 mod common;

@@ -1,8 +1,10 @@
-//! `holdfast make-cluster`: a durable server becomes the first shard of a cluster.
+//! `holdfast make-cluster`: guides the conversion of a durable server into the first shard of a
+//! cluster.
 //!
-//! Its nodes have all that this takes. Each one changes when it starts with `cluster-enabled yes`, and
-//! they may do so one after the other. So this command changes nothing: it says what clients will miss,
-//! and which node comes next. It verifies each restarted node before it names the next one.
+//! Each node converts itself when it restarts with `cluster-enabled yes`, which allows a rolling
+//! restart. This command therefore changes nothing. It lists what clients will lose in cluster mode
+//! and tells the operator which node to restart next, verifying each restarted node before naming
+//! the next.
 
 use crate::common::command_line::{NODE, environment, timeout_arg};
 use crate::common::peer::{Peer, Server, Trouble};
@@ -24,10 +26,10 @@ an interruption.";
 
 const POLL: Duration = Duration::from_millis(500);
 
-/// Default for how long one step may take. An operator has to restart a node within it.
+/// Default timeout for one step, which includes the operator restarting a node.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How long a node may be unreachable at the start. No node is restarted while another is down.
+/// Timeout for the initial reachability check. No node may be restarted while another is down.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -52,7 +54,8 @@ pub fn command() -> Command {
     ])
 }
 
-/// Runs the command with the arguments behind `make-cluster`. The exit code is 2 for a wrong command line.
+/// Runs the command with the arguments that follow `make-cluster`. The exit code is 2 for a usage
+/// error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = holdfast_args::parse(command(), args, |matches| {
         Ok(Options {
@@ -67,12 +70,12 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// What one node says of itself.
+/// A node's state, parsed from its `INFO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Node {
     is_clustered: bool,
     leads: bool,
-    /// It leads, and all others have what it has.
+    /// Whether the node, as leader, reports all voters as reachable.
     is_complete: bool,
 }
 
@@ -90,19 +93,19 @@ impl Node {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// For the node that was restarted last.
+    /// Wait for the most recently restarted node.
     Wait,
     Restart(usize),
     Done,
 }
 
-/// What comes next. `None`: a node that does not answer, or not yet.
+/// Decides the next step. A `None` entry is a node that is not responding.
 fn next(nodes: &[Option<Node>]) -> Step {
     let leader = nodes.iter().flatten().find(|node| node.leads);
     if nodes.contains(&None) || !leader.is_some_and(|node| node.is_complete) {
         return Step::Wait;
     }
-    // The primary comes last: so clients change to another one once.
+    // Restart the primary last, so that clients fail over only once.
     let mut left: Vec<(bool, usize)> = (nodes.iter().flatten().zip(0..))
         .filter(|(node, _)| !node.is_clustered)
         .map(|(node, at)| (node.leads, at))
@@ -182,7 +185,8 @@ fn lead_over(options: &Options) -> Result<(), String> {
             Step::Restart(_) => {}
             Step::Wait | Step::Done => screen.progress(&format!("Waiting for {awaited}")),
         }
-        // Only naming another node is progress: one that crashes repeatedly changes `step`, too.
+        // Only moving on to another node counts as progress. `step` also changes when a node
+        // crashes repeatedly.
         if stall.observe(said, Instant::now()) > options.timeout {
             return Err(format!(
                 "gave up after {} s of waiting for {awaited}. The same command continues from here",
@@ -193,8 +197,10 @@ fn lead_over(options: &Options) -> Result<(), String> {
     }
 }
 
+/// Waits until all nodes respond.
+///
 /// # Errors
-/// A node does not answer within `timeout`.
+/// Fails if a node does not respond within `timeout`.
 fn reach_all(peers: &mut [Peer], timeout: Duration) -> Result<(), String> {
     let deadline = Instant::now() + timeout;
     for peer in peers {
@@ -211,12 +217,12 @@ fn reach_all(peers: &mut [Peer], timeout: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// What the nodes must still have after their restarts.
+/// The state that the nodes must preserve across their restarts.
 #[derive(Default)]
 struct Expected {
-    /// The id of the durable server, which its shard keeps.
+    /// The durable server's shard id, which must not change.
     shard: Option<String>,
-    /// The highest database with keys at any node.
+    /// The highest non-empty database on any node.
     last_db: u32,
 }
 
@@ -230,8 +236,10 @@ impl Expected {
         }
     }
 
+    /// Verifies a node against the expected state.
+    ///
     /// # Errors
-    /// The node does not serve all data of the durable server.
+    /// Fails if the node does not serve all of the durable server's data.
     fn check(&self, peer: &mut Peer, info: &Info) -> Result<(), String> {
         let (place, node) = (peer.place.clone(), Node::read(info));
         let shard = info.get("durability_shard");
@@ -245,7 +253,7 @@ impl Expected {
         if !node.is_clustered || self.last_db == 0 {
             return Ok(());
         }
-        // A user who may not read directives cannot have this checked.
+        // The check is skipped if the user lacks permission for `CONFIG GET`.
         let mut directive = |name| peer.directive(name).ok().flatten();
         let databases = directive("cluster-databases").and_then(|it| it.parse::<u32>().ok());
         let lacks_keys = databases.is_some_and(|count| count <= self.last_db);
@@ -261,8 +269,10 @@ impl Expected {
     }
 }
 
+/// Checks that every node sees all slots served.
+///
 /// # Errors
-/// A node does not see all slots served.
+/// Fails if a node is unreachable or reports an incomplete cluster.
 fn serve_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
     for peer in peers {
         let info = peer.info(&["CLUSTER", "INFO"])?;
@@ -276,7 +286,7 @@ fn serve_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Where the nodes are.
+/// Returns the addresses of all nodes.
 fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
     let list = peer.directive("durable-nodes")?.unwrap_or_default();
     let listed = durable_nodes::read(&list).unwrap_or_default();
@@ -287,7 +297,7 @@ fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
         };
         return Ok(listed.into_iter().map(place).collect());
     }
-    // It runs alone, or was restarted without the list.
+    // The node runs alone, or was restarted without `durable-nodes`.
     let nodes = match peer.cluster_nodes() {
         Err(Trouble::Refused(_)) => Vec::new(),
         nodes => nodes?,
@@ -298,7 +308,7 @@ fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
     Ok(places)
 }
 
-/// What clients of the cluster will not find, and what to do about it.
+/// Returns warnings, with remedies, about what clients will lose in cluster mode.
 fn missed(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
     let mut said = Vec::new();
     let keys = peer.facts()?.keys;
@@ -341,14 +351,14 @@ fn items(reply: &Reply) -> &[Reply] {
     }
 }
 
-/// What stands behind a name in a flat list of names and values.
+/// Looks up `name` in a flat array of name-value pairs.
 fn value<'a>(reply: &'a Reply, name: &str) -> Option<&'a Reply> {
     let mut pairs = items(reply).chunks_exact(2);
     let pair = pairs.find(|pair| pair[0].as_bytes() == Some(name.as_bytes()))?;
     Some(&pair[1])
 }
 
-/// A server that ran alone has yet to take the slots of its keys.
+/// Assigns all slots to a single-node server, which does not own any after its restart.
 fn own_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
     let [only] = peers else { return Ok(()) };
     let info = only.info(&["CLUSTER", "INFO"])?;

@@ -1,8 +1,9 @@
-//! `holdfast make-durable`: a plain server with its data becomes durable in its directory.
+//! `holdfast make-durable`: converts a plain (non-durable) server's data directory into a durable
+//! one.
 //!
-//! A plain server loads a copy of the old files, and a durable one copies its data into a shard's log.
-//! Both are temporary processes. The old files are only read. They are moved away when the log is
-//! complete, verified, and in its place.
+//! Two temporary servers do the work: a plain one loads a copy of the old files, and a durable one
+//! replicates its data into a shard's log. The old files are only read, and are moved aside once
+//! the log is complete, verified and installed.
 
 mod helper;
 mod in_use;
@@ -32,12 +33,12 @@ const DETAILS: &str = "\
 For a server without a cluster. Stop it first. The conversion needs memory for two copies of the data, \
 and disk space for three more. The old files are moved to 'before-durable' in its directory.";
 
-/// Where the old files go.
+/// The subdirectory to which the old files are moved.
 const BEFORE: &str = "before-durable";
-/// How long a server may take for a digest, for which it reads all data.
+/// Timeout for `DEBUG DIGEST`, which reads the whole dataset.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(3600);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Directives that affect how data is read. Both helper servers get the user's values.
+/// Directives that affect how data is loaded. Both helper servers inherit the user's values.
 const INHERITED: [&str; 5] = [
     "databases",
     "extended-redis-compatibility",
@@ -45,7 +46,8 @@ const INHERITED: [&str; 5] = [
     "rdb-version-check",
     "rdbchecksum",
 ];
-/// Keys that expire while one of the two is read make a difference that is none.
+/// Maximum number of digest comparisons. Keys that expire between the two digests cause spurious
+/// mismatches.
 const DIGESTS: usize = 10;
 
 /// The definition of the command line.
@@ -65,8 +67,8 @@ pub fn command() -> Command {
     .arg(config)
 }
 
-/// Runs the command with the arguments behind it. To be called on the main thread, with which the
-/// two servers end.
+/// Runs the command with the arguments that follow `make-durable`. Must be called on the main
+/// thread, because the helper servers are killed when the calling thread exits.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<String> = args
         .into_iter()
@@ -78,7 +80,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return holdfast_args::report(&help);
     }
     holdfast_os::umask::keep_files_private();
-    // The file may have been prepared for the durable server already.
+    // Override these, since the configuration file may already have been edited for the durable
+    // server.
     let before = [
         "--durability",
         "async",
@@ -129,16 +132,17 @@ fn make(config: &Config) -> Result<(), String> {
     }
     fs::create_dir_all(&making).map_err(|error| at(&making, error))?;
     let converted = convert(config, &old, &making).and_then(|keys| {
-        // A server that takes no lock may have started meanwhile.
+        // A server that does not lock the directory may have started in the meantime.
         in_use::check_addresses(config)?;
         old.check_unchanged().map(|()| keys)
     });
     let keys = converted.inspect_err(|_| {
-        // It holds only copies. If this fails, the next run removes it.
+        // The directory holds only copies. If removal fails, the next run removes it.
         let _ = fs::remove_dir_all(&making);
     })?;
 
-    // The log first: with it the server starts, whatever else is there.
+    // Install the log first: once it is in place, the server can start even if the old files
+    // remain.
     fs::rename(making.join("raft"), &logs).map_err(|error| at(&logs, error))?;
     sync_names(&dir).map_err(|error| at(&dir, error))?;
     old.move_to(&before).map_err(|error| at(&before, error))?;
@@ -152,7 +156,7 @@ fn make(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Builds a log in `making` with the data of the old files. Returns the number of keys.
+/// Builds a log in `making` from the old files. Returns the number of keys.
 fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, String> {
     let credentials = Credentials::create(making);
     let credentials = credentials.map_err(|e| format!("{}: {e}", making.display()))?;
@@ -232,8 +236,8 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
     }
 }
 
-/// A truncated file may be a crash's harmless leftover, or an incomplete copy. So it is loaded only
-/// if the user says so, whatever the directive's default.
+/// Returns the helper's `aof-load-truncated` value. A truncated AOF may be the harmless result of a
+/// crash, or an incomplete copy, so it is loaded only if the user set the directive explicitly.
 fn load_truncated(config: &Config) -> &str {
     match config.is_given("aof-load-truncated") {
         true => config.get("aof-load-truncated"),
@@ -241,8 +245,10 @@ fn load_truncated(config: &Config) -> &str {
     }
 }
 
+/// Checks that the data fits within `maxmemory`.
+///
 /// # Errors
-/// The durable server would evict keys as soon as it starts.
+/// Fails if the durable server would evict keys as soon as it starts.
 fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
     let limit = config.size("maxmemory") as u64;
     let evicts = config.get("maxmemory-policy") != "noeviction";
@@ -257,7 +263,7 @@ fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
     }
 }
 
-/// Waits until `new` has committed all that `old` has.
+/// Waits until `new` has committed all of `old`'s data.
 fn wait_for_copy(old: &mut Helper, new: &mut Helper) -> Result<(), String> {
     let mut watch = CopyWatch::new(STALL_TIMEOUT);
     loop {

@@ -2,16 +2,16 @@
 
 use std::io;
 
-/// Why a command has no reply.
+/// The reason why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// The connection failed, or the wait was over; what the system says.
+    /// The connection failed or timed out. Holds the error message.
     #[error("{0}")]
     Io(String),
     /// The node answered with an error.
     #[error("{0}")]
     Refused(String),
-    /// The node sent something else than was asked for.
+    /// The reply was malformed or of an unexpected type.
     #[error("an answer that makes no sense: {0}")]
     Garbled(String),
 }

@@ -2,27 +2,27 @@
 
 use crate::Place;
 
-/// One line of `CLUSTER NODES`, as far as it matters here.
+/// The relevant fields of one line of `CLUSTER NODES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeLine {
     /// 40 hexadecimal digits.
     pub id: String,
-    /// Where it listens for clients, `127.0.0.1:7000`.
+    /// The client address, such as `127.0.0.1:7000`.
     pub address: String,
-    /// Its port for other nodes.
+    /// The cluster bus port.
     pub bus_port: u16,
     /// `myself`, `master`, `slave`, `fail?` and so on.
     pub flags: Vec<String>,
-    /// Id of its primary, if it is a replica.
+    /// The id of the node's primary, if the node is a replica.
     pub primary: Option<String>,
-    /// Whether the link to it stands (a node's link to itself always does).
+    /// Whether the bus link to the node is up. Always true for `myself`.
     pub connected: bool,
-    /// First and last of each range of slots; ranges on the move are left out.
+    /// Inclusive slot ranges. Importing and migrating markers are ignored.
     pub slots: Vec<(u16, u16)>,
 }
 
 impl NodeLine {
-    /// The lines of `CLUSTER NODES`.
+    /// Parses the output of `CLUSTER NODES`.
     pub fn parse_all(text: &str) -> Vec<NodeLine> {
         text.lines().filter_map(NodeLine::parse).collect()
     }
@@ -60,12 +60,11 @@ impl NodeLine {
         Place::parse(&self.address)
     }
 
-    /// Whether the node has this flag.
     pub fn has(&self, flag: &str) -> bool {
         self.flags.iter().any(|f| f == flag)
     }
 
-    /// Where it listens, or its id if nobody knows that.
+    /// Returns the node's address, or its id if the address is unknown.
     pub fn name(&self) -> &str {
         match self.has("noaddr") {
             true => &self.id,
@@ -73,7 +72,7 @@ impl NodeLine {
         }
     }
 
-    /// Whether the node that was asked sees this one well.
+    /// Returns whether the queried node considers this node healthy.
     pub fn is_well(&self) -> bool {
         let ill = ["fail", "fail?", "handshake", "noaddr"];
         !ill.iter().any(|flag| self.has(flag)) && (self.connected || self.has("myself"))

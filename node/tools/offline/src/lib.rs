@@ -1,6 +1,6 @@
 //! Operator commands that inspect or repair the files of a stopped server.
 
-// Links the value types that live in crates of their own.
+// Links the value types that are defined in separate crates.
 use holdfast_modules as _;
 
 pub mod check_aof;

@@ -1,4 +1,5 @@
-//! `holdfast-server log-entry`: shows one entry of a stopped node's log, and leaves it out there if an operator says so.
+//! `holdfast-server log-entry`: shows one entry of a stopped node's log, and can mark it to be
+//! skipped on that node.
 
 use crate::rebuild::Stopped;
 use holdfast_args::{Command, flag, option, value, value_parser};
@@ -18,9 +19,9 @@ const DETAILS: &str = "\
 For a data node under 'durability quorum' that exits because it cannot apply an entry of its shard's \
 log. The last line of the node's output names the entry. The node must be stopped.";
 
-/// Commands that are shown of an entry.
+/// Maximum number of commands shown per entry.
 const SHOWN_COMMANDS: usize = 20;
-/// Words that are shown of a command, and bytes of a word.
+/// Maximum number of arguments shown per command, and of bytes shown per argument.
 const SHOWN_WORDS: usize = 12;
 const SHOWN_BYTES: usize = 60;
 
@@ -54,7 +55,7 @@ pub fn command() -> Command {
     ])
 }
 
-/// Runs the command with the arguments behind its name.
+/// Runs the command with the arguments that follow `log-entry`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let parsed = holdfast_args::parse(command(), args, |matches| {
         Ok(Options {
@@ -83,7 +84,8 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// False if something was asked for without its confirmation.
+/// Shows the entry and applies `--skip` or `--unskip`. Returns `false` if `--skip` was not
+/// confirmed.
 fn work(options: &Options, dir: &std::path::Path, index: u64) -> Result<bool, String> {
     let node = Stopped::open(dir, options.shard)?;
     let text = |error: &dyn std::fmt::Display| error.to_string();
@@ -136,14 +138,15 @@ const NOT_EFFECTS: &str = "
 It cannot be left out: only effects of commands can. Nothing was changed. If the node ends at this entry, and it has the same
 version as the others, empty its directory and let it join again.";
 
-/// Whether it is one that [`holdfast_shard::replica`] leaves out when it is told to.
+/// Returns whether the entry contains command effects, the only kind that
+/// [`holdfast_shard::replica`] can skip.
 fn has_effects(entry: &Committed) -> bool {
     let payload = entry.payload.clone();
     let decoded = payload.and_then(|payload| Entry::decode(payload, Level::NEWEST).ok());
     decoded.is_some_and(|entry| matches!(entry.body, Body::Effects(_) | Body::Unit { .. }))
 }
 
-/// An entry as text.
+/// Formats an entry for display.
 fn describe(entry: &Committed) -> String {
     let mut out = format!(
         "Entry {} of term {}, by node {}\n",
@@ -200,7 +203,7 @@ fn short(bytes: &[u8]) -> String {
     format!("\"{}\"{more}", shown.escape_ascii())
 }
 
-/// The first commands of effects, one a line.
+/// Formats the first commands in `effects`, one per line.
 fn commands(effects: &[u8]) -> String {
     let limits = Limits {
         bulk_bytes_max: usize::MAX >> 1,

@@ -1,4 +1,5 @@
-//! `holdfast-server rebuild-shard`: when a majority of a shard's voters is gone for good.
+//! `holdfast-server rebuild-shard`: recovers a shard that has permanently lost a majority of its
+//! voters.
 
 use holdfast_args::{Arg, Command, flag, option, value};
 use holdfast_control::survivor;
@@ -36,7 +37,7 @@ pub fn command() -> Command {
     .arg(flag("accept-data-loss", "Rebuild the shard"))
 }
 
-/// Runs the command with the arguments behind its name.
+/// Runs the command with the arguments that follow `rebuild-shard`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let parsed = holdfast_args::parse(command(), args, |matches| {
         Ok(Options {
@@ -62,12 +63,12 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// A node that is stopped, and kept from being started as long as this is there.
+/// The data directory of a stopped node. Holds the lock that prevents the node from starting.
 pub(crate) struct Stopped {
     pub disk: Arc<dyn Disk>,
     /// The directory of a shard's log.
     pub group: PathBuf,
-    /// For working on them.
+    /// The runtime for operations on the log.
     pub runtime: tokio::runtime::Runtime,
     _lock: Option<std::fs::File>,
 }
@@ -90,7 +91,8 @@ impl Stopped {
     /// Opens the directory of a node under `durability quorum`.
     ///
     /// # Errors
-    /// It has none, has several shards and none is named, or the node is running; as text.
+    /// Returns a message if the directory has no such log, if it has several and `shard` is `None`,
+    /// or if the node is running.
     pub fn open(dir: &Path, shard: Option<ShardId>) -> Result<Stopped, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let dir = std::path::absolute(dir).map_err(|e| text(&e))?;
@@ -122,7 +124,7 @@ impl Stopped {
     }
 }
 
-/// True if the shard was rebuilt; false if that was not asked for.
+/// Returns `true` if the shard was rebuilt, and `false` if the rebuild was not confirmed.
 fn work(options: &Options) -> Result<bool, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let Stopped {
@@ -165,7 +167,7 @@ fn work(options: &Options) -> Result<bool, String> {
         return Ok(false);
     }
     runtime.block_on(survivor::rebuild(&disk, &group))?;
-    // Only the nodes of a durable server keep it there.
+    // Only the nodes of a durable server keep `nodes.conf` at this path.
     let next = match options.dir.join("raft/nodes.conf").exists() {
         true => {
             "Start it as before: it serves with all the data it has. Then start new nodes with \
@@ -248,7 +250,8 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
         found.term
     );
     if let Some(last) = found.last {
-        // One term can have several leaders. The greater one's entries replace those of the others.
+        // A term can have several leaders. The entries of the one with the greater id replace those
+        // of the others.
         out += &format!("That last entry is of leader {}.\n", last.leader);
     }
     if let Some(why) = &found.ended {
@@ -307,7 +310,7 @@ mod tests {
         }
     }
 
-    /// It may be an old copy, and the shard may be well.
+    /// The node may be a stale copy of a shard that is still healthy.
     #[test]
     fn who_was_sent_away_is_told_so_before_it_rebuilds_its_shard() {
         let found = Survivor {
@@ -318,8 +321,8 @@ mod tests {
         assert!(text.contains("\nan old copy.\n"), "{text}");
     }
 
-    /// Two nodes are left, and both logs end in one term. The longer one may end with entries that
-    /// were never committed, in the place of acknowledged writes. Only the leaders tell.
+    /// If both surviving logs end in the same term, the longer one may hold uncommitted entries in
+    /// place of acknowledged writes. Only the leader id distinguishes them.
     #[test]
     fn who_chooses_between_two_nodes_is_told_whose_entry_is_the_last_one() {
         let leader = MemberId([0xb7; 20]);
@@ -337,14 +340,15 @@ mod tests {
         assert!(text.contains("the greater\nleader"), "{text}");
     }
 
-    /// The others would give way to it.
+    /// The actual members would yield to the rebuilt node.
     #[test]
     fn who_is_no_member_is_told_so_before_it_rebuilds_the_shard() {
         let text = describe(&found(), &BTreeMap::new());
         assert!(text.contains("This node is none of them"), "{text}");
     }
 
-    /// Other shards would lose their witness with its disk, and one of them may lack a data node.
+    /// Wiping the witness would also remove it from other shards, one of which may already be
+    /// missing a data node.
     #[test]
     fn who_rebuilds_a_shard_keeps_the_witness() {
         let text = describe(&found(), &BTreeMap::new());

@@ -1,4 +1,5 @@
-//! Commands that begin, show, cancel and answer jobs: `CLUSTER MIGRATESLOTS` and its kind.
+//! Handles the commands that start, list, cancel and query jobs: `CLUSTER MIGRATESLOTS` and related
+//! subcommands.
 
 use super::questions::draw_job;
 use super::{Asked, OLDER_MEMBER, Task};
@@ -11,20 +12,20 @@ use holdfast_slot_migration::{
     LinkMessage, Now, Request, RequestId, SlotEpochs, SlotRecord, followed_views,
 };
 
-/// Why slots do not go there. The hand-off is final here. Without a log the target would drop the
-/// only keys if the link broke just then.
+/// The error for a target without a log. The hand-off is irrevocable on the source, and such a
+/// target would drop the only copy of the keys if the link failed at that moment.
 const NO_LOG: &str = "ERR The target node is not under 'durability quorum'";
 
-/// Why slots do not come from there. If the link broke behind the last of the data, nobody could say
-/// what became of the job.
+/// The error for a source without a log. If the link failed after the last of the data, the job's
+/// outcome could not be determined.
 const NO_LOG_THERE: &str = "ERR The source node is not under 'durability quorum'. Move the slots with CLUSTER SETSLOT \
                             and MIGRATE";
 
 impl Task {
-    /// Carries a command out once it is known whether the node on the other side has a log.
+    /// Executes a command, or defers it until it is known whether the peer node has a log.
     ///
-    /// That is not known of a node that has yet to be heard since this one's start. Nodes that run
-    /// answer each other within some milliseconds.
+    /// That is unknown until the peer's first bus message since this node started. A running peer
+    /// normally responds within milliseconds.
     pub(super) async fn take_command(&mut self, it: Asked) {
         match self.unheard_peer(&it.argv) {
             None => self.on_command(it.token, &it.argv, it.proto).await,
@@ -113,7 +114,7 @@ impl Task {
         if !moves.iter().all(has_log) {
             return Err(NO_LOG.into());
         }
-        // All or none: an error of one group leaves the others unstarted, too.
+        // Validate every group first, so that either all jobs start or none.
         for m in &moves {
             let record = SlotRecord::Export {
                 job: draw_job(directory.line),
@@ -139,7 +140,7 @@ impl Task {
         Ok(())
     }
 
-    /// An `Ok` means that the answer comes later.
+    /// Handles `CLUSTER SYNCSLOTS`. `Ok` means that the reply is sent later.
     fn sync_slots(
         &mut self,
         token: DeferredToken,
@@ -153,7 +154,7 @@ impl Task {
             if directory.has_log(e.source_node) != Some(true) {
                 return Err(NO_LOG_THERE.into());
             }
-            // A source that knows of no epochs goes by its word alone: the slots are as if newly assigned.
+            // If the source sends no epochs, treat the slots as newly assigned to this shard.
             let me = self.jobs.slots().map(|slots| slots.shard());
             let fresh = match logs_epochs {
                 true => SlotEpoch::taken(directory.next_epoch, me.unwrap_or(e.source)),
@@ -186,7 +187,8 @@ impl Task {
                 && let Some(peer) = self.cx.directory.get().peer(marked)
                 && peer.shard == *target
             {
-                // The slot was opened towards a node that no longer leads its shard.
+                // Use the node that the slot was marked `MIGRATING` to, which may no longer lead
+                // the target shard.
                 *target_node = marked;
             }
             self.next_request += 1;

@@ -1,4 +1,4 @@
-//! How the rest of the node talks to the task.
+//! The interface through which the rest of the node uses the migration task.
 
 use super::{Input, MigrationContext, Task};
 use crate::migration::peer::Credentials;
@@ -10,17 +10,17 @@ use holdfast_resp::Proto;
 use holdfast_slot_migration::Limits;
 use tokio::sync::{mpsc, oneshot};
 
-/// A handle of the task; clones are the same.
+/// A cloneable handle to the migration task.
 #[derive(Clone, Debug)]
 pub struct Migration {
     tx: mpsc::UnboundedSender<Input>,
 }
 
 impl Migration {
-    /// Starts the task, and has the executor tell it what happens from now on.
+    /// Spawns the task and subscribes it to the executor's migration events.
     ///
     /// # Errors
-    /// The executor has ended.
+    /// Fails if the executor has exited.
     pub async fn start(
         context: MigrationContext,
     ) -> Result<Migration, holdfast_executor::seam::ExecutorGone> {
@@ -28,16 +28,17 @@ impl Migration {
         let events = tx.clone();
         let executor = context.executor.clone();
         tokio::spawn(Task::new(context, &tx).run(rx));
-        // The control loop waits for this. A script that runs may wait for the loop.
+        // Use `run_now` to avoid a deadlock: the control loop waits for this request, and a running
+        // script may be waiting for the control loop.
         let hear = HearMigrations(Box::new(move |event| {
-            // The control thread ends before the executor does.
+            // Sending can fail at shutdown, since the control thread exits before the executor.
             let _ = events.send(Input::Exec(event));
         }));
         executor.run_now(hear).await?;
         Ok(Migration { tx })
     }
 
-    /// Whether a command is one of ours: the `CLUSTER` subcommands of slot migration.
+    /// Returns whether `argv` is one of the `CLUSTER` subcommands for slot migration.
     pub fn is_ours(argv: &[Bytes]) -> bool {
         let word = |i: usize, word: &str| {
             argv.get(i)
@@ -54,15 +55,17 @@ impl Migration {
             .any(|name| word(1, name))
     }
 
-    /// Takes a command that is ours. Its answer goes to the executor.
+    /// Submits a command for which [`Migration::is_ours`] is true. The reply is sent to the
+    /// executor.
     pub fn command(&self, token: DeferredToken, argv: Vec<Bytes>, proto: Proto) {
         self.send(Input::Command { token, argv, proto });
     }
 
-    /// Takes a slot over in the older way: returns when it is ours, durably, or with an error's text.
+    /// Takes over a slot for `CLUSTER SETSLOT … NODE`. Returns once this shard's ownership is
+    /// committed.
     ///
     /// # Errors
-    /// The source holds keys of it still, or could not be asked.
+    /// Fails if the source still holds keys of the slot or cannot be reached.
     pub async fn take_slot(&self, slot: u16, from: NodeId) -> Result<(), String> {
         let (done, answer) = oneshot::channel();
         self.send(Input::Take { slot, from, done });
@@ -71,10 +74,11 @@ impl Migration {
             .unwrap_or_else(|_| Err("the node is stopping".into()))
     }
 
-    /// Gives a slot away in the older way: fine when the new owner has taken it already.
+    /// Gives up a slot for `CLUSTER SETSLOT … NODE`. Succeeds if the new owner has already taken
+    /// it.
     ///
     /// # Errors
-    /// It is still ours: the new owner must be told first, and takes it.
+    /// Fails if this shard still owns the slot. The command must be sent to the new owner first.
     pub async fn give_slot(&self, slot: u16) -> Result<(), String> {
         let (done, answer) = oneshot::channel();
         self.send(Input::Give { slot, done });
@@ -83,13 +87,13 @@ impl Migration {
             .unwrap_or_else(|_| Err("the node is stopping".into()))
     }
 
-    /// Puts other limits in force for new jobs, and other credentials for new connections.
+    /// Updates the limits for new jobs and the credentials for new connections.
     pub fn configure(&self, limits: Limits, log_max: usize, credentials: Credentials) {
         self.send(Input::Configure(limits, log_max, credentials));
     }
 
     fn send(&self, input: Input) {
-        // The task runs as long as there are handles.
+        // Cannot fail: the task runs as long as a handle exists.
         let _ = self.tx.send(input);
     }
 }
@@ -115,7 +119,7 @@ mod tests {
         }
     }
 
-    /// One that asks for `CLUSTER INFO` just then would never hear it, and would never end.
+    /// Otherwise a script that calls `CLUSTER INFO` at that moment would deadlock.
     #[tokio::test]
     async fn the_task_starts_while_a_script_waits_for_the_loop() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
@@ -130,7 +134,7 @@ mod tests {
         );
     }
 
-    /// A node gets another one with each `CLUSTER RESET HARD`.
+    /// Every `CLUSTER RESET HARD` starts a new task.
     #[tokio::test]
     async fn a_task_ends_when_another_one_has_taken_its_place() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);

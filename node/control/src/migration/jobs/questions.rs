@@ -1,4 +1,4 @@
-//! What primaries ask each other about jobs, and what they answer.
+//! Requests and replies between primaries about migration jobs.
 
 use super::Task;
 use crate::migration::commands;
@@ -12,14 +12,15 @@ use holdfast_resp::reply::Reply;
 use holdfast_resp::write;
 use holdfast_slot_migration::{Answer, JobOutcome, Request, SlotEpochs};
 
-/// What a source answers if its log may lack that it has handed a job off.
+/// The source's reply if its log may have lost the record of a job's hand-off.
 const UNSURE: &str = "UNSURE";
-/// A job's id begins with so many bytes of the source's history
+/// Number of leading bytes of a job id that are taken from the source log's lineage id
 /// ([`Group::lines`](holdfast_raft_log::Group::lines)).
 const LINE_LEN: usize = 7;
 
 impl Task {
-    /// Asks a shard's primary, on a connection and in a task of its own; `then` gets the reply or an error's text.
+    /// Sends a request to a shard's primary, using a new task and connection. `then` receives the
+    /// reply or an error message.
     pub(super) fn ask(
         &self,
         shard: ShardId,
@@ -35,12 +36,13 @@ impl Task {
         });
     }
 
-    /// Answers another primary, if a lease says that what was applied here is all that was decided.
-    /// `job` is the one of which it asks what has become of it.
+    /// Replies to another primary, provided that a valid lease proves the locally applied state to
+    /// be current. `job` is set if the request asks for that job's outcome.
     ///
-    /// The lease has to be of the leadership in which the answer was found. Another node may have led
-    /// in between, and this task has yet to hear that. A job of that time is unknown here. Its
-    /// source would forget it as adopted, or its target drop the only keys as given up.
+    /// The lease must belong to the leadership under which the answer was computed. Another node
+    /// may have led in between without this task having been notified yet, and jobs from that term
+    /// are unknown here. A stale answer could make a source forget such a job as adopted, or a
+    /// target drop the only copy of the keys as aborted.
     pub(super) async fn answer_peer(
         &self,
         token: DeferredToken,
@@ -48,8 +50,9 @@ impl Task {
         answer: Result<Answer, String>,
     ) {
         let leadership = self.leadership;
-        // Whoever hears that a job was given up drops its keys. A shard that was rebuilt from an old log
-        // would say so of jobs that another node goes on with. It hears of that node before it is introduced.
+        // A target drops its keys when told that a job was aborted. A shard rebuilt from an old log
+        // would wrongly report that for jobs that another node is still running. It learns of such
+        // a node before the routing table is marked `introduced`, so withhold outcomes until then.
         let is_outcome = matches!(answer, Ok(Answer::Outcome(_)));
         let given_up = job.filter(|_| answer == Ok(Answer::Outcome(JobOutcome::Aborted)));
         let mut bytes = Vec::new();
@@ -90,8 +93,8 @@ impl Task {
     }
 }
 
-/// Draws the id of a new job. It begins with the history of this shard's log, if that is known. So
-/// a shard that was rebuilt can tell which jobs began before.
+/// Generates a random job id, prefixed with the log's lineage id if known. This lets a rebuilt
+/// shard recognize jobs that began before the rebuild.
 pub(super) fn draw_job(line: Option<u64>) -> JobId {
     let mut id = JobId(rand::random());
     if let Some(line) = line {
@@ -100,17 +103,19 @@ pub(super) fn draw_job(line: Option<u64>) -> JobId {
     id
 }
 
-/// Whether a log with these histories, the present one first, may lack what had become of a job.
+/// Returns whether the log may have lost the outcome of `job`. `lines` holds the log's lineage ids,
+/// current one first.
 fn may_be_lost(job: JobId, lines: &[u64]) -> bool {
     let is_of = |line: &u64| job.0.starts_with(&line.to_le_bytes()[..LINE_LEN]);
     match lines {
         [present, _, ..] => !is_of(present),
-        // It was never rebuilt.
+        // The shard was never rebuilt.
         [] | [_] => false,
     }
 }
 
-/// Whether the source's shard cannot say what has become of a job, since it was rebuilt.
+/// Returns whether the source shard replied that it does not know the outcome because it was
+/// rebuilt.
 pub(super) fn is_unsure(reply: &Result<Reply, String>) -> bool {
     matches!(reply, Ok(Reply::Simple(text)) if text == UNSURE.as_bytes())
 }
@@ -123,7 +128,8 @@ pub(super) fn outcome_of(reply: Result<Reply, String>) -> Result<JobOutcome, Str
     match reply? {
         Reply::Simple(text) if text == b"HANDED-OFF" => Ok(JobOutcome::HandedOff),
         Reply::Simple(text) if text == b"ABORTED" => Ok(JobOutcome::Aborted),
-        // For staged keys that is looked at before. Those of a claim stay as they are.
+        // Imports with staged keys check `is_unsure` first, so this case is reached only by claims,
+        // whose keys are kept on abort.
         Reply::Simple(text) if text == UNSURE.as_bytes() => Ok(JobOutcome::Aborted),
         other => Err(is_lost(&other)),
     }
@@ -136,7 +142,7 @@ pub(super) fn done_of(reply: Result<Reply, String>) -> Result<(), String> {
     }
 }
 
-/// The job that was exported for a claim to these slots, and their epochs.
+/// Parses the reply to an export request for `slots`: the job id and the slots' epochs.
 pub(super) fn job_of(
     reply: Result<Reply, String>,
     slots: &SlotRanges,
@@ -157,7 +163,8 @@ pub(super) fn job_of(
 mod tests {
     use super::*;
 
-    /// Later jobs are known to have been given up. Whoever is told that drops their keys.
+    /// A job that began after the rebuild can safely be reported as aborted, which makes the target
+    /// drop its keys.
     #[test]
     fn a_rebuilt_shard_is_unsure_of_jobs_that_began_before() {
         let (former, present) = (900, 700);
@@ -167,7 +174,7 @@ mod tests {
         assert!(may_be_lost(old, &lines) && !may_be_lost(new, &lines));
     }
 
-    /// A target that hears of a move that was given up drops the only copy of its keys.
+    /// A target that mistakes a reply for an abort would drop the only copy of the keys.
     #[test]
     fn nothing_but_a_clear_answer_is_an_outcome() {
         let outcome = |text: &str| outcome_of(Ok(Reply::Simple(text.into())));

@@ -1,4 +1,5 @@
-//! The older way, `CLUSTER SETSLOT … NODE`: slots that this shard takes, and those that it gives.
+//! Legacy migration with `CLUSTER SETSLOT … NODE`: claims of slots by this shard, and grants of
+//! slots to others.
 
 use super::questions::{done_of, job_of, outcome_of};
 use super::{ClaimAnswer, Input, Task};
@@ -67,7 +68,7 @@ impl Task {
             ClaimAction::Finished(result) => {
                 self.claim_sources.remove(&id);
                 if let Some(done) = self.taking.remove(&id) {
-                    // Whoever asked may have gone.
+                    // The requester may have given up.
                     let _ = done.send(result);
                 }
             }
@@ -93,7 +94,7 @@ impl Task {
                 let resume = ResumeSlots(PauseId::Job(job));
                 let _ = self.cx.executor.run(resume).await;
             }
-            // The jobs answer these themselves.
+            // `Migrations` handles these internally.
             GrantAction::ReplyExport(_)
             | GrantAction::ReplyHandOff(_)
             | GrantAction::Finished(_) => {}

@@ -1,4 +1,4 @@
-//! Slots that leave this shard: does what their jobs want done.
+//! Performs the actions of outgoing migration jobs.
 
 use super::questions::done_of;
 use super::{Input, Running, Task, warn_of_one_voter};
@@ -53,7 +53,7 @@ impl Task {
                 let argv = commands::establish_argv(job, self.cx.me, it.slots(), epochs.as_ref());
                 let mut bytes = Vec::new();
                 encode_command(&argv, &mut bytes);
-                // A link that is down says so itself.
+                // A failed link reports its own `Down` event.
                 let _ = running.link.out.send(bytes);
             }
             SourceAction::BeginSnapshot => self.begin_snapshot(job, now).await,
@@ -117,7 +117,7 @@ impl Task {
             return self.jobs.source(job, now, |it| it.on_refused(why, now));
         }
         if let SlotRecord::Forget { .. } = record {
-            // The target has adopted: whoever waits may go there.
+            // The target has adopted the slots, so waiting clients can be redirected to it.
             let node = self
                 .jobs
                 .slots()
@@ -167,7 +167,7 @@ impl Task {
         }
     }
 
-    /// Asks the target how safe the slots will be there. The job does not wait for that.
+    /// Checks in the background whether the target shard has only one voter, and warns if so.
     fn look_at_voters(&self, job: JobId) {
         let node = self.jobs.source_job(job).map(|it| it.target_node());
         let directory = self.cx.directory.get();
@@ -177,7 +177,7 @@ impl Task {
         let credentials = self.cx.credentials.clone();
         tokio::spawn(async move {
             let argv = ["INFO", "durability"].map(|word| word.as_bytes().to_vec());
-            // A target that does not tell warns in its own log all the same.
+            // Best effort: the target also logs this warning itself.
             if let Ok(reply) = call(&peer, &credentials, &argv).await
                 && let Some(info) = reply.as_bytes()
             {

@@ -1,4 +1,4 @@
-//! Slots that come to this shard: does what their jobs want done.
+//! Performs the actions of incoming migration jobs.
 
 use super::questions::{is_unsure, outcome_of};
 use super::{Input, Task, warn_of_one_voter};
@@ -9,7 +9,7 @@ use holdfast_ids::JobId;
 use holdfast_raft_log::planted::planted;
 use holdfast_slot_migration::{JobOutcome, LinkMessage, Request, SlotRecord, TargetAction};
 
-/// Why a job stays in doubt although its source does not know it.
+/// The reason why a job stays in doubt even though its source does not know it.
 const ONLY_KEYS: &str = "this shard was rebuilt, the source shard does not know of the job, and no \
                          other shard is heard to have these keys: they may be the only ones. If \
                          this lasts, see CLUSTER GETHELDSLOTS";
@@ -59,7 +59,8 @@ impl Task {
                 {
                     self.propose(SlotRecord::Adopt { job }).await;
                 }
-                // Otherwise the data so far would become an entry, which they need not yet.
+                // Use `run_now`, because `run` would prematurely flush the data imported so far
+                // into a log entry.
                 let _ = self.cx.executor.run_now(SendOnImport(job, message)).await;
             }
             TargetAction::CloseLink => {
@@ -107,18 +108,20 @@ impl Task {
         }
     }
 
-    /// Whether the node that sends a job's slots is of the shard that will be asked about it.
+    /// Returns whether the job's source node belongs to the shard that will be asked for the
+    /// outcome.
     fn knows_source(&self, job: JobId) -> bool {
         let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
         staging.is_some_and(|it| self.is_member(it.source_node, it.source))
     }
 
-    /// The source's shard was rebuilt, and does not know whether it has handed a job off. What it
-    /// serves may be older than what is staged here. So these keys are kept for an operator, if
-    /// others have the slots.
+    /// Handles a source shard that was rebuilt and does not know whether it handed the job off. Its
+    /// data may be older than the keys staged here, so if another shard owns the slots, the keys
+    /// are preserved for an operator.
     ///
-    /// This shard takes them under the least epoch. So nobody is served here. The log puts the keys
-    /// aside, as those of all slots to which others have newer claims.
+    /// To do so, this shard takes the slots under the lowest epoch, which loses to the other claim,
+    /// so no client is served here. The log then quarantines the keys, as for any slot on which
+    /// another shard has a newer claim.
     pub(super) async fn keep_aside(&self, job: JobId) {
         let directory = self.cx.directory.get();
         let is_elsewhere = |slot| directory.outranks_least(slot);
@@ -133,8 +136,8 @@ impl Task {
         self.propose(SlotRecord::Take { job, taken: 0 }).await;
     }
 
-    /// The source has handed off all keys. After a rebuild this shard may have a part of them, and
-    /// nobody has the others.
+    /// Warns when slots are adopted after a rebuild. The source has handed off all keys, but this
+    /// shard may have only some of them, and the rest are lost.
     fn warn_of_gaps(&self, record: &SlotRecord) {
         let SlotRecord::Adopt { job } = record else {
             return;
@@ -149,16 +152,20 @@ impl Task {
         }
     }
 
-    /// A source that does not know a job has given it up, or has forgotten it because this shard had adopted the slots. Of that
-    /// nothing may be known here if the shard was rebuilt since. Then another shard must be heard
-    /// to have the keys. The question is asked again until that is so.
+    /// Rejects an `Aborted` answer that cannot be trusted.
+    ///
+    /// A source that does not know a job has either aborted it, or forgotten it because this shard
+    /// adopted the slots. If this shard has since been rebuilt, its log may lack that adoption. The
+    /// answer is then accepted only once another shard is known to have the keys. Until then the
+    /// request is repeated.
     pub(super) fn believed(
         &self,
         job: JobId,
         answer: Result<JobOutcome, String>,
     ) -> Result<JobOutcome, String> {
         let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
-        // A shard is rebuilt while it is stopped: what began in this leadership has begun since.
+        // A rebuild happens offline, so only jobs inherited from before this leadership can predate
+        // it.
         let is_old = self.cx.is_rebuilt && self.inherited.contains(&job);
         let staging = staging.filter(|it| it.was_rebuilt() || is_old);
         let (Ok(JobOutcome::Aborted), Some(staging)) = (&answer, staging) else {

@@ -1,4 +1,4 @@
-//! What a server says of itself in `INFO`, as far as a move depends on it.
+//! Parses the parts of a server's `INFO` that a migration depends on.
 
 use super::memory::Memory;
 use super::waits::Progress;
@@ -7,7 +7,7 @@ use holdfast_ids::SLOTS;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Whose program a server is.
+/// The server implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Software {
     Redis,
@@ -25,87 +25,88 @@ impl fmt::Display for Software {
     }
 }
 
-/// How far a replica is with its primary.
+/// The state of a replica's link to its primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// It gets each write.
+    /// The replica is receiving the replication stream.
     Up,
-    /// It gets or loads the primary's file. Bytes that are still to come, where it knows them.
+    /// The replica is receiving or loading the RDB file. Holds the remaining bytes, if known.
     Copying(Option<u64>),
-    /// It tries to reach the primary.
+    /// The replica is trying to connect.
     Down,
 }
 
-/// Whether a server takes writes.
+/// A server's replication role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     Primary,
     Replica { primary: Place, link: Link },
 }
 
-/// Where a server has left the replication stream of another one.
+/// The point at which a server's history diverged from its former primary's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parted {
-    /// The stream that both had.
+    /// The replication id that both shared.
     pub stream: String,
-    /// The last offset that both had.
+    /// The last shared offset.
     pub offset: u64,
 }
 
-/// What a server has said of itself.
+/// A server's state, as reported by `INFO`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
     pub place: Place,
-    /// Name of the process, where it tells.
+    /// The `run_id`, if reported.
     pub run: Option<String>,
-    /// Name of the durable server or shard that it is a node of.
+    /// The id of the durable server or shard that the node belongs to.
     pub shard: Option<String>,
     pub software: Software,
-    /// The version as the server writes it.
+    /// The version string.
     pub version: String,
     pub is_clustered: bool,
-    /// It is in a cluster whose slots are all served, by one shard.
+    /// Whether the server is in a cluster in which a single shard serves all slots.
     pub is_only_shard: bool,
-    /// It is under `durability quorum`.
+    /// Whether the server runs with `durability quorum`.
     pub has_quorum: bool,
-    /// The primary of a durable server, if this is another one of its nodes.
+    /// The primary's address, if this is a non-leader node of a durable server.
     pub leader: Option<Place>,
-    /// It reads its own file.
+    /// Whether the server is loading its data.
     pub is_loading: bool,
-    /// It has replicas that wait until it has written a file for them, or another one before.
+    /// Whether a replica is waiting for the server to write an RDB file (`wait_bgsave`).
     pub keeps_waiting: bool,
-    /// It keeps an append-only file.
+    /// Whether the server has an append-only file or a durable log.
     pub has_log: bool,
-    /// It writes that file anew. The one before may lack what it has copied.
+    /// Whether an AOF rewrite is running or scheduled. Until it completes, the AOF may lack the
+    /// replicated data.
     pub rewrites_log: bool,
-    /// The last attempt to write or rewrite that file has failed.
+    /// Whether the last AOF write or rewrite failed.
     pub log_has_failed: bool,
     pub role: Role,
-    /// Name of the replication stream. A replica that is linked has its primary's.
+    /// The replication id. A connected replica has the same id as its primary.
     pub stream: String,
-    /// Bytes of the stream so far. A replica has executed them.
+    /// The replication offset. On a replica, the offset executed so far.
     pub offset: u64,
     pub parted: Option<Parted>,
-    /// How many keys there are in each database that has any.
+    /// The key count of each non-empty database.
     pub keys: BTreeMap<u32, u64>,
-    /// How many databases it may have, where it can be asked for that.
+    /// The configured number of databases, if it can be queried.
     pub databases: Option<u32>,
-    /// Number of function libraries, if it supports functions.
+    /// Number of function libraries, if the server supports functions.
     pub libraries: Option<u64>,
     pub memory_bytes: u64,
     pub memory: Memory,
     pub progress: Progress,
-    /// Connections of clients that there have ever been.
+    /// Total number of client connections accepted.
     pub connections: u64,
-    /// Commands of a primary that it could not execute, since `CONFIG RESETSTAT`.
+    /// Number of replicated commands that failed since `CONFIG RESETSTAT`.
     pub refused: u64,
 }
 
 impl Facts {
-    /// Reads the reply to `INFO`, and behind it in a cluster that to `CLUSTER INFO`.
+    /// Parses the output of `INFO`, followed in cluster mode by that of `CLUSTER INFO`.
     ///
     /// # Errors
-    /// What is missing, for the user.
+    /// Returns a user-facing message if a required field is missing.
     pub fn read(place: Place, info: &Info, databases: Option<u32>) -> Result<Facts, String> {
         let field = |name: &str| info.get(name);
         let number = |name: &str| info.number(name);
@@ -119,7 +120,7 @@ impl Facts {
         .ok_or("INFO does not name a version")?;
         let is_loading = number("loading") == Some(1);
         let has_quorum = field("durability_mode") == Some("quorum");
-        // The log of a durable server keeps what is written.
+        // A durable server's log serves the same purpose as an AOF.
         let has_log = has_quorum || number("aof_enabled") == Some(1);
         let rewrites = ["aof_rewrite_in_progress", "aof_rewrite_scheduled"];
         let statuses = ["aof_last_bgrewrite_status", "aof_last_write_status"];
@@ -142,7 +143,8 @@ impl Facts {
             }
         };
         let leader = match &role {
-            // The leader may follow a server outside.
+            // Exclude the leader, which reports the replica role while it replicates from an
+            // external server.
             Role::Replica { primary, .. }
                 if has_quorum && field("durability_office") != Some("leader") =>
             {
@@ -154,7 +156,8 @@ impl Facts {
             Role::Primary => number("master_repl_offset"),
             Role::Replica { .. } => number("slave_repl_offset"),
         };
-        // It is the first one that the two do not share. Without another stream it is -1.
+        // `second_repl_offset` is the first offset that is not shared, or -1 if there is no
+        // previous history.
         let parted = number("second_repl_offset").and_then(|next| {
             Some(Parted {
                 stream: field("master_replid2")?.to_owned(),
@@ -194,7 +197,8 @@ impl Facts {
         })
     }
 
-    /// Whether both are one server: it may have several addresses, and a durable one has several nodes.
+    /// Returns whether both describe the same server, which may have several addresses or, if
+    /// durable, several nodes.
     pub fn is_same_as(&self, other: &Facts) -> bool {
         let pairs = [(&self.run, &other.run), (&self.shard, &other.shard)];
         pairs
@@ -202,23 +206,24 @@ impl Facts {
             .any(|(one, another)| one.is_some() && one == another)
     }
 
-    /// Keys of all databases.
+    /// Returns the total key count across all databases.
     pub fn keys_total(&self) -> u64 {
         self.keys.values().sum()
     }
 
-    /// Whether it can get all data of a Holdfast server anew. Redis before 7.0 does not read the
-    /// file, and finds that out when it has given up its own data.
+    /// Returns whether the server can load a full synchronization from Holdfast. Redis before 7.0
+    /// cannot read the RDB file, and fails only after discarding its own data.
     pub fn reads_copies(&self) -> bool {
         self.software != Software::Redis || self.release() >= (7, 0)
     }
 
-    /// Whether it is a witness in a cluster, which clients leave alone then.
+    /// Returns whether the server reports itself as its own primary, as a cluster witness does to
+    /// keep clients away.
     pub fn follows_itself(&self) -> bool {
         matches!(&self.role, Role::Replica { primary, .. } if *primary == self.place)
     }
 
-    /// Whether it gets or loads the file of its primary.
+    /// Returns whether the server is receiving or loading its primary's RDB file.
     pub fn is_copying(&self) -> bool {
         let link = match &self.role {
             Role::Primary => None,
@@ -227,24 +232,25 @@ impl Facts {
         matches!(link, Some(Link::Copying(_)))
     }
 
-    /// Whether it has left the stream of another server and executed nothing since. So it may
-    /// become the replica of that one again.
+    /// Returns whether the server can safely become a replica of its former primary again: it can
+    /// load a full synchronization, and has executed no writes since it was detached.
     pub fn may_copy_again(&self) -> bool {
         self.reads_copies() && self.parted.is_some() && !self.has_gone_on()
     }
 
-    /// Whether it has left the stream of another server and executed something since.
+    /// Returns whether the server has executed writes since it was detached from its former
+    /// primary.
     pub fn has_gone_on(&self) -> bool {
         let parted = self.parted.as_ref();
         parted.is_some_and(|parted| self.has_changed_since(parted))
     }
 
-    /// Whether anything was executed since it left the stream of another server.
+    /// Returns whether the replication offset has advanced past the divergence point `parted`.
     pub fn has_changed_since(&self, parted: &Parted) -> bool {
         self.offset > parted.offset
     }
 
-    /// The first two numbers of the version.
+    /// Returns the major and minor version.
     pub fn release(&self) -> (u32, u32) {
         let mut numbers = self.version.split('.').map(|n| n.parse().unwrap_or(0));
         (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
@@ -345,7 +351,7 @@ mod tests {
             facts.leader
         };
         assert_eq!(leader("follower"), Some(place(7)));
-        // It copies that one.
+        // For the leader, `master_host` is the external server that it replicates from.
         assert_eq!(leader("leader"), None);
     }
 

@@ -1,5 +1,5 @@
-//! Makes one cluster of running nodes, by the commands that an operator would type. What an earlier
-//! run has begun is completed.
+//! Forms a cluster from running nodes, using the same commands as an operator would. An interrupted
+//! run can be resumed by running it again.
 
 use super::peer::Peer;
 use holdfast_client::NodeLine;
@@ -9,43 +9,44 @@ use std::ops::RangeInclusive;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Bounds each step.
+/// Timeout for each step.
 const STEP_MAX: Duration = Duration::from_secs(60);
-/// Between two looks at the nodes.
+/// Polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Why the command ends before its time.
+/// The reason why the command ends early.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// Ctrl-C, or asked to by SIGTERM.
+    /// Interrupted by Ctrl-C or a termination signal.
     #[error("interrupted")]
     Interrupted,
-    /// A node has ended, or cannot be started.
+    /// A node exited or could not be started.
     #[error("{0}")]
     Ended(String),
     #[error("{0}")]
     Said(String),
 }
 
-/// What a node is started as. Who is primary later on is the shard's own business.
+/// A node's initial role. The shard may elect a different primary later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The first data node of shard number `shard`, which gets its slots.
+    /// The first data node of a shard, to which the shard's slots are assigned.
     Primary {
-        /// Counted from 0.
+        /// Zero-based shard index.
         shard: u16,
     },
-    /// A further data node of shard number `shard`.
+    /// An additional data node of a shard.
     Replica {
-        /// Counted from 0.
+        /// Zero-based shard index.
         shard: u16,
     },
-    /// A voter of every shard, without data.
+    /// Votes in every shard and stores no data.
     Witness,
 }
 
 impl Part {
-    /// The shard that it votes in; `None` is every one.
+    /// Returns the shard that the node votes in, or `None` for a witness, which votes in all of
+    /// them.
     pub fn shard(self) -> Option<u16> {
         match self {
             Part::Primary { shard } | Part::Replica { shard } => Some(shard),
@@ -54,14 +55,14 @@ impl Part {
     }
 }
 
-/// The slots of shard number `shard`, shared out as evenly as `valkey-cli --cluster create` does it.
+/// Returns the slot range of `shard`, using the same even split as `valkey-cli --cluster create`.
 pub fn shared_out(shard: u16, shards: u16) -> RangeInclusive<u16> {
     let shards = u32::from(shards);
     let at = |i: u32| ((2 * i * u32::from(SLOTS) + shards) / (2 * shards)) as u16;
     at(shard.into())..=at(u32::from(shard) + 1) - 1
 }
 
-/// As `CLUSTER NODES` has them: `0-99 105`.
+/// Formats slot ranges like `CLUSTER NODES`: `0-99 105`.
 pub fn ranges(slots: &[(u16, u16)]) -> String {
     let ranges = slots.iter().map(|(first, last)| match first == last {
         true => first.to_string(),
@@ -70,26 +71,26 @@ pub fn ranges(slots: &[(u16, u16)]) -> String {
     ranges.collect::<Vec<String>>().join(" ")
 }
 
-/// A node that is to be in the cluster.
+/// A prospective member of the cluster.
 pub struct Node {
     pub peer: Peer,
     pub part: Part,
 }
 
-/// Who has the cluster formed.
+/// The caller's hooks for cancellation and progress reporting.
 pub trait Watch {
-    /// Asked again and again during each wait.
+    /// Called repeatedly during every wait.
     ///
     /// # Errors
-    /// Why the work ends.
+    /// An error aborts cluster formation.
     fn check(&mut self) -> Result<(), Failure>;
 
-    /// Something is done.
+    /// Reports a completed step.
     fn step(&mut self, text: &str);
 }
 
 impl Node {
-    /// All nodes that this one knows, and which of them it is.
+    /// Returns all entries of this node's `CLUSTER NODES`, and its own entry.
     fn nodes(&mut self) -> Result<(Vec<NodeLine>, NodeLine), String> {
         let place = self.peer.place.clone();
         let nodes = self.peer.cluster_nodes();
@@ -99,13 +100,13 @@ impl Node {
         Ok((nodes, own))
     }
 
-    /// The id of the node that leads the shard which this data node is in.
+    /// Returns the id of the leader of this data node's shard.
     fn leader(&mut self) -> Result<String, String> {
         let (_, own) = self.nodes()?;
         Ok(own.primary.unwrap_or(own.id))
     }
 
-    /// A field of `INFO` or `CLUSTER INFO`.
+    /// Returns a field of `INFO` or `CLUSTER INFO`.
     fn field(&mut self, words: &[&str], name: &str) -> Result<String, String> {
         let info = self.peer.info(words);
         let info = info.map_err(|error| format!("{}: {error}", self.peer.place))?;
@@ -119,7 +120,7 @@ impl Node {
         Ok((has < voters).then(|| format!("the shard of {place} has {has} of {voters} voters")))
     }
 
-    /// Why it cannot get these slots, or serve none.
+    /// Returns an error message if the node already serves slots other than `planned`.
     fn is_taken(&self, own: &NodeLine, planned: &[(u16, u16)]) -> Option<String> {
         let is_free = own.slots.is_empty() || own.slots == planned;
         let (place, slots) = (&self.peer.place, ranges(&own.slots));
@@ -131,7 +132,7 @@ fn said<T>(result: Result<T, String>) -> Result<T, Failure> {
     result.map_err(Failure::Said)
 }
 
-/// Polls until nothing is lacking.
+/// Polls until `lacks` reports no unmet condition, for at most [`STEP_MAX`].
 fn wait(
     watch: &mut dyn Watch,
     what: &str,
@@ -140,7 +141,7 @@ fn wait(
     let began = Instant::now();
     loop {
         watch.check()?;
-        // A node may be out of reach for a moment.
+        // Retry on errors too, since a node may be briefly unreachable.
         let (Ok(Some(lack)) | Err(lack)) = lacks() else {
             return Ok(());
         };
@@ -154,7 +155,7 @@ fn wait(
     }
 }
 
-/// Sends a command that may be refused for a moment, until it is not.
+/// Retries a command that may fail transiently until it succeeds.
 fn insist(watch: &mut dyn Watch, node: &mut Node, words: &[&str]) -> Result<(), Failure> {
     wait(watch, &words.join(" "), || {
         let answer = node.peer.call_within(words, STEP_MAX);
@@ -164,7 +165,7 @@ fn insist(watch: &mut dyn Watch, node: &mut Node, words: &[&str]) -> Result<(), 
     })
 }
 
-/// Waits until each node answers. One that reads much data says `LOADING` until it is done.
+/// Waits until every node answers `PING`. A node replies `LOADING` until it has loaded its data.
 pub fn await_all(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Failure> {
     for node in nodes {
         insist(watch, node, &["PING"])?;
@@ -173,7 +174,7 @@ pub fn await_all(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Failur
     Ok(())
 }
 
-/// Forms the cluster. `nodes`: the primaries of shard 0, 1, … first.
+/// Forms the cluster. `nodes` must start with the primaries, in shard order.
 pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<(), Failure> {
     let witnesses = nodes
         .iter()
@@ -200,7 +201,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
 
     for index in 1..nodes.len() {
         let place = nodes[index].peer.place.clone();
-        // The command takes no names.
+        // `CLUSTER MEET` does not accept host names.
         let addresses = (place.host.as_str(), place.port).to_socket_addrs();
         let address = addresses.ok().and_then(|mut all| all.next());
         let address = address.ok_or_else(|| format!("the name {} is not known", place.host));
@@ -276,7 +277,8 @@ fn assign_slots(
     for (node, (others, own)) in nodes.iter_mut().zip(known) {
         let place = node.peer.place.clone();
         if has_met {
-            // The slots are still its shard's: what clients wrote to them on an empty node would be lost.
+            // The slots still belong to the node's former shard. Assigning them to this empty node
+            // would lose the writes that clients send to it.
             if matches!(node.part, Part::Primary { .. })
                 && own.slots.is_empty()
                 && own.primary.is_none()
@@ -302,10 +304,10 @@ fn assign_slots(
             return Err(Failure::Said(why));
         }
         if own.slots.is_empty() {
-            // It has one if an earlier run came so far.
+            // May fail because an earlier run has already set the epoch.
             let epoch = (shard + 1).to_string();
             let _ = node.peer.call(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
-            // A node that has just started may not yet lead the shard that it is alone in.
+            // A freshly started node may not be the leader of its single-member shard yet.
             let (first, last) = (slots.start().to_string(), slots.end().to_string());
             insist(watch, node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
         }
@@ -313,7 +315,7 @@ fn assign_slots(
     Ok(())
 }
 
-/// Waits until all data nodes take the cluster for complete.
+/// Waits until all data nodes report `cluster_state:ok`.
 pub fn await_state(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Failure> {
     let mut data: Vec<&mut Node> = nodes
         .iter_mut()

@@ -1,20 +1,20 @@
-//! A server's memory use and limit, and whether more data fits below that limit.
+//! A server's memory usage and limit, and a check whether more data fits.
 
 use super::screen::bytes;
 use holdfast_client::{Info, Place};
 
-/// The memory figures of `INFO`.
+/// The memory fields of `INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// Bytes that count towards `maxmemory`.
     pub used: u64,
     /// Bytes of keys and values.
     pub dataset: u64,
-    /// `maxmemory`. 0: no limit.
+    /// `maxmemory`, or 0 for no limit.
     pub limit: u64,
     /// Whether `maxmemory-policy` evicts keys, as opposed to refusing writes.
     pub evicts: bool,
-    /// Keys evicted since the start.
+    /// Keys evicted since startup.
     pub evicted_keys: u64,
 }
 
@@ -39,7 +39,7 @@ impl Memory {
     /// Checks that the server at `place` can hold `needed` bytes in total.
     ///
     /// # Errors
-    /// It cannot. The message says what would happen, and how to proceed.
+    /// If it cannot, returns a message that explains the consequence and the remedy.
     pub fn check_fits(&self, place: &Place, needed: u64) -> Result<(), String> {
         if self.limit == 0 || needed <= self.limit {
             return Ok(());

@@ -1,7 +1,7 @@
-//! One of the two servers, asked over an ordinary client's connection.
+//! A blocking client for one of the servers in a migration.
 //!
-//! Every wait is bounded. A connection that breaks is made anew for the next command, so that a
-//! server is asked for its state after any failure.
+//! Every call has a timeout. A broken connection is reopened for the next command, so that the
+//! server's state can be queried after any failure.
 
 use super::facts::{Facts, Parted, Role, Software};
 use holdfast_client::{Address, ClientError, Connection, Info, NodeLine, Place, Reply, Target};
@@ -9,10 +9,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const PING_PERIOD: &str = "repl-ping-replica-period";
-/// Seconds.
+/// The ping period, in seconds, that effectively suppresses replication pings.
 const PINGS_HELD: &str = "86400";
 
-/// How long a server has to answer what takes it no time.
+/// Reply timeout for fast commands.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Delay between attempts, and the shortest timeout for a reply.
@@ -33,22 +33,23 @@ impl Server {
     }
 }
 
-/// Why a command has no reply.
+/// The reason why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
-    /// The server's error. The command has had no effect.
+    /// The server replied with an error. The command had no effect.
     #[error("{0}")]
     Refused(String),
-    /// No answer. The command may have had its effect, or may still have it.
+    /// No valid reply arrived. The command may have taken effect, or still might.
     #[error("{0}")]
     Silent(String),
 }
 
-/// Where a durable server has left the stream of another one. It does not say so itself.
+/// The point at which a durable server stopped replicating its primary. Tracked here because its
+/// `INFO` does not report it.
 #[derive(Debug)]
 struct Left {
     parted: Parted,
-    /// Its own offset then.
+    /// The durable server's own offset at that point.
     offset: u64,
 }
 
@@ -58,13 +59,13 @@ pub struct Peer {
     pub place: Place,
     target: Target,
     connection: Option<Connection>,
-    /// What the connection is called, and each one that takes its place. Empty: nothing.
+    /// The `CLIENT SETNAME` name, reapplied after each reconnect. Empty for none.
     name: String,
-    /// How many databases there may be: `None` until that was asked for.
+    /// The cached number of databases. The outer `None` means not queried yet.
     databases: Option<Option<u32>>,
-    /// It has said that it is under `durability quorum`.
+    /// Whether the server has reported `durability quorum`.
     has_quorum: bool,
-    /// It has said that it is a Redis whose files have a version that Valkey does not know.
+    /// Whether the server is a Redis version whose RDB format Valkey does not support.
     has_foreign_files: bool,
     left: Option<Left>,
 }
@@ -83,10 +84,10 @@ impl Peer {
         }
     }
 
-    /// Sends a command and waits for its reply for at most `patience`.
+    /// Sends a command and waits up to `patience` for its reply.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn call_within<A: AsRef<[u8]>>(
         &mut self,
         args: &[A],
@@ -102,18 +103,18 @@ impl Peer {
         }
     }
 
-    /// As [`Peer::call_within`], for what takes a server no time.
+    /// Like [`Peer::call_within`], with the default timeout for fast commands.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, Trouble> {
         self.call_within(args, PATIENCE)
     }
 
-    /// As [`Peer::call`], for commands that answer with a text.
+    /// Like [`Peer::call`], for commands that reply with a string.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn text(&mut self, args: &[&str]) -> Result<String, Trouble> {
         let reply = self.call(args)?;
         let text = reply.as_bytes().map(lossy);
@@ -155,13 +156,14 @@ impl Peer {
         if !self.name.is_empty() {
             connection.call(&["CLIENT", "SETNAME", self.name.as_str()])?;
         }
-        // What is lost on its way would be sent again for minutes, also if this program has
-        // ended. Clients may write again by then to a server that is told to be a replica.
+        // Reset the connection on close. Otherwise the kernel would retransmit for minutes, even
+        // after this tool has exited, and a late `REPLICAOF` could demote a server that is
+        // accepting writes again.
         connection.stream().forget_on_close();
         Ok(connection)
     }
 
-    /// A directive's value; `None` where there is none of that name, or it may not be asked for.
+    /// Returns a directive's value, or `None` if it is unknown or `CONFIG GET` is refused.
     ///
     /// # Errors
     /// [`Trouble::Silent`]
@@ -170,7 +172,7 @@ impl Peer {
         Ok(pairs.into_iter().next().map(|(_, value)| value))
     }
 
-    /// The directives that match a pattern, with their values.
+    /// Returns the names and values of the directives that match `pattern`.
     ///
     /// # Errors
     /// [`Trouble::Silent`]
@@ -183,10 +185,10 @@ impl Peer {
         Ok(pairs.map(|p| (p[0].clone(), p[1].clone())).collect())
     }
 
-    /// A reply that is a list of texts.
+    /// Like [`Peer::call`], for commands that reply with an array of strings.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn words(&mut self, args: &[&str]) -> Result<Vec<String>, Trouble> {
         let items = match self.call(args)? {
             Reply::Array(items) | Reply::Set(items) => items,
@@ -196,40 +198,42 @@ impl Peer {
         Ok(items.iter().map(text).collect())
     }
 
-    /// Whether Sentinels watch this server. Each of them listens there to what the others say.
+    /// Returns whether Sentinels monitor this server, detected by their subscriptions to the hello
+    /// channel.
     ///
     /// # Errors
-    /// Either [`Trouble`]. Nobody knows it then.
+    /// Any [`Trouble`].
     pub fn is_watched(&mut self) -> Result<bool, Trouble> {
         match self.call(&["PUBSUB", "NUMSUB", "__sentinel__:hello"])? {
-            // The channel's name, and how many listen.
+            // The channel name and its subscriber count.
             Reply::Array(pair) => Ok(matches!(pair[..], [_, Reply::Int(1..)])),
             _ => Ok(false),
         }
     }
 
-    /// Has the server call this connection so, and each one that takes its place.
+    /// Sets the connection's name, now and after each reconnect.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn be_called(&mut self, name: &str) -> Result<(), Trouble> {
         self.name = name.to_owned();
         self.call(&["CLIENT", "SETNAME", name]).map(drop)
     }
 
-    /// From now on no connection has a name.
+    /// Clears the connection's name.
     pub fn drop_name(&mut self) {
         self.name.clear();
         if self.connection.is_some() {
-            // If there is no answer, the connection is closed.
+            // If this times out, the connection is closed, which also removes the name.
             let _ = self.call(&["CLIENT", "SETNAME", ""]);
         }
     }
 
-    /// What the server says of itself. Of a durable server the primary is asked, from then on.
+    /// Queries the server's state. For a durable server, redirects this and all later commands to
+    /// its primary.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn facts(&mut self) -> Result<Facts, Trouble> {
         let mut facts = self.ask_facts()?;
         if let Some(leader) = facts.leader.take() {
@@ -254,12 +258,12 @@ impl Peer {
     /// [`Trouble::Silent`]
     pub fn nodes(&mut self) -> Result<Vec<Place>, Trouble> {
         let listed = self.directive("durable-nodes")?.unwrap_or_default();
-        // The port for other nodes may stand behind an @.
+        // Strip the optional `@bus-port` suffix.
         let place = |node: &str| Place::parse(node.split('@').next()?);
         let mut nodes: Vec<Place> = listed.split_whitespace().filter_map(place).collect();
         match self.cluster_nodes() {
             Ok(lines) => nodes.extend(lines.iter().filter_map(NodeLine::place)),
-            // It is in no cluster.
+            // The server is not in cluster mode.
             Err(Trouble::Refused(_)) => {}
             Err(silent) => return Err(silent),
         }
@@ -278,14 +282,16 @@ impl Peer {
         }
     }
 
-    /// Where the server's own stream ends, also while it follows another one.
+    /// Returns the server's own `master_repl_offset`, which is available even while it is a
+    /// replica.
     pub fn position(&mut self) -> Option<u64> {
         self.info(&["INFO", "replication"])
             .ok()?
             .number("master_repl_offset")
     }
 
-    /// The server followed `primary` up to there, and takes writes since `position`.
+    /// Records that a durable server replicated `primary` up to that server's current offset, and
+    /// has been a primary since its own offset `position`.
     pub fn note_parting(&mut self, primary: &Facts, position: Option<u64>) {
         let parted = Parted {
             stream: primary.stream.clone(),
@@ -317,10 +323,10 @@ impl Peer {
         Facts::read(self.place.clone(), &info, databases).map_err(Trouble::Refused)
     }
 
-    /// As [`Peer::facts`], tried again for `patience` while there is no answer.
+    /// Like [`Peer::facts`], but retries for up to `patience` while the server does not respond.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn facts_within(&mut self, patience: Duration) -> Result<Facts, Trouble> {
         let deadline = Instant::now() + patience;
         loop {
@@ -331,82 +337,86 @@ impl Peer {
         }
     }
 
-    /// Has this server introduce itself to `primary`, once it is to follow that.
+    /// Configures this server (credentials, TLS and replica settings) so that it can replicate
+    /// `primary`.
     ///
     /// # Errors
-    /// Either [`Trouble`]. Some directives may have been set.
+    /// Any [`Trouble`]. Some directives may already have been changed.
     pub fn prepare_to_follow(&mut self, primary: &Peer) -> Result<(), Trouble> {
         self.prepare_all_for(&primary.target, primary.has_foreign_files)
     }
 
-    /// Any node of a durable server may come to lead it, and follows the same primary then.
+    /// Configures the server and, if it is durable, its other nodes, since any of them may become
+    /// leader and take over the replication.
     fn prepare_all_for(&mut self, primary: &Target, foreign: bool) -> Result<(), Trouble> {
         self.prepare_for(primary, foreign)?;
         if !self.has_quorum {
             return Ok(());
         }
         for place in self.info(&["INFO", "replication"])?.replicas() {
-            // One that is away does not lead soon.
+            // Best effort: an unreachable node will not become leader soon.
             let _ = Peer::new(Server::at(place, &self.target)).prepare_for(primary, foreign);
         }
         Ok(())
     }
 
-    /// `foreign`: its files have a version that is refused by default.
+    /// Configures one node. `foreign` means that the primary's RDB version is rejected by default.
     fn prepare_for(&mut self, primary: &Target, foreign: bool) -> Result<(), Trouble> {
         let shown = [&primary.user, &primary.password];
         let [user, password] = shown.map(|word| word.as_deref().unwrap_or_default());
-        // These names are understood by all versions. Whoever wants no password refuses one.
+        // All versions accept these directive names. Also clear a stale password, since a server
+        // without one rejects `AUTH`.
         let now = self.directive("masterauth")?.unwrap_or_default();
         if !password.is_empty() || !now.is_empty() {
             self.call(&["CONFIG", "SET", "masteruser", user])?;
             self.call(&["CONFIG", "SET", "masterauth", password])?;
         }
         let wanted = if primary.tls.is_some() { "yes" } else { "no" };
-        // Servers without TLS have no such directive.
+        // Servers built without TLS lack this directive.
         let now = self.directive("tls-replication")?;
         if now.as_deref().unwrap_or("no") != wanted {
             self.call(&["CONFIG", "SET", "tls-replication", wanted])?;
         }
         if foreign {
-            // What is not known in them is refused in any case.
+            // Unknown RDB contents are still rejected.
             self.call(&["CONFIG", "SET", "rdb-version-check", "relaxed"])?;
         }
-        // Clients that are still here must not write into a copy.
+        // Remaining clients must not write to the replica.
         if self.directive("replica-read-only")?.as_deref() == Some("no") {
             self.call(&["CONFIG", "SET", "replica-read-only", "yes"])?;
         }
-        // A replica that evicts keys has an incomplete copy.
+        // A replica that evicts keys would have an incomplete copy.
         if self.directive("replica-ignore-maxmemory")?.as_deref() == Some("no") {
             self.call(&["CONFIG", "SET", "replica-ignore-maxmemory", "yes"])?;
         }
         Ok(())
     }
 
-    /// Has a primary send no `PING` to its replicas, and returns how to end that. Each one would count as a
-    /// write that the new primary lacks.
+    /// Suppresses the primary's replication pings, each of which would look like a write that the
+    /// new primary lacks. Returns the period to restore.
     pub fn hold_pings(&mut self) -> Option<String> {
         let period = self.directive(PING_PERIOD).ok()??;
         let held = self.call(&["CONFIG", "SET", PING_PERIOD, PINGS_HELD]);
-        // An answer that is lost does not say that nothing was set.
+        // If the reply was lost, the setting may still have been applied.
         if let Err(Trouble::Refused(_)) = held {
             return None;
         }
-        // An earlier run may have been ended amid this.
+        // An interrupted earlier run may have left pings suppressed. Restore the default in that
+        // case.
         let is_left = period == PINGS_HELD;
         Some(if is_left { "10".to_owned() } else { period })
     }
 
-    /// Ends [`Peer::hold_pings`].
+    /// Undoes [`Peer::hold_pings`].
     pub fn release_pings(&mut self, period: &str) {
-        // It may be gone by now.
+        // Best effort: the server may be down by now.
         let _ = self.call(&["CONFIG", "SET", PING_PERIOD, period]);
     }
 
-    /// `REPLICAOF`
+    /// Sends `REPLICAOF`.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn follow(&mut self, primary: &Place) -> Result<(), Trouble> {
         self.left = None;
         let port = primary.port.to_string();
@@ -414,30 +424,32 @@ impl Peer {
             .map(drop)
     }
 
-    /// The same for a server whose keys are given up. A durable one follows nobody before they are gone.
+    /// Like [`Peer::follow`], but discards the server's keys. A durable server must be flushed
+    /// first, because it refuses `REPLICAOF` while it has keys.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn follow_without_keys(&mut self, primary: &Place) -> Result<(), Trouble> {
         if self.has_quorum {
-            // If it follows another server, it refuses, and gives its keys up in any case.
+            // A server that is already a replica rejects this, but discards its keys in the sync
+            // anyway.
             let _ = self.call(&["FLUSHALL"]);
         }
         self.follow(primary)
     }
 
-    /// `REPLICAOF NO ONE`. A server that takes writes anyhow changes nothing.
+    /// Sends `REPLICAOF NO ONE`, which is a no-op on a primary.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn lead(&mut self) -> Result<(), Trouble> {
         self.call(&["REPLICAOF", "NO", "ONE"]).map(drop)
     }
 
-    /// Stops following a primary, even if the copy is incomplete.
+    /// Stops replicating, even if the synchronization is incomplete.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn abandon_copy(&mut self) -> Result<(), Trouble> {
         match self.has_quorum {
             true => self.call(&["REPLICAOF", "NO-ONE", "FORCE"]).map(drop),
@@ -445,23 +457,24 @@ impl Peer {
         }
     }
 
-    /// Has a server that takes writes do so after a restart as well. `false`: its command line has
-    /// it follow another one.
+    /// Makes a primary keep its role across restarts. Returns `false` if its command line makes it
+    /// a replica.
     ///
-    /// Its configuration file is written anew if that may name a primary. Otherwise it is left
-    /// alone: more servers may be started from it, and would get the directory of this one.
+    /// The configuration file is rewritten only if it may name a primary. Other servers may be
+    /// started from the same file, and a rewrite would give them this server's directory.
     ///
-    /// It shows to primaries what it wants itself. The next one may be a replica of its own.
+    /// Also sets the server's replication credentials to its own, since its next primary may be one
+    /// of its current replicas.
     ///
     /// # Errors
-    /// Either [`Trouble`].
+    /// Any [`Trouble`].
     pub fn keep_leading(&mut self) -> Result<bool, Trouble> {
         let own = self.target.clone();
         self.prepare_all_for(&own, false)?;
         let mut place = self.starts_as_replica()?;
         if !matches!(place.as_deref(), Some("no" | "command-line")) {
             match self.call(&["CONFIG", "REWRITE"]) {
-                // Unless it has read one that cannot be written, there is nothing to correct.
+                // Without a configuration file, there is nothing to correct.
                 Err(Trouble::Refused(reason))
                     if place.is_none() && reason.contains("without a config file") => {}
                 answer => drop(answer?),
@@ -472,7 +485,8 @@ impl Peer {
         Ok(place.as_deref() != Some("command-line"))
     }
 
-    /// What has the server follow a primary when it starts. Redis and Valkey do not say it.
+    /// Returns where the server's startup `replicaof` comes from (`starts_as_replica` in `INFO`).
+    /// Redis and Valkey do not report this.
     fn starts_as_replica(&mut self) -> Result<Option<String>, Trouble> {
         let info = self.info(&["INFO", "server"])?;
         Ok(info.get("starts_as_replica").map(str::to_owned))
@@ -490,7 +504,7 @@ mod tests {
     use std::net::TcpListener;
     use std::thread::spawn;
 
-    /// It could make a replica of a server that has taken clients' writes since.
+    /// A late `REPLICAOF` could demote a server that has accepted client writes in the meantime.
     #[test]
     fn a_command_that_was_given_up_is_not_sent_again() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

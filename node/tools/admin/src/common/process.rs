@@ -1,4 +1,5 @@
-//! The nodes' processes: started as children that cannot outlive this one, watched, and stopped.
+//! Starts, monitors and stops the node processes. They are children that cannot outlive this
+//! process.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -11,19 +12,20 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 
-/// A node that runs.
+/// A running node. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
 }
 
-/// The program that runs here, also when its file was replaced or removed: the nodes are all of one build.
+/// The running executable, even if its file has been replaced or removed, so that all nodes use the
+/// same build.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
-/// Starts a server in `dir` with these arguments. What it says goes to the end of `log`.
+/// Starts a server in `dir` with the given arguments, appending its output to `log`.
 ///
 /// # Errors
-/// Those of the system.
+/// Fails if the log cannot be opened or the process cannot be spawned.
 pub fn spawn(
     args: impl IntoIterator<Item = impl AsRef<OsStr>>,
     dir: &Path,
@@ -39,7 +41,8 @@ pub fn spawn(
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // Ctrl-C reaches the whole foreground group; the nodes are told by us, in order.
+        // Use a separate process group, so that Ctrl-C reaches only this process, which then stops
+        // the nodes in an orderly way.
         .process_group(0);
     die_with_parent(&mut command);
     Ok(Process {
@@ -47,22 +50,23 @@ pub fn spawn(
     })
 }
 
-/// Has the kernel kill the child when the thread that starts it ends, however that happens.
+/// Makes the kernel kill the child when the spawning thread exits for any reason.
 ///
-/// That thread must be the main one, which lives as long as the process.
+/// The spawning thread must therefore be the main thread, which lives as long as the process.
 fn die_with_parent(command: &mut Command) {
     let parent = rustix::process::getpid();
     let between_fork_and_exec = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-        // The parent may have died before the line above: then nobody would send the signal any more.
+        // If the parent died before the `prctl` call, the signal would never be sent.
         if rustix::process::getppid() == Some(parent) {
             Ok(())
         } else {
             Err(io::ErrorKind::Other.into())
         }
     };
-    // SAFETY: between fork and exec only what is async-signal-safe may be done. The closure makes two system
-    // calls (prctl, getppid) and allocates nothing: `io::Error` from an errno or an `ErrorKind` is a plain value.
+    // SAFETY: only async-signal-safe operations are allowed between fork and exec. The closure
+    // makes two system calls (prctl, getppid) and does not allocate: an `io::Error` built from an
+    // errno or an `ErrorKind` is a plain value.
     unsafe {
         command.pre_exec(between_fork_and_exec);
     }
@@ -73,18 +77,18 @@ impl Process {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status if the process has exited.
     ///
     /// # Errors
-    /// Those of `waitpid`.
+    /// Returns any error from `waitpid`.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 
-    /// Asks it to stop.
+    /// Sends `SIGTERM`.
     fn terminate(&self) {
-        // A child that was not waited for keeps its id, so the signal cannot reach another process.
-        // An error means that it has ended already, which `stop_all` sees for itself.
+        // An unreaped child keeps its pid, so the signal cannot reach another process. An error
+        // means that the child has already exited, which `stop_all` detects.
         let _ = rustix::process::kill_process(self.id(), Signal::TERM);
     }
 
@@ -102,8 +106,8 @@ impl Drop for Process {
     }
 }
 
-/// Asks all to stop, waits for them up to `patience`, and kills those that have not. Returns how many
-/// had to be killed.
+/// Sends `SIGTERM` to all processes, waits up to `patience`, and kills those that are still
+/// running. Returns the number killed.
 pub fn stop_all(processes: impl Iterator<Item = Process>, patience: Duration) -> usize {
     let mut left: Vec<Process> = processes.collect();
     for process in &left {
@@ -113,7 +117,7 @@ pub fn stop_all(processes: impl Iterator<Item = Process>, patience: Duration) ->
     loop {
         left.retain_mut(|process| matches!(process.ended(), Ok(None)));
         if left.is_empty() || Instant::now() >= deadline {
-            // Dropping kills.
+            // Dropping a `Process` kills it.
             return left.len();
         }
         sleep(Duration::from_millis(20));
@@ -129,7 +133,7 @@ pub fn was_stopped(status: ExitStatus) -> bool {
             .any(|it| status.signal() == Some(it.as_raw()))
 }
 
-/// How a process ended, for the user.
+/// Describes an exit status for the user.
 pub fn describe(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("ended with exit code {code}"),
@@ -138,7 +142,7 @@ pub fn describe(status: ExitStatus) -> String {
     }
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log file.
 pub fn tail(log: &Path) -> String {
     let text = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]);

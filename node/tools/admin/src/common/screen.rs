@@ -1,4 +1,4 @@
-//! What the user sees and answers, and when Ctrl-C is heard.
+//! Terminal output, prompts and Ctrl-C handling.
 
 use rustix::termios::{QueueSelector, tcflush};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How often progress is a line of its own where the output is no terminal.
+/// Minimum interval between progress lines when the output is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The output. Nobody has to read it: a move does not end because a terminal has gone.
+/// The tool's output. Write errors are ignored, so that a closed terminal does not abort a
+/// migration.
 #[derive(Debug)]
 pub struct Screen {
     is_terminal: bool,
-    /// The line at the bottom of the terminal is to be written over.
+    /// Whether the last line is a progress line that the next output overwrites.
     has_progress: bool,
     last: Option<Instant>,
 }
@@ -28,14 +29,14 @@ impl Screen {
         }
     }
 
-    /// Writes a line that stays.
+    /// Prints a permanent line.
     pub fn line(&mut self, text: &str) {
         let clear = if self.has_progress { "\r\x1b[K" } else { "" };
         self.has_progress = false;
         let _ = writeln!(io::stdout(), "{clear}{text}");
     }
 
-    /// Shows how far something is, in the place of what it said before.
+    /// Shows a progress message, replacing the previous one.
     pub fn progress(&mut self, text: &str) {
         if self.is_terminal {
             let mut out = io::stdout();
@@ -47,9 +48,10 @@ impl Screen {
         }
     }
 
-    /// The answer in lower case, without blanks. `None`: there is nobody to answer.
+    /// Prompts the user and returns the trimmed, lower-case answer. Returns `None` on EOF or a read
+    /// error.
     pub fn ask(&mut self, question: &str) -> Option<String> {
-        // What was typed before the question is no answer to it. Only a terminal forgets that.
+        // Discard input typed before the prompt. This has an effect only on a terminal.
         let _ = tcflush(io::stdin(), QueueSelector::IFlush);
         self.line("");
         let mut out = io::stdout();
@@ -65,7 +67,7 @@ impl Screen {
     }
 }
 
-/// Ctrl-C and its like end the program at once, but for the moments in which they are held.
+/// Termination signals exit the process immediately, except while they are held.
 #[derive(Debug)]
 pub struct Signals {
     came: Arc<AtomicBool>,
@@ -73,10 +75,10 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// From now on.
+    /// Installs the signal handlers.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if a handler cannot be registered.
     pub fn new() -> io::Result<Signals> {
         let signals = Signals {
             came: Arc::default(),
@@ -90,18 +92,18 @@ impl Signals {
         Ok(signals)
     }
 
-    /// While they are held, a signal is only noted.
+    /// Holds or releases signals. A held signal is only recorded.
     pub fn hold(&self, on: bool) {
         self.are_free.store(!on, Ordering::SeqCst);
     }
 
-    /// Whether one has come.
+    /// Returns whether a signal has been received.
     pub fn have_come(&self) -> bool {
         self.came.load(Ordering::SeqCst)
     }
 }
 
-/// A number of bytes for people.
+/// Formats a byte count in human-readable units.
 pub fn bytes(count: u64) -> String {
     match count {
         0..1_000 => format!("{count} bytes"),

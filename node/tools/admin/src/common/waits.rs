@@ -1,37 +1,39 @@
-//! Limits for waiting until a replica has copied its primary.
+//! Limits on waiting for a replica's full synchronization.
 //!
-//! A copy takes as long as there is data, so there is no limit on its total duration. Instead it
-//! fails when the replica cannot load the file, starts over repeatedly, or makes no progress.
+//! The time needed depends on the dataset's size, so there is no overall deadline. Instead, the
+//! wait fails if the replica cannot load the RDB file, restarts the synchronization repeatedly, or
+//! makes no progress.
 
 use super::facts::{Facts, Link, Role};
 use holdfast_client::Info;
 use std::time::{Duration, Instant};
 
-/// Default for how long a wait may last without progress.
+/// Default timeout for a wait without progress.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a replica may be unable to connect, in total.
+/// Total time for which a replica may fail to connect.
 const LINK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The same when the replica names the error. It retries once per second.
+/// Replaces [`LINK_TIMEOUT`] when the replica reports the connection error. The replica retries
+/// once per second.
 const LINK_ERROR_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Full synchronizations that one copy may need. Each makes the primary save all of its data.
+/// Maximum number of full synchronization attempts. Each makes the primary save its whole dataset.
 const COPIES_MAX: u64 = 3;
 
-/// The figures of `INFO` that show how a copy proceeds.
+/// The `INFO` fields that show the progress of a synchronization.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Full synchronizations that it has served.
+    /// Number of full synchronizations that the server has served.
     pub copies_served: u64,
     pub replicas: u64,
-    /// Keys in the file that it is writing.
+    /// Keys written so far by the current save.
     pub keys_saved: u64,
-    /// Bytes of a file that it has received, plus those that it has loaded.
+    /// RDB bytes received plus RDB bytes loaded.
     pub bytes_read: u64,
-    /// Why its link is down. Only Holdfast reports this.
+    /// The reason why the replication link is down. Only Holdfast reports this.
     pub link_error: Option<String>,
-    /// Whether it could not load the primary's file. Only Holdfast reports this.
+    /// Whether loading the primary's RDB file failed. Only Holdfast reports this.
     pub load_has_failed: bool,
 }
 
@@ -58,7 +60,7 @@ impl<T: PartialEq> Stall<T> {
         Stall(None)
     }
 
-    /// Records the current state, and returns for how long it has not changed.
+    /// Records the current state and returns how long it has been unchanged.
     pub fn observe(&mut self, state: T, now: Instant) -> Duration {
         match &self.0 {
             Some((before, since)) if *before == state => now.duration_since(*since),
@@ -70,31 +72,31 @@ impl<T: PartialEq> Stall<T> {
     }
 }
 
-/// Why a copy is given up.
+/// The reason for giving up on a synchronization.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
     /// Further attempts would fail in the same way, and each is expensive for the primary.
     #[error("{0}")]
     Futile(String),
-    /// The copy may still complete.
+    /// The synchronization may still complete.
     #[error("{0}")]
     Stalled(String),
 }
 
-/// Watches one replica copy its primary.
+/// Monitors a replica's full synchronization.
 #[derive(Debug)]
 pub struct CopyWatch {
     timeout: Duration,
     stall: Stall<[u64; 5]>,
-    /// The count of full synchronizations at which the primary has served too many.
+    /// The highest acceptable value of the primary's `sync_full` counter.
     copies_limit: Option<u64>,
-    /// Time spent without a connection since the last copy began, and the last such observation.
+    /// Time spent disconnected since the last transfer began, and when the link was last seen down.
     down_for: Duration,
     seen_down: Option<Instant>,
 }
 
 impl CopyWatch {
-    /// `timeout`: how long the copy may make no progress.
+    /// Creates a monitor that fails after `timeout` without progress.
     pub fn new(timeout: Duration) -> CopyWatch {
         CopyWatch {
             timeout,
@@ -105,10 +107,10 @@ impl CopyWatch {
         }
     }
 
-    /// Takes the current state of both servers, while the replica's link is not up.
+    /// Checks the current state of both servers. Call repeatedly until the replica's link is up.
     ///
     /// # Errors
-    /// There is no point in waiting longer.
+    /// Fails if waiting longer is pointless.
     pub fn check(
         &mut self,
         primary: &Facts,
@@ -125,7 +127,7 @@ impl CopyWatch {
                 "{to} cannot copy {from}. {reason}"
             )));
         }
-        // The counter includes copies for the primary's other replicas.
+        // The counter also includes synchronizations of the primary's other replicas.
         let allowed = served.copies_served + served.replicas + COPIES_MAX;
         if served.copies_served > *self.copies_limit.get_or_insert(allowed) {
             return Err(CopyError::Futile(format!(
@@ -152,7 +154,8 @@ impl CopyWatch {
             )));
         }
 
-        // The primary also saves for its own purposes, which is no progress of this copy.
+        // Count save progress only while a replica is waiting for it. The primary also saves for
+        // other reasons.
         let keys_saved = served.keys_saved * u64::from(primary.keeps_waiting);
         let state = [
             u64::from(replica.is_copying()),

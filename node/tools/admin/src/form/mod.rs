@@ -14,9 +14,9 @@ use std::time::Instant;
 
 pub use options::command;
 
-/// Runs the command with the arguments behind `form`.
+/// Runs the command with the arguments that follow `form`.
 ///
-/// The exit code is 0 if the cluster is complete, 1 if it is not, and 2 for a wrong command line.
+/// The exit code is 0 if the cluster is complete, 1 if it is not, and 2 for a usage error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match options::parse(args, environment) {
         Ok(options) => options,
@@ -25,7 +25,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     holdfast_args::finish("form", form(options))
 }
 
-/// Prints each step with the time that has passed.
+/// Prints each step with the elapsed time.
 struct Terminal(Instant);
 
 impl Watch for Terminal {
@@ -40,7 +40,7 @@ impl Watch for Terminal {
 
 fn form(options: Options) -> Result<(), Failure> {
     let mut watch = Terminal(Instant::now());
-    // What a node is only it can say.
+    // The role is a placeholder until the node has been queried.
     let unknown = |server| Node {
         peer: Peer::new(server),
         part: Part::Witness,
@@ -71,7 +71,8 @@ fn form(options: Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether a node is a witness, or why it cannot be in a durable cluster.
+/// Returns whether the node is a witness. Fails if its configuration does not allow it to join a
+/// durable cluster.
 fn is_witness(peer: &mut Peer) -> Result<bool, String> {
     let mut get = |name: &str| {
         let value = peer.directive(name);
@@ -90,7 +91,7 @@ fn is_witness(peer: &mut Peer) -> Result<bool, String> {
     }
 }
 
-/// How many shards so many data nodes make.
+/// Returns the number of shards that `data` data nodes form.
 fn shards(data: usize, replicas: u16) -> Result<u16, String> {
     let each = usize::from(replicas) + 1;
     match u16::try_from(data / each) {

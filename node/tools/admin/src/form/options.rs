@@ -1,4 +1,4 @@
-//! The command line of `holdfast form`.
+//! Command-line parsing for `holdfast form`.
 
 use crate::common::command_line::{Environment, parse_place};
 use crate::common::peer::Server;

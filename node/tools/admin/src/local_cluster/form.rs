@@ -1,4 +1,5 @@
-//! Forming the cluster, and waiting until it is well: only public commands, as an operator would type them.
+//! Forms the cluster and waits until it is healthy, using only the public commands that an operator
+//! would.
 
 use holdfast_client::{ClientError, Connection, Place};
 use holdfast_engine::key_slot;
@@ -14,16 +15,17 @@ use super::plan::NodePlan;
 use crate::common::formation::{self, Failure, Part, ranges};
 use crate::common::peer::{Peer, Server};
 
-/// Bounds each step of forming.
+/// Timeout for each step of cluster formation.
 pub const STEP_MAX: Duration = Duration::from_secs(60);
 
-/// How long a cluster that was well before may take to be well again. Its nodes go on in any case.
+/// How long to wait for an existing cluster to become healthy again. The nodes keep running after a
+/// timeout.
 const BACK_MAX: Duration = Duration::from_secs(30);
 
-/// Between two looks at the nodes.
+/// Interval between polls of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Makes a cluster of nodes that know nothing of each other.
+/// Forms a cluster from nodes that have not met yet.
 pub fn form(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut clients = connect_all(cluster)?;
     let plans = cluster.places.iter().map(|place| &place.plan);
@@ -56,7 +58,8 @@ impl formation::Watch for LocalCluster {
     }
 }
 
-/// Waits for a cluster that was formed by an earlier run: also for the other nodes if one does not come.
+/// Waits for a cluster formed by an earlier run. If a node exits, still waits for the others before
+/// reporting it.
 pub fn come_back(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut lacking = None;
     let mut clients = loop {
@@ -73,8 +76,8 @@ pub fn come_back(cluster: &mut LocalCluster) -> Result<(), Failure> {
 
 type Clients = Vec<(u16, Connection)>;
 
-/// A node that reads a large data set answers `LOADING` until it is done, and one that has just started
-/// refuses connections.
+/// Connects to every running node, retrying until it answers `PING`. A node refuses connections
+/// right after starting, and replies `LOADING` until it has loaded its data.
 fn connect_all(cluster: &mut LocalCluster) -> Result<Clients, Failure> {
     let awaited = cluster.places.iter().filter(|place| place.is_awaited());
     let nodes: Vec<NodePlan> = awaited.map(|place| place.plan.clone()).collect();
@@ -120,8 +123,8 @@ fn wait_until_well(
                 Err(error) => return Ok(Some(format!("port {port}: {error}"))),
             }
         }
-        // Whoever asks any node must be sent to those that serve. These need not be the planned ones:
-        // an operator may have added shards, or moved all slots of one away.
+        // All nodes must agree on the primaries, so that redirects work. These may differ from the
+        // plan: an operator may have added shards or emptied one.
         let Some((first, all)) = believed.first() else {
             return Ok(Some("no node is in a cluster".into()));
         };
@@ -133,9 +136,10 @@ fn wait_until_well(
 }
 
 enum Health {
-    /// Whom the node takes for the primaries with slots, itself as well if it serves some.
+    /// Healthy. Holds the ids of the slot-owning primaries that the node knows, possibly including
+    /// itself.
     Well(BTreeSet<String>),
-    /// The node is empty, and in no cluster: it was taken out, or has lost its folder.
+    /// The node is empty and not in a cluster: it was removed, or has lost its directory.
     Alone,
     Ill(String),
 }
@@ -170,7 +174,7 @@ fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, Cl
     if let Some((slot, _)) = serves
         && quorum
     {
-        // Only who leads, and holds a lease, answers for a key.
+        // Only a leader that holds a lease serves keys.
         match client.query(&["EXISTS", &key_in(*slot)]) {
             Ok(_) => {}
             Err(ClientError::Refused(text)) => return Ok(Health::Ill(text)),
@@ -180,7 +184,7 @@ fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, Cl
     Ok(Health::Well(primaries))
 }
 
-/// Some key of that slot.
+/// Returns a key that hashes to `slot`.
 fn key_in(slot: u16) -> String {
     let mut keys = (0u32..).map(|n| n.to_string());
     keys.find(|key| key_slot(key.as_bytes()) == slot)
@@ -195,7 +199,8 @@ fn wait(
     wait_for(cluster, STEP_MAX, what, lacks)
 }
 
-/// Polls until nothing is lacking. Ends early if a node has died or the user has had enough.
+/// Polls until `lacks` reports no unmet condition. Fails early if a node exits or the user
+/// interrupts.
 pub fn wait_for(
     cluster: &mut LocalCluster,
     limit: Duration,

@@ -1,13 +1,14 @@
-//! `holdfast local-cluster`: a whole cluster on one machine, for trying it out and for tests.
+//! `holdfast local-cluster`: runs a whole cluster on one machine, for evaluation and tests.
 //!
-//! Every node is a process of its own (this same executable, sub-command `server`) with a folder and a
-//! configuration file of its own under `--dir`. The cluster is formed through the public commands that an
-//! operator would use, over an ordinary client connection; nothing here knows the inside of a node.
+//! Every node is a separate process (this executable with the `server` subcommand), with its own
+//! directory and configuration file under `--dir`. The cluster is formed through public commands on
+//! ordinary client connections, so this module knows nothing of a node's internals.
 //!
-//! `holdfast local-server` does the same for a durable server, whose nodes form it by themselves.
+//! `holdfast local-server` does the same for a durable server, whose nodes form their group
+//! automatically.
 //!
-//! This module owns the children's processes and the folder's shape file. What the nodes keep in their
-//! folders is theirs.
+//! This module owns the child processes and the shape file, which records the topology. The nodes
+//! own the contents of their directories.
 
 mod form;
 mod node;
@@ -33,20 +34,20 @@ use options::{Durability, Kind, Options};
 use plan::{NodePlan, Shape};
 use primary::PrimaryWatch;
 
-/// How long a node has to end after it was asked to.
+/// Grace period between `SIGTERM` and `SIGKILL`.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long a node that ended is left alone before it is started again: long enough that a person (or a
-/// test) who kills a node and its disk has done both.
+/// Delay before restarting a node that exited. Long enough for a user or test to kill a node and
+/// then wipe its directory.
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 
-/// The longest such pause. It doubles from one time to the next while the node does not stay.
+/// Maximum restart delay. The delay doubles with each consecutive failure.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// A node that ran this long is no longer counted as failing to start.
+/// Uptime after which a node's failure count is reset.
 const STEADY: Duration = Duration::from_secs(30);
 
-/// How often the children and the signals are looked at.
+/// Polling interval for child exits and signals.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The command line of `holdfast local-cluster`.
@@ -59,15 +60,15 @@ pub fn server_command() -> holdfast_args::Command {
     Kind::Server.definition()
 }
 
-/// Runs `holdfast local-cluster` with the arguments behind it until it is interrupted.
+/// Runs `holdfast local-cluster` with the given arguments until it is interrupted.
 ///
-/// The exit code is 0 after Ctrl-C, 1 after a failure and 2 for a wrong command line.
-/// Must be called on the main thread: the children die with it.
+/// The exit code is 0 after Ctrl-C, 1 after a failure and 2 for a usage error. Must be called on
+/// the main thread, because the children are killed when the calling thread exits.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     run_kind(Kind::Cluster, args)
 }
 
-/// Runs `holdfast local-server` likewise.
+/// Like [`run`], for `holdfast local-server`.
 pub fn run_server(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     run_kind(Kind::Server, args)
 }
@@ -88,16 +89,16 @@ fn run_kind(kind: Kind, args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Tells the user, with the time that has passed.
+/// Prints progress messages with the elapsed time.
 struct Progress {
     begin: Instant,
-    /// With `--json`, standard output belongs to the one line.
+    /// Set with `--json`, which reserves standard output for the JSON line.
     to_stderr: bool,
 }
 
 impl Progress {
     fn line(&self, text: &str) {
-        // A closed pipe on the reader's side is no reason to stop the cluster.
+        // A closed output pipe must not stop the cluster.
         let _ = if self.to_stderr {
             writeln!(std::io::stderr(), "{text}")
         } else {
@@ -113,22 +114,22 @@ impl Progress {
     }
 }
 
-/// A node's place: its plan, its process while it runs, and when to start it again.
+/// The supervision state of one node: its plan, its process and its restart schedule.
 struct Place {
     plan: NodePlan,
     process: Option<Process>,
     started: Instant,
-    /// How often in a row it has not stayed.
+    /// Number of consecutive exits before reaching [`STEADY`] uptime.
     failures: u32,
     restart_at: Option<Instant>,
-    /// [`LocalCluster::check_all_running`] has said that it ended.
+    /// Whether [`LocalCluster::check_all_running`] has reported the node's exit.
     told: bool,
-    /// Its folder was gone when it was started.
+    /// Whether the node's directory was missing when it was started.
     blank: bool,
 }
 
 impl Place {
-    /// Whether it runs, as far as is known.
+    /// Returns whether the node has been started and no exit has been observed.
     fn is_awaited(&self) -> bool {
         self.process.is_some() && !self.told
     }
@@ -154,7 +155,8 @@ impl LocalCluster {
         let dir = std::path::absolute(&dir)
             .map_err(|e| Failure::Said(format!("{}: {e}", dir.display())))?;
         let found = plan::read(&dir).map_err(Failure::Said)?;
-        // A durable server forms itself whenever its nodes run.
+        // Only a cluster can be left half-formed. A durable server completes its formation whenever
+        // its nodes run.
         if found.is_some_and(|f| !f.formed && f.shape.kind == Kind::Cluster) {
             return Err(Failure::Said(format!(
                 "the cluster in {0} was stopped before it was ready. If nothing was written to it, remove the folder \
@@ -203,7 +205,7 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// A port that another program holds would show only as a node that cannot start; say so beforehand.
+    /// Checks that all ports are free, which gives a clearer error than a node that fails to start.
     fn check_ports(&self) -> Result<(), Failure> {
         let offsets = self.shape.offsets();
         let ports = self
@@ -222,7 +224,7 @@ impl LocalCluster {
 
     fn run(mut self) -> Result<(), Failure> {
         let result = self.run_until_interrupted();
-        // A call that Ctrl-C has cut short is no failure.
+        // An error caused by Ctrl-C interrupting a call is not a failure.
         let result = self.check_interrupted().and(result);
         let running: Vec<Process> = self
             .places
@@ -260,7 +262,7 @@ impl LocalCluster {
         ));
         for index in 0..self.places.len() {
             match self.start(index) {
-                // The others have data.
+                // Keep going, since the other nodes hold data.
                 Err(error) if self.formed => self.try_later(index, &error.to_string()),
                 other => other?,
             }
@@ -294,8 +296,8 @@ impl LocalCluster {
         }
     }
 
-    /// Waits for the cluster of an earlier run. One that lacks something goes on: only while its
-    /// nodes run can that be put right, and the others have data.
+    /// Waits for a cluster formed by an earlier run. A degraded cluster is left running, because it
+    /// can only be repaired while its nodes are up, and the remaining nodes hold data.
     fn come_back(&mut self) -> Result<(), Failure> {
         match form::come_back(self) {
             Err(Failure::Said(lack) | Failure::Ended(lack)) => {
@@ -363,7 +365,7 @@ impl LocalCluster {
         place.started = Instant::now();
         place.restart_at = None;
         place.told = false;
-        // The file is written when it is started.
+        // Check before `process::start`, which writes the configuration file.
         place.blank = self.formed && !place.plan.config_file().exists();
         place.process =
             Some(node::start(&self.shape, &place.plan).map_err(|e| Failure::Said(e.to_string()))?);
@@ -377,7 +379,8 @@ impl LocalCluster {
         }
     }
 
-    /// Before the cluster is ready, a node that ends is a failure. Each is reported once.
+    /// Fails if a node has exited, which is an error until the cluster is ready. Each exit is
+    /// reported once.
     fn check_all_running(&mut self) -> Result<(), Failure> {
         self.check_interrupted()?;
         for place in self.places.iter_mut().filter(|place| !place.told) {
@@ -396,7 +399,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Starts again what has ended, and says so.
+    /// Reports nodes that have exited and restarts those that are due.
     fn look_after_nodes(&mut self) -> Result<(), Failure> {
         for index in 0..self.places.len() {
             let place = &mut self.places[index];
@@ -432,7 +435,7 @@ impl LocalCluster {
                 };
                 self.progress
                     .step(&format!("the node on port {port} was started again{lost}"));
-                // A durable server takes such a node in by itself.
+                // A durable server re-admits an empty node automatically.
                 if self.places[index].blank && self.shape.kind == Kind::Cluster {
                     self.explain_replacement(&self.places[index].plan);
                 }
@@ -441,7 +444,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Says what has happened to a node, and has it started again after a pause. The others go on.
+    /// Reports a node's failure and schedules its restart with backoff, unless `--no-restart` is
+    /// set.
     fn try_later(&mut self, index: usize, what: &str) {
         let place = &mut self.places[index];
         if place.started.elapsed() > STEADY {
@@ -460,9 +464,10 @@ impl LocalCluster {
         self.progress.step(&format!("{what}; {next}"));
     }
 
-    /// A node whose folder is gone comes back as an unrelated server: voting under its old id could undo what was promised.
+    /// Prints how to replace a node that has lost its directory. Such a node returns with a new id,
+    /// because voting under its old id could violate its earlier votes and acknowledgements.
     fn explain_replacement(&self, new: &NodePlan) {
-        // Another one may be down, or as new as this one.
+        // Other nodes may be down or empty as well.
         let (mut known, mut lost) = (None, Vec::new());
         for place in &self.places {
             let port = place.plan.port;
@@ -502,12 +507,13 @@ impl LocalCluster {
         }
     }
 
-    /// Says which section of docs/recovery.md helps a shard that an empty node cannot help.
+    /// Returns a pointer to the relevant section of docs/recovery.md if adding an empty node cannot
+    /// repair the shard.
     fn beyond_replacement(&self, shard: u16, lost: &[u16]) -> Option<String> {
         let section = self.shape.section(shard, lost)?;
         let plans = self.places.iter().map(|p| &p.plan);
         let data: Vec<&NodePlan> = plans.filter(|n| n.part.shard() == Some(shard)).collect();
-        // One that was rebuilt needs no others.
+        // A shard rebuilt from one survivor serves without the lost nodes.
         let serves = |node: &NodePlan| {
             let info = node::connect(node).and_then(|mut c| c.info("durability"));
             info.is_ok_and(|info| info.get("durability_lease") == Some("valid"))
@@ -530,7 +536,7 @@ impl LocalCluster {
             let member = node::connect(&place.plan).and_then(|mut client| {
                 let nodes = client.cluster_nodes()?;
                 let member = view::member(&mut client, &nodes, &place.plan, pid)?;
-                // A node that is new knows only itself.
+                // Keep the largest view, since a new node knows only itself.
                 if nodes.len() > known.len() {
                     known = nodes;
                 }

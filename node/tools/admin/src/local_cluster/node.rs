@@ -7,10 +7,10 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 use std::{fs, io};
 
-/// Bounds each single wait for a node's answer.
+/// Timeout for each reply from a node.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What [`start`] could not do.
+/// The error returned by [`start`].
 #[derive(Debug, thiserror::Error)]
 #[error("cannot start the node on port {port}: {reason}")]
 pub struct StartError {
@@ -26,7 +26,8 @@ pub fn start(shape: &Shape, node: &NodePlan) -> Result<Process, StartError> {
     let begin = || {
         fs::create_dir_all(&node.dir)?;
         if !node.config_file().exists() {
-            // A disk that is full leaves no half of it, which would be taken for the whole next time.
+            // Write and rename, so that a full disk cannot leave a partial file for the next start
+            // to use.
             let new = node.config_file().with_extension("new");
             fs::write(&new, shape.config(node))?;
             fs::rename(&new, node.config_file())?;
@@ -39,7 +40,7 @@ pub fn start(shape: &Shape, node: &NodePlan) -> Result<Process, StartError> {
     })
 }
 
-/// The last lines that a node wrote, for a message about its failure.
+/// Returns the last lines of a node's log, for use in a failure message.
 pub fn last_words(node: &NodePlan) -> String {
     tail(&node.log_file())
 }
@@ -52,7 +53,7 @@ pub fn target(node: &NodePlan) -> Target {
     }
 }
 
-/// Connects to a node, and logs in if it has a password.
+/// Connects to a node and authenticates if it has a password.
 pub fn connect(node: &NodePlan) -> Result<Connection, ClientError> {
     target(node).connect_within(PATIENCE)
 }

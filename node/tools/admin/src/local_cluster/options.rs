@@ -1,4 +1,4 @@
-//! The command lines of `holdfast local-cluster` and `holdfast local-server`.
+//! Command-line parsing for `holdfast local-cluster` and `holdfast local-server`.
 
 use holdfast_args::{Arg, Command, Error, flag, option, value};
 use std::ffi::OsString;
@@ -13,7 +13,7 @@ Starts two data nodes and a witness, which clients use as one server without a c
 them running until Ctrl-C. An acknowledged write is on two disks. A second run with the same --dir \
 restarts the same server with its data.";
 
-/// What is started on this machine.
+/// The kind of deployment to start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
     #[default]
@@ -23,7 +23,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The command that starts it.
+    /// Returns the name of the subcommand.
     pub fn command(self) -> &'static str {
         match self {
             Kind::Cluster => "local-cluster",
@@ -97,11 +97,11 @@ fn number(name: &'static str, min: u16, max: u16, help: &'static str) -> Arg {
     })
 }
 
-/// When a write is acknowledged, as the `durability` directive has it.
+/// The value of the `durability` directive, which determines when a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     Async,
-    /// When it is on the disks of a majority of the shard's voters.
+    /// Acknowledged once it is on disk at a majority of the shard's voters.
     Quorum,
 }
 
@@ -113,7 +113,7 @@ impl Durability {
         }
     }
 
-    /// Reads the directive's value.
+    /// Parses the directive's value.
     pub fn parse(text: &str) -> Option<Durability> {
         match text {
             "async" => Some(Durability::Async),
@@ -123,8 +123,8 @@ impl Durability {
     }
 }
 
-/// The options as given: `None` where the user said nothing, so that a second run can take the
-/// value from the directory.
+/// The options as given. Omitted options are `None`, so that a later run can take their values from
+/// the shape file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     pub kind: Kind,

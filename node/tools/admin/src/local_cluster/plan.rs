@@ -1,5 +1,5 @@
-//! The shape of a local cluster: which nodes, ports, folders and slots, and the file in `--dir` that
-//! remembers it for the next run.
+//! The shape (topology) of a local cluster: its nodes, ports, directories and slots, and the file
+//! in `--dir` that persists it between runs.
 
 use std::fs;
 use std::io::{self, Write};
@@ -11,38 +11,37 @@ use super::options::{Durability, Kind, Options};
 use crate::common::formation::Part;
 use holdfast_executor::config;
 
-/// The file in `--dir` that holds the shape.
+/// Name of the file in `--dir` that stores the shape.
 pub const SHAPE_FILE: &str = "local-cluster.conf";
 
-/// Valkey's rule for the port of the cluster bus, which Holdfast keeps.
+/// Offset from the client port to the cluster bus port, as in Valkey.
 pub const BUS_PORT_OFFSET: u16 = 10_000;
 
-/// From the port for clients to `sentinel-port`, on the nodes of a durable server.
+/// Offset from the client port to `sentinel-port` on the nodes of a durable server.
 pub const SENTINEL_PORT_OFFSET: u16 = 20_000;
 
-/// How many of what, and from which port on.
+/// The topology of a local cluster: node counts and the first port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
     pub kind: Kind,
-    /// Shards, at least one.
+    /// Number of shards, at least one.
     pub shards: u16,
-    /// Data replicas of each shard beside its primary.
+    /// Number of data replicas per shard, not counting the primary.
     pub replicas: u16,
     pub witnesses: u16,
     /// Port of the first node.
     pub port: u16,
-    /// When a write is acknowledged.
     pub durability: Durability,
 }
 
-/// One node to run.
+/// The launch parameters of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodePlan {
-    /// What it is started as.
+    /// The initial role.
     pub part: Part,
-    /// Where it listens for clients (a witness: for `CLUSTER` commands).
+    /// The client port. A witness uses it for `CLUSTER` commands.
     pub port: u16,
-    /// Its folder, absolute.
+    /// Absolute path of the node's directory.
     pub dir: PathBuf,
 }
 
@@ -51,13 +50,13 @@ impl NodePlan {
         self.dir.join("holdfast.conf")
     }
 
-    /// What it says while it runs.
+    /// Returns the file that receives the node's output.
     pub fn log_file(&self) -> PathBuf {
         self.dir.join("holdfast.log")
     }
 
-    /// The `requirepass` of its configuration file, empty without one. A file with an error has
-    /// none: the node says what is wrong when it starts.
+    /// Returns the `requirepass` of the node's configuration file, or an empty string if there is
+    /// none or the file is invalid. The node reports an invalid file itself when it starts.
     pub fn password(&self) -> String {
         let config = config::from_args(&[self.config_file().to_string_lossy()]);
         config.map_or_else(|_| String::new(), |c| c.get("requirepass").to_owned())
@@ -65,10 +64,10 @@ impl NodePlan {
 }
 
 impl Shape {
-    /// The shape that the options ask for where no earlier run has left one.
+    /// Builds the shape for a first run from the options.
     ///
     /// # Errors
-    /// A sentence for the user, if the options do not go together.
+    /// Returns a user-facing message if the options conflict.
     pub fn from_options(options: &Options) -> Result<Shape, String> {
         let durability = options.durability.unwrap_or(Durability::Quorum);
         let shards = match options.kind {
@@ -109,7 +108,7 @@ impl Shape {
         Ok(())
     }
 
-    /// Where a node's ports are, from the one for clients on.
+    /// Returns the offsets of a node's ports relative to its client port.
     pub fn offsets(&self) -> Vec<u16> {
         match self.kind {
             Kind::Cluster => vec![0, BUS_PORT_OFFSET],
@@ -117,17 +116,17 @@ impl Shape {
         }
     }
 
-    /// Data nodes and witnesses.
+    /// Returns the total number of data nodes and witnesses.
     pub fn node_count(&self) -> u32 {
         u32::from(self.shards) * (1 + u32::from(self.replicas)) + u32::from(self.witnesses)
     }
 
-    /// Voters of each shard.
+    /// Returns the number of voters per shard.
     pub fn voters(&self) -> u16 {
         1 + self.replicas + self.witnesses
     }
 
-    /// All nodes in the order of their ports: first the primaries, then the replicas, then the witnesses.
+    /// Returns all nodes in port order: primaries, then replicas, then witnesses.
     pub fn nodes(&self, dir: &Path) -> Vec<NodePlan> {
         let primaries = (0..self.shards).map(|shard| Part::Primary { shard });
         let replicas =
@@ -144,8 +143,8 @@ impl Shape {
             .collect()
     }
 
-    /// The section of docs/recovery.md for a shard that has lost too much for [`Shape::replacement`]. `lost`:
-    /// ports of nodes whose folders were gone.
+    /// Returns the section of docs/recovery.md that applies if a shard has lost too many nodes for
+    /// [`Shape::replacement`]. `lost` holds the ports of the nodes that lost their directories.
     pub fn section(&self, shard: u16, lost: &[u16]) -> Option<&'static str> {
         let nodes = self.nodes(Path::new(""));
         let voters = nodes
@@ -153,14 +152,14 @@ impl Shape {
             .filter(|n| n.part.shard().is_none_or(|s| s == shard));
         let left: Vec<&NodePlan> = voters.filter(|n| !lost.contains(&n.port)).collect();
         if left.iter().all(|n| n.part == Part::Witness) {
-            // A shard of one data node is replaced like that node.
+            // A shard with a single data node is recovered by replacing that node.
             return (self.replicas > 0).then_some("A shard is lost");
         }
         (left.len() * 2 <= usize::from(self.voters())).then_some("A majority is lost")
     }
 
-    /// The commands that put an empty node in the place of a lost one. `known` is another node of
-    /// the cluster, if it has any, and `lost` the id of the lost one, if that is known.
+    /// Returns the commands that replace a lost node with the empty node `new`. `known` is the port
+    /// of another cluster node, if any, and `lost` is the lost node's id, if known.
     pub fn replacement(
         &self,
         new: &NodePlan,
@@ -178,7 +177,7 @@ impl Shape {
                 let join = format!("{cluster} replicate all");
                 ("all primaries", [join, forget])
             }
-            // No other data node has its slots' keys.
+            // Without replicas the slots' keys are gone, so the slots must be reassigned.
             _ if self.replicas == 0 => {
                 let slots = "<first and last of the lost node's slots>";
                 let take = format!("{cluster} addslotsrange {slots}");
@@ -199,14 +198,14 @@ impl Shape {
         steps
     }
 
-    /// Where all nodes are, for `durable-nodes`.
+    /// Returns the addresses of all nodes, as the value of `durable-nodes`.
     fn places(&self) -> String {
         let ports = (self.port..).take(self.node_count() as usize);
         let places: Vec<String> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
         places.join(" ")
     }
 
-    /// The configuration file of one node.
+    /// Returns the contents of a node's configuration file.
     pub fn config(&self, node: &NodePlan) -> String {
         let mut text = String::from(
             "# Written by `holdfast local-cluster`; the syntax is that of valkey.conf.\n\
@@ -241,7 +240,7 @@ impl Shape {
     }
 }
 
-/// A value as valkey.conf wants it, so that folders with blanks in their names work.
+/// Quotes a value for valkey.conf, so that paths may contain spaces.
 fn quoted(value: &str) -> String {
     let mut text = String::from("\"");
     for c in value.chars() {
@@ -254,19 +253,18 @@ fn quoted(value: &str) -> String {
     text
 }
 
-/// What an earlier run has left in `--dir`.
+/// The shape file left in `--dir` by an earlier run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The shape it had.
     pub shape: Shape,
-    /// Whether it was ever ready. If not, it holds no data, and nobody was told of it.
+    /// Whether the cluster ever became ready. If not, its address was never announced to the user.
     pub formed: bool,
 }
 
-/// Reads what an earlier run has left, `None` if the directory is missing or empty.
+/// Reads the shape file of an earlier run. Returns `None` if the directory is missing or empty.
 ///
 /// # Errors
-/// A sentence for the user: the directory holds something else, or cannot be read.
+/// Returns a user-facing message if the directory is unreadable or contains unrelated files.
 pub fn read(dir: &Path) -> Result<Option<Found>, String> {
     let file = dir.join(SHAPE_FILE);
     match fs::read_to_string(&file) {
@@ -288,10 +286,10 @@ pub fn read(dir: &Path) -> Result<Option<Found>, String> {
     }
 }
 
-/// Writes the shape, in one step: a crash leaves the old file or the new one.
+/// Writes the shape file atomically: a crash leaves either the old file or the new one.
 ///
 /// # Errors
-/// Those of the file system.
+/// Returns any file system error.
 pub fn write(dir: &Path, shape: &Shape, formed: bool) -> io::Result<()> {
     let text = format!(
         "# Written by `holdfast`: the shape of what is in this folder.\n\
@@ -325,7 +323,7 @@ fn parse(text: &str) -> Result<Found, String> {
             .parse::<u16>()
             .map_err(|_| format!("the value of '{name}' is not a number"))
     };
-    // Earlier versions made clusters only, and did not say so.
+    // Older versions supported only clusters and did not write a `command` line.
     let kind = match get("command") {
         Ok(command) if command == Kind::Server.command() => Kind::Server,
         _ => Kind::Cluster,
@@ -349,10 +347,11 @@ fn parse(text: &str) -> Result<Found, String> {
     })
 }
 
-/// The shape to run: what the directory has, if it has one, and otherwise what the options ask for.
+/// Returns the shape to run: the stored one if there is one, otherwise the one that the options
+/// describe.
 ///
 /// # Errors
-/// A sentence for the user, if both speak and disagree.
+/// Returns a user-facing message if an explicit option conflicts with the stored shape.
 pub fn settle(found: Option<&Found>, options: &Options) -> Result<Shape, String> {
     let Some(Found { shape, .. }) = found else {
         return Shape::from_options(options);

@@ -1,5 +1,5 @@
-//! What `holdfast local-server` does otherwise than `local-cluster`: the nodes form the server by
-//! themselves, and clients see no cluster.
+//! The parts of `holdfast local-server` that differ from `local-cluster`: the nodes form the server
+//! automatically, and clients see a standalone server.
 
 use std::io::Write;
 
@@ -12,7 +12,7 @@ use crate::common::formation::{Failure, Part};
 use crate::common::process::Process;
 use holdfast_client::ClientError;
 
-/// What a node says that it is. A witness has no data, and is not asked.
+/// Queries a node's current role. A witness is not queried, since its role is fixed.
 fn role_of(node: &NodePlan) -> Result<Role, ClientError> {
     if node.part == Part::Witness {
         return Ok(Role::Witness);
@@ -24,7 +24,7 @@ fn role_of(node: &NodePlan) -> Result<Role, ClientError> {
     })
 }
 
-/// Why the server is not complete. `nodes`: all of them.
+/// Returns why the server is not ready yet, or `None` if it is. `nodes` must list all nodes.
 fn lack(nodes: &[NodePlan]) -> Result<Option<String>, ClientError> {
     let voters = nodes.len() as u64;
     let mut has = 0;
@@ -37,7 +37,7 @@ fn lack(nodes: &[NodePlan]) -> Result<Option<String>, ClientError> {
             .info("durability")?
             .number("durability_voters")
             .unwrap_or(0);
-        // It answers once the server has it as its primary.
+        // A key command succeeds only once the node is serving as the primary.
         if has == voters && client.query(&["EXISTS", "k"]).is_ok() {
             return Ok(None);
         }
@@ -45,8 +45,8 @@ fn lack(nodes: &[NodePlan]) -> Result<Option<String>, ClientError> {
     Ok(Some(format!("{has} of {voters} nodes are members")))
 }
 
-/// Waits until all nodes are members. One that does not come is no reason to stop a server that was
-/// complete before.
+/// Waits until all nodes are members. If the server was formed by an earlier run, a missing node is
+/// reported but is not an error.
 pub fn come_up(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let nodes: Vec<NodePlan> = cluster.places.iter().map(|it| it.plan.clone()).collect();
     let lacks = || Ok(lack(&nodes).unwrap_or_else(|error| Some(error.to_string())));
@@ -70,7 +70,7 @@ pub fn announce(cluster: &LocalCluster) -> Option<Primary> {
         .iter()
         .map(|place| {
             let pid = place.process.as_ref().map_or(0, Process::pid);
-            // One that does not answer now is started again, and follows.
+            // An unreachable node will be restarted and rejoin as a replica.
             let role = role_of(&place.plan).unwrap_or(Role::Replica);
             (&place.plan, pid, role)
         })

@@ -1,22 +1,22 @@
-//! What the running nodes say about the cluster, and how it is drawn.
+//! Queries the running nodes for the cluster's state and renders it.
 
 use super::plan::NodePlan;
 use crate::common::formation::{Part, ranges};
 use holdfast_client::{ClientError, Connection, Info, NodeLine};
 
-/// What a node is at the moment.
+/// A node's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Takes writes for its shard.
+    /// Accepts writes for its shard.
     Primary,
-    /// A copy of a primary.
+    /// Replicates a primary.
     Replica,
-    /// Votes, and holds no data.
+    /// Votes but stores no data.
     Witness,
 }
 
 impl Role {
-    /// As the JSON line has it.
+    /// Returns the name used in the JSON output.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Primary => "primary",
@@ -26,8 +26,8 @@ impl Role {
     }
 }
 
-/// The id of the lost node that had this port, if `nodes` tell it. It is listed without an address
-/// once the others have found a new one there.
+/// Returns the id of the lost node that used `port`, if `nodes` identifies it. A lost node is
+/// flagged `noaddr` once its peers find a new node at its address.
 pub fn lost_id(nodes: &[NodeLine], port: u16) -> Option<&str> {
     let address = format!("127.0.0.1:{port}");
     let lost = nodes.iter().find(|n| n.address == address && !n.is_well());
@@ -36,26 +36,26 @@ pub fn lost_id(nodes: &[NodeLine], port: u16) -> Option<&str> {
     lost.or(only).map(|node| node.id.as_str())
 }
 
-/// A node as it is reported to the user.
+/// A node as reported to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// 40 hexadecimal digits.
     pub id: String,
-    /// What it is at the moment.
+    /// The current role.
     pub role: Role,
-    /// The id of its shard; a witness serves all and has none.
+    /// The id of the node's shard. `None` for a witness, which serves all shards.
     pub shard: Option<String>,
-    /// The number of the shard that it was made for, from 0 on.
+    /// The zero-based index of the shard that the node was planned for.
     pub number: Option<u16>,
     pub port: u16,
     pub pid: u32,
-    /// Its slots, if it is a primary.
+    /// The node's slot ranges, if it is a primary.
     pub slots: Vec<(u16, u16)>,
-    /// Ids of the voters of its shard, if that is durable.
+    /// The ids of the shard's voters, if the shard is durable.
     pub voters: Vec<String>,
 }
 
-/// Asks one node what it is. `all` are the nodes that it knows.
+/// Queries a node for its role and shard. `all` is that node's `CLUSTER NODES`.
 ///
 /// # Errors
 /// [`ClientError`]
@@ -91,7 +91,7 @@ pub fn member(
     })
 }
 
-/// The ids of the voters that `INFO durability` lists.
+/// Extracts the voter ids from `INFO durability`.
 fn voters(info: &Info) -> Vec<String> {
     let members = info.records("durability_member").map(|(_, member)| member);
     let voters = members.filter(|member| member.get("role") != Some(&"learner"));
@@ -100,12 +100,12 @@ fn voters(info: &Info) -> Vec<String> {
         .collect()
 }
 
-/// `{"nodes":[…]}` on one line.
+/// Formats the members as a single line of JSON: `{"nodes":[…]}`.
 pub fn json(members: &[Member]) -> String {
     let nodes: Vec<String> = members
         .iter()
         .map(|m| {
-            // Ids are hexadecimal, roles are words: nothing here needs escaping.
+            // No escaping is needed: ids are hexadecimal and roles are fixed words.
             let shard = m
                 .shard
                 .as_ref()
@@ -122,10 +122,11 @@ pub fn json(members: &[Member]) -> String {
     format!("{{\"nodes\":[{}]}}", nodes.join(","))
 }
 
-/// Cells of the map in a row; each stands for 256 slots.
+/// Cells per row of the slot map. Each cell represents 256 slots.
 const CELLS: u16 = 64;
 
-/// A row of the map: `full` and `part` stand for cells that have all or some of their slots here.
+/// Renders a row of the slot map. A cell is `full` if all of its slots are in `slots`, and `part`
+/// if only some are.
 fn bar(slots: &[(u16, u16)], full: char, part: char) -> String {
     let has = |slot: u16| slots.iter().any(|(a, b)| (*a..=*b).contains(&slot));
     let per_cell = 16384 / CELLS;
@@ -142,9 +143,9 @@ fn ports<'a>(members: impl Iterator<Item = &'a Member>) -> String {
     ports.join(", ")
 }
 
-/// The slot map: a bar a shard, and who serves it. A shard keeps its number, whichever of its nodes
-/// leads it and whatever slots it has. `known` are all nodes of the cluster, also those
-/// that an operator has added.
+/// Renders the slot map: one bar per shard, followed by each shard's nodes. A shard's number is
+/// stable across failovers and slot moves. `known` lists all cluster nodes, including any that an
+/// operator has added.
 pub fn draw(members: &[Member], known: &[NodeLine]) -> String {
     let mut text = String::new();
     let with_slots = members.iter().filter(|m| !m.slots.is_empty());
@@ -196,7 +197,7 @@ pub fn draw(members: &[Member], known: &[NodeLine]) -> String {
     }
     let witnesses = || members.iter().filter(|m| m.role == Role::Witness);
     if witnesses().next().is_some() {
-        // Nobody has asked the others for their voters.
+        // The voters of shards added by an operator are unknown.
         let votes_everywhere = others.is_empty()
             && witnesses().all(|w| primaries.iter().all(|p| p.voters.contains(&w.id)));
         let votes = match votes_everywhere {
@@ -309,7 +310,7 @@ mod tests {
         assert!(!map.contains("shard 2") && !map.contains("note"), "{map}");
     }
 
-    /// The second one has lost its first slots.
+    /// The second shard has acquired the lowest slots from the first.
     #[test]
     fn shards_keep_their_numbers() {
         let mut members = [

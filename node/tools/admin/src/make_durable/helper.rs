@@ -1,7 +1,7 @@
-//! The temporary servers of a conversion.
+//! The temporary servers used by `holdfast make-durable`.
 //!
 //! Other users of the machine can reach their loopback ports, so they require a random password.
-//! That is passed in a private file: command lines are visible to all users.
+//! The password is passed in a private file, because command lines are visible to all users.
 
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, Server, Trouble};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 pub const POLL: Duration = Duration::from_millis(200);
 const HOST: &str = "127.0.0.1";
 
-/// The password of both servers, and the configuration file that holds it.
+/// The password shared by both servers, and the configuration file that holds it.
 pub struct Credentials {
     password: String,
     file: PathBuf,
@@ -89,7 +89,7 @@ impl Helper {
         Ok(helper)
     }
 
-    /// Repeats a command while the server is starting, loading or electing itself.
+    /// Retries a command while the server is starting, loading or electing itself leader.
     pub fn call_when_ready(&mut self, args: &[&str]) -> Result<(), String> {
         let mut stall = Stall::new();
         loop {
@@ -113,7 +113,8 @@ impl Helper {
         }
     }
 
-    /// The server's state. It may be busy with a large value for a while.
+    /// Queries the server's state. Retries on timeouts, since a large value can keep the server
+    /// busy.
     pub fn facts(&mut self) -> Result<Facts, String> {
         let deadline = Instant::now() + STALL_TIMEOUT;
         loop {

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Keeps Holdfast servers out of the directory until the result is dropped.
+/// Takes an exclusive lock that keeps Holdfast servers out of the directory until the result is
+/// dropped.
 ///
 /// # Errors
-/// One uses it, or it cannot be opened.
+/// Fails if the directory is in use or cannot be opened.
 pub fn lock_out_servers(config: &Config) -> Result<File, String> {
     let path = config.dir();
     let dir = File::open(&path).map_err(|e| format!("{}: {e}", path.display()))?;
@@ -25,13 +26,15 @@ pub fn lock_out_servers(config: &Config) -> Result<File, String> {
             "a server or another make-durable uses {}. Stop the server first",
             path.display()
         )),
-        // Some file systems have no locks. The other checks remain.
+        // Some file systems do not support locks. The other checks still apply.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(dir),
     }
 }
 
+/// Checks that no server is listening on the configured ports or Unix socket.
+///
 /// # Errors
-/// A process listens at one of the configuration's addresses.
+/// Fails if one of the addresses is in use.
 pub fn check_addresses(config: &Config) -> Result<(), String> {
     let busy = |place: String| {
         Err(format!(
@@ -55,11 +58,12 @@ pub fn check_addresses(config: &Config) -> Result<(), String> {
     }
 }
 
-/// Binding also detects a listener at any single address that a wildcard stands for.
+/// Returns whether the address is in use. Probes by binding, which for a wildcard also detects a
+/// listener on any specific address.
 fn is_taken(host: &str, port: u16) -> bool {
     match listen_tcp(host, port, 1).map_err(|e| e.kind()) {
         Err(io::ErrorKind::AddrInUse) => true,
-        // This user may not bind a privileged port.
+        // This user cannot bind a privileged port, so try connecting instead.
         Err(io::ErrorKind::PermissionDenied) => {
             let host = match host {
                 "*" => "127.0.0.1",

@@ -1,4 +1,4 @@
-//! The RDB file and the append-only file of the server that is converted.
+//! The RDB and append-only files of the server being converted.
 
 use holdfast_executor::config::Config;
 use std::fs;
@@ -16,16 +16,18 @@ pub struct OldFiles {
     rdb: PathBuf,
     /// `appenddirname`
     log_dir: String,
-    /// The data is to be loaded as under `appendonly yes`.
+    /// Whether the data must be loaded with `appendonly yes`.
     pub has_log: bool,
     stamps: Stamps,
 }
 
 impl OldFiles {
+    /// Locates the data files.
+    ///
     /// # Errors
-    /// There is no data, or it is unclear which files have the newest.
+    /// Fails if there is no data, or if it is ambiguous which files are current.
     pub fn find(config: &Config) -> Result<OldFiles, String> {
-        // Before version 7 the append-only file was a single file next to the RDB file.
+        // Before Redis 7, the AOF was a single file next to the RDB file.
         let all = ["dbfilename", "appenddirname", "appendfilename"].map(|name| config.get(name));
         let [rdb, log_dir, log_file] = all;
         let exists = |name: &str| config.path(name).exists();
@@ -95,7 +97,7 @@ impl OldFiles {
         (!lead.is_zero()).then_some((path.as_path(), lead.as_secs()))
     }
 
-    /// Copies the files into `to`. A server that loads them may change them.
+    /// Copies the files into `to`, because a server may modify the files that it loads.
     pub fn copy_to(&self, to: &Path) -> Result<(), String> {
         for (path, ..) in &self.stamps {
             let copy = to.join(path.strip_prefix(&self.dir).unwrap_or(path));
@@ -106,18 +108,21 @@ impl OldFiles {
         Ok(())
     }
 
-    /// The file whose copy in `to` was truncated while it was loaded, and the bytes removed.
+    /// Returns the AOF whose copy in `to` was truncated during loading, and the number of bytes
+    /// removed.
     pub fn truncated_in(&self, to: &Path) -> Option<(&Path, u64)> {
         self.stamps.iter().find_map(|(path, bytes, _)| {
-            // A server also moves a single append-only file into that directory.
+            // A legacy single-file AOF is also moved into `log_dir` when it is loaded.
             let copy = fs::metadata(to.join(&self.log_dir).join(path.file_name()?)).ok()?;
             let is_log = path.extension().is_some_and(|it| it == "aof");
             (is_log && copy.len() < *bytes).then(|| (path.as_path(), bytes - copy.len()))
         })
     }
 
+    /// Checks that the files have not been modified.
+    ///
     /// # Errors
-    /// A file has changed since [`OldFiles::find`].
+    /// Fails if a file has changed since [`OldFiles::find`].
     pub fn check_unchanged(&self) -> Result<(), String> {
         match stamps(&self.dir, &self.names)? == self.stamps {
             true => Ok(()),

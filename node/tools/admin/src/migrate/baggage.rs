@@ -1,13 +1,14 @@
-//! What does not come along by replication: modules, users, settings, and scripts that clients have
-//! loaded.
+//! Preflight check for state that replication does not transfer: modules, users, settings and
+//! cached scripts.
 
 use crate::common::peer::{Peer, Trouble};
 use holdfast_client::Reply;
 use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
 use std::collections::BTreeSet;
 
-/// Directives that clients notice or that keep their data. Others are a matter of the machine. The
-/// number of databases is looked at apart ([`databases`]).
+/// Directives that affect client-visible behavior or persistence. Other directives are
+/// machine-specific and are not compared. The number of databases is compared separately
+/// ([`databases`]).
 const NOTICED: &[&str] = &[
     "appendfsync",
     "appendonly",
@@ -25,29 +26,29 @@ const NOTICED: &[&str] = &[
     "tls-auth-clients",
 ];
 
-/// Those that keep data where no shard's log does. A durable shard needs none of them.
+/// The persistence directives of a plain server, which a durable shard does not need.
 const KEEPS_DATA: &[&str] = &["appendfsync", "appendonly", "save"];
 
-/// What both servers have beside their data.
+/// The state of the source and target servers other than their data. Pairs are `[source, target]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Baggage {
-    /// Where the two are.
+    /// The servers' addresses.
     pub places: [String; 2],
-    /// Modules of the old server that the new one lacks.
+    /// Modules of the source that the target lacks.
     pub modules: Vec<String>,
-    /// `CONFIG GET *` of both.
+    /// Each server's `CONFIG GET *`.
     pub directives: [Vec<(String, String)>; 2],
-    /// `ACL USERS` of both.
+    /// Each server's `ACL USERS`.
     pub users: [Vec<String>; 2],
-    /// Scripts that were loaded at the old server.
+    /// Number of scripts cached on the source.
     pub scripts: u64,
 }
 
 impl Baggage {
-    /// Asks both. What a server refuses to tell counts as nothing.
+    /// Queries both servers. A refused command is treated as an empty result.
     ///
     /// # Errors
-    /// A server does not answer.
+    /// Fails if a server does not respond.
     pub fn ask(from: &mut Peer, to: &mut Peer) -> Result<Baggage, Trouble> {
         fn told<T: Default>(answer: Result<T, Trouble>) -> Result<T, Trouble> {
             match answer {
@@ -71,7 +72,7 @@ impl Baggage {
         })
     }
 
-    /// What stays behind, a line each.
+    /// Describes what will not be transferred, one line per category.
     pub fn left_behind(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let mut line = |what: &str, items: Vec<String>| {
@@ -106,10 +107,11 @@ impl Baggage {
         lines
     }
 
-    /// Directives of the old server that are unknown here, have no effect here, or differ.
+    /// Returns the source's directives that are unknown to Holdfast, have no effect in Holdfast, or
+    /// differ on the target.
     fn settings(&self) -> [Vec<String>; 3] {
         let [mut unknown, mut idle, mut other] = <[Vec<String>; 3]>::default();
-        // Many have two names.
+        // Many directives have an alias, so deduplicate by id.
         let mut seen = BTreeSet::new();
         let [directives, there] = &self.directives;
         let is_durable = value_of(there, "durability") == Some("quorum");
@@ -160,8 +162,9 @@ fn value_of<'a>(directives: &'a [(String, String)], wanted: &str) -> Option<&'a 
     found.map(|(_, value)| value.as_str())
 }
 
-/// The directive that says how many databases a server has, and the number. `None`: it does not
-/// tell. A node of a cluster has one, unless it knows a directive of its own for that.
+/// Returns the name and value of the directive that determines a server's number of databases, or
+/// `None` if the server does not report it. A cluster node without `cluster-databases` has one
+/// database.
 fn databases(directives: &[(String, String)]) -> Option<(&'static str, &str)> {
     match value_of(directives, "cluster-enabled")? {
         "yes" => {
@@ -172,10 +175,10 @@ fn databases(directives: &[(String, String)]) -> Option<(&'static str, &str)> {
     }
 }
 
-/// The names of a server's modules.
+/// Returns the names of a server's modules.
 ///
 /// # Errors
-/// It does not answer.
+/// Fails if the server does not respond.
 pub fn modules(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
     match peer.call(&["MODULE", "LIST"]) {
         Ok(Reply::Array(modules)) => Ok(modules.iter().filter_map(module_name).collect()),
@@ -184,8 +187,8 @@ pub fn modules(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
     }
 }
 
-/// The name in a module's description, a list of pairs. Valkey 9.1 and Holdfast list the engine for
-/// scripts as one, which does not stay behind.
+/// Extracts the name from a `MODULE LIST` entry. Ignores `lua`, the scripting engine that Valkey
+/// 9.1 and Holdfast list as a module.
 fn module_name(module: &Reply) -> Option<String> {
     let Reply::Array(pairs) = module else {
         return None;
@@ -256,7 +259,7 @@ mod tests {
         assert!(Baggage::default().left_behind().is_empty());
     }
 
-    /// Settings of one server that the other one has otherwise.
+    /// Returns the settings of `from` that differ in `to`.
     fn other_settings(from: &[(&str, &str)], to: &[(&str, &str)]) -> String {
         let baggage = Baggage {
             directives: [pairs(from), pairs(to)],
@@ -266,7 +269,7 @@ mod tests {
         other.join(", ")
     }
 
-    /// In a cluster `databases` says nothing.
+    /// `databases` has no effect in cluster mode.
     #[test]
     fn databases_are_counted_by_the_directive_that_is_in_force() {
         let server = |is_clustered, databases, clustered| {
@@ -285,19 +288,19 @@ mod tests {
         ] {
             assert_eq!(other_settings(&alone, &to), other, "{to:?}");
         }
-        // Redis has no directive for clusters.
+        // Redis has no `cluster-databases` directive.
         let redis = [("cluster-enabled", "yes"), ("databases", "16")];
         assert_eq!(other_settings(&redis, &server("yes", "16", "1")), "");
     }
 
-    /// As in a configuration file.
+    /// An empty value is shown as `""`, as in a configuration file.
     #[test]
     fn an_empty_value_is_seen() {
         let other = other_settings(&[("save", "")], &[("save", "3600 1")]);
         assert_eq!(other, "save \"\"");
     }
 
-    /// It does not start with `appendonly yes`.
+    /// A durable server does not even start with `appendonly yes`.
     #[test]
     fn a_durable_shard_needs_no_other_file() {
         let from = [("appendonly", "yes"), ("timeout", "9")];

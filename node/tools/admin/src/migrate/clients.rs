@@ -1,27 +1,27 @@
-//! Who else uses a server: one that is about to be detached, or one that is about to have writes
-//! wait.
+//! Detects other clients of a server that is about to be detached or to have its writes paused.
 
 use crate::common::peer::{Peer, Trouble};
 use holdfast_client::{Info, Reply};
 use std::thread::sleep;
 use std::time::Duration;
 
-/// The types of clients that are meant. Others are the server's primary and its replicas.
+/// The client types of interest. The remaining types are the server's primary and replicas.
 const TYPES: [&str; 2] = ["normal", "pubsub"];
 
-/// So many are named.
+/// Maximum number of clients listed in a message.
 const NAMED_MAX: usize = 5;
 
-/// A write that takes longer is taken to wait for the end of a pause.
+/// A probe that takes longer than this is assumed to be blocked by a write pause.
 const WRITE_MAX: Duration = Duration::from_secs(1);
 
-/// What a connection is called while its program has clients switch. What follows is its own.
+/// Prefix of the connection name that this tool uses during a cutover. The suffix identifies the
+/// run.
 const SWITCHES: &str = "holdfast-migrate-";
 
-/// Clients that are connected, each described in a line. This program is left out.
+/// Returns a one-line description of each connected client, excluding this tool.
 ///
 /// # Errors
-/// Either [`Trouble`].
+/// Any [`Trouble`].
 pub fn connected(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
     let own = match peer.call(&["CLIENT", "ID"])? {
         Reply::Int(id) => id.to_string(),
@@ -35,12 +35,12 @@ pub fn connected(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
     Ok(clients)
 }
 
-/// Closes the connections of all clients, and waits for so long. Returns how many connections were
-/// made meanwhile, and the clients that are connected then. Some clients connect anew for each
-/// command.
+/// Disconnects all clients and waits for `patience` to see whether they reconnect. Returns the
+/// number of connections made in the meantime, which catches clients that connect per command, and
+/// the clients connected at the end.
 ///
 /// # Errors
-/// Either [`Trouble`].
+/// Any [`Trouble`].
 pub fn come_back(peer: &mut Peer, patience: Duration) -> Result<(u64, Vec<String>), Trouble> {
     let before = peer.facts()?.connections;
     for kind in TYPES {
@@ -51,17 +51,16 @@ pub fn come_back(peer: &mut Peer, patience: Duration) -> Result<(u64, Vec<String
     Ok((made, connected(peer)?))
 }
 
-/// A name for [`claim`], which no other run of this program has.
+/// Generates a connection name for [`claim`] that is unique to this run.
 pub fn own_name() -> String {
     format!("{SWITCHES}{:016x}", rand::random::<u64>())
 }
 
-/// Says at a server, by this name, that its clients are about to switch. Returns other runs of this
-/// program that say so as well, each described in a line. Of two that begin at the same time at
-/// least one hears of the other.
+/// Announces a cutover by setting the connection's name. Returns a description of every other run
+/// of this tool that has done the same. Of two concurrent runs, at least one sees the other.
 ///
 /// # Errors
-/// Either [`Trouble`].
+/// Any [`Trouble`].
 pub fn claim(peer: &mut Peer, name: &str) -> Result<Vec<String>, Trouble> {
     peer.be_called(name)?;
     let list = peer.text(&["CLIENT", "LIST", "TYPE", "normal"])?;
@@ -72,20 +71,21 @@ pub fn claim(peer: &mut Peer, name: &str) -> Result<Vec<String>, Trouble> {
     Ok(others.filter_map(|line| described(line, "")).collect())
 }
 
-/// Whether writes are executed, so that nobody has them wait. Many versions do not say that. So a
-/// command is tried that waits as writes do, and changes nothing: there is no key of this name. It
-/// counts as a read otherwise: the user of this program may lack the right to write, and a server
-/// may refuse writes for other reasons.
+/// Returns whether writes are currently unpaused. Many versions do not report pauses, so this
+/// probes with `PFCOUNT` on a nonexistent key. That command blocks during a write pause but
+/// otherwise counts as a read, so it works even if this tool's user lacks write permission or the
+/// server rejects writes for another reason.
 pub fn can_write(peer: &mut Peer, name: &str) -> bool {
     peer.call_within(&["PFCOUNT", name], WRITE_MAX).is_ok()
 }
 
-/// Ends a pause of writes at a replica if an earlier run of this program may have left it, and no
-/// other one has clients switch. Such a pause lasts for `longest` at most. While it does, the replica
-/// takes nothing from its primary. Versions that do not tell how long a pause lasts are left alone.
+/// Lifts a write pause that an earlier run of this tool may have left on a replica, unless another
+/// run is performing a cutover. Such a pause lasts at most `longest`, and stops the replica from
+/// applying its primary's stream. Does nothing on versions that do not report the remaining pause
+/// time.
 ///
 /// # Errors
-/// Either [`Trouble`]. The pause ends by itself.
+/// Any [`Trouble`]. The pause then expires on its own.
 pub fn end_left_pause(peer: &mut Peer, name: &str, longest: Duration) -> Result<(), Trouble> {
     if !may_be_left(&peer.info(&["INFO", "clients"])?, longest) {
         return Ok(());
@@ -98,7 +98,7 @@ pub fn end_left_pause(peer: &mut Peer, name: &str, longest: Duration) -> Result<
     ended
 }
 
-/// Whether `INFO clients` tells of a pause of writes that lasts for no longer than that.
+/// Returns whether `INFO clients` reports a client write pause with at most `longest` remaining.
 fn may_be_left(info: &Info, longest: Duration) -> bool {
     let left_ms = info.number("paused_timeout_milliseconds");
     info.get("paused_reason") == Some("client_pause")
@@ -106,7 +106,7 @@ fn may_be_left(info: &Info, longest: Duration) -> bool {
         && left_ms.is_some_and(|ms| Duration::from_millis(ms) <= longest)
 }
 
-/// The first clients, each in a line of its own, and how many more there are.
+/// Formats the first few clients, one per line, followed by the number omitted.
 pub fn named(clients: &[String]) -> String {
     let mut text = String::new();
     for client in clients.iter().take(NAMED_MAX) {
@@ -118,14 +118,14 @@ pub fn named(clients: &[String]) -> String {
     text
 }
 
-/// What a line of `CLIENT LIST` says under this name.
+/// Returns a field of a `CLIENT LIST` line.
 fn field<'a>(line: &'a str, name: &str) -> &'a str {
     let mut fields = line.split(' ').filter_map(|field| field.split_once('='));
     let found = fields.find(|(known, _)| *known == name);
     found.map_or("", |(_, value)| value)
 }
 
-/// A line of `CLIENT LIST` for people. `None`: it is that of the client with the number `own`.
+/// Formats a `CLIENT LIST` line for the user. Returns `None` for the client with id `own`.
 fn described(line: &str, own: &str) -> Option<String> {
     let name = match field(line, "name") {
         "" => String::new(),
@@ -139,7 +139,7 @@ fn described(line: &str, own: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Somebody else may count on a longer one, or on one of all commands.
+    /// A longer pause, or a pause of all commands, belongs to someone else and must not be lifted.
     #[test]
     fn a_pause_of_somebody_else_is_told_apart() {
         let may_be = |reason: &str, actions: &str, ms: u32| {

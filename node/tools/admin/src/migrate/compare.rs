@@ -1,8 +1,9 @@
-//! Whether two copies are equal, asked while writes wait at the one and the other has all of them.
+//! Verifies that two servers have the same data, while writes are paused on the primary and the
+//! replica has caught up.
 //!
-//! `DEBUG DIGEST` compares everything. It holds a server up for as long as it reads all data, and
-//! many servers refuse it. Otherwise the numbers of keys are compared, and some keys. Then the
-//! replica must not have refused any of its primary's commands.
+//! `DEBUG DIGEST` compares everything, but it blocks a server while it reads the whole dataset, and
+//! many servers disable it. The fallback compares key counts and a sample of keys, and requires
+//! that the replica has not rejected any command from its primary.
 
 use super::baggage::modules;
 use crate::common::facts::Facts;
@@ -10,34 +11,34 @@ use crate::common::peer::{Peer, Trouble};
 use holdfast_client::Reply;
 use std::time::{Duration, Instant};
 
-/// Digests are made of at most so many keys and bytes, which takes a second or two.
+/// Digests are used only for datasets up to this many keys and bytes, which take a second or two.
 const DIGEST_KEYS_MAX: u64 = 200_000;
 const DIGEST_BYTES_MAX: u64 = 256 << 20;
 
-/// How long either digest may take.
+/// Timeout for each digest.
 const DIGEST_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How many keys are compared, and how long at most.
+/// Number of keys to sample, and the time limit for sampling.
 const SAMPLES: usize = 100;
 const SAMPLING_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes of a string, elements of a list, and members of a set that are compared. Larger sets and
-/// hashes are compared by their sizes.
+/// Limits on how much of a value is compared: string bytes, list elements and set members. Larger
+/// sets and hashes are compared by size only.
 const BYTES: &str = "9999";
 const ELEMENTS: &str = "9";
 const MEMBERS: i64 = 100;
 
-/// What was compared, or what differs.
+/// The result of a comparison, with a description of what was compared or what differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Equal(String),
     Differs(String),
 }
 
-/// Compares. `facts` are of now, of either server.
+/// Compares a primary and its replica. `facts` must be current, and in the same order as `peers`.
 ///
 /// # Errors
-/// A server did not answer.
+/// Fails if a server does not respond.
 pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Trouble> {
     let [a, b] = peers;
     let [of_a, of_b] = facts;
@@ -62,10 +63,11 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Tro
             let total = of_a.keys_total();
             return Ok(Verdict::Equal(format!("the digests of all {total} keys")));
         }
-        // Each module has a digest of its own for the same value, or none.
+        // Different modules may digest the same value differently, or not at all.
         let [modules, others] = [modules(a)?, modules(b)?];
         if modules.is_empty() || others.is_empty() || modules == others {
-            // A replica keeps what it has counted in the string, for itself.
+            // `PFCOUNT` on a replica caches the cardinality in the value, which changes only the
+            // replica's digest.
             return Ok(Verdict::Differs(format!(
                 "the digests are {first} and {second} (PFCOUNT at a replica changes its own, too)"
             )));
@@ -81,12 +83,13 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Tro
         a.call(&["SELECT", db.as_str()])?;
         b.call(&["SELECT", db.as_str()])?;
         for _ in 0..SAMPLES.div_ceil(of_a.keys.len()) {
-            // Some versions of Redis never answer this while writes wait, unless they are replicas.
+            // Ask the replica: on some Redis versions, `RANDOMKEY` hangs on a primary while writes
+            // are paused.
             let Reply::Bulk(key) = b.call(&["RANDOMKEY"])? else {
                 break;
             };
             let there = value(a, &key)?;
-            // A key whose time passes meanwhile is no difference.
+            // Re-read the key, so that one that expires during the comparison is not reported.
             if there != value(b, &key)? && there.is_some() && there == value(a, &key)? {
                 let key = String::from_utf8_lossy(&key);
                 return Ok(Verdict::Differs(format!(
@@ -99,16 +102,18 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Tro
             }
         }
     }
-    // Some may have been drawn twice.
+    // A key may have been sampled more than once.
     let (total, drawn) = (of_a.keys_total(), compared.min(of_a.keys_total()));
     Ok(Verdict::Equal(format!(
         "the number of keys ({total}), and the values of {drawn} of them"
     )))
 }
 
-/// What a replica lacks although some of its keys are right, if it says so.
+/// Returns an error message if the replica has rejected replicated commands, a data loss that
+/// sampling could miss.
 ///
-/// Redis 6.2 does not know how Holdfast says how much a group has read, and needs nothing of that.
+/// Redis 6.2 is exempt: it rejects the command with which Holdfast replicates a consumer group's
+/// read counter, but does not need it.
 fn refused(replica: &Facts) -> Option<String> {
     let lacks = replica.refused > 0 && replica.reads_copies();
     lacks.then(|| {
@@ -121,7 +126,7 @@ fn refused(replica: &Facts) -> Option<String> {
     })
 }
 
-/// `None`: the server refuses it.
+/// Returns the server's `DEBUG DIGEST`, or `None` if the command is refused.
 fn digest(peer: &mut Peer) -> Result<Option<String>, Trouble> {
     match peer.call_within(&["DEBUG", "DIGEST"], DIGEST_PATIENCE) {
         Ok(reply) => Ok(reply
@@ -132,7 +137,7 @@ fn digest(peer: &mut Peer) -> Result<Option<String>, Trouble> {
     }
 }
 
-/// The database whose numbers of keys differ.
+/// Describes the first database whose key counts differ.
 fn counts(a: &Facts, b: &Facts) -> String {
     let count = |facts: &Facts, db: u32| facts.keys.get(&db).copied().unwrap_or(0);
     let mut all = a.keys.keys().chain(b.keys.keys()).copied();
@@ -146,8 +151,8 @@ fn counts(a: &Facts, b: &Facts) -> String {
     )
 }
 
-/// The type, the size and a part of a value, in an order that both servers have. `None`: there is
-/// no such key.
+/// Returns a key's type, size and part of its value, in a canonical order. Returns `None` if the
+/// key does not exist.
 fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, Trouble> {
     let kind = peer.call(&[b"TYPE".as_slice(), key])?;
     let kind = kind.as_bytes().unwrap_or_default().to_vec();
@@ -159,13 +164,13 @@ fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, Trouble> {
         b"stream" => (b"XLEN", &["XRANGE", "-", "+", "COUNT", ELEMENTS]),
         b"set" => (b"SCARD", &["SMEMBERS"]),
         b"hash" => (b"HLEN", &["HGETALL"]),
-        // A document.
+        // A JSON document.
         b"ReJSON-RL" => {
             let text = peer.call(&[b"JSON.GET".as_slice(), key])?;
             let text = without_long_numbers(text.as_bytes().unwrap_or_default());
             return Ok(Some(vec![kind, text]));
         }
-        // Another module's.
+        // For other module types, compare only the type name.
         _ => return Ok(Some(vec![kind])),
     };
     let size = match peer.call(&[size, key])? {
@@ -187,7 +192,8 @@ fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, Trouble> {
     Ok(Some(found))
 }
 
-/// RedisJSON reads numbers of 16 and 17 digits inexactly.
+/// Removes long numbers from JSON text, because RedisJSON parses 16- and 17-digit numbers
+/// inexactly.
 fn without_long_numbers(json: &[u8]) -> Vec<u8> {
     let is_numeral = |byte: u8| byte.is_ascii_digit() || byte == b'.';
     let runs = json.chunk_by(|a, b| is_numeral(*a) == is_numeral(*b));
@@ -195,7 +201,7 @@ fn without_long_numbers(json: &[u8]) -> Vec<u8> {
     runs.filter(is_short).flatten().copied().collect()
 }
 
-/// All texts in a reply.
+/// Appends all strings in a possibly nested reply to `out`.
 fn texts(reply: &Reply, out: &mut Vec<Vec<u8>>) {
     match reply {
         Reply::Array(items) | Reply::Set(items) => items.iter().for_each(|item| texts(item, out)),
@@ -242,7 +248,7 @@ mod tests {
         ));
     }
 
-    /// What it lacks may be in any of its keys.
+    /// A rejected command may have affected any key.
     #[test]
     fn a_replica_that_has_refused_commands_is_no_copy() {
         for (version, count, is_copy) in

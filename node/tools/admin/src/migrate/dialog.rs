@@ -6,7 +6,7 @@ use super::step::{Step, Wait};
 use crate::common::facts::{Facts, Role};
 use crate::common::screen::bytes;
 
-/// What the user wants next, once the clients have moved.
+/// The user's choice after a successful switch.
 pub(super) enum Choice {
     Leave,
     Finish,
@@ -14,7 +14,7 @@ pub(super) enum Choice {
 }
 
 impl Move {
-    /// `--dry-run`
+    /// Implements `--dry-run`: prints the next step without performing it.
     pub(super) fn rehearse(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
         self.say_left_behind()?;
         let step = self.next_step(from, to)?;
@@ -62,8 +62,10 @@ impl Move {
         Ok(())
     }
 
+    /// Asks the user a yes/no question.
+    ///
     /// # Errors
-    /// There is nobody to answer.
+    /// Fails if no answer can be read from standard input.
     pub(super) fn confirm(&mut self, question: &str) -> Result<bool, String> {
         if self.says_yes {
             return Ok(true);
@@ -76,11 +78,12 @@ impl Move {
         }
     }
 
-    /// Whether clients use `to`, which has left `from` and executed writes since. `from` has not.
-    /// It would get these writes, and lose what they have deleted.
+    /// Asks the user whether clients use `to`, which was promoted and has executed writes since,
+    /// while `from` has not. Continuing would apply those writes, including deletions, to `from`.
     ///
     /// # Errors
-    /// There is nobody to answer. `--yes` does not: it was said before anybody knew of this.
+    /// Fails if no answer can be read. `--yes` also fails, because it was given without knowledge
+    /// of this situation.
     pub(super) fn says_who_is_used(&mut self, from: &Facts, to: &Facts) -> Result<bool, String> {
         let can_copy = to.reads_copies();
         let (from, to) = (&from.place, &to.place);
@@ -108,7 +111,7 @@ impl Move {
         Ok(is_used)
     }
 
-    /// The clients have moved: what now?
+    /// Reports the completed switch and asks the user what to do next.
     pub(super) fn choose(&mut self, from: &Facts, to: &Facts) -> Choice {
         let state = match from.reads_copies() {
             _ if self.ignores_maxmemory => "follows it, and also deletes the keys that are evicted",
@@ -189,7 +192,7 @@ impl Move {
     }
 }
 
-/// A server in a line.
+/// Returns a one-line summary of a server.
 pub(super) fn describe(server: &Facts) -> String {
     let role = match &server.role {
         Role::Primary => "takes writes".to_owned(),

@@ -11,36 +11,37 @@ use crate::common::waits::{CopyError, CopyWatch, Stall};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Writes are made to wait once `to` is no more bytes behind than this.
+/// Maximum replication lag, in bytes, at which the write pause may start.
 const BEHIND_MAX: u64 = 1 << 20;
 
-/// How long a replica may take to come so near.
+/// How long to wait for the lag to fall to [`BEHIND_MAX`].
 const NEAR_MAX: Duration = Duration::from_secs(600);
 
-/// A rewrite of the append-only file reports no progress. It gets the timeout, plus the time that
-/// the data takes at this rate.
+/// An AOF rewrite reports no progress, so its deadline is the timeout plus the time needed to write
+/// the data at this rate.
 const REWRITE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// How long is waited for the old server's link after a switch.
+/// How long to wait for the old server's replication link after a switch.
 const FOLLOW_MAX: Duration = Duration::from_secs(30);
 
-/// How often both servers are asked.
+/// Interval between polls of both servers.
 const POLL: Duration = Duration::from_millis(300);
 
 /// What the loop remembers between steps: the user's answers, and counters that bound its waits.
 struct State {
     is_approved: bool,
-    // What else was agreed to: that `to` loses so many keys, and that `from` is detached.
+    // Further confirmations: how many of `to`'s keys may be deleted, and whether `from` may be
+    // detached.
     may_lose: Option<u64>,
     may_detach: bool,
-    // `from` may get what only `to` has executed.
+    // Whether writes that only `to` has executed may be replicated to `from`.
     may_spread: bool,
     tries: u32,
     attachments: u32,
-    // Since when the same thing is waited for.
+    // Tracks how long the current wait has lasted.
     waiting: Stall<&'static str>,
     copy: CopyWatch,
-    // `to` takes writes, and has noted that.
+    // Whether `to`'s role as primary has been persisted.
     is_noted: bool,
     /// The eviction count of `from` at the start, until it has been compared.
     evicted_at_source: Option<u64>,
@@ -199,7 +200,7 @@ impl Move {
             }
             return Ok(self.wait(&format!("{} is {} behind", to.place, bytes(behind))));
         }
-        // Until it has done so, it would start with what it had before the copy.
+        // Until the AOF rewrite completes, `to` would restart with the data it had before the sync.
         if to.rewrites_log {
             let seconds = to.memory_bytes / REWRITE_BYTES_PER_SECOND_MIN;
             let limit = self.timeout + Duration::from_secs(seconds);
@@ -253,7 +254,7 @@ impl Move {
             }
             Err(reason) if state.tries + 1 < TRIES => {
                 state.tries += 1;
-                // If `to` takes writes by now, it was this run that said so.
+                // If `to` is a primary now, this run promoted it, so no confirmation is needed.
                 state.may_spread |= promotes;
                 self.screen.line(&format!("Not switched: {reason}."));
                 sleep(POLL);
@@ -280,7 +281,7 @@ impl Move {
                 ));
             }
             self.note_role();
-            // If that fails, it ends by itself.
+            // If this fails, the pause expires on its own.
             let _ = clients::end_left_pause(&mut self.from, &self.name, PAUSE);
             state.is_noted = true;
             return Ok(Flow::Continue);
@@ -317,9 +318,10 @@ impl Move {
         state.copy = CopyWatch::new(self.timeout);
     }
 
-    /// `to` becomes a replica of `from`.
+    /// Makes `to` a replica of `from`.
     ///
-    /// `has_keys`: it had some that are given up. If it has got others since, it may refuse.
+    /// `has_keys` means that `to` has keys that the user agreed to discard. Otherwise `to` may
+    /// refuse if it has received keys in the meantime.
     fn attach(&mut self, has_keys: bool) -> Result<(), String> {
         let prepared = self.to.prepare_to_follow(&self.from);
         let attached = prepared.and_then(|()| match has_keys {
@@ -327,16 +329,18 @@ impl Move {
             false => self.to.follow(&self.from.place),
         });
         attached.map_err(|e| format!("{}: {e}", self.to.place))?;
-        // It was meant for what was there before.
+        // `--replace` applied only to the data that `to` had before.
         self.replaces = false;
         let text = format!("{} copies {}", self.to.place, self.from.place);
         self.screen.line(&text);
         Ok(())
     }
 
-    /// Ends a copy that has failed, and returns the message for the user.
+    /// Handles a failed synchronization, stopping it if retries are futile. Returns the message for
+    /// the user.
     fn give_up(&mut self, error: CopyError) -> String {
-        // On the way back `to` is the old server. Clients that still use it must not write there.
+        // In a rollback, `to` is the old server. Keep it a replica, so that remaining clients
+        // cannot write to it.
         let stops = matches!(error, CopyError::Futile(_)) && !self.is_back;
         let outcome = match stops.then(|| self.to.abandon_copy()) {
             Some(Ok(())) => "has stopped copying and lacks data".to_owned(),
@@ -350,7 +354,7 @@ impl Move {
     /// Verifies the result of a switch.
     ///
     /// # Errors
-    /// Keys were evicted, or the way back is not established.
+    /// Fails if keys were evicted, or if `from` is not replicating `to`, which a rollback requires.
     fn verify(&mut self, from: &Facts, to: &Facts, is_linked: bool) -> Result<(), String> {
         self.check_evictions(to).map_err(|reason| {
             format!(
@@ -365,7 +369,7 @@ impl Move {
     }
 }
 
-/// Clients have moved to `to`, but `from` does not follow it.
+/// Returns the error message for when clients have moved to `to` but `from` is not replicating it.
 fn no_way_back(from: &Facts, to: &Facts, reason: Option<&str>) -> String {
     format!(
         "clients use {to}, but {from} does not follow it: {}. Until it does, there is no way back",

@@ -4,18 +4,18 @@ use super::{Move, clients};
 use crate::common::peer::Trouble;
 use std::time::Duration;
 
-/// How long clients have to stay away from a server before it is detached.
+/// How long a server must be free of clients before it is detached.
 const AWAY: Duration = Duration::from_secs(2);
 
 impl Move {
-    /// Whether `from`, the replica, may be detached. There is no way back from there that keeps all
-    /// writes.
+    /// Asks the user to confirm detaching `from`, now the replica. After that, a rollback without
+    /// data loss is impossible.
     pub(super) fn agrees_to_finish(&mut self) -> Result<bool, String> {
         self.name_clients()?;
         self.confirm(&format!("Detach {} for good?", self.from.place))
     }
 
-    /// Says who is connected to `from`, the replica, and what becomes of them if it is detached.
+    /// Lists the clients still connected to `from`, and explains what detaching does to them.
     pub(super) fn name_clients(&mut self) -> Result<(), String> {
         if self.ignores_clients {
             return Ok(());
@@ -34,7 +34,7 @@ impl Move {
         Ok(())
     }
 
-    /// Detaches `from`, unless clients use it.
+    /// Detaches `from`, unless clients still use it.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         if !self.ignores_clients {
             self.send_clients_away()?;
@@ -48,10 +48,10 @@ impl Move {
         Ok(())
     }
 
-    /// Closes the connections of clients to `from`.
+    /// Disconnects all clients of `from`.
     ///
     /// # Errors
-    /// Some come back. They would write there, and nobody else would get that.
+    /// Fails if any reconnect, since their writes would be lost after the detach.
     fn send_clients_away(&mut self) -> Result<(), String> {
         let back = clients::come_back(&mut self.from, AWAY);
         let (made, clients) = back.map_err(|e| self.hides_clients(&e))?;
@@ -71,7 +71,7 @@ impl Move {
         ))
     }
 
-    /// What the user is told if `from` does not list or disconnect its clients.
+    /// Returns the error message for when `from` fails to list or disconnect its clients.
     fn hides_clients(&self, trouble: &Trouble) -> String {
         format!(
             "{} does not list its clients, or disconnect them: {trouble}. With --ignore-clients it \

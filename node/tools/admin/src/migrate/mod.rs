@@ -98,13 +98,13 @@ use step::Step;
 
 pub use options::command;
 
-/// How often a switch is tried, and within it a command that is not answered.
+/// Maximum attempts for a switch, and for each unanswered command within it.
 const TRIES: u32 = 3;
 
-/// Runs the command with the arguments behind `migrate`.
+/// Runs the command with the arguments that follow `migrate`.
 ///
-/// The exit code is 0 if all that was asked for is done or the user wants no more, 1 after a
-/// failure and 2 for a wrong command line.
+/// The exit code is 0 on success or if the user declines to continue, 1 after a failure and 2 for a
+/// usage error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match options::parse(args, environment) {
         Ok(options) => options,
@@ -115,30 +115,30 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     holdfast_args::finish("migrate", outcome)
 }
 
-/// A move under way. Errors are sentences for the user.
+/// A migration in progress. Its methods return user-facing messages as errors.
 struct Move {
     from: Peer,
     to: Peer,
-    /// The two are not as on the command line.
+    /// Whether this is a rollback, with `from` and `to` swapped relative to the command line.
     is_back: bool,
     is_dry: bool,
     replaces: bool,
-    /// All questions are answered with yes.
+    /// `--yes`: confirms all prompts.
     says_yes: bool,
     finishes: bool,
-    /// A server is detached although clients use it.
+    /// `--ignore-clients`: detaches a server even if clients still use it.
     ignores_clients: bool,
     compares: bool,
-    /// Where the old server has an append-only file, the new one has to have one.
+    /// Whether the new server must have an AOF if the old one does.
     needs_log: bool,
     ignores_maxmemory: bool,
     /// How long a wait may last without progress.
     timeout: Duration,
-    /// The address of `to` and its count of evicted keys when this run began to switch.
+    /// The address of `to` and its evicted-key count at the start of this run's switch.
     evicted_before: Option<(Place, u64)>,
     /// The server that clients use, as this run first saw it in that role.
     serving: Option<Facts>,
-    /// What this run is called at a server whose writes wait.
+    /// This run's connection name on the server whose writes it pauses.
     name: String,
     screen: Screen,
     signals: Signals,
@@ -172,10 +172,10 @@ impl Move {
         }
     }
 
-    /// What to do next, as far as the options allow it.
+    /// Returns the next step, taking the options into account.
     ///
     /// # Errors
-    /// The move is to be finished, and clients have not moved yet.
+    /// Fails if `--finish` was given but clients have not moved yet.
     fn next_step(&self, from: &Facts, to: &Facts) -> Result<Step, String> {
         let step = match self.is_back {
             true => step::next_back(from, to, self.replaces),
@@ -190,7 +190,7 @@ impl Move {
         Ok(step)
     }
 
-    /// What both servers say. They may be silent for `patience`.
+    /// Queries both servers, retrying an unresponsive one for up to `patience`.
     fn look(&mut self, patience: Duration) -> Result<[Facts; 2], String> {
         let ask = |peer: &mut Peer| match peer.facts_within(patience) {
             Err(Trouble::Refused(reason)) if reason.starts_with("NOAUTH") => Err(format!(

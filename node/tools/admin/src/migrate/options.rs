@@ -1,4 +1,4 @@
-//! The command line of `holdfast migrate`.
+//! Command-line parsing for `holdfast migrate`.
 
 use crate::common::command_line::{Environment, FROM, TO, timeout_arg};
 use crate::common::peer::Server;

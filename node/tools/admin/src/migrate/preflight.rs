@@ -9,7 +9,7 @@ use super::step::Step;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, Trouble};
 
-/// The copy must leave this fraction of its size free, for the buffers of clients and replicas.
+/// The dataset's size divided by this value must remain free, for client and replica buffers.
 const HEADROOM_DIVISOR: u64 = 20;
 
 /// The memory that `to` needs, if `step` copies data or switches clients.
@@ -24,13 +24,14 @@ fn needed_bytes(step: &Step, from: &Facts, to: &Facts) -> Option<u64> {
 }
 
 impl Move {
-    /// Sentinels take a primary that has become a replica for lost, and have another server take
-    /// its place. The new server would be told to follow that one, and lose clients' writes.
+    /// Checks that Sentinels will not interfere with `step`.
     ///
-    /// Once they watch the new server, they have a detached one follow that again.
+    /// Sentinels treat a primary that has become a replica as failed, and promote another server.
+    /// They would then make the new server follow that one, losing client writes. Once they monitor
+    /// the new server, they would also reattach a detached old server to it.
     ///
     /// # Errors
-    /// They watch a server that is about to become a replica, or has become one.
+    /// Fails if Sentinels monitor a server that is about to be switched or detached.
     pub(super) fn keep_sentinels_out(
         &mut self,
         step: &Step,
@@ -61,7 +62,7 @@ impl Move {
                 ));
             }
             Step::Moved { .. } => return Ok(()),
-            // Until the switch they may watch `from`, and `to` as one of its replicas.
+            // Before the switch, Sentinels may monitor `from`, with `to` as one of its replicas.
             Step::Attach { .. } if is_from => return Ok(()),
             _ if is_from => &self.from.place,
             _ if is_to => &self.to.place,
@@ -81,7 +82,7 @@ impl Move {
         ))
     }
 
-    /// Says before the copy what will prevent the switch.
+    /// Warns before the synchronization if Sentinels will block the switch.
     pub(super) fn say_watched(&mut self) {
         if matches!(self.from.is_watched(), Ok(true)) {
             self.screen.line(&format!(
@@ -92,9 +93,11 @@ impl Move {
         }
     }
 
+    /// Checks that `to` has an AOF if `from` does. Skipped in a rollback, which only restores the
+    /// previous setup.
+    ///
     /// # Errors
-    /// Clients are about to move from a server with an append-only file to one without. On the way
-    /// back they come to what they had before.
+    /// Fails if clients would move from a server with an AOF to one without.
     fn demand_log(&self, step: &Step, from: &Facts, to: &Facts) -> Result<(), String> {
         let moves = matches!(step, Step::Attach { .. } | Step::Switch { .. } | Step::Join);
         if !moves || self.is_back || !self.needs_log || !from.has_log || to.has_log {
@@ -110,8 +113,10 @@ impl Move {
         ))
     }
 
+    /// Runs the checks that apply to `step`.
+    ///
     /// # Errors
-    /// `step` could lose data.
+    /// Fails if `step` could lose data.
     pub(super) fn preflight(
         &mut self,
         step: &Step,
@@ -166,8 +171,10 @@ impl Move {
         }
     }
 
+    /// Checks that `to` has not evicted keys.
+    ///
     /// # Errors
-    /// `to` has evicted keys since this run began to switch.
+    /// Fails if it has done so since this run started the switch.
     pub(super) fn check_evictions(&self, to: &Facts) -> Result<(), String> {
         let before = self.evicted_before.as_ref();
         let before = before.filter(|(place, _)| *place == to.place && !self.ignores_maxmemory);
@@ -182,10 +189,14 @@ impl Move {
         }
     }
 
+    /// Protects the definitions on an otherwise empty `to`.
+    ///
     /// # Errors
-    /// `to` has no keys, but functions or search indexes, which the copy would delete.
+    /// Fails if `to` has no keys but has functions or search indexes, which the synchronization
+    /// would delete.
     fn keep_definitions(&mut self, to: &Facts) -> Result<(), String> {
-        // If it has keys or has followed a server, `step::next` has decided that its data can go.
+        // If `to` has keys or was once a replica, `step::next` has already decided that its data
+        // can be discarded.
         if self.replaces || to.keys_total() > 0 || to.parted.is_some() {
             return Ok(());
         }
@@ -204,8 +215,10 @@ impl Move {
         }
     }
 
+    /// Checks that `to`'s AOF is healthy.
+    ///
     /// # Errors
-    /// `to` cannot write its append-only file, so it would restart without the copy.
+    /// Fails if `to` cannot write its AOF, so that a restart would lose the data.
     fn demand_written_log(&self, to: &Facts) -> Result<(), String> {
         match to.log_has_failed && self.needs_log {
             true => Err(format!(

@@ -1,38 +1,38 @@
-//! What to do next, decided from what both servers say. Nothing else is remembered, so that a move
-//! that was interrupted goes on wherever it stands.
+//! Decides the next migration step from the state that both servers report. No other state is kept,
+//! so an interrupted migration resumes where it stopped.
 
 use crate::common::facts::{Facts, Link, Role, Software};
 use holdfast_client::Place;
 
-/// The next step of a move of the clients of one server, `from`, to another one, `to`.
+/// The next step in moving clients from the server `from` to the server `to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// `to` becomes a replica of `from`, and loses so many keys that `from` may never have had.
+    /// Make `to` a replica of `from`. This discards `loses` keys that `from` may never have had.
     Attach { loses: u64 },
-    /// There is nothing to do but to wait.
+    /// Wait and check again.
     Wait(Wait),
-    /// `to` has a copy and gets each write. It can take over. So many bytes are on their way.
+    /// `to` is synchronized and can take over. `behind` is its replication lag in bytes.
     Switch { behind: u64 },
-    /// `to` takes writes and lacks none of `from`. So `from` can become its replica.
+    /// `to` is a primary and has all of `from`'s writes, so `from` can become its replica.
     Join,
-    /// `to` takes the writes, `from` is its replica.
+    /// The switch is complete: `to` is the primary and `from` its replica.
     Moved { is_linked: bool },
-    /// Somebody has to decide, or to change something.
+    /// The user must intervene.
     Stop(Obstacle),
 }
 
-/// What is waited for.
+/// The condition being waited for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// This server reads its own file.
+    /// The given server is loading its data.
     Loading(Place),
-    /// `to` gets the data. Bytes that are to come, where that is known.
+    /// `to` is synchronizing. Holds the remaining bytes, if known.
     Copying(Option<u64>),
-    /// `to` tries to reach `from`.
+    /// `to` is connecting to `from`.
     Link,
 }
 
-/// Why a move does not go on by itself.
+/// A reason why the migration cannot continue automatically.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     #[error("--from and --to are one server, that of {0}")]
@@ -68,7 +68,7 @@ pub enum Obstacle {
         used: u32,
         databases: u32,
     },
-    // After a switch `from` may have restarted, and know nothing of it.
+    // This can also occur after a switch, if `from` has restarted and lost its replication state.
     #[error(
         "{place} has {keys} keys of its own. --replace deletes them: do not say it if clients have \
          moved there"
@@ -100,7 +100,7 @@ pub enum Obstacle {
     CannotCopy { place: Place, version: String },
 }
 
-/// Decides. `replace`: the user gives up what `to` has.
+/// Returns the next step. `replace` means that the user agreed to discard `to`'s data.
 pub fn next(from: &Facts, to: &Facts, replace: bool) -> Step {
     if let Some(obstacle) = unfit(from, to) {
         return Step::Stop(obstacle);
@@ -112,7 +112,8 @@ pub fn next(from: &Facts, to: &Facts, replace: bool) -> Step {
                 behind: from.offset.saturating_sub(to.offset),
             },
             (Follows::Tries, Link::Copying(left)) => Step::Wait(Wait::Copying(*left)),
-            // `to` knows nothing of that. It takes as long as there are data.
+            // `from` is writing the RDB file, which `to` does not report. The time depends on the
+            // dataset's size.
             (Follows::Tries, _) if from.keeps_waiting => Step::Wait(Wait::Copying(None)),
             (Follows::Tries, _) => Step::Wait(Wait::Link),
             (Follows::Another, _) if replace => attach(from, to, to.keys_total()),
@@ -136,9 +137,9 @@ pub fn next(from: &Facts, to: &Facts, replace: bool) -> Step {
     }
 }
 
-/// As [`next`], for the way back from `new` to `old`. There is one only if `old` follows `new`, or
-/// did so until it was told to take writes. Otherwise `old` may have the only data that count, and
-/// gets no copy even if the user says `--replace`.
+/// Like [`next`], for a rollback from `new` to `old`. A rollback is possible only if `old`
+/// replicates `new`, or did until it was promoted. Otherwise `old` may hold the only valid data,
+/// and is not overwritten even with `--replace`.
 pub fn next_back(new: &Facts, old: &Facts, replace: bool) -> Step {
     let step = next(new, old, replace);
     if old.parted.as_ref().is_some_and(|p| p.stream == new.stream) {
@@ -156,9 +157,9 @@ pub fn next_back(new: &Facts, old: &Facts, replace: bool) -> Step {
     }
 }
 
-/// Why these two cannot do it, whatever their roles.
+/// Returns why these two servers cannot be used for a migration, regardless of their roles.
 pub fn unfit(from: &Facts, to: &Facts) -> Option<Obstacle> {
-    // It would delete its keys to copy itself.
+    // The server would delete its keys in order to replicate itself.
     if from.is_same_as(to) {
         return Some(Obstacle::OneServer(to.place.clone()));
     }
@@ -170,7 +171,7 @@ pub fn unfit(from: &Facts, to: &Facts) -> Option<Obstacle> {
             true if !server.is_only_shard => return Some(Obstacle::Quorum(place)),
             _ => {}
         }
-        // Older ones cannot pause writes alone. Newer ones have formats of their own.
+        // Older versions lack `CLIENT PAUSE WRITE`. Newer Redis versions use incompatible formats.
         let fits = match server.software {
             Software::Redis => ((6, 2)..=(7, 4)).contains(&server.release()),
             Software::Valkey => server.release() >= (7, 2),
@@ -201,13 +202,13 @@ enum Follows {
     Another,
 }
 
-/// How a replica stands to another server.
+/// Determines whether `replica` replicates the server `of`.
 fn follows(replica: &Facts, of: &Facts) -> Follows {
     let Role::Replica { primary, link } = &replica.role else {
         return Follows::Another;
     };
-    // The stream's name tells more than an address, which may be written in several ways. A durable
-    // server has one of its own.
+    // Prefer the replication id to the address, which can be spelled in several ways. A durable
+    // replica keeps its own id, so it is matched by address.
     let has_stream = replica.stream == of.stream || replica.has_quorum && *primary == of.place;
     if *link == Link::Up && has_stream {
         Follows::Linked
@@ -218,7 +219,8 @@ fn follows(replica: &Facts, of: &Facts) -> Follows {
     }
 }
 
-/// Both take writes: before the first step, or amid a switch that was interrupted.
+/// Decides the step when both servers are primaries: before the first step, or after an interrupted
+/// switch.
 fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
     if let Some(loading) = [from, to].into_iter().find(|s| s.is_loading) {
         return Step::Wait(Wait::Loading(loading.place.clone()));
@@ -227,11 +229,11 @@ fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
     if let Some(parted) = &to.parted
         && parted.stream == from.stream
     {
-        // `to` was a replica of `from` until it was told to take writes.
+        // `to` was a replica of `from` until it was promoted.
         let changed = [from, to].map(|server| server.has_changed_since(parted));
         return match changed {
             [false, _] => Step::Join,
-            // All that it has is an old copy.
+            // `to` holds only a stale copy.
             [true, false] => attach(from, to, 0),
             [true, true] if replace => attach(from, to, to.keys_total()),
             [true, true] => {
@@ -241,7 +243,7 @@ fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
         };
     }
     if from.parted.as_ref().is_some_and(|p| p.stream == to.stream) {
-        // Here a careless --replace would put old data in place of new ones.
+        // Refuse even with `--replace`, which would overwrite new data with old.
         let (from, to) = places();
         return Step::Stop(Obstacle::Final { from, to });
     }
@@ -254,7 +256,7 @@ fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
     }
 }
 
-/// A copy of everything, if `to` can read it.
+/// Returns the step that starts a full synchronization, provided that `to` can load one.
 fn attach(from: &Facts, to: &Facts, loses: u64) -> Step {
     if !to.reads_copies() {
         return Step::Stop(Obstacle::CannotCopy {
@@ -281,7 +283,7 @@ mod tests {
         }
     }
 
-    /// A primary with one key and a stream of its own.
+    /// Returns a primary with one key and its own replication id.
     fn server(port: u16, software: Software, version: &str) -> Facts {
         Facts {
             place: place(port),
@@ -313,7 +315,7 @@ mod tests {
         }
     }
 
-    /// Redis with data, and an empty Holdfast.
+    /// Returns a Redis with data and an empty Holdfast.
     fn both() -> (Facts, Facts) {
         let to = Facts {
             keys: BTreeMap::new(),
@@ -330,7 +332,7 @@ mod tests {
         }
     }
 
-    /// `to` has left the stream of `from` at 100.
+    /// Returns a pair in which `to` was promoted at `from`'s offset 100.
     fn promoted() -> (Facts, Facts) {
         let (from, mut to) = both();
         to.parted = Some(Parted {
@@ -369,7 +371,8 @@ mod tests {
         from.role = replica(&to, Link::Up);
         from.stream = to.stream.clone();
         assert_eq!(next(&from, &to, false), Step::Moved { is_linked: true });
-        // The way back begins where the way there ended, even if the old one reads no file of ours.
+        // A rollback can switch right away, even if the old server cannot read Holdfast's RDB
+        // files.
         assert_eq!(next(&to, &from, false), Step::Switch { behind: 0 });
     }
 
@@ -392,15 +395,16 @@ mod tests {
 
     #[test]
     fn a_switch_that_was_interrupted() {
-        // Clients have gone on with the old server: the new one gets a copy again, unasked.
+        // Clients kept writing to the old server: the new one is resynchronized without
+        // confirmation.
         let (mut from, mut to) = promoted();
         from.offset = 101;
         assert_eq!(next(&from, &to, false), Step::Attach { loses: 0 });
-        // Somebody has written to both.
+        // Both servers were written to.
         to.offset = 101;
         assert!(stops(next(&from, &to, false)).contains("both changed"));
         assert_eq!(next(&from, &to, true), Step::Attach { loses: 1 });
-        // To the new one only.
+        // Only the new server was written to.
         from.offset = 100;
         assert_eq!(next(&from, &to, false), Step::Join);
     }
@@ -408,9 +412,9 @@ mod tests {
     #[test]
     fn a_final_move_is_not_undone_by_accident() {
         let (from, to) = promoted();
-        // What was `to` is detached, and the command is said the other way round.
+        // The former `to` is detached, and the command is run with the servers swapped.
         assert!(stops(next(&to, &from, true)).contains("final"));
-        // Going back gives the detached one a new copy, if it can read it.
+        // A rollback resynchronizes the detached server, if it can read the RDB file.
         let (new, mut old) = promoted();
         (old.software, old.version) = (Software::Valkey, "8.0.0".to_owned());
         let new = Facts {
@@ -446,7 +450,7 @@ mod tests {
         assert_eq!(next_back(&new, &old, false), Step::Switch { behind: 1 });
     }
 
-    /// Whoever has taken writes for a moment is to copy the other server again.
+    /// A briefly promoted server is reattached only if it can load a full synchronization.
     #[test]
     fn nobody_is_told_to_copy_what_it_cannot_read() {
         let (_, mut to) = promoted();

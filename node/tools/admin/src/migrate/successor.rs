@@ -1,5 +1,5 @@
-//! A durable server may have another primary than the one that the old server follows. That one does
-//! not hear of it.
+//! Handles a failover within a durable server. The old server is not notified of it, and keeps
+//! following the former primary.
 
 use super::Move;
 use super::eviction::{check_cannot_evict, check_never_evicted};
@@ -9,11 +9,11 @@ use holdfast_client::Place;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 impl Move {
-    /// Has the old server follow the present primary of the durable one.
+    /// Points the old server at the durable server's current primary.
     ///
     /// # Errors
-    /// The durable server has lost its data, and the old one may have the last copy. Or one of them
-    /// refuses, or is silent.
+    /// Fails if the durable server has lost its data, since the old server may then hold the last
+    /// copy. Also fails if either server rejects a command or does not respond.
     pub(super) fn follow_successor(&mut self, [from, to]: [&Facts; 2]) -> Result<(), String> {
         let (old, new, [facts, present]) = match [from.has_quorum, to.has_quorum] {
             [false, true] => (&mut self.from, &mut self.to, [from, to]),
@@ -23,7 +23,7 @@ impl Move {
         let Role::Replica { primary, link } = &facts.role else {
             return Ok(());
         };
-        // One that cannot read a copy would be empty then.
+        // A server that cannot load a full synchronization would end up empty.
         if *link == Link::Up || *primary == new.place || !facts.reads_copies() {
             return Ok(());
         }
@@ -60,8 +60,7 @@ impl Move {
     }
 }
 
-/// Whether a place is that of a node of this durable server, by its `durable-nodes`, or of this
-/// cluster.
+/// Returns whether `place` is a node of `server`'s durable group (`durable-nodes`) or cluster.
 fn is_node(server: &mut Peer, place: &Place) -> Result<bool, Trouble> {
     let addresses = |host: &str, port: u16| -> Vec<SocketAddr> {
         let found = (host, port).to_socket_addrs();

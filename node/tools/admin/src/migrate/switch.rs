@@ -10,28 +10,30 @@ use holdfast_raft_log::Clock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long writes wait at most. Longer than three answers may take ([`PATIENCE`]).
+/// Maximum duration of the write pause. Longer than three reply timeouts ([`PATIENCE`]).
 pub(super) const PAUSE: Duration = Duration::from_secs(20);
 
 const _: () = assert!(PAUSE.as_secs() > 3 * PATIENCE.as_secs());
 
-/// Whether a pause that was asked for so long ago lasts until one more command has arrived.
+/// Returns whether a pause requested `asked_since` ago will still be in effect when one more
+/// command arrives.
 fn still_lasts(asked_since: Duration) -> bool {
     asked_since + PATIENCE < PAUSE
 }
 
-/// How long `to` may take for the last writes while others wait.
+/// How long `to` may take to catch up while writes are paused.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 impl Move {
-    /// Gives the writes to `to`. After an error clients go on with `from`, unless the error says
-    /// otherwise. `promotes`: `to` is a replica still.
+    /// Performs the switch. After an error, clients continue with `from` unless the message says
+    /// otherwise. `promotes` means that `to` is still a replica.
     pub(super) fn hand_over(&mut self, promotes: bool, to: &Facts) -> Result<(), String> {
-        // A replica has a complete copy, whatever it evicted before it got that.
+        // A synchronized replica has a complete copy, so evictions from before the sync do not
+        // count.
         if promotes || self.evicted_before.is_none() {
             self.evicted_before = Some((to.place.clone(), to.memory.evicted_keys));
         }
-        // This may cost the connection, and with it the claim.
+        // Probe before claiming: a timeout drops the connection, and the claim with it.
         let is_free = clients::can_write(&mut self.from, &self.name);
         let claimed = self.claim();
         let outcome = claimed.and_then(|()| self.hand_over_alone(promotes, is_free));
@@ -39,7 +41,7 @@ impl Move {
         outcome
     }
 
-    /// Sees to it that nobody else has clients switch.
+    /// Ensures that no other run is performing a switch.
     fn claim(&mut self) -> Result<(), String> {
         let others = clients::claim(&mut self.from, &self.name);
         let others = others.map_err(|e| {
@@ -56,7 +58,7 @@ impl Move {
                 others = others.join(", ")
             ));
         }
-        // One may have done so since both servers were looked at.
+        // Another run may have completed a switch since the servers were last queried.
         match self.from.facts() {
             Ok(from) if from.role == Role::Primary => Ok(()),
             Ok(from) => Err(format!("{} takes no writes any more", from.place)),
@@ -64,15 +66,16 @@ impl Move {
         }
     }
 
-    /// [`Move::hand_over`], while no other run of this program does so. `is_free`: nobody else has
-    /// writes to `from` wait.
+    /// The body of [`Move::hand_over`], run while this run holds the claim. `is_free` means that no
+    /// other client has paused writes on `from`.
     fn hand_over_alone(&mut self, promotes: bool, is_free: bool) -> Result<(), String> {
-        // What a server forbids shows before any write has to wait. The second command changes
-        // nothing at a server that takes writes.
+        // Detect missing permissions before pausing writes. `REPLICAOF NO ONE` is a no-op on a
+        // primary.
         let prepared = self.from.prepare_to_follow(&self.to);
         let prepared = prepared.and_then(|()| self.from.lead());
         prepared.map_err(|e| format!("{} cannot be made a replica: {e}", self.from.place))?;
-        // It would not catch up. If this fails, the pause ends by itself.
+        // A leftover pause would keep `to` from catching up. If lifting it fails, it expires on its
+        // own.
         if promotes {
             let _ = clients::end_left_pause(&mut self.to, &self.name, PAUSE);
         }
@@ -84,7 +87,8 @@ impl Move {
             Err(e) => Err(format!("writes to {} cannot wait: {e}", self.from.place)),
         };
         let lets_go = |_| self.from.call(&["CLIENT", "UNPAUSE"]).is_ok();
-        // A replica refuses the writes that have waited, so nobody counts on a pause there.
+        // Keep another client's pause only if the switch failed. After a switch `from` rejects
+        // writes, so nothing relies on the pause.
         if !is_free && outcome.is_err() {
             self.screen.line(&format!(
                 "Writes to {} may have waited before, for somebody else. They wait until that pause is \
@@ -102,14 +106,14 @@ impl Move {
         outcome
     }
 
-    /// Has writes wait at `from` for [`PAUSE`] from now on.
+    /// Starts or renews the write pause on `from`, for [`PAUSE`].
     fn pause(&mut self) -> Result<(), Trouble> {
         let ms = PAUSE.as_millis().to_string();
         let paused = self.from.call(&["CLIENT", "PAUSE", ms.as_str(), "WRITE"]);
         paused.map(drop)
     }
 
-    /// `to` gets the last writes, is compared, and takes writes from then on.
+    /// Waits for `to` to catch up, compares the servers, and promotes `to`.
     fn promote(&mut self) -> Result<(), String> {
         let facts = self.catch_up()?;
         self.preflight(&Step::Switch { behind: 0 }, &facts[0], &facts[1])?;
@@ -119,7 +123,7 @@ impl Move {
         }
         let paused = self.pause();
         paused.map_err(|e| format!("writes to {} cannot wait longer: {e}", self.from.place))?;
-        // What clients write there counts from here on.
+        // Record the offset from which `to`'s own writes are counted.
         let position = self.to.position();
         match self.to.lead() {
             Ok(()) => {}
@@ -138,8 +142,10 @@ impl Move {
         Ok(())
     }
 
+    /// Compares the servers' data, unless `--no-compare` is set. `facts` must be current.
+    ///
     /// # Errors
-    /// The copies differ, or nobody knows it. `facts` are of now, of either server.
+    /// Fails if the data differs or cannot be compared.
     fn compare(&mut self, facts: &[Facts; 2]) -> Result<(), String> {
         if !self.compares {
             return Ok(());
@@ -153,8 +159,8 @@ impl Move {
         Ok(())
     }
 
-    /// The same for a `to` that takes writes already. Somebody may have said so by hand after the
-    /// copies had been found to differ.
+    /// Like [`Move::compare`], for a `to` that is already a primary. It may have been promoted by
+    /// hand after an earlier comparison failed.
     fn compare_again(&mut self) -> Result<(), String> {
         let facts = self.look(Duration::ZERO)?;
         match facts[1].has_gone_on() {
@@ -163,7 +169,8 @@ impl Move {
         }
     }
 
-    /// Waits until `to` has all that `from` has executed. What both say then.
+    /// Waits until `to` has all of `from`'s writes. Returns the state of both servers at that
+    /// point.
     fn catch_up(&mut self) -> Result<[Facts; 2], String> {
         let deadline = Instant::now() + CATCH_UP_MAX;
         loop {
@@ -185,13 +192,13 @@ impl Move {
         }
     }
 
-    /// `from` becomes a replica of `to`, which takes writes.
+    /// Makes `from` a replica of the promoted `to`.
     fn join(&mut self) -> Result<(), String> {
         let mut silence = None;
         for _ in 0..TRIES {
             match self.try_to_join() {
                 Ok(()) => return Ok(()),
-                // Nothing is on its way to `from` that could still make it a replica.
+                // Safe to undo only if no earlier `REPLICAOF` can still be in flight to `from`.
                 Err(Trouble::Refused(reason)) if silence.is_none() => {
                     return Err(self.go_back_to_copying(&reason));
                 }
@@ -210,12 +217,14 @@ impl Move {
     fn try_to_join(&mut self) -> Result<(), Trouble> {
         let clock = Clock::here();
         let asked_at = clock.now();
-        // Its reply says that writes wait from now on, whether or not they did.
+        // The reply guarantees that writes are paused from now on, even if the previous pause had
+        // expired.
         self.pause()?;
         let (from, to) = (self.from.facts()?, self.to.facts()?);
         let step = step::next(&from, &to, false);
         if step == Step::Join {
-            // `from` would replicate the evictions, and has the only copy of those keys.
+            // `from` has the only copy of the evicted keys, and would lose them by replicating
+            // `to`.
             self.check_evictions(&to).map_err(Trouble::Refused)?;
         }
         match step {
@@ -223,7 +232,7 @@ impl Move {
                 "writes have waited for too long".to_owned(),
             )),
             Step::Join => self.from.follow(&self.to.place),
-            // An earlier command was heard after all.
+            // An earlier unanswered `REPLICAOF` took effect after all.
             Step::Moved { .. } => Ok(()),
             _ => Err(Trouble::Refused(format!(
                 "{} has gone on meanwhile",
@@ -232,8 +241,8 @@ impl Move {
         }
     }
 
-    /// Clients stay with `from`. `to` becomes its replica again, unless it has data of its own by
-    /// now, or would only lose what it has. Returns what to tell the user.
+    /// Undoes a promotion, leaving clients on `from`. `to` becomes a replica again, unless it has
+    /// accepted writes or cannot load a full synchronization. Returns the message for the user.
     fn go_back_to_copying(&mut self, reason: &str) -> String {
         let may_copy = self.to.facts().is_ok_and(|to| to.may_copy_again());
         let (from, to) = (&self.from.place, self.to.place.clone());
@@ -246,8 +255,8 @@ impl Move {
         }
     }
 
-    /// Has `to` take writes after a restart, too. If its configuration says that it follows `from`,
-    /// clients would be left without a primary, or with old data once `from` is detached.
+    /// Persists `to`'s role as primary. If its configuration still named `from` as its primary, a
+    /// restart would leave clients without a primary, or with stale data once `from` is detached.
     pub(super) fn note_role(&mut self) {
         let text = match self.to.keep_leading() {
             Ok(true) => return,
@@ -270,10 +279,10 @@ impl Move {
 mod tests {
     use super::*;
 
-    /// What clients have written behind it would be lost.
+    /// Writes accepted after the pause expired would be lost.
     #[test]
     fn a_pause_is_not_counted_on_when_it_may_be_over() {
-        // Three commands were answered as late as they may be.
+        // Three commands each took just under the reply timeout.
         assert!(still_lasts(PATIENCE * 3 - Duration::from_millis(1)));
         assert!(!still_lasts(PAUSE - PATIENCE));
         assert!(!still_lasts(Duration::from_secs(3600)));

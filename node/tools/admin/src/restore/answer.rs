@@ -1,4 +1,4 @@
-//! What a server's answer means for a key.
+//! Classifies a server's reply to the command for one key.
 
 use super::batch::Aim;
 use holdfast_client::cluster::Redirection;
@@ -6,24 +6,25 @@ use holdfast_client::{Address, Reply};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The key is restored, or would be.
+    /// The key was restored, or would be in a dry run.
     Done,
-    /// The key is there already and stays as it is.
+    /// The key already exists and is left unchanged.
     Kept,
-    /// This node has the slot.
+    /// A `MOVED` redirect to the slot's owner.
     Moved(Address),
-    /// This node has the key, or is to get it.
+    /// An `ASK` redirect to the node that is importing the slot.
     Ask(Address),
-    /// Not now. If it `may_be_done`, the command can have had its effect, or still have it.
+    /// A transient error. `may_be_done` means that the command may have taken effect, or still
+    /// might.
     Later { may_be_done: bool, reason: String },
-    /// Not this key.
+    /// A permanent error for this key.
     Refused(String),
-    /// No key, until somebody has changed something.
+    /// An error that affects all keys and needs operator action.
     Stop(String),
 }
 
 impl Answer {
-    /// The meaning of what the node at `from` has answered.
+    /// Classifies a reply from the node at `from`.
     pub fn of(reply: &Reply, aim: Aim, from: &Address) -> Answer {
         let text = match reply {
             Reply::Error(text) => text,

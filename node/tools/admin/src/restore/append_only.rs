@@ -1,7 +1,7 @@
 //! Recognizes append-only files, whose commands `holdfast restore` cannot apply.
 //!
-//! Their base is an RDB file that is valid by itself. Restoring it alone would bring back old values
-//! and deleted keys.
+//! Their base is a valid standalone RDB file, but restoring only the base would bring back old
+//! values and deleted keys.
 
 use super::selection::{entries, has_suffix};
 use holdfast_executor::persist::log::{Manifest, Saved};
@@ -10,11 +10,11 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// How to restore an append-only file.
+/// The advice shown for restoring an append-only file.
 pub const ADVICE: &str = "To convert it, start a server with '--appendonly yes' on a copy of it, and \
                           fetch an RDB file from that server with 'valkey-cli --rdb'";
 
-/// Whether these bytes look like the start of an append-only file's commands or annotations.
+/// Returns whether `bytes` look like the start of an append-only file's commands or annotations.
 pub fn starts_with_commands(bytes: &[u8]) -> bool {
     let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
         return false;
@@ -26,15 +26,15 @@ pub fn starts_with_commands(bytes: &[u8]) -> bool {
     }
 }
 
-/// Whether this directory entry is a manifest or holds commands.
+/// Returns whether `path` names an AOF manifest or a file of commands.
 pub fn is_part(path: &Path) -> bool {
     has_suffix(path, ".manifest") || has_suffix(path, ".aof")
 }
 
-/// The base file of an append-only directory, if it holds all of the data.
+/// Returns the base file of an append-only directory, if it holds all of the data.
 ///
 /// # Errors
-/// There are commands in addition to it, or that cannot be ruled out.
+/// Fails if there are, or might be, additional commands.
 pub fn complete_base(dir: &Path) -> Result<PathBuf, String> {
     let manifest = manifest_in(dir);
     if manifest.as_ref().is_some_and(|it| it.saved != Saved::No) {
@@ -60,8 +60,9 @@ pub fn complete_base(dir: &Path) -> Result<PathBuf, String> {
     })
 }
 
-/// Whether the append-only directory may have writes that an RDB file next to it lacks.
-/// `log_end`: where the append-only file ended when the RDB file was saved, if that says so.
+/// Returns whether the append-only directory may contain writes that are missing from an RDB file
+/// next to it. `log_end` is the AOF's end position at the time of the save, if the RDB file records
+/// it.
 pub fn may_be_newer(dir: &Path, log_end: Option<&[u8]>) -> bool {
     let Some(manifest) = manifest_in(dir) else {
         return true;
@@ -73,7 +74,7 @@ pub fn may_be_newer(dir: &Path, log_end: Option<&[u8]>) -> bool {
     manifest.saved != Saved::Since && (end.is_none() || end.as_deref() != log_end)
 }
 
-/// The directory's manifest, if it has exactly one and that is valid.
+/// Returns the directory's manifest, if there is exactly one and it is valid.
 fn manifest_in(dir: &Path) -> Option<Manifest> {
     let mut paths = entries(dir).ok()?;
     paths.retain(|path| has_suffix(path, ".manifest"));

@@ -1,4 +1,4 @@
-//! Keys as they are sent.
+//! Keys encoded for sending, and batches of them.
 
 use super::source::Key;
 use holdfast_client::Address;
@@ -8,26 +8,26 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::write;
 use std::io::{self, Write};
 
-/// Limits of a batch. One value may be longer. A durable shard commits all of it at once, and other
-/// clients do not wait for long.
+/// Batch limits, which a single large value may exceed. A durable shard commits a batch at once, so
+/// these bound the delay for other clients.
 const KEYS_MAX: usize = 512;
 const BYTES_MAX: usize = 1 << 20;
 
-/// Memory for a key beside its name and its value.
+/// Estimated memory per key, in addition to its name and value.
 const ENTRY_BYTES: usize = 128;
 
-/// What is asked of the server for each key.
+/// The operation performed for each key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aim {
-    /// Whether it is there.
+    /// Check whether the key exists.
     Look,
-    /// To create it unless it is there.
+    /// Create the key unless it exists.
     Keep,
-    /// To create or overwrite it.
+    /// Create or overwrite the key.
     Replace,
 }
 
-/// A key that has no final answer yet.
+/// A key that has not received a final reply yet.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub key: Vec<u8>,
@@ -37,9 +37,9 @@ pub struct Entry {
     expire_at_ms: Option<u64>,
     access: Option<AccessNote>,
     payload: Vec<u8>,
-    /// It was sent, and nobody knows whether it was executed.
+    /// Whether an earlier attempt may have been executed.
     pub is_uncertain: bool,
-    /// The node that is to be asked next, with `ASKING`.
+    /// The node to which the next attempt is sent, preceded by `ASKING`.
     pub ask: Option<Address>,
 }
 
@@ -57,7 +57,8 @@ impl Entry {
         }
     }
 
-    /// The same key for the next attempt. `was_sent`: the last one may have had its effect.
+    /// Prepares the entry for a retry. `was_sent` means that the last attempt may have taken
+    /// effect.
     pub fn unanswered(mut self, was_sent: bool) -> Entry {
         self.is_uncertain |= was_sent;
         self.ask = None;
@@ -68,10 +69,10 @@ impl Entry {
         self.payload.len()
     }
 
-    /// Writes the command, behind an `ASKING` if that is needed.
+    /// Writes the command, preceded by `ASKING` if needed.
     ///
     /// # Errors
-    /// The connection's.
+    /// Returns any error from `out`.
     pub fn write(&self, aim: Aim, out: &mut impl Write) -> io::Result<()> {
         let mut head = Vec::with_capacity(self.key.len() + ENTRY_BYTES);
         if self.ask.is_some() {

@@ -1,8 +1,8 @@
-//! The directory that `valkey-cli --cluster backup` writes.
+//! Reads the directory written by `valkey-cli --cluster backup`.
 //!
-//! It writes one file for each primary, named `…-node-HOST-PORT-ID.rdb`, and then `nodes.json`. It
-//! deletes nothing. So a directory that is used repeatedly can hold files of former primaries, and
-//! after an interrupted run files that are newer than `nodes.json`.
+//! That tool writes one file per primary, named `…-node-HOST-PORT-ID.rdb`, followed by
+//! `nodes.json`, and deletes nothing. A reused directory can therefore contain files of former
+//! primaries and, after an interrupted run, files that are newer than `nodes.json`.
 
 use super::inventory::describe_slots;
 use super::selection::{Selection, has_suffix};
@@ -15,18 +15,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub const NODES_FILE: &str = "nodes.json";
 
-/// A primary of `nodes.json`.
+/// A primary listed in `nodes.json`.
 struct Primary {
     id: String,
     slots: SlotSet,
-    /// It was importing or migrating a slot.
+    /// Whether the primary was importing or migrating a slot.
     has_open_slots: bool,
 }
 
-/// Adds those of `files` to the selection that belong to the backup described by `nodes`.
+/// Adds the `files` that belong to the backup described by `nodes` to `selection`.
 ///
 /// # Errors
-/// That backup is incomplete, or was partly overwritten.
+/// Fails if the backup is incomplete or was partly overwritten.
 pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Result<(), String> {
     let shown = nodes.display();
     let text = fs::read(nodes).map_err(|e| format!("{shown}: {e}"))?;
@@ -89,8 +89,9 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
     Ok(())
 }
 
-/// Requires both the server's clock and the file system to say so. The first can be skewed, and
-/// copying a directory changes the second.
+/// Returns whether `source` is newer than `nodes`. Both its header and its modification time must
+/// agree, since the server's clock can be skewed and copying a directory changes modification
+/// times.
 fn is_written_after(source: &Source, nodes: &Path) -> bool {
     let created = source.header.created_s;
     let created = created.and_then(|s| UNIX_EPOCH.checked_add(Duration::from_secs(s)));
@@ -130,7 +131,7 @@ fn parse(text: &[u8]) -> Option<Vec<Primary>> {
     Some(primaries)
 }
 
-/// `[first, last]` or `[slot]`.
+/// Parses `[first, last]` or `[slot]`.
 fn range(value: Value<'_>) -> Option<(u16, u16)> {
     let mut slots = items(value)?.map(|slot| match slot {
         Value::Int(slot) => u16::try_from(slot).ok().filter(|slot| *slot < SLOTS),

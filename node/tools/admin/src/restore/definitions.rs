@@ -1,4 +1,4 @@
-//! Function libraries and definitions for search, which belong to no slot.
+//! Restores function libraries and search definitions, which do not belong to any slot.
 
 use super::answer::Answer;
 use super::batch::Aim;
@@ -8,25 +8,27 @@ use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_rdb::crc64;
 use std::collections::HashMap;
 
-/// Definitions for search travel together up to so many bytes: each word of a dictionary is one.
+/// Batch size for search definitions. They can be numerous, since each dictionary word is one
+/// definition.
 const BATCH_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub struct Definitions {
-    /// Checksums of their names and texts. Each file of a cluster has the same definitions.
+    /// The checksum of each definition's text, keyed by kind and name checksum. Used to
+    /// deduplicate, since every file of a cluster has the same definitions.
     seen: HashMap<(usize, u64), u64>,
-    /// Those for search that have not been sent, all of one database.
+    /// Search definitions that have not been sent yet, all for the database `db`.
     waiting: Vec<Vec<u8>>,
     waiting_bytes: usize,
     db: u16,
-    /// For each kind. A dry run counts all definitions of the files as loaded.
+    /// Counts per kind. A dry run counts every definition as loaded.
     pub loaded: [u64; Kind::ALL.len()],
     pub kept: [u64; Kind::ALL.len()],
     pub refused: Vec<String>,
 }
 
 impl Definitions {
-    /// Sends one, at the latest with the next [`flush`](Self::flush).
+    /// Sends a definition, or queues it until the next [`flush`](Self::flush).
     pub fn load(&mut self, to: &Destination, kind: Kind, text: Vec<u8>) -> Result<(), String> {
         let name = kind.name_of(&text);
         let id = (kind as usize, crc64(name.as_deref().unwrap_or(&text)));
@@ -72,7 +74,7 @@ impl Definitions {
         Ok(())
     }
 
-    /// Sends those that wait.
+    /// Sends the queued definitions.
     pub fn flush(&mut self, to: &Destination) -> Result<(), String> {
         if self.waiting.is_empty() {
             return Ok(());

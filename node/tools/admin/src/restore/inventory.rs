@@ -1,7 +1,8 @@
-//! Reads all files before anything changes, and checks that together they are one backup.
+//! Scans all files before any change is made, and checks that they form a single backup.
 //!
-//! Two backups of the same data cannot be merged: the older one would bring back deleted keys. They
-//! are recognized by their headers where those name the writer, and otherwise by a common key.
+//! Two backups of the same data cannot be merged, because the older one would bring back deleted
+//! keys. Such files are detected by their headers if these identify the writer, and otherwise by a
+//! key that occurs in both.
 
 use super::is_due;
 use super::selection::{NAME_THE_FILES, Selection};
@@ -15,20 +16,21 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Instant;
 
-/// Keys that are compared in one pass over the files. Each takes about 32 bytes of memory.
+/// Maximum number of keys checked for duplicates in one scan of the files. Each takes about 32
+/// bytes of memory.
 const COMPARED_KEYS_MAX: u64 = 8 << 20;
 
-/// Ranges of slots that a message lists.
+/// Maximum number of slot ranges listed in a message.
 const RANGES_SHOWN_MAX: usize = 5;
 
-/// What the files contain.
+/// A summary of the files' contents.
 #[derive(Default)]
 pub struct Inventory {
     pub keys: u64,
     pub databases: BTreeSet<u32>,
     /// Estimated memory of the keys.
     pub memory: SlotBytes,
-    /// What will be missing after the restore, for the user.
+    /// User-facing descriptions of the data that cannot be restored.
     pub missing: Vec<String>,
     /// Number of keys in each slot.
     slot_keys: BTreeMap<u16, u64>,
@@ -40,10 +42,11 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Reads and checks the files. `takes_damaged`: damage ends a file instead of being an error.
+    /// Reads and checks the files. With `takes_damaged`, a damaged file is read up to the damage
+    /// instead of being rejected.
     ///
     /// # Errors
-    /// A file is damaged, or the files are not one complete backup.
+    /// Fails if a file is damaged, or if the files do not form one complete backup.
     pub fn take(
         selection: &mut Selection,
         takes_damaged: bool,
@@ -70,7 +73,7 @@ impl Inventory {
         Ok(inventory)
     }
 
-    /// The slots that have keys to restore.
+    /// Returns the slots that have keys to restore.
     pub fn slots(&self) -> SlotSet {
         self.slot_keys.keys().copied().collect()
     }
@@ -144,7 +147,7 @@ impl Inventory {
     }
 }
 
-/// Checks what the files say about their writers.
+/// Checks that the files' headers describe distinct shards and, for a directory, cover all slots.
 fn check_headers(selection: &Selection) -> Result<(), String> {
     let sources = &selection.sources;
     for (at, second) in sources.iter().enumerate() {
@@ -217,7 +220,7 @@ fn overlap(first: &Source, second: &Source, what: &str) -> String {
     )
 }
 
-/// The first ranges of a set of slots, for a message.
+/// Formats the first few ranges of a slot set for a message.
 pub fn describe_slots(slots: &SlotSet) -> String {
     let ranges = slots.ranges().take(RANGES_SHOWN_MAX);
     let ranges: Vec<String> = ranges.map(|(a, b)| format!("{a}-{b}")).collect();

@@ -1,10 +1,10 @@
-//! `holdfast restore`: puts the keys of RDB files into a running server or cluster.
+//! `holdfast restore`: loads the keys of RDB files into a running server or cluster.
 //!
-//! One thread reads the files and packs each key as `DUMP` does. Some connections send the keys in
-//! [batches](batch) with `RESTORE`, so that a durable shard commits many at once. The keys in flight
-//! take bounded memory, apart from one long value.
+//! One thread reads the files and encodes each value as a `DUMP` payload. Several connections send
+//! the keys in [batches](batch) of `RESTORE` commands, so that a durable shard commits many at
+//! once. The memory for keys in flight is bounded, except for a single large value.
 //!
-//! Before anything changes, the files are [selected](selection) and [read to their end](inventory),
+//! Before any change is made, the files are [selected](selection) and [scanned in full](inventory),
 //! and the [primaries] are checked. Afterwards the primaries are checked for lost keys.
 
 mod answer;
@@ -44,22 +44,22 @@ use tally::Tally;
 
 pub use options::command;
 
-/// Batches that are sent at the same time.
+/// Number of connections, each with one batch in flight.
 const CONNECTIONS: usize = 4;
 
-/// Bytes in flight. One value may be longer.
+/// Maximum bytes in flight, which a single large value may exceed.
 const FLIGHT_BYTES_MAX: usize = 16 << 20;
 
-/// Longest argument that a server takes unless its `proto-max-bulk-len` says otherwise.
+/// The default `proto-max-bulk-len`, assumed if the server does not report its own.
 const ARGUMENT_BYTES_MAX: usize = 512 << 20;
 
-/// Between two lines of progress on a terminal.
+/// Interval between progress updates on a terminal.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 
-/// Runs the command with the arguments behind `restore`.
+/// Runs the command with the arguments that follow `restore`.
 ///
-/// The exit code is 0 if all data of the files is in the server, 1 if some is not, and 2 for a wrong
-/// command line.
+/// The exit code is 0 if all of the files' data is in the server, 1 if some is missing, and 2 for a
+/// usage error.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match options::parse(args, environment) {
         Ok(options) => options,
@@ -84,14 +84,14 @@ struct Restore {
     primaries: Primaries,
     is_cluster: bool,
     codec: DumpCodec,
-    /// Longest value that the server takes.
+    /// The largest payload that the server accepts.
     payload_bytes_max: usize,
     screen: Screen,
     shown: Instant,
 }
 
 impl Restore {
-    /// Checks the files and the server, and changes nothing.
+    /// Checks the files and the server without changing anything.
     fn prepare(options: Options) -> Result<Restore, String> {
         let mut selection = selection::select(&options.files)?;
         let mut peer = Peer::new(options.to.clone());
@@ -129,12 +129,13 @@ impl Restore {
         if fits || self.options.ignore_maxmemory {
             return Ok(());
         }
-        // Keys that the server has already, as after an interrupted restore, need no more memory.
+        // Keys that already exist, for example after an interrupted restore, need no additional
+        // memory.
         let (tally, _) = self.pass(Aim::Look)?;
         self.primaries.check_memory(&tally.absent)
     }
 
-    /// Whether all data of the files is in the server.
+    /// Performs the restore. Returns whether all of the files' data is in the server.
     fn run(mut self) -> Result<bool, String> {
         let aim = match (self.options.dry_run, self.options.replace) {
             (true, _) => Aim::Look,
@@ -151,7 +152,7 @@ impl Restore {
         Ok(self.report(tally, definitions, missing, started))
     }
 
-    /// What the primaries have lost while the keys were sent, as lines for the user.
+    /// Returns user-facing descriptions of any data that the primaries lost during the restore.
     fn verify(&mut self) -> Result<Vec<String>, String> {
         let changes = self.primaries.changes()?;
         let mut lost = changes.evictions;
@@ -160,7 +161,8 @@ impl Restore {
                 self.screen.line(&format!("Warning: {text}."));
             }
         }
-        // Keys are not looked up without such a reason, since clients may delete them meanwhile.
+        // Recheck the keys only if a primary restarted or was replaced, since clients may
+        // legitimately delete them in the meantime.
         if let Some(place) = changes.replaced.first() {
             let cause = format!("{place} restarted or was replaced. Run the command again");
             match self.pass(Aim::Look)?.0.restored {
@@ -174,7 +176,7 @@ impl Restore {
         Ok(lost)
     }
 
-    /// Sends a command for each key of the files.
+    /// Sends one command for each key in the files.
     fn pass(&mut self, aim: Aim) -> Result<(Tally, Definitions), String> {
         let to = Destination {
             target: self.options.to.target.clone(),
@@ -209,7 +211,7 @@ impl Restore {
         Ok((tally, definitions))
     }
 
-    /// Sends all of a file, and waits until it is settled.
+    /// Sends the contents of one file and waits until every key has a final reply.
     fn send_file(
         &mut self,
         source: &mut Source,
@@ -276,7 +278,7 @@ impl Restore {
         queue.settle(0, &mut show)
     }
 
-    /// Says what has become of the files. Whether nothing is missing.
+    /// Prints the summary. Returns whether all data was restored.
     fn report(
         &mut self,
         tally: Tally,
@@ -359,7 +361,7 @@ impl Restore {
     }
 }
 
-/// Sends batches as long as there are any.
+/// Sends batches from `queue` until it is closed.
 fn send(to: &Destination, queue: &Queue) {
     let mut sender = Sender::new(to);
     while let Some(batch) = queue.next() {
@@ -369,7 +371,7 @@ fn send(to: &Destination, queue: &Queue) {
     }
 }
 
-/// The codec whose payloads a server reads.
+/// Returns a codec whose payloads the server can read.
 fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
     if let (Role::Replica { primary, .. }, false) = (&facts.role, facts.is_clustered) {
         let place = &facts.place;
@@ -397,7 +399,7 @@ fn has_passed(key: &Key) -> bool {
     key.expire_at_ms.is_some_and(|at| at <= now_ms)
 }
 
-/// Whether progress is to be shown again.
+/// Returns whether [`PROGRESS_PERIOD`] has elapsed since `shown`, and resets `shown` if so.
 fn is_due(shown: &mut Instant) -> bool {
     let is_due = shown.elapsed() >= PROGRESS_PERIOD;
     if is_due {
