@@ -1,8 +1,8 @@
-//! What is left of a shard whose other voters are gone for good, and how it becomes the whole shard.
+//! Rebuilds a shard from its last surviving node after the other voters are permanently lost.
 //!
-//! Slots may have been moving. What the survivor's log says of that is made safe first
-//! ([`amends`]), so that no keys are deleted that may be the only ones. `slot-migration` has the
-//! argument, under "A shard that was rebuilt".
+//! Slots may have been migrating at the time. The migration records in the survivor's log are
+//! corrected first ([`amends`]), so that the only copy of a key is never deleted. The safety
+//! argument is in `slot-migration`, under "A shard that was rebuilt".
 
 use holdfast_ids::{JobId, SlotRanges};
 use holdfast_raft_log::disk::Disk;
@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Hand-offs of slots that the log of a stopped node has, and that are not known to be committed: by
-/// the indexes of their entries.
+/// Returns the slot hand-offs in a stopped node's log that are not known to be committed, by entry
+/// index.
 ///
-/// Another primary may have gone on serving the slots. The target knows nothing of the job then,
-/// and the hand-off would delete the only keys.
+/// Another primary may have continued to serve those slots. The target then knows nothing of the
+/// job, and applying the hand-off would delete the only copy of the keys.
 ///
 /// # Errors
-/// There is no log, it is in use, or it is damaged; as text.
+/// Returns a message if the log is missing, in use or corrupt.
 pub async fn undecided(disk: &Arc<dyn Disk>, group: &Path) -> Result<BTreeMap<u64, JobId>, String> {
     let entries = holdfast_raft_log::unconfirmed(disk, group).await;
     Ok(undecided_among(&entries.map_err(|e| e.to_string())?))
@@ -31,7 +31,7 @@ fn undecided_among(unconfirmed: &[Committed]) -> BTreeMap<u64, JobId> {
     let mut exported: BTreeMap<JobId, SlotRanges> = BTreeMap::new();
     for entry in unconfirmed {
         let decode = |payload| Entry::decode(payload, Level::NEWEST).ok();
-        // The node itself says at its start what it cannot read.
+        // Skip undecodable entries. The node reports them itself at startup.
         let body = entry.payload.clone().and_then(decode).map(|it| it.body);
         let Some(Body::Record(record)) = body else {
             continue;
@@ -43,10 +43,11 @@ fn undecided_among(unconfirmed: &[Committed]) -> BTreeMap<u64, JobId> {
             SlotRecord::HandOff { job } => {
                 found.insert(entry.index, job);
             }
-            // The target had adopted the slots. So the hand-off was committed.
+            // The target adopted the slots, so the hand-off was committed.
             SlotRecord::Forget { job } => found.retain(|_, it| *it != job),
-            // So it was if slots have come back since, as by `ADDSLOTS` when the target was lost.
-            // What was written then does not fit the keys from before.
+            // The hand-off was also committed if its slots have since come back, for example
+            // through `ADDSLOTS` after the target was lost. Later writes would not apply to the old
+            // keys.
             SlotRecord::Assign { slots, .. }
             | SlotRecord::Stage { slots, .. }
             | SlotRecord::Claim { slots, .. } => {
@@ -59,10 +60,10 @@ fn undecided_among(unconfirmed: &[Committed]) -> BTreeMap<u64, JobId> {
     found
 }
 
-/// What is changed in the survivor's log: these hand-offs are taken back, and the log says that
-/// the shard was rebuilt.
+/// Returns the changes to the survivor's log: the `undecided` hand-offs are revoked, and a
+/// `Rebuilt` record is appended.
 fn amends(undecided: &BTreeMap<u64, JobId>) -> Result<Amends, String> {
-    // The position is of no meaning in this entry.
+    // The journal position is unused in this entry.
     let rebuilt = Entry::new(0, Body::Record(SlotRecord::Rebuilt));
     let rebuilt = rebuilt.encode(Level::REBUILT).map_err(|e| e.to_string())?;
     Ok(Amends {
@@ -75,7 +76,7 @@ fn amends(undecided: &BTreeMap<u64, JobId>) -> Result<Amends, String> {
 /// log.
 ///
 /// # Errors
-/// Those of [`holdfast_raft_log::rebuild`], as text.
+/// Returns the errors of [`holdfast_raft_log::rebuild`] as messages.
 pub async fn rebuild(disk: &Arc<dyn Disk>, group: &Path) -> Result<Survivor, String> {
     let amends = amends(&undecided(disk, group).await?)?;
     let rebuilt = holdfast_raft_log::rebuild(disk, group, &amends).await;
@@ -100,8 +101,8 @@ mod tests {
         (100..).zip(records).map(entry).collect()
     }
 
-    /// The node was away, and has got all of this at once. With the old keys it could not apply what
-    /// clients have written since, and would not start.
+    /// A node that was offline receives all of these records at once. If it kept the old keys, it
+    /// could not apply later writes and would fail to start.
     #[test]
     fn a_hand_off_counts_if_its_slots_were_taken_back_since() {
         let job = JobId([1; 20]);

@@ -1,4 +1,4 @@
-//! `supervised`: tells the service manager that started this process how it is.
+//! The `supervised` directive: reports the server's state to the service manager.
 
 use holdfast_config::Config;
 use std::ffi::OsString;
@@ -7,10 +7,10 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Who started this process.
+/// The service manager that started this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Manager {
-    /// Nobody who wants to know.
+    /// The process is not supervised.
     None,
     /// systemd, with a unit of `Type=notify`.
     Systemd,
@@ -19,7 +19,7 @@ pub enum Manager {
 }
 
 impl Manager {
-    /// The one that the configuration and the environment name.
+    /// Determines the manager from the configuration and the environment.
     pub fn of(config: &Config) -> Manager {
         let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         match config.get("supervised") {
@@ -31,7 +31,7 @@ impl Manager {
         }
     }
 
-    /// As `INFO` shows it.
+    /// Returns the name shown by `INFO`.
     pub fn name(self) -> &'static str {
         match self {
             Manager::None => "no",
@@ -40,20 +40,22 @@ impl Manager {
         }
     }
 
-    /// The server takes connections, and has its data.
+    /// Reports that the data is loaded and the server accepts connections.
     pub fn on_ready(self) {
         tracing::info!("Ready to accept connections tcp");
         match self {
             Manager::None => {}
             Manager::Systemd => notify("STATUS=Ready to accept connections\nREADY=1\n"),
             Manager::Upstart => {
-                // upstart sees that it has stopped, and lets it go on. SAFETY: no memory is involved.
+                // upstart waits for the process to stop and then resumes it.
+                //
+                // SAFETY: `raise` does not access memory.
                 unsafe { libc::raise(libc::SIGSTOP) };
             }
         }
     }
 
-    /// The server is about to end.
+    /// Reports that the server is shutting down.
     pub fn on_stopping(self) {
         if self == Manager::Systemd {
             notify("STOPPING=1\n");
@@ -61,7 +63,7 @@ impl Manager {
     }
 }
 
-/// Sends a text to systemd.
+/// Sends a state notification to systemd.
 fn notify(text: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return tracing::warn!("systemd supervision requested, but NOTIFY_SOCKET not found");

@@ -1,7 +1,7 @@
-//! Who may read the files of a server: its own user alone. They have data, passwords and secrets.
+//! Restricts the server's files to its own user, because they contain data, passwords and secrets.
 //!
-//! The process's umask sees to that, so that no file is forgotten. Files that take the place of
-//! others are as open as those were (`holdfast_raft_log::disk::give_access`).
+//! This is done through the process umask, so that no file is missed. A file that replaces another
+//! keeps the old file's permissions (`holdfast_raft_log::disk::give_access`).
 
 use std::fs::Permissions;
 use std::io;
@@ -12,27 +12,29 @@ use std::sync::OnceLock;
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-/// What the process was started with.
+/// The umask that the process started with.
 static GIVEN: OnceLock<Mode> = OnceLock::new();
 
-/// New files are for this user alone from now on. To be called before there are other threads.
+/// Sets the umask so that new files are accessible only to this user. Must be called before other
+/// threads start.
 pub fn keep_files_private() {
     let closed = Mode::RWXG | Mode::RWXO;
     let given = umask(closed);
-    // It may close yet more.
+    // Keep any stricter bits of the original umask.
     umask(given | closed);
-    // A second call finds what the first one has set.
+    // Only the first call sees the original umask.
     let _ = GIVEN.set(given);
 }
 
-/// The next program in this process's place gets what this one was started with.
+/// Restores the original umask, for a program that is about to replace this process.
 pub fn give_back() {
     if let Some(given) = GIVEN.get() {
         umask(*given);
     }
 }
 
-/// Has a new file as open as it would be without [`keep_files_private`], since others are to use it.
+/// Gives a file that other users need the permissions it would have had without
+/// [`keep_files_private`].
 pub fn open_to_others(path: &Path, mode: u32) {
     if let Some(given) = GIVEN.get() {
         let mode = mode & !given.as_raw_mode();
@@ -42,8 +44,8 @@ pub fn open_to_others(path: &Path, mode: u32) {
     }
 }
 
-/// Takes the secrets of this node's shards from others. Earlier versions have left them as open as
-/// all files.
+/// Removes group and other permissions from the shard secret files. Earlier versions created them
+/// with the default permissions.
 pub fn close_secrets(logs: &Path) {
     let Ok(shards) = std::fs::read_dir(logs) else {
         return;
@@ -64,7 +66,7 @@ pub fn close_secrets(logs: &Path) {
     }
 }
 
-/// Whether others could read a file.
+/// Makes a file private. Returns `true` if other users had access to it.
 fn close(path: &Path) -> io::Result<bool> {
     let mode = match std::fs::metadata(path) {
         Ok(meta) => meta.permissions().mode(),

@@ -1,4 +1,4 @@
-//! What a client of `sentinel-port` asks, and the answers. No socket here.
+//! Command handling for clients of `sentinel-port`. Performs no I/O.
 
 use super::failover::Login;
 use super::view::{Node, View, Way};
@@ -8,7 +8,7 @@ use holdfast_resp::{Proto, parse_i64, write};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Bytes of the names that a client may subscribe to in all.
+/// Maximum total size of a client's subscribed channel names and patterns.
 const SUBSCRIBED_MAX: usize = 16 << 10;
 
 const NO_MASTER: &str = "ERR No such master with that name";
@@ -17,7 +17,7 @@ const NO_MASTER: &str = "ERR No such master with that name";
 pub struct Client {
     id: u64,
     way: Way,
-    /// `sentinel-names`
+    /// The value of `sentinel-names`.
     names: Arc<[String]>,
     view: Arc<View>,
     proto: Proto,
@@ -28,16 +28,16 @@ pub struct Client {
     login: Login,
 }
 
-/// What the connection does after a command.
+/// What the connection must do after a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     Continue,
     Close,
-    /// It asks the primary for a failover, and then writes the reply.
+    /// Request a failover from the primary, then write the reply.
     FailOver,
 }
 
-/// Which of a client's subscriptions a command is about.
+/// The kind of subscription that a command refers to.
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Channels,
@@ -57,7 +57,7 @@ fn arity(out: &mut Vec<u8>, command: &str) {
     error(out, &text);
 }
 
-/// Accepts a setting that has no effect here.
+/// Validates and acknowledges a setting that has no effect on this port.
 fn switch(out: &mut Vec<u8>, mode: &[u8], modes: [&str; 2]) {
     match modes.iter().any(|name| is(mode, name)) {
         true => write::ok(out),
@@ -65,8 +65,8 @@ fn switch(out: &mut Vec<u8>, mode: &[u8], modes: [&str; 2]) {
     }
 }
 
-/// Describes a node. Like Sentinel, it adds `s-down-time` for one that is down: some clients check
-/// that field instead of the flags.
+/// Writes a node's fields. Like Sentinel, adds `s-down-time` for a node that is down, because some
+/// clients check that field instead of the flags.
 fn fields(out: &mut Vec<u8>, proto: Proto, node: &Node, fields: &[(&str, String)]) {
     let down_ms = node.down_since.map(|since| since.elapsed().as_millis());
     let down_time = down_ms.map(|ms| ("s-down-time", ms.to_string()));
@@ -107,7 +107,7 @@ impl Client {
         &self.login
     }
 
-    /// Answers a command.
+    /// Executes a command and appends its reply to `out`.
     pub fn on_command(&mut self, argv: &[&[u8]], out: &mut Vec<u8>) -> Next {
         let Some((command, args)) = argv.split_first() else {
             return Next::Continue;
@@ -116,7 +116,7 @@ impl Client {
         match command.as_str() {
             "sentinel" => match args {
                 [what, name] if is(what, "failover") => return self.failover(name, out),
-                // Every failover here is coordinated.
+                // All failovers are coordinated, so the option changes nothing.
                 [what, name, how] if is(what, "failover") && is(how, "coordinated") => {
                     return self.failover(name, out);
                 }
@@ -126,7 +126,8 @@ impl Client {
             },
             "ping" => self.ping(args, out),
             "hello" => self.hello(args, out),
-            // Queries need no password, so any is accepted. The primary checks it for a failover.
+            // Queries need no password, so any is accepted. The primary verifies it if a failover
+            // is requested.
             "auth" if matches!(args.len(), 1 | 2) => {
                 self.login = args.iter().map(|word| word.to_vec()).collect();
                 write::ok(out);
@@ -174,7 +175,7 @@ impl Client {
         Next::Continue
     }
 
-    /// The server is seen otherwise. Tells the client what it has subscribed to.
+    /// Replaces the view and publishes the resulting events to this client's subscriptions.
     pub fn on_view(&mut self, view: Arc<View>, out: &mut Vec<u8>) {
         let before = std::mem::replace(&mut self.view, view);
         for name in self.names.iter() {
@@ -215,7 +216,7 @@ impl Client {
             return arity(out, "sentinel");
         };
         let what = String::from_utf8_lossy(what).to_ascii_lowercase();
-        // Valkey has both words.
+        // Valkey accepts both `primary` and `master` in subcommand names.
         let what = what
             .replace("primaries", "masters")
             .replace("primary", "master");
@@ -275,7 +276,8 @@ impl Client {
         }
     }
 
-    /// The first three fields come first with Valkey, too. Some clients read them by their places.
+    /// Writes the description of the primary. The first three fields are in Valkey's order, because
+    /// some clients read them by position.
     fn primary(&self, name: &str, out: &mut Vec<u8>) {
         let view = &*self.view;
         let Some(primary) = &view.primary else { return };
@@ -314,7 +316,7 @@ impl Client {
         fields(out, self.proto, replica, &all);
     }
 
-    /// Another node that answers as this one does.
+    /// Writes the description of another node that serves a Sentinel port.
     fn other(&self, node: &Node, out: &mut Vec<u8>) {
         let (host, port) = node.place(&self.way);
         let all = [
@@ -417,8 +419,8 @@ impl Client {
                 write::ok(out);
             }
             [what, _, _] if is(what, "setinfo") => write::ok(out),
-            // Libraries send these on every new connection. They concern keys and eviction, which
-            // this port does not have, and Sentinel accepts them.
+            // Client libraries send these on every new connection, and Sentinel accepts them. They
+            // concern keys and eviction, which this port does not have.
             [what, mode, ..] if is(what, "tracking") => switch(out, mode, ["on", "off"]),
             [what, mode] if is(what, "no-evict") || is(what, "no-touch") => {
                 switch(out, mode, ["on", "off"]);
@@ -500,7 +502,7 @@ impl Client {
         }
     }
 
-    /// Without names, from all.
+    /// Unsubscribes from `names`, or from everything of this kind if `names` is empty.
     fn unsubscribe(&mut self, kind: Kind, names: &[&[u8]], out: &mut Vec<u8>) {
         let word = match kind {
             Kind::Channels => "unsubscribe",

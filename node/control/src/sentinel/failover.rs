@@ -1,8 +1,8 @@
 //! `SENTINEL FAILOVER`: sends `FAILOVER` to the primary on the client's behalf.
 //!
-//! The Sentinel port accepts any password, and must not become a way around the primary's access
-//! control. So the command goes to the primary's client port, with the credentials that the client
-//! has given here and over the same kind of connection. The primary decides, and logs refusals.
+//! The Sentinel port accepts any password and must not bypass the primary's access control. The
+//! command therefore goes to the primary's client port, with the credentials that the client gave
+//! here and over the same kind of connection. The primary authorizes it and logs denials.
 
 use super::view::{Node, Way};
 use holdfast_net::tls::peer::PeerStream;
@@ -14,23 +14,24 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// Limit for the connection and the handover together.
+/// Combined timeout for connecting and for the leadership transfer.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REPLY_BYTES_MAX: usize = 16 << 10;
 
 /// The arguments of the client's last `AUTH`.
 pub type Login = Vec<Vec<u8>>;
 
-/// Returns when another node is the primary.
+/// Requests a failover and waits until another node is the primary.
 ///
 /// # Errors
-/// The error for the client, with its code word.
+/// Returns the error reply for the client, including its error code.
 pub async fn request(primary: &Node, way: &Way, login: &Login, tls: &Tls) -> Result<(), String> {
     let (host, port) = primary.place(way);
     let advice = format!("Send FAILOVER to the primary at {host}:{port}");
     let exchange = async {
         let mut stream = connect(primary, way, tls).await?;
-        // A node's certificate can log it in as a user. `RESET` drops that identity.
+        // This node's certificate may authenticate the connection as a user. `RESET` drops that
+        // identity.
         if way.reach.tls {
             let reset = call(&mut stream, &[b"RESET"]).await?;
             if matches!(reset, Reply::Error(_)) {
@@ -61,7 +62,7 @@ pub async fn request(primary: &Node, way: &Way, login: &Login, tls: &Tls) -> Res
     }
 }
 
-/// The primary's error, with Sentinel's code word where there is one.
+/// Translates the primary's error, using Sentinel's error code where one exists.
 fn refusal(error: &str, advice: &str) -> String {
     if error.contains("requires connected replicas") || error.contains("does not take over") {
         let cause = error.trim_start_matches("ERR ");
@@ -73,7 +74,8 @@ fn refusal(error: &str, advice: &str) -> String {
     }
 }
 
-/// Connects only in a way that grants the client nothing that it could not get by itself.
+/// Connects to the primary, but only if that gives the client no more privileges than its own
+/// connection would.
 async fn connect(primary: &Node, way: &Way, tls: &Tls) -> io::Result<PeerStream> {
     let (host, _) = primary.place(way);
     let port = primary.ports[usize::from(way.reach.tls)];

@@ -1,8 +1,9 @@
-//! `sentinel-port`: answers what clients ask a Sentinel.
+//! `sentinel-port`: serves the Sentinel protocol.
 //!
-//! Clients that know Sentinels find the primary of a durable server here. The nodes elect it by
-//! themselves, so the only change that a client can ask for is a [`failover`]. The executor is not
-//! involved: a witness answers as well, and so does a node that runs a long script.
+//! Sentinel-aware clients use this port to find the primary of a durable server. The nodes elect
+//! the primary themselves, so the only change that a client can request is a [`failover`]. The
+//! executor is not involved, so the port also works on a witness (a voter that stores no keys) and
+//! during a long script.
 
 mod answers;
 mod failover;
@@ -26,25 +27,25 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use view::{Node, View, Way};
 
-/// Connections at a time. A client may keep one for as long as it runs.
+/// Maximum number of concurrent connections. Clients may keep theirs open indefinitely.
 const CONNECTIONS_MAX: usize = 4096;
-/// Bytes of a command.
+/// Maximum size of a command in bytes.
 const COMMAND_MAX: usize = 64 << 10;
-/// For a TLS handshake, and for each answer to be written.
+/// Timeout for a TLS handshake and for writing each reply.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long `SENTINEL FAILOVER` waits until this node knows a primary.
+/// How long `SENTINEL FAILOVER` waits for this node to learn of a primary.
 const PRIMARY_WAIT: Duration = Duration::from_secs(2);
-/// What a TLS connection begins with. No command does.
+/// First byte of a TLS connection. No command starts with it.
 #[cfg(not(madsim))]
 const TLS_HANDSHAKE: u8 = 0x16;
 
 pub struct Sentinel {
     view: watch::Sender<Arc<View>>,
-    /// Clients are told host names.
+    /// Whether clients are given host names instead of IP addresses.
     by_name: bool,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 #[derive(Clone)]
 struct Shared {
     names: Arc<[String]>,
@@ -54,10 +55,10 @@ struct Shared {
 }
 
 impl Sentinel {
-    /// `None` without `sentinel-port`.
+    /// Starts listening. Returns `None` if `sentinel-port` is not set.
     ///
     /// # Errors
-    /// An address cannot be listened on.
+    /// Fails if an address cannot be bound.
     pub async fn start(config: &Config, tls: &Tls) -> io::Result<Option<Sentinel>> {
         let port = u16::try_from(config.int("sentinel-port")).unwrap_or(0);
         if port == 0 {
@@ -82,7 +83,7 @@ impl Sentinel {
         Ok(Some(Sentinel { view, by_name }))
     }
 
-    /// What the bus and the shard's log know of the nodes.
+    /// Updates the published view from the state of the cluster bus and the shard's log.
     pub fn show(&self, bus: &Bus, group: Option<&Group>) {
         let next = View::of(bus, group, self.by_name);
         self.view.send_if_modified(|view| {
@@ -159,7 +160,7 @@ impl Shared {
         self.talk(stream, way).await
     }
 
-    /// Answers a client until it goes, or does not read its answers.
+    /// Serves a client until it disconnects or stops reading its replies.
     async fn talk(mut self, stream: impl AsyncRead + AsyncWrite, way: Way) -> io::Result<()> {
         let (mut from, mut to) = tokio::io::split(stream);
         let id = self.clients.fetch_add(1, Ordering::Relaxed) + 1;
@@ -172,7 +173,7 @@ impl Shared {
                     0 => Next::Close,
                     _ => answer(&mut client, &mut parser, &mut input, &mut out),
                 },
-                // Its sender lives as long as the process.
+                // The sender lives as long as the process, so `changed` does not fail.
                 Ok(()) = self.view.changed() => {
                     let view = self.view.borrow_and_update().clone();
                     client.on_view(view, &mut out);
@@ -239,7 +240,7 @@ impl Shared {
     }
 }
 
-/// Answers the commands in `input`, up to one that ends the connection or has to wait.
+/// Executes the commands in `input`, stopping after one that closes the connection or has to wait.
 fn answer(
     client: &mut Client,
     parser: &mut RequestParser,

@@ -30,7 +30,7 @@ fn view(primary: u8, replicas: &[u8]) -> View {
     }
 }
 
-/// A reply in short: kinds of brackets tell arrays, maps and pushed messages apart.
+/// Formats a reply compactly, with `[]` for arrays, `{}` for maps and `<>` for push messages.
 fn short(reply: &Reply) -> String {
     let all = |replies: &[Reply]| replies.iter().map(short).collect::<Vec<_>>().join(" ");
     match reply {
@@ -99,7 +99,7 @@ fn clients_find_the_primary_and_its_replicas() {
         assert_eq!(asker.ask(command), "[10.0.0.1 6379]");
     }
     let primary = asker.ask("SENTINEL MASTER cache");
-    // Some clients read these by their places.
+    // Some clients read these fields by position.
     assert!(
         primary.starts_with("[name cache ip 10.0.0.1 port 6379 "),
         "{primary}"
@@ -132,7 +132,7 @@ fn clients_are_told_what_they_reach() {
     let mut asker = Asker::of(view(1, &[]), true);
     let ask = "SENTINEL get-master-addr-by-name mymaster";
     assert_eq!(asker.ask(ask), "[10.0.0.1 6380]");
-    // A node that does not know its address is where the client has found it.
+    // A node that does not know its own address reports the one that the client connected to.
     let mut view = view(1, &[]);
     let nowhere = [String::new(), String::new()];
     view.primary.as_mut().expect("there is one").hosts = nowhere;
@@ -142,7 +142,8 @@ fn clients_are_told_what_they_reach() {
     assert_eq!(unformed.ask("SENTINEL masters"), "[]");
 }
 
-/// StackExchange.Redis wants the mode, node-redis a `HELLO`, both and redis-py maps.
+/// StackExchange.Redis needs the `mode` field and node-redis needs `HELLO`. Both, and redis-py,
+/// expect maps.
 #[test]
 fn clients_of_protocol_3_get_maps() {
     let mut asker = Asker::of(view(1, &[2]), false);
@@ -179,7 +180,7 @@ fn a_new_primary_is_published() {
         "[subscribe +switch-master 1]"
     );
     assert_eq!(asker.ask("PING"), "[pong ]");
-    // Somebody is gone, and nobody elected yet.
+    // The primary is lost and no successor has been elected yet.
     let unled = View {
         primary: None,
         ..view(2, &[1, 2, 3])
@@ -315,7 +316,7 @@ async fn commands_come_in_any_pieces_and_news_in_between() {
     let news = "$36\r\nmymaster 10.0.0.1 6379 10.0.0.2 6379\r\n";
     read_until(&mut stream, news).await;
 
-    // One client has all the room there is here.
+    // The connection limit is 1, so a second client is disconnected.
     let mut second = TcpStream::connect(at).await.expect("it listens");
     assert_eq!(second.read(&mut [0; 9]).await.expect("an end"), 0);
     stream.write_all(b"QUIT\r\n").await.expect("it reads");

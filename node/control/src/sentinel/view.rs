@@ -1,42 +1,43 @@
-//! What clients are told of the server's nodes, and what they are told when that changes.
+//! The topology reported to Sentinel clients, and the events published when it changes.
 
 use holdfast_cluster_bus::{Bus, NodeView, Reach};
 use holdfast_raft_log::{Condition, Group, GroupStatus, MemberStatus};
 use std::time::{Duration, Instant};
 
-/// A member that has sent no greeting for this long is down, even if the bus still trusts it.
+/// A member that has been silent for this long counts as down, even if the cluster bus does not
+/// suspect it yet.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
-/// A data node, as clients may learn of it.
+/// A node as it is reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub id: String,
-    /// Address or host name for clients by IPv4, and by IPv6. Empty: it is this node, which does not
-    /// know its address.
+    /// Address or host name for IPv4 and for IPv6 clients. Empty for the local node if it does not
+    /// know its own address.
     pub hosts: [String; 2],
-    /// The port without TLS, and the one with TLS; 0 if there is none.
+    /// The plaintext port and the TLS port. 0 means none.
     pub ports: [u16; 2],
-    /// Since when it has been down.
+    /// When the node went down, or `None` if it is up.
     pub down_since: Option<Instant>,
-    /// It has applied the log, so clients can read from it.
+    /// Whether the node has caught up with the log, so that clients can read from it.
     pub is_current: bool,
 }
 
-/// How a client is connected here: it is told places that it can reach in the same way.
+/// How a client is connected. It is given endpoints that it can reach the same way.
 #[derive(Clone, Debug, Default)]
 pub struct Way {
     pub reach: Reach,
-    /// The address that it has connected to.
+    /// The local address that the client connected to.
     pub local: String,
-    /// The client has connected from a loopback address.
+    /// Whether the client connected from a loopback address.
     pub is_loopback: bool,
 }
 
-/// Whether the bus or the shard's log has lost contact with a node.
+/// Returns `true` if the cluster bus or the shard's log has lost contact with a node.
 fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
     let is_silent = status.is_some_and(|status| {
         let member = status.members.iter().find(|it| it.member.name == node.id);
-        // A new leader has no replies yet, so its own observation is not enough.
+        // A new leader has received no replies yet, so `Condition::Down` alone is not enough.
         member.is_some_and(|it| {
             let has_left = it.greeted.is_some_and(|it| it.silent >= SILENCE_MAX);
             has_left && status.condition_of(it) == Condition::Down
@@ -72,7 +73,7 @@ impl Node {
         self.down_since.is_some()
     }
 
-    /// Host and port for a client.
+    /// Returns the host and port to give to a client.
     pub fn place<'a>(&'a self, way: &'a Way) -> (&'a str, u16) {
         let host = self.hosts[usize::from(way.reach.ipv6)].as_str();
         let [plain, tls] = self.ports;
@@ -84,36 +85,36 @@ impl Node {
         (if host.is_empty() { &way.local } else { host }, port)
     }
 
-    /// As events name it.
+    /// Formats the endpoint as `host port`, for events.
     fn words(&self, way: &Way) -> String {
         let (host, port) = self.place(way);
         format!("{host} {port}")
     }
 }
 
-/// The durable server, as this node sees it.
+/// This node's view of the durable server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
-    /// The node that answers.
+    /// ID of the local node.
     pub id: String,
     pub epoch: u64,
-    /// During an election the last one.
+    /// The primary. During an election, the previous one.
     pub primary: Option<Node>,
     /// The other data nodes.
     pub replicas: Vec<Node>,
-    /// All other nodes that answer these questions, with the ports where they do.
+    /// The other nodes that serve a Sentinel port, with `ports` set to that port.
     pub sentinels: Vec<Node>,
-    /// Nodes that vote, and how many of them are there.
+    /// Number of voters. `voters_up` counts the reachable ones.
     pub voters: usize,
     pub voters_up: usize,
-    /// Whether a leader is followed.
+    /// Whether this node knows a leader.
     pub is_led: bool,
-    /// This node has had no contact with a quorum for longer than an election takes.
+    /// Whether this node has had no contact with a quorum for longer than an election takes.
     pub is_cut_off: bool,
 }
 
 impl View {
-    /// `by_name`: clients are to connect to host names.
+    /// Builds the view. If `by_name` is set, clients are given host names.
     pub fn of(bus: &Bus, group: Option<&Group>, by_name: bool) -> View {
         let nodes = bus.nodes();
         let status = group.map(Group::status);
@@ -125,8 +126,8 @@ impl View {
             let node = nodes.iter().find(|node| is_node(voter, node));
             node.is_some_and(is_up)
         });
-        // A new leader has the slots once it serves. A node that has just started may remember those of
-        // an earlier one, such as itself.
+        // The primary must both lead and own the slots. A new leader gets the slots only once it
+        // serves, and a restarted node may remember an earlier owner, such as itself.
         let has_slots = |node: &NodeView| node.slots.contains(0);
         let leader = status.as_ref().and_then(|status| status.leader);
         let leader = voters.iter().find(|voter| Some(voter.node) == leader);
@@ -156,14 +157,14 @@ impl View {
         }
     }
 
-    /// The same, if `before` was seen last. Between two primaries the earlier one is still named,
-    /// and is down once this node has lost it or the quorum.
+    /// Carries state over from the previous view. While there is no primary, the previous one is
+    /// still reported, and is marked down once this node loses contact with it or with the quorum.
     pub fn after(mut self, before: &View) -> View {
         if let (None, Some(last)) = (&self.primary, &before.primary) {
             let at = self.replicas.iter().position(|it| it.id == last.id);
             let down_since = match at {
                 Some(at) => self.replicas.remove(at).down_since,
-                // The bus has forgotten it, or its address.
+                // The bus no longer knows the node or its address.
                 None => Some(Instant::now()),
             };
             self.primary = Some(Node {
@@ -180,7 +181,7 @@ impl View {
         self
     }
 
-    /// What has happened since `before`, as Valkey's Sentinel says it: channels and messages.
+    /// Returns the Sentinel events for the changes since `before`, as `(channel, message)` pairs.
     pub fn events(&self, before: &View, name: &str, way: &Way) -> Vec<(&'static str, String)> {
         let (Some(old), Some(new)) = (&before.primary, &self.primary) else {
             return Vec::new();
@@ -188,7 +189,7 @@ impl View {
         let mut events = Vec::new();
         let (from, to) = (old.words(way), new.words(way));
         if from != to {
-            // Some clients know only one of the two.
+            // Publish both events, because some clients handle only one of them.
             events.push(("+sdown", format!("master {name} {from}")));
             events.push(("+switch-master", format!("{name} {from} {to}")));
         } else if let Some(channel) = change(old, new) {
@@ -210,7 +211,7 @@ impl View {
     }
 }
 
-/// Nodes that were down before keep the time at which they were lost.
+/// Preserves the original `down_since` of nodes that were already down.
 fn keep_down_times<'a>(
     nodes: impl Iterator<Item = &'a mut Node>,
     before: impl Iterator<Item = &'a Node> + Clone,
@@ -221,7 +222,7 @@ fn keep_down_times<'a>(
     }
 }
 
-/// The channel that announces that a node was lost or is back.
+/// Returns the event channel for a node that went down or came back.
 fn change(old: &Node, new: &Node) -> Option<&'static str> {
     match (old.is_down(), new.is_down()) {
         (false, true) => Some("+sdown"),
@@ -230,7 +231,7 @@ fn change(old: &Node, new: &Node) -> Option<&'static str> {
     }
 }
 
-/// The channels on which a node is announced. `added` is the one for a node that `before` lacks.
+/// Returns the event channels for a node. `added` is used if the node is not in `before`.
 fn news(node: &Node, before: &[Node], added: &'static str) -> impl Iterator<Item = &'static str> {
     let channels = match before.iter().find(|it| it.id == node.id) {
         Some(old) => [None, change(old, node)],

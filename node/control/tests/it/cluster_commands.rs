@@ -1,4 +1,4 @@
-//! The CLUSTER commands' replies, and what they ask of the shard.
+//! Tests the replies of `CLUSTER` subcommands and the requests that they send to the shard.
 
 use bytes::Bytes;
 use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now, Reach, ShardTruth};
@@ -16,7 +16,7 @@ const NOW: Now = Now {
     unix_ms: 1_700_000_000_000,
 };
 
-/// A shard that notes what it is asked.
+/// A mock shard that records its requests.
 struct Noted {
     leads: bool,
     asked: Vec<(Token, ShardRequest)>,
@@ -56,7 +56,7 @@ struct Setup {
     shard: Box<dyn ShardControl>,
     empty: bool,
     keys: u64,
-    /// The replicas have taken the command.
+    /// Whether the replicas have acknowledged the command.
     replicated: bool,
     reach: Reach,
 }
@@ -269,8 +269,8 @@ fn a_node_alone() {
     assert_eq!(s.bus.node_count(), 1);
 }
 
-/// Its replica may have been elected, also while it was down. The new epoch would end that, and all
-/// writes since.
+/// The node's replica may have been elected, even while the node was down. Bumping the epoch would
+/// undo that failover and lose all later writes.
 #[test]
 fn a_slot_comes_by_hand_only_to_a_node_that_reaches_the_others() {
     let [me, source, other] = [1, 2, 3].map(name);
@@ -300,7 +300,8 @@ fn a_slot_comes_by_hand_only_to_a_node_that_reaches_the_others() {
     }
 }
 
-/// The slot had left this node. It has started from an older file, and has yet to hear who has it.
+/// The slot had moved away. The node restarted from an older data file and has not yet learned the
+/// slot's owner.
 #[test]
 fn no_keys_come_by_hand_to_where_old_ones_are_left() {
     let [me, source] = [1, 2].map(name);
@@ -320,7 +321,7 @@ fn no_keys_come_by_hand_to_where_old_ones_are_left() {
     s.check(&format!("SETSLOT 1 IMPORTING {source}"), "+OK");
 }
 
-/// `valkey-cli --cluster reshard` tells every primary of each slot, one after the other.
+/// `valkey-cli --cluster reshard` notifies every primary of every slot, sequentially.
 #[test]
 fn a_primary_that_is_no_part_of_a_move_does_not_hold_it_up() {
     let [me, owner, other] = [1, 2, 3].map(name);
@@ -335,7 +336,7 @@ fn a_primary_that_is_no_part_of_a_move_does_not_hold_it_up() {
     s.bus = Bus::restore(s.bus.config().clone(), &conf, 7, NOW);
     s.replicated = false;
     s.check(&format!("SETSLOT 1 NODE {owner}"), "+OK");
-    // One that was this shard's, and one of which the owner has not told yet.
+    // Slot 2 used to belong to this shard, and the new owner has not announced slot 3 yet.
     for slot in [2, 3] {
         let (outcome, _) = s.run(&format!("SETSLOT {slot} NODE {owner}"));
         assert_eq!(outcome, Outcome::ReplicasFirst(Some(2000)), "{slot}");
@@ -358,7 +359,7 @@ fn endpoints_by_preference() {
     assert_eq!(routing.owner(0).map(|owner| owner.host.as_str()), Some(""));
 }
 
-/// Many a client by IPv6 can reach nothing else, and the other way round.
+/// Many IPv6 clients cannot reach IPv4 addresses, and vice versa.
 #[test]
 fn clients_are_told_addresses_of_their_own_kind() {
     let mut s = setup();
@@ -386,7 +387,7 @@ fn clients_are_told_addresses_of_their_own_kind() {
     }
 }
 
-/// It reads its log next, and hears nobody meanwhile.
+/// The node replays its log next, and receives no bus messages during that time.
 #[test]
 fn a_node_that_starts_sends_clients_to_those_whom_its_file_names() {
     let [me, mate, other] = [1, 2, 3].map(name);
@@ -407,12 +408,12 @@ fn a_node_that_starts_sends_clients_to_those_whom_its_file_names() {
     }
 }
 
-/// What a quorum shard is asked for, and what follows on its answer.
+/// Checks the requests sent to a quorum shard and the replies that follow from its results.
 #[test]
 fn in_a_quorum_shard_the_log_decides() {
     let mut s = setup();
     s.bus = bus(true);
-    // Before the log has spoken, nothing is served.
+    // The node serves nothing until the log has determined its role.
     assert_eq!(routing_of(&s.bus, &s.ctl.options).role, ShardRole::Replica);
     let shard = s.bus.my_shard();
     s.bus.set_self(
@@ -502,7 +503,7 @@ fn in_a_quorum_shard_the_log_decides() {
     assert_eq!(done.reply, b"+OK\r\n");
 }
 
-/// An operator who is told that the shard has given its slots up has others take them.
+/// A false success would lead the operator to assign the slots to other nodes.
 #[test]
 fn a_replica_does_not_say_that_its_shard_has_given_slots_up() {
     let mut s = setup();
@@ -537,7 +538,7 @@ fn a_replica_does_not_say_that_its_shard_has_given_slots_up() {
     assert_eq!(s.bus.slot_owner(5), Some(other));
 }
 
-/// It follows a primary without a log, and does what it is asked.
+/// A mock shard that follows a primary without a log and accepts all requests.
 struct Following;
 
 impl ShardControl for Following {
@@ -555,7 +556,7 @@ impl ShardControl for Following {
     }
 }
 
-/// Others may have elected its primary's replica. What that has acknowledged would be lost.
+/// The other nodes may have elected the primary's replica, whose acknowledged writes would be lost.
 #[test]
 fn a_shard_that_hears_nobody_takes_no_primarys_place() {
     let mut s = setup();
@@ -590,7 +591,7 @@ fn a_shard_that_hears_nobody_takes_no_primarys_place() {
     assert!(told[0].reply.starts_with(b"-ERR"));
 }
 
-/// Has two nodes talk to each other for a second.
+/// Exchanges bus messages between two nodes for one simulated second.
 fn talk(buses: [&mut Bus; 2]) {
     let mut ends: BTreeMap<(usize, LinkId), LinkId> = BTreeMap::new();
     for tenth in 1..=10 {
@@ -618,8 +619,8 @@ fn talk(buses: [&mut Bus; 2]) {
     }
 }
 
-/// A durable node and a plain one, which have yet to talk. The plain one has all slots. `is_told`: the
-/// other one's file says so.
+/// Returns a durable and a plain node that have not communicated yet. The plain node owns all
+/// slots. If `is_told` is set, the durable node's `nodes.conf` records that.
 fn durable_and_plain(is_told: bool) -> [Bus; 2] {
     let ids = [1, 2].map(name);
     [0, 1].map(|n| {
@@ -642,7 +643,8 @@ fn durable_and_plain(is_told: bool) -> [Bus; 2] {
     })
 }
 
-/// This node has just come to its cluster, or started. Its claim would be the newest one.
+/// A node that has just joined or started may not know the owner yet, and its claim would win as
+/// the newest.
 #[test]
 fn slots_that_look_free_are_taken_once_the_others_were_heard() {
     let mut s = setup();
@@ -668,7 +670,7 @@ fn slots_that_look_free_are_taken_once_the_others_were_heard() {
     assert_eq!(told[0].reply, b"-ERR Slot 5 is already busy\r\n");
 }
 
-/// Its `MEET` may be under way, here or at another node.
+/// A `MEET` for the node may still be in progress, here or on another node.
 #[test]
 fn a_node_that_is_about_to_be_known_can_be_replicated() {
     let at = |ms| Now {
@@ -733,7 +735,7 @@ fn a_node_that_is_about_to_be_known_can_be_replicated() {
     }
 }
 
-/// Right after a `MEET` nobody knows whether the old primary has a log.
+/// Right after a `MEET`, it is not yet known whether the old primary has a log.
 #[test]
 fn a_shard_follows_a_primary_once_that_has_said_that_it_has_no_log() {
     let mut s = setup();
@@ -756,7 +758,7 @@ fn a_shard_follows_a_primary_once_that_has_said_that_it_has_no_log() {
     assert_eq!(shard.asked, [(token, ShardRequest::Follow(primary))]);
 }
 
-/// Else the command would wait until one of the two happens to ping the other.
+/// Otherwise the command would wait until the next regular ping between the two nodes.
 #[test]
 fn a_primary_that_has_not_said_what_it_is_is_asked() {
     let mut s = setup();
@@ -777,7 +779,7 @@ fn a_primary_that_has_not_said_what_it_is_is_asked() {
     assert!(actions.any(|action| matches!(action, Action::Send { .. })));
 }
 
-/// A node without a log would delete the keys that it is sent.
+/// The target may be a node without a log, which would delete the keys sent to it.
 #[test]
 fn a_slot_is_opened_towards_nobody_who_has_not_been_heard() {
     let mut s = setup();
@@ -813,7 +815,7 @@ fn a_slot_is_opened_towards_nobody_who_has_not_been_heard() {
     assert!(told[0].reply.starts_with(b"-ERR"));
 }
 
-/// `valkey-cli --cluster reshard` tells every primary, and a witness looks like one.
+/// `valkey-cli --cluster reshard` notifies every primary, and a witness looks like one.
 #[test]
 fn a_witness_takes_note_of_where_slots_go() {
     let mut s = setup();
@@ -848,12 +850,12 @@ fn a_witness_takes_note_of_where_slots_go() {
     assert_eq!(s.bus.slot_owner(5), Some(other));
     let routing = routing_of(&s.bus, &s.ctl.options);
     assert_eq!(routing.role, ShardRole::Witness);
-    // `INFO` names it as its own primary.
+    // `INFO` reports the witness as its own primary.
     assert_eq!(routing.primary, Some(me));
     assert!(routing.endpoint(&me).is_some());
 }
 
-/// A node that the bus has forgotten by another's word is still a member of the shard.
+/// A node that the bus forgot through gossip is still a member of the shard.
 #[test]
 fn forget_always_asks_the_shard() {
     let mut s = setup();

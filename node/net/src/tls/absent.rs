@@ -1,8 +1,8 @@
-//! No TLS: what the simulator has in its place.
+//! A stub that replaces TLS in the simulator.
 
 use super::TlsInfo;
 
-/// Says no to every question.
+/// A TLS handle for which TLS is always disabled.
 #[derive(Debug, Clone, Default)]
 pub struct Tls;
 
@@ -10,20 +10,20 @@ pub struct Tls;
 pub struct Prepared;
 
 impl Tls {
-    /// Nothing to read.
+    /// Does nothing.
     ///
     /// # Errors
-    /// None.
+    /// Never fails.
     pub fn prepare(_config: &holdfast_config::Config) -> Result<Prepared, String> {
         Ok(Prepared)
     }
 
     pub fn put(&self, _prepared: Prepared) {}
 
-    /// Nothing to look at.
+    /// Does nothing.
     pub fn reload_if_due(&self, _config: &holdfast_config::Config, _now_ms: u64) {}
 
-    /// Nothing to hold up.
+    /// Does nothing.
     pub fn hold_writes(&self, _on: bool) {}
 
     pub fn is_for(&self, _link: super::Link) -> bool {

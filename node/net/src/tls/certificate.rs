@@ -1,4 +1,4 @@
-//! What is told of certificates.
+//! Extracts metadata from X.509 certificates.
 
 use super::CertificateInfo;
 use holdfast_executor::executor::CertificateNames;
@@ -9,14 +9,15 @@ use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
-/// When a certificate expires, and its serial number as OpenSSL writes it. `None` if it is none.
+/// Returns a certificate's expiry time and its serial number in OpenSSL's format, or `None` if it
+/// cannot be parsed.
 pub(super) fn info(der: &CertificateDer<'_>) -> Option<CertificateInfo> {
     let certificate = Certificate::from_der(der).ok()?;
     let body = &certificate.tbs_certificate;
     let expires = body.validity.not_after.to_unix_duration().as_secs();
     let mut serial = String::new();
     for byte in body.serial_number.as_bytes() {
-        // A leading zero only says that the number is positive.
+        // Skip the leading zero that DER adds to keep the number positive.
         if !(serial.is_empty() && *byte == 0) {
             serial.push_str(&format!("{byte:02X}"));
         }
@@ -30,7 +31,7 @@ pub(super) fn info(der: &CertificateDer<'_>) -> Option<CertificateInfo> {
     })
 }
 
-/// Whom a client's certificate names. Nobody if it is none.
+/// Returns the common name and URIs of a client certificate. Both are empty if it cannot be parsed.
 pub(super) fn names(der: &CertificateDer<'_>) -> CertificateNames {
     let mut names = CertificateNames::default();
     let Ok(certificate) = Certificate::from_der(der) else {
@@ -52,7 +53,7 @@ pub(super) fn names(der: &CertificateDer<'_>) -> CertificateNames {
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
-/// Of some certificates, the one that expires first.
+/// Returns the metadata of the certificate that expires first.
 pub(super) fn first_to_expire(all: &[CertificateDer<'_>]) -> Option<CertificateInfo> {
     all.iter().filter_map(info).min_by_key(|c| c.expires_s)
 }

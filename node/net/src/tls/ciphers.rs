@@ -1,11 +1,12 @@
-//! `tls-protocols`, `tls-ciphers` and `tls-ciphersuites`: OpenSSL's names, as far as rustls has what they name.
+//! Maps the OpenSSL names in `tls-protocols`, `tls-ciphers` and `tls-ciphersuites` to what rustls
+//! supports.
 //!
-//! rustls has the suites of TLS 1.2 and 1.3 that give forward secrecy and authenticate what they encrypt, and no others.
+//! rustls supports only TLS 1.2 and 1.3 suites with forward secrecy and authenticated encryption.
 
 use super::context::Problem;
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion, version};
 
-/// The protocol versions that are spoken.
+/// Parses `tls-protocols` into the enabled protocol versions.
 pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVersion>, Problem> {
     if text.trim().is_empty() {
         return Ok(vec![&version::TLS13, &version::TLS12]);
@@ -34,7 +35,7 @@ pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVers
     Ok(found)
 }
 
-/// A suite of TLS 1.2: its name for OpenSSL, and the groups of suites that OpenSSL counts it among.
+/// The TLS 1.2 suites, each with its OpenSSL name and the OpenSSL groups that it belongs to.
 const TLS12: &[(CipherSuite, &str, &[&str])] = &[
     (
         CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384,
@@ -68,14 +69,14 @@ const TLS12: &[(CipherSuite, &str, &[&str])] = &[
     ),
 ];
 
-/// Groups that all of them are in.
+/// OpenSSL groups that contain all suites in `TLS12`.
 const COMMON: &[&str] = &[
     "ALL", "DEFAULT", "HIGH", "ECDHE", "EECDH", "kECDHE", "kEECDH", "TLSv1.2",
 ];
 
 type Row = &'static (CipherSuite, &'static str, &'static [&'static str]);
 
-/// Whether a suite is meant by an expression like `ECDHE+AESGCM`, or by its name.
+/// Returns `true` if `word` is the suite's name or a matching expression such as `ECDHE+AESGCM`.
 fn is_meant((suite, name, groups): Row, word: &str) -> bool {
     word.eq_ignore_ascii_case(name)
         || suite
@@ -86,12 +87,12 @@ fn is_meant((suite, name, groups): Row, word: &str) -> bool {
             .all(|group| groups.contains(&group) || COMMON.contains(&group))
 }
 
-/// The suites of TLS 1.2 that an OpenSSL cipher list chooses, in its order.
+/// Returns the TLS 1.2 suites selected by an OpenSSL cipher list, in list order.
 fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
     let mut chosen: Vec<Row> = Vec::new();
     let mut banned: Vec<Row> = Vec::new();
     for word in text.split([':', ',', ' ']).filter(|w| !w.is_empty()) {
-        // `@STRENGTH` and `@SECLEVEL` are about suites that are not there.
+        // `@STRENGTH` and `@SECLEVEL` only affect weak suites, which rustls does not have.
         if word.starts_with('@') {
             continue;
         }
@@ -130,10 +131,10 @@ fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
     Ok(chosen.into_iter().map(|row| row.0).collect())
 }
 
-/// The suites of TLS 1.3 that are named.
+/// Parses a colon-separated list of TLS 1.3 suites.
 fn tls13(text: &str, supported: &[SupportedCipherSuite]) -> Result<Vec<CipherSuite>, Problem> {
     let name_of = |suite: &SupportedCipherSuite| {
-        // rustls calls them TLS13_…, everybody else TLS_….
+        // rustls uses the prefix `TLS13_` where the standard names have `TLS_`.
         let name = suite.suite().as_str().unwrap_or_default();
         name.replacen("TLS13_", "TLS_", 1)
     };
@@ -161,7 +162,8 @@ fn tls13(text: &str, supported: &[SupportedCipherSuite]) -> Result<Vec<CipherSui
     Ok(chosen)
 }
 
-/// The suites to use, the preferred one first. Empty texts choose the provider's own.
+/// Returns the enabled suites in order of preference. An empty list selects the provider's
+/// defaults.
 pub(super) fn suites(
     ciphers: &str,
     ciphersuites: &str,
@@ -227,7 +229,7 @@ mod tests {
                 "ECDHE-ECDSA-CHACHA20-POLY1305"
             ]
         );
-        // What was removed by `-` may come again, what was removed by `!` may not.
+        // Suites removed by `-` can be added again, but those removed by `!` cannot.
         assert_eq!(
             names("ALL:-ALL:CHACHA20+aRSA"),
             ["ECDHE-RSA-CHACHA20-POLY1305"]

@@ -1,4 +1,4 @@
-//! From directives and files to what rustls needs.
+//! Builds the rustls configurations from the TLS directives and files.
 
 use super::{TlsInfo, certificate, ciphers, files};
 use holdfast_certificates::{Authorities, HostNames, Peers};
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Why TLS cannot be had as configured, for the log.
+/// A TLS configuration error, as a log message.
 #[derive(Debug)]
 pub(super) struct Problem(pub String);
 
@@ -23,17 +23,18 @@ impl Problem {
     }
 }
 
-/// Everything that new connections need.
+/// The rustls configurations for new connections.
 pub(super) struct Contexts {
     pub clients: Arc<ServerConfig>,
-    /// For nodes that connect here: they must show a certificate. `None` if no authority is configured.
+    /// For incoming connections from other nodes, which must present a certificate. `None` if no CA
+    /// is configured.
     pub nodes: Option<Arc<ServerConfig>>,
-    /// For connecting to nodes. `None` if no authority is configured.
+    /// For outgoing connections to other nodes. `None` if no CA is configured.
     pub outgoing: Option<Arc<ClientConfig>>,
     pub info: TlsInfo,
 }
 
-/// Who proves with what who it is.
+/// A certificate chain and its private key.
 struct Identity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -55,16 +56,16 @@ fn identity(config: &Config, cert: &str, key: &str, pass: &str) -> Result<Identi
     })
 }
 
-/// What is asked of whoever connects.
+/// The client authentication mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ask {
     Nothing,
-    /// A certificate that is shown must be good.
+    /// A certificate is optional, but must be valid if presented.
     Optional,
     Certificate,
 }
 
-/// What all contexts have in common.
+/// Settings shared by all contexts.
 struct Base<'a> {
     config: &'a Config,
     provider: Arc<CryptoProvider>,
@@ -93,7 +94,8 @@ impl Base<'_> {
         let mut server = builder.with_cert_resolver(self.shown(identity)?);
         server.ignore_client_order = self.config.yes("tls-prefer-server-ciphers");
         if self.config.yes("tls-session-caching") {
-            // One a connection is what a client needs to resume; it is kept until it is used or too old.
+            // One ticket per connection is enough to resume. It is kept until it is used or
+            // expires.
             server.send_tls13_tickets = 1;
             let timeout = self.config.size("tls-session-cache-timeout") as u64;
             server.session_storage = Arc::new(Sessions {
@@ -129,7 +131,7 @@ impl Base<'_> {
 }
 
 impl Contexts {
-    /// Reads the files and builds everything.
+    /// Reads the configured files and builds all contexts.
     pub fn of(config: &Config) -> Result<Contexts, Problem> {
         let server = identity(config, "tls-cert-file", "tls-key-file", "tls-key-file-pass")?;
         let (file, dir) = (
@@ -211,10 +213,12 @@ impl Contexts {
     }
 }
 
-/// Sessions are kept up to this number, whatever `tls-session-cache-size` says: some KiB each, with clients' certificates.
+/// Hard limit on cached sessions, regardless of `tls-session-cache-size`. With client certificates,
+/// each takes a few KiB.
 const SESSIONS_MAX: usize = 100_000;
 
-/// Sessions that clients may resume: `tls-session-cache-size` of them, for `tls-session-cache-timeout` seconds.
+/// The session resumption cache, limited by `tls-session-cache-size` and
+/// `tls-session-cache-timeout`.
 #[derive(Debug)]
 struct Sessions {
     sessions_max: usize,
@@ -225,7 +229,7 @@ struct Sessions {
 #[derive(Debug, Default)]
 struct Kept {
     sessions: BTreeMap<Vec<u8>, (Instant, Vec<u8>)>,
-    /// In the order in which they came; those that are gone meanwhile are skipped.
+    /// Keys in insertion order. May contain sessions that were already removed.
     order: VecDeque<(Instant, Vec<u8>)>,
 }
 
@@ -245,7 +249,8 @@ impl StoresServerSessions for Sessions {
         self.with(|kept| {
             kept.order.push_back((now, key.clone()));
             kept.sessions.insert(key, (now, value));
-            // Bounded also when sessions are taken as fast as they come.
+            // Limit the length of `order`, so that it stays bounded even if sessions are resumed as
+            // fast as they are added.
             while let Some((since, _)) = kept.order.front() {
                 if kept.order.len() <= self.sessions_max && self.is_fresh(*since) {
                     break;

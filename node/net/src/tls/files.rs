@@ -1,4 +1,4 @@
-//! Certificates and keys from files.
+//! Loads certificates and private keys from files.
 
 use super::context::Problem;
 use holdfast_certificates::Authorities;
@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Files above this size are no certificates.
+/// Maximum size of a certificate or key file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 fn read(path: &Path, what: &str) -> Result<Vec<u8>, Problem> {
@@ -22,7 +22,7 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, Problem> {
     fs::read(path).map_err(|e| failed(&e))
 }
 
-/// The certificates of a file, in their order.
+/// Reads the certificates in a PEM file, in order.
 pub(super) fn certificates(
     path: &Path,
     what: &str,
@@ -37,7 +37,7 @@ pub(super) fn certificates(
     Ok(found)
 }
 
-/// A private key; with a password, if it is encrypted (PKCS #8).
+/// Reads a private key, decrypting it with `password` if it is encrypted PKCS #8.
 pub(super) fn key(path: &Path, password: &str) -> Result<PrivateKeyDer<'static>, Problem> {
     let failed = |e: String| {
         Problem(format!(
@@ -67,7 +67,7 @@ fn decrypt(text: &str, password: &str) -> Result<PrivateKeyDer<'static>, String>
     const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
     let start = text.find("-----BEGIN ENCRYPTED").unwrap_or(0);
     let end = text.find(END).map_or(text.len(), |at| at + END.len());
-    // What stands around the key in the file is no business of the decoder's.
+    // Pass only the PEM block to the decoder, without any surrounding text.
     let (_, der) = decode_vec(text[start..end].trim().as_bytes()).map_err(|e| e.to_string())?;
     let sealed = pkcs8::EncryptedPrivateKeyInfo::from_der(&der).map_err(|e| e.to_string())?;
     let opened = sealed
@@ -76,7 +76,7 @@ fn decrypt(text: &str, password: &str) -> Result<PrivateKeyDer<'static>, String>
     PrivateKeyDer::try_from(opened.as_bytes().to_vec()).map_err(|e| e.to_string())
 }
 
-/// The certificates that are trusted: those of a file, and of all files of a directory.
+/// Reads the CA certificates from `file` and from all files in `dir`.
 pub(super) fn authorities(
     file: Option<PathBuf>,
     dir: Option<PathBuf>,
@@ -99,20 +99,21 @@ pub(super) fn authorities(
         }
         names.sort();
         for name in names.into_iter().filter(|name| name.is_file()) {
-            // Other files may lie there, too; OpenSSL looks at them by name only.
+            // Ignore files that are not certificates, as OpenSSL does by looking files up only by
+            // name.
             if let Ok(more) = certificates(&name, WHAT) {
                 found.extend(more);
             }
         }
     }
-    // A directory of OpenSSL's names each certificate twice: by its file and by a link to it.
+    // An OpenSSL CA directory has each certificate twice: as a file and as a hashed symlink.
     found.sort_by(|a, b| a.as_ref().cmp(b.as_ref()));
     found.dedup();
     Ok(found)
 }
 
-/// Those among the certificates that can be used. If they are `needed`, at least one must have a
-/// supported key.
+/// Builds the trust store from the usable certificates. If `needed` is set, at least one must have
+/// a supported key type.
 pub(super) fn trusted(
     certificates: &[CertificateDer<'static>],
     provider: &CryptoProvider,

@@ -1,11 +1,13 @@
-//! TLS for clients, the cluster bus, the shards' logs and what goes out (`MIGRATE`, slot migrations), with rustls.
+//! TLS, using rustls, for clients, the cluster bus, the shard logs, `MIGRATE` and slot migration.
 //!
-//! [`Tls`] is a handle on what the configuration says at the moment: whoever accepts or opens a connection asks it, so that
-//! new certificates hold for new connections and old connections go on as they are. Made from the configuration as a whole
-//! ([`Tls::prepare`]) before a change is accepted; what cannot be made leaves everything as it was.
+//! [`Tls`] is a shared handle to the current configuration. It is consulted for every accepted or
+//! opened connection, so new certificates apply to new connections and leave existing ones
+//! unaffected. [`Tls::prepare`] validates the whole configuration before a change is accepted, and
+//! a failure leaves the old one in effect.
 //!
-//! Clients' connections are driven by [`session::Session`], without blocking and without a buffer of their own while they are idle; those between
-//! nodes are tasks, and use tokio-rustls ([`peer`]). In the simulator there is no TLS: its network has no eavesdroppers.
+//! Client connections use [`session::Session`], which is non-blocking and holds no buffer while
+//! idle. Connections between nodes run as tasks and use tokio-rustls ([`peer`]). The simulator has
+//! no TLS.
 
 pub mod peer;
 
@@ -32,16 +34,16 @@ pub use handle::{Prepared, Tls};
 
 use std::time::Duration;
 
-/// A handshake that takes longer is given up.
+/// Timeout for a TLS handshake.
 pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
-/// What a connection between nodes is for: each has a directive of its own.
+/// The purpose of a connection between nodes. Each has its own TLS directive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Link {
-    /// The port for other nodes, which the cluster bus and the shards' logs share, and `MIGRATE`
+    /// The inter-node port, shared by the cluster bus and the shard logs, and `MIGRATE`
     /// (`tls-cluster`).
     Cluster,
-    /// Slots on their way (`tls-replication`).
+    /// Slot migration (`tls-replication`).
     Replication,
 }
 
@@ -62,9 +64,9 @@ mod handle {
     #[derive(Default)]
     struct State {
         contexts: Option<Arc<Contexts>>,
-        /// How the files looked that they were made from.
+        /// Fingerprints of the files from which `contexts` was built.
         stamps: Stamps,
-        /// Counts what was put in force.
+        /// Incremented each time a configuration is installed.
         generation: u64,
         cluster: bool,
         replication: bool,
@@ -74,13 +76,14 @@ mod handle {
     pub(super) struct Shared {
         state: RwLock<State>,
         pub(super) reload: Mutex<Reload>,
-        /// `bind-source-addr`. It is here because whoever connects to another node has this handle.
+        /// The value of `bind-source-addr`. Stored here because all code that connects to other
+        /// nodes has this handle.
         source: RwLock<String>,
-        /// Writes to clients are held up.
+        /// Whether writes to clients are artificially blocked.
         held: Arc<AtomicBool>,
     }
 
-    /// The configuration of TLS as it is now; clones are the same one.
+    /// A handle to the current TLS configuration. Clones share the same state.
     #[derive(Clone, Default)]
     pub struct Tls(pub(super) Arc<Shared>);
 
@@ -100,7 +103,7 @@ mod handle {
         }
     }
 
-    /// What [`Tls::put`] will put in force.
+    /// A validated configuration, ready to be installed by [`Tls::put`].
     pub struct Prepared(State);
 
     impl fmt::Debug for Prepared {
@@ -109,8 +112,8 @@ mod handle {
         }
     }
 
-    /// So long before a certificate expires the log says so, at the start, with each change, and
-    /// once a day.
+    /// How long before a certificate's expiry to start warning. The warning is logged at startup,
+    /// on each change, and daily.
     const EXPIRES_SOON_S: i64 = 14 * 24 * 3600;
 
     pub(super) fn warn_of_expiry(info: &TlsInfo) {
@@ -141,17 +144,18 @@ mod handle {
     }
 
     impl Tls {
-        /// Whether a configuration uses TLS at all.
+        /// Returns `true` if the configuration uses TLS anywhere.
         pub fn is_wanted(config: &Config) -> bool {
             config.int("tls-port") != 0
                 || config.yes("tls-cluster")
                 || config.yes("tls-replication")
         }
 
-        /// Reads the files that a configuration names and checks everything. What is not as it should be but does not matter is logged.
+        /// Reads the configured files and validates the TLS settings. Harmless problems are logged
+        /// as warnings.
         ///
         /// # Errors
-        /// The reason, for the log.
+        /// Returns a message for the log.
         pub fn prepare(config: &Config) -> Result<Prepared, String> {
             let mut state = State {
                 cluster: config.yes("tls-cluster"),
@@ -159,7 +163,8 @@ mod handle {
                 ..State::default()
             };
             if Tls::is_wanted(config) {
-                // What changes while it is read is to be seen as changed.
+                // Take the fingerprints first, so that a file modified during the read is detected
+                // later.
                 state.stamps = Stamps::of(config);
                 let contexts = Contexts::of(config).map_err(|Problem(text)| text)?;
                 warn_of_expiry(&contexts.info);
@@ -168,12 +173,13 @@ mod handle {
             Ok(Prepared(state))
         }
 
-        /// From now on new connections go by this.
+        /// Installs a configuration for new connections.
         pub fn put(&self, prepared: Prepared) {
             self.with_mut(|state| state.replace(prepared));
         }
 
-        /// The same, unless something else was put in force meanwhile.
+        /// Like `put`, but does nothing and returns `false` if another configuration was installed
+        /// since `generation`.
         pub(super) fn put_over(&self, generation: u64, prepared: Prepared) -> bool {
             self.with_mut(|state| {
                 let is_same = state.generation == generation;
@@ -184,7 +190,7 @@ mod handle {
             })
         }
 
-        /// How the files in force looked, and which generation that is.
+        /// Returns the file fingerprints and the generation of the current configuration.
         pub(super) fn stamps(&self) -> (Stamps, u64) {
             self.with(|state| (state.stamps.clone(), state.generation))
         }
@@ -197,22 +203,23 @@ mod handle {
             change(&mut self.0.state.write().unwrap_or_else(PoisonError::into_inner))
         }
 
-        /// For clients that connect to `tls-port`. `None` if there is no TLS.
+        /// Returns the configuration for clients of `tls-port`, or `None` if TLS is disabled.
         pub fn for_clients(&self) -> Option<Arc<ServerConfig>> {
             self.with(|s| s.contexts.as_ref().map(|c| c.clients.clone()))
         }
 
-        /// Has the sockets of all clients count as full for what is written, or no more (`DEBUG FORCE-TLS-WRITE-ERROR`).
+        /// Makes writes to all TLS clients behave as if the socket were full, or stops doing so
+        /// (`DEBUG FORCE-TLS-WRITE-ERROR`).
         pub fn hold_writes(&self, on: bool) {
             self.0.held.store(on, Ordering::Relaxed);
         }
 
-        /// What says whether writes are held up, for a client's connection.
+        /// Returns the flag set by `hold_writes`, for use by a client connection.
         pub fn held(&self) -> Arc<AtomicBool> {
             self.0.held.clone()
         }
 
-        /// Whether connections of this kind are to be TLS.
+        /// Returns `true` if this kind of link uses TLS.
         pub fn is_for(&self, link: Link) -> bool {
             self.with(|s| match link {
                 Link::Cluster => s.cluster,
@@ -220,32 +227,35 @@ mod handle {
             })
         }
 
-        /// From now on new connections to other nodes come from this address. Empty: from any.
+        /// Sets the source address for new connections to other nodes. An empty string means any
+        /// address.
         pub fn connect_from(&self, source: &str) {
             let place = self.0.source.write();
             source.clone_into(&mut place.unwrap_or_else(PoisonError::into_inner));
         }
 
-        /// Where connections to other nodes are to come from, if that matters.
+        /// Returns the source address for connections to other nodes, if one is set.
         pub(super) fn source(&self) -> Option<String> {
             let source = self.0.source.read();
             let source = source.unwrap_or_else(PoisonError::into_inner);
             (!source.is_empty()).then(|| source.clone())
         }
 
-        /// For other nodes that connect here. `None` if they are to use plain TCP.
+        /// Returns the configuration for incoming connections from other nodes, or `None` for plain
+        /// TCP.
         pub(super) fn accepting(&self, link: Link) -> Option<Arc<ServerConfig>> {
             self.is_for(link)
                 .then(|| self.with(|s| s.contexts.as_ref().and_then(|c| c.nodes.clone())))?
         }
 
-        /// For connecting to other nodes. `None` if plain TCP is to be used.
+        /// Returns the configuration for outgoing connections to other nodes, or `None` for plain
+        /// TCP.
         pub(super) fn connecting(&self, link: Link) -> Option<Arc<ClientConfig>> {
             self.is_for(link)
                 .then(|| self.with(|s| s.contexts.as_ref().and_then(|c| c.outgoing.clone())))?
         }
 
-        /// What `INFO tls` says.
+        /// Returns the data for `INFO tls`.
         pub fn info(&self) -> TlsInfo {
             self.with(|s| {
                 s.contexts

@@ -1,4 +1,4 @@
-//! Connections between nodes, as tasks use them: TCP, or TLS on it.
+//! Async connections between nodes, over plain TCP or TLS.
 
 #[cfg(not(madsim))]
 use super::HANDSHAKE_LIMIT;
@@ -20,11 +20,11 @@ type Socket = holdfast_raft_log::breaks::Frail;
 #[cfg(not(madsim))]
 type Socket = TcpStream;
 
-/// Has a connection between nodes send at once. If both are on this machine it also does without
-/// the system's model of the network and its timers for pacing, which take processor time at each
-/// packet, as clients' connections do.
+/// Tunes a connection between nodes for latency by setting `TCP_NODELAY`. If both ends are on this
+/// machine, also selects Reno congestion control, as for client connections, to avoid the
+/// per-packet CPU cost of bandwidth modelling and pacing.
 pub fn hasten(stream: &TcpStream) {
-    // A connection that refuses an option works without it.
+    // Ignore errors: the connection works without these options.
     let _ = stream.set_nodelay(true);
     #[cfg(not(madsim))]
     if let (Ok(peer), Ok(local)) = (stream.peer_addr(), stream.local_addr())
@@ -59,7 +59,7 @@ impl Duplex for PeerStream {
 
 impl From<TcpStream> for PeerStream {
     fn from(stream: TcpStream) -> PeerStream {
-        // The simulator's may break.
+        // Wrap the stream so that the simulator can inject connection failures.
         #[cfg(madsim)]
         let stream = stream.into();
         PeerStream::Tcp(stream)
@@ -68,10 +68,10 @@ impl From<TcpStream> for PeerStream {
 
 #[cfg(not(madsim))]
 impl Tls {
-    /// Does the handshake with a node that has connected here, if connections of this kind are TLS.
+    /// Performs the server handshake on an incoming connection, if `link` uses TLS.
     ///
     /// # Errors
-    /// The handshake failed, or took too long.
+    /// Fails if the handshake fails or times out.
     pub async fn accept(&self, link: Link, stream: TcpStream) -> io::Result<PeerStream> {
         if !self.is_for(link) {
             return Ok(PeerStream::Tcp(stream));
@@ -82,20 +82,20 @@ impl Tls {
         Ok(PeerStream::Tls(Box::new(stream.into())))
     }
 
-    /// Connects to another node, from the configured address (`bind-source-addr`). As in Valkey, one
-    /// that cannot be used counts as none.
+    /// Opens a TCP connection to another node from `bind-source-addr`. As in Valkey, an unusable
+    /// source address is ignored.
     ///
     /// # Errors
-    /// It cannot be reached.
+    /// Fails if the node is unreachable.
     pub async fn reach(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         let places: Vec<SocketAddr> = lookup_host((host, port)).await?.collect();
         self.reach_any(&places).await
     }
 
-    /// As [`Tls::reach`], at the first of these places that answers.
+    /// Like [`Tls::reach`], but connects to the first reachable address in `places`.
     ///
     /// # Errors
-    /// None does.
+    /// Fails if no address is reachable.
     pub async fn reach_any(&self, places: &[SocketAddr]) -> io::Result<TcpStream> {
         let Some(source) = self.source() else {
             return TcpStream::connect(places).await;
@@ -108,7 +108,8 @@ impl Tls {
             };
             match connected {
                 Ok(stream) => return Ok(stream),
-                // It leads nowhere from this machine, such as a local address to another machine.
+                // The source address is unusable, such as a loopback source for a remote target.
+                // Retry without it.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     return TcpStream::connect(places).await;
                 }
@@ -118,10 +119,10 @@ impl Tls {
         Err(failed)
     }
 
-    /// Does the handshake with a node that we have connected to, if connections of this kind are TLS.
+    /// Performs the client handshake on an outgoing connection, if `link` uses TLS.
     ///
     /// # Errors
-    /// The handshake failed, or took too long.
+    /// Fails if the handshake fails or times out.
     pub async fn connect(&self, link: Link, stream: TcpStream) -> io::Result<PeerStream> {
         if !self.is_for(link) {
             return Ok(PeerStream::Tcp(stream));
@@ -134,7 +135,8 @@ impl Tls {
     }
 }
 
-/// A socket for a connection from `source` to `to`. `None`: this machine has no such address.
+/// Returns a socket bound to `source` for connecting to `to`, or `None` if this machine has no such
+/// address.
 #[cfg(not(madsim))]
 async fn bound_to(source: &str, to: SocketAddr) -> Option<TcpSocket> {
     let sources: Vec<SocketAddr> = lookup_host((source, 0)).await.ok()?.collect();
@@ -166,26 +168,26 @@ async fn within_limit<T>(handshake: impl Future<Output = io::Result<T>>) -> io::
 
 #[cfg(madsim)]
 impl Tls {
-    /// Plain TCP.
+    /// Returns the stream as plain TCP.
     ///
     /// # Errors
-    /// None.
+    /// Never fails.
     pub async fn accept(&self, _link: Link, stream: TcpStream) -> io::Result<PeerStream> {
         Ok(stream.into())
     }
 
-    /// Connects to another node.
+    /// Opens a TCP connection to another node.
     ///
     /// # Errors
-    /// It cannot be reached.
+    /// Fails if the node is unreachable.
     pub async fn reach(&self, host: &str, port: u16) -> io::Result<TcpStream> {
         TcpStream::connect((host, port)).await
     }
 
-    /// Plain TCP.
+    /// Returns the stream as plain TCP.
     ///
     /// # Errors
-    /// None.
+    /// Never fails.
     pub async fn connect(&self, _link: Link, stream: TcpStream) -> io::Result<PeerStream> {
         Ok(stream.into())
     }

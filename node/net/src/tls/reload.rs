@@ -1,7 +1,8 @@
-//! `tls-auto-reload-interval`: what has changed in the configured files is taken over without a command.
+//! `tls-auto-reload-interval`: reloads certificates and keys automatically when their files change.
 //!
-//! A thread looks at the files, since a disk may be slow, and makes new contexts if any is another than it was. Files that do not
-//! fit together yet (a new certificate whose key is still to come) leave everything as it was, and are looked at again soon.
+//! The files are checked on a background thread, because the disk may be slow. If they are
+//! inconsistent, such as a new certificate whose key has not been written yet, the old
+//! configuration stays in effect and the reload is retried shortly.
 
 use super::handle::{Tls, warn_of_expiry};
 use holdfast_config::Config;
@@ -10,11 +11,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
-/// So soon files that could not be used are looked at again.
+/// Retry delay after a failed reload.
 const RETRY_MS: u64 = 1000;
 
-/// How often the log says that a certificate is about to expire. Connections that stand go on then,
-/// but a node that is started again is not let in.
+/// Interval between warnings about expiring certificates. Established connections survive the
+/// expiry, but a restarted node cannot reconnect.
 const WARNED_MS: u64 = 24 * 3600 * 1000;
 
 /// The directives that name files.
@@ -26,7 +27,8 @@ const FILES: [&str; 5] = [
     "tls-ca-cert-file",
 ];
 
-/// By what a file that has changed is told: another file, or another time.
+/// A file fingerprint for change detection: device, inode, modification time (seconds and
+/// nanoseconds) and size.
 type Stamp = (u64, u64, i64, i64, u64);
 
 fn stamp(meta: &Metadata) -> Stamp {
@@ -34,7 +36,7 @@ fn stamp(meta: &Metadata) -> Stamp {
     (meta.dev(), meta.ino(), s, ns, meta.size())
 }
 
-/// How all files of a configuration look.
+/// The fingerprints of all configured TLS files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Stamps(Vec<(PathBuf, Option<Stamp>)>);
 
@@ -69,18 +71,18 @@ impl Stamps {
     }
 }
 
-/// When files were looked at.
+/// Scheduling state of the periodic reload check.
 #[derive(Debug, Default)]
 pub(super) struct Reload {
     looked_ms: u64,
     failed: bool,
     is_running: bool,
-    /// When the log was to say last which certificates expire.
+    /// Time of the last check for expiring certificates.
     warned_ms: Option<u64>,
 }
 
 impl Reload {
-    /// Whether the log is to say again which certificates expire. The start has said so already.
+    /// Returns `true` if the expiry warning is due again. The first one is logged at startup.
     fn warns_again(&mut self, now_ms: u64) -> bool {
         let before = *self.warned_ms.get_or_insert(now_ms);
         let is_due = now_ms.saturating_sub(before) >= WARNED_MS;
@@ -90,7 +92,7 @@ impl Reload {
         is_due
     }
 
-    /// Whether a look is due; then it counts as begun.
+    /// Returns `true` if a check is due, and marks it as running.
     fn begin(&mut self, now_ms: u64, interval_ms: u64) -> bool {
         let pause_ms = match self.failed {
             true => interval_ms.min(RETRY_MS),
@@ -106,7 +108,7 @@ impl Reload {
 }
 
 impl Tls {
-    /// Looks at the files of a configuration that is in force if that is due, without waiting.
+    /// Starts a background check of the configured files if one is due. Does not block.
     pub fn reload_if_due(&self, config: &Config, now_ms: u64) {
         if Tls::is_wanted(config) && self.with_reload(|r| r.warns_again(now_ms)) {
             warn_of_expiry(&self.info());
@@ -118,7 +120,8 @@ impl Tls {
         {
             return;
         }
-        // A `CONFIG SET` may come before the thread begins, and `config` would lack it.
+        // Capture the generation now: a `CONFIG SET` may run before the thread starts and make
+        // `config` stale.
         let (tls, config, in_force) = (self.clone(), config.clone(), self.stamps());
         let looking = std::thread::Builder::new()
             .name("tls-reload".into())
@@ -136,7 +139,7 @@ impl Tls {
         f(&mut self.0.reload.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes over what has changed since that was put in force. What is wrong is logged.
+    /// Reloads the files if they differ from `stamps`. Errors are logged.
     fn reload(&self, config: &Config, (stamps, generation): (Stamps, u64)) -> Result<(), ()> {
         if Stamps::of(config) == stamps {
             tracing::debug!("TLS reload skipped: materials unchanged");
@@ -146,7 +149,7 @@ impl Tls {
         let prepared = Tls::prepare(config).map_err(|reason| {
             tracing::warn!("Background TLS reload failed: {reason}");
         })?;
-        // A `CONFIG SET` in between has read them all itself.
+        // If a `CONFIG SET` ran in the meantime, it has already reread all files.
         if self.put_over(generation, prepared) {
             tracing::info!("TLS materials reloaded successfully");
         }
@@ -171,7 +174,7 @@ mod tests {
         assert!(r.begin(16_000, 5000));
     }
 
-    /// A node may run for years.
+    /// A node may run for years, so warning only at startup is not enough.
     #[test]
     fn certificates_are_looked_at_every_day() {
         let mut r = Reload::default();
@@ -181,7 +184,7 @@ mod tests {
         assert_eq!(warned, [false, false, true, false, true]);
     }
 
-    /// It has turned `tls-cluster` on, say, and names other files.
+    /// For example, the `CONFIG SET` may have enabled `tls-cluster` and named different files.
     #[test]
     fn a_look_that_begins_late_does_not_undo_a_config_set() {
         let tls = Tls::default();

@@ -1,10 +1,11 @@
-//! A client's TLS connection, without blocking: what the drivers read from and write to.
+//! A non-blocking TLS connection to a client, used by the I/O drivers.
 //!
-//! Sealed bytes are read into a buffer of the thread's, opened there, and handed on; what is sealed for the client is written from
-//! another buffer of the thread's. A connection keeps only what is cut off: the beginning of a record whose rest has not come,
-//! or records that the socket has not taken. An idle one keeps nothing but rustls' own state.
+//! Ciphertext is read into a thread-local buffer and decrypted there, and outgoing data is
+//! encrypted into a second thread-local buffer. A connection stores only leftovers: an incomplete
+//! incoming record, or records that the socket has not accepted yet. An idle connection holds
+//! nothing but the rustls state.
 //!
-//! The handshake goes on within [`TlsStream::read`], and sends its answers there.
+//! [`TlsStream::read`] drives the handshake and sends its responses.
 
 use holdfast_executor::executor::CertificateNames;
 use rustls::server::UnbufferedServerConnection;
@@ -15,13 +16,13 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Read from the socket at once, at most: a few records of the largest size.
+/// Maximum size of one socket read: a few records of maximum size.
 const READ_BYTES: usize = 80 << 10;
-/// Sealed at once: four records of the largest size.
+/// Maximum plaintext encrypted at once: four records of maximum size.
 const SEAL_BYTES: usize = 64 << 10;
-/// What a record adds to its content, at most; and room for a key update in front of it.
+/// Allowance for record overhead and for a preceding key update.
 const OVERHEAD_BYTES: usize = 1 << 10;
-/// What a handshake may want to send while the client does not read, at most.
+/// Maximum handshake output buffered while the client is not reading.
 const OUTGOING_BYTES_MAX: usize = 256 << 10;
 
 thread_local! {
@@ -29,29 +30,30 @@ thread_local! {
     static SEALED: RefCell<Vec<u8>> = RefCell::new(vec![0; SEAL_BYTES + OVERHEAD_BYTES]);
 }
 
-/// A connection with TLS on a socket that does not block.
+/// A TLS connection over a non-blocking socket.
 pub struct TlsStream<S: Read + Write> {
     socket: S,
     tls: UnbufferedServerConnection,
-    /// The beginning of a record.
+    /// The start of an incomplete record.
     incoming: Vec<u8>,
-    /// Sealed, and not taken by the socket from `sent` on.
+    /// Ciphertext waiting for the socket. The first `sent` bytes are already written.
     outgoing: Vec<u8>,
     sent: usize,
-    /// Opened, and not taken by the reader from `taken` on: only where its buffer was too small.
+    /// Plaintext that did not fit in the reader's buffer. The first `taken` bytes are already
+    /// consumed.
     opened: Vec<u8>,
     taken: usize,
-    /// The socket had no more at the last reading.
+    /// Whether the last read emptied the socket.
     drained: bool,
-    /// The client has said that it sends no more.
+    /// Whether the client has sent `close_notify`.
     peer_closed: bool,
-    /// A write came before the handshake had ended.
+    /// Whether a write was deferred until the end of the handshake.
     write_waits: bool,
-    /// It was not TLS, or not to be trusted: rustls is asked nothing more.
+    /// Set after a protocol or verification error. rustls is not called again.
     failed: bool,
-    /// While this is set, the socket counts as full for what is written.
+    /// While set, writes behave as if the socket were full.
     held: Arc<AtomicBool>,
-    /// Where to say whom the client's certificate names, until that is done.
+    /// Where to publish the names in the client's certificate. Cleared after the handshake.
     names: Option<Arc<OnceLock<CertificateNames>>>,
 }
 
@@ -65,19 +67,20 @@ fn broken(e: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, e)
 }
 
-/// What came of a look at the connection's state.
+/// The outcome of one step of the rustls state machine.
 enum Step {
-    /// Go on with the rest of what has come.
+    /// Continue with the remaining input.
     Again,
-    /// Nothing more to do with what has come.
+    /// No further progress is possible without more input.
     Rest,
 }
 
 impl<S: Read + Write> TlsStream<S> {
-    /// A connection whose handshake has not begun. While `held` is set, its socket counts as full for what is written.
+    /// Wraps a socket before the handshake. While `held` is set, writes behave as if the socket
+    /// were full.
     ///
     /// # Errors
-    /// rustls does not like its configuration.
+    /// Fails if rustls rejects the configuration.
     pub fn new(
         socket: S,
         config: Arc<ServerConfig>,
@@ -100,53 +103,55 @@ impl<S: Read + Write> TlsStream<S> {
         })
     }
 
-    /// Says whom the client's certificate names, once that is known. Returns where.
+    /// Returns a cell that receives the names in the client's certificate after the handshake.
     pub fn names(&mut self) -> Arc<OnceLock<CertificateNames>> {
         self.names.get_or_insert_default().clone()
     }
 
-    /// The handshake has ended, if it has: the client is known.
+    /// Publishes the client's certificate names if the handshake has completed.
     fn note_names(&mut self) {
         if !self.is_handshaking()
             && let Some(names) = self.names.take()
             && let Some([certificate, ..]) = self.tls.peer_certificates()
         {
-            // Nobody else fills it in.
+            // This is the only writer, so `set` cannot fail.
             let _ = names.set(super::certificate::names(certificate));
         }
     }
 
-    /// The socket, to be registered.
+    /// Returns the socket, for registration with the poller.
     pub fn socket(&mut self) -> &mut S {
         &mut self.socket
     }
 
-    /// Whether the handshake is still under way.
+    /// Returns `true` while the handshake is in progress.
     pub fn is_handshaking(&self) -> bool {
         self.tls.is_handshaking()
     }
 
-    /// Whether there are sealed bytes that the socket has not taken: to be [flushed](TlsStream::flush) when it is writable.
+    /// Returns `true` if buffered ciphertext must be [flushed](TlsStream::flush) when the socket
+    /// becomes writable.
     pub fn wants_write(&self) -> bool {
         self.sent < self.outgoing.len()
     }
 
-    /// Whether another read may give something although the socket will not be reported readable again.
+    /// Returns `true` if another read may succeed without a new readiness event.
     pub fn may_have_more(&self) -> bool {
-        // A last command and the end may come together.
+        // The last command and `close_notify` may arrive in the same read.
         self.peer_closed || !self.drained || self.taken < self.opened.len()
     }
 
-    /// Whether a write that was put off can go on now; says so once.
+    /// Returns `true`, once, when a write deferred by the handshake can proceed.
     pub fn take_write_ready(&mut self) -> bool {
         !self.is_handshaking() && std::mem::take(&mut self.write_waits)
     }
 
-    /// Reads what the client has sent; 0 is its end. Reads from the socket once, unless nothing for the reader came of it.
+    /// Reads plaintext from the client. Returns 0 at end of stream. Reads the socket only once,
+    /// unless that yields no plaintext.
     ///
     /// # Errors
-    /// `WouldBlock`; what the socket says; `InvalidData`: not TLS, or not to be trusted. An end without notice is `UnexpectedEof`
-    /// while the handshake is under way.
+    /// Returns socket errors, including `WouldBlock`. Returns `InvalidData` for protocol or
+    /// verification errors, and `UnexpectedEof` if the client disconnects during the handshake.
     pub fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if self.failed {
             return Err(ErrorKind::InvalidData.into());
@@ -164,10 +169,11 @@ impl<S: Read + Write> TlsStream<S> {
                     return Ok(0);
                 }
                 let had = self.incoming.len();
-                // What comes out is never longer than what goes in.
+                // Plaintext is never longer than its ciphertext, so size the read to the caller's
+                // buffer.
                 let room = buf.len().clamp(had + 4096, READ_BYTES.max(had + 4096));
                 if bytes.len() < room {
-                    // Only a handshake with very long certificates needs that.
+                    // Needed only for handshakes with very large certificates.
                     bytes.resize(room, 0);
                 }
                 bytes[..had].copy_from_slice(&self.incoming);
@@ -175,7 +181,8 @@ impl<S: Read + Write> TlsStream<S> {
                     Ok(0) if self.is_handshaking() => {
                         return Err(ErrorKind::UnexpectedEof.into());
                     }
-                    // Many clients close without notice; what they sent before was whole commands or is dropped as incomplete.
+                    // Many clients close without `close_notify`. This is safe, because a truncated
+                    // command is discarded.
                     Ok(0) => return Ok(0),
                     Ok(n) => n,
                     Err(e) => {
@@ -185,7 +192,7 @@ impl<S: Read + Write> TlsStream<S> {
                 };
                 self.drained = n < room - had;
                 let got = self.open(&mut bytes[..had + n], buf);
-                // The handshake's answers, or the alert that says what was wrong.
+                // Send any handshake messages, or the alert for an error.
                 let flushed = self.flush_now();
                 let got = got.map_err(broken)?;
                 if self.names.is_some() {
@@ -214,7 +221,8 @@ impl<S: Read + Write> TlsStream<S> {
         n
     }
 
-    /// Opens the records in `bytes`; their contents go into `buf`, and what has no room there into `opened`. Keeps the rest.
+    /// Decrypts the records in `bytes` into `buf`, with any overflow going to `opened`. Saves an
+    /// incomplete trailing record.
     fn open(&mut self, bytes: &mut [u8], buf: &mut [u8]) -> Result<usize, Error> {
         let mut start = 0;
         let mut got = 0;
@@ -231,8 +239,9 @@ impl<S: Read + Write> TlsStream<S> {
                     break Ok(got);
                 }
                 (used, Err(e)) => {
-                    // Once more, for the alert that is to be sent, unless the client does not speak TLS at all. rustls must see the very bytes that it has seen before: it
-                    // remembers where messages lie in them.
+                    // Step once more to emit the alert, unless the client is not speaking TLS at
+                    // all. rustls must be given the same bytes again, because it remembers message
+                    // offsets in them.
                     start += used;
                     if !matches!(e, Error::InvalidMessage(InvalidMessage::InvalidContentType)) {
                         let _ = self.step(&mut bytes[start..], |_, _| {});
@@ -252,7 +261,8 @@ impl<S: Read + Write> TlsStream<S> {
         result
     }
 
-    /// One look at the connection's state. Returns how much of the front of `bytes` is done with.
+    /// Runs one step of the rustls state machine. Also returns how many bytes at the front of
+    /// `bytes` were consumed.
     fn step(
         &mut self,
         bytes: &mut [u8],
@@ -294,7 +304,7 @@ impl<S: Read + Write> TlsStream<S> {
                 Step::Again
             }
             Ok(ConnectionState::TransmitTlsData(data)) => {
-                // It is in `outgoing`, from where it will go.
+                // The data is already queued in `outgoing`.
                 data.done();
                 Step::Again
             }
@@ -302,16 +312,18 @@ impl<S: Read + Write> TlsStream<S> {
                 self.peer_closed = true;
                 Step::Again
             }
-            // Early data is not offered; other states are not known yet.
+            // Early data is not enabled, and the other states need no action here.
             Ok(_) => Step::Rest,
         };
         (used, Ok(step))
     }
 
-    /// Seals and writes some of `plain`; returns how much. That is then the connection's to send: see [`wants_write`](TlsStream::wants_write).
+    /// Encrypts and writes a prefix of `plain`, and returns its length. Ciphertext that the socket
+    /// does not accept is buffered; see [`wants_write`](TlsStream::wants_write).
     ///
     /// # Errors
-    /// `WouldBlock`: nothing was taken, the socket is full or the handshake is under way. What the socket says.
+    /// Returns `WouldBlock`, having consumed nothing, if the socket is full or the handshake is in
+    /// progress. Otherwise returns socket errors.
     pub fn write(&mut self, plain: &[u8]) -> io::Result<usize> {
         if self.failed {
             return Err(ErrorKind::BrokenPipe.into());
@@ -359,7 +371,7 @@ impl<S: Read + Write> TlsStream<S> {
                         Err(e) => Err(io::Error::other(e.to_string())),
                     };
                 }
-                // An answer to what has come before, which goes first.
+                // A pending response to an earlier message must be sent first.
                 Ok(ConnectionState::EncodeTlsData(mut data)) => {
                     match data.encode(&mut sealed[len..]) {
                         Ok(n) => len += n,
@@ -378,10 +390,10 @@ impl<S: Read + Write> TlsStream<S> {
         result
     }
 
-    /// Writes what the socket has not taken before.
+    /// Writes buffered ciphertext to the socket.
     ///
     /// # Errors
-    /// What the socket says, but for `WouldBlock`.
+    /// Returns socket errors other than `WouldBlock`.
     pub fn flush(&mut self) -> io::Result<()> {
         match self.is_held() {
             true => Ok(()),
@@ -410,7 +422,8 @@ impl<S: Read + Write> TlsStream<S> {
         Ok(())
     }
 
-    /// Tells the client that nothing more will come, so that it knows that it has all. Only if the socket takes it at once.
+    /// Sends `close_notify`, so that the client can rule out truncation. Best effort: never waits
+    /// for the socket.
     fn notify(&mut self) {
         if self.failed || self.is_handshaking() || self.flush().is_err() || self.wants_write() {
             return;
@@ -423,7 +436,7 @@ impl<S: Read + Write> TlsStream<S> {
             }
             _ => 0,
         };
-        // The connection ends anyway.
+        // Ignore errors, because the connection is closing anyway.
         let _ = self.socket.write(&alert[..len]);
     }
 }

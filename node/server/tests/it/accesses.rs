@@ -1,4 +1,4 @@
-//! A node that starts again knows which keys are in use: others are evicted first.
+//! Tests that LRU and LFU metadata survive a restart, so that eviction still prefers unused keys.
 
 use crate::harness::Cluster;
 
@@ -11,7 +11,7 @@ fn a_restart_forgets_no_access() {
             "OBJECT IDLETIME",
             5000..6000,
         ),
-        // It may fall by one for each minute.
+        // The counter may decay by one per minute.
         ("allkeys-lfu", "FREQ 200", "OBJECT FREQ", 190..201),
     ] {
         for file in ["save 3600 1", "appendonly yes"] {
@@ -22,7 +22,7 @@ fn a_restart_forgets_no_access() {
             let mut client = cluster.client(node);
             client.ok("SET text some");
             client.run("RPUSH list a b");
-            // Payloads are bytes: sent as they come.
+            // `DUMP` payloads are binary, so send them as raw arguments.
             for key in ["text", "list"] {
                 let dump = client.run(&format!("DUMP {key}"));
                 let crate::harness::client::Reply::Bulk(payload) = dump else {
@@ -34,7 +34,7 @@ fn a_restart_forgets_no_access() {
                 client.try_call(&words).expect("an answer");
             }
             if file == "appendonly yes" {
-                // The commands themselves say nothing of it, but the base does.
+                // Access metadata is stored in the base file, not in the logged commands.
                 client.run("BGREWRITEAOF");
                 cluster.wait("the rewrite to end", |c| {
                     let mut client = c.client(node);

@@ -1,4 +1,4 @@
-//! The append-only file of a node under `durability async`.
+//! Tests the append-only file under `durability async`.
 
 use crate::harness::client::Reply;
 use crate::harness::{Client, Cluster, NodeRef};
@@ -21,7 +21,7 @@ fn alone(config: &[&str]) -> (Cluster, NodeRef) {
     (cluster, node)
 }
 
-/// The files that the manifest names, the last one last.
+/// Returns the files in the manifest, oldest first.
 fn files(cluster: &Cluster, node: NodeRef) -> Vec<PathBuf> {
     let dir = cluster.node_dir(node).join("appendonlydir");
     let manifest = std::fs::read_to_string(dir.join("appendonly.aof.manifest"));
@@ -30,7 +30,8 @@ fn files(cluster: &Cluster, node: NodeRef) -> Vec<PathBuf> {
     names.map(|name| dir.join(name)).collect()
 }
 
-/// Writers count up until they are told to stop; returns how far each was told that it is.
+/// Runs four writers that increment counters while `during` runs. Returns each writer's number of
+/// acknowledged increments.
 fn count_up(port: u16, during: impl FnOnce()) -> Vec<u64> {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -65,7 +66,7 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
         for round in 0..2 {
             let counts = count_up(port, || {
                 std::thread::sleep(Duration::from_millis(150));
-                // With one rewrite under way, the other time without.
+                // The first round kills during a rewrite, the second without one.
                 if round == 0 {
                     cluster.client(node).run("BGREWRITEAOF");
                 }
@@ -76,7 +77,7 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
             let mut client = cluster.client(node);
             for (n, acknowledged) in counts.into_iter().enumerate() {
                 let value: u64 = client.ask(&format!("GET n{n}")).parse().expect("a number");
-                // One more may have been executed whose answer did not come.
+                // One more increment may have been executed without being acknowledged.
                 assert!(acknowledged > 0);
                 assert!(value >= acknowledged, "{policy}: {value} of {acknowledged}");
                 client.run(&format!("SET n{n} 0"));
@@ -85,7 +86,7 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     }
 }
 
-/// What the base says of a key's end may have been changed since.
+/// Commands after the base file may have changed a key's expiry.
 #[test]
 fn keys_live_as_long_as_the_last_command_says() {
     let (mut cluster, node) = alone(&["save 3600 100000"]);
@@ -111,7 +112,8 @@ fn keys_live_as_long_as_the_last_command_says() {
     assert_eq!(client.ask("GET counted"), "2");
     assert_eq!(client.run("GET gone"), Reply::Null);
 
-    // With save points, `FLUSHALL` writes a file at once; a transaction stays whole.
+    // With save points configured, `FLUSHALL` saves immediately. The transaction around it must
+    // stay atomic.
     client.ok("SET before 1");
     let lines = [
         "SET x 1", "MULTI", "INCR a", "FLUSHALL", "INCR b", "INCR c", "EXEC",
@@ -129,7 +131,7 @@ fn keys_live_as_long_as_the_last_command_says() {
     assert_eq!(cluster.client(node).ask("DEBUG DIGEST"), digest);
 }
 
-/// Wherever the disk has stopped, the file has what was whole before.
+/// Wherever the file is truncated, all complete commands before that point are loaded.
 #[test]
 fn a_file_that_ends_anywhere_is_loaded_up_to_there() {
     let (mut cluster, node) = alone(&[]);
@@ -158,7 +160,7 @@ fn a_file_that_ends_anywhere_is_loaded_up_to_there() {
         assert_eq!(a, b, "half a transaction");
         assert!(n <= before && n - a <= 1, "{n} after {before}, {a}");
         before = n;
-        // It is whole again, and goes on.
+        // The file was repaired and can be appended to.
         client.run("INCR n");
         cluster.kill(node);
         cluster.start(node);
@@ -191,7 +193,8 @@ fn a_damaged_file_is_refused_and_can_be_mended() {
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
-/// It may be what fills the disk. Then each start would end with its first write.
+/// The partial RDB file may be what fills the disk. Every restart would then fail at its first
+/// write.
 #[test]
 fn who_ends_since_nothing_can_be_logged_leaves_no_part_of_another_file() {
     let (mut cluster, node) = alone(&["appendfsync always", "rdb-key-save-delay 1000000"]);
@@ -200,7 +203,7 @@ fn who_ends_since_nothing_can_be_logged_leaves_no_part_of_another_file() {
         client.ok(&format!("SET key{n} v"));
     }
     cluster.kill(node);
-    // What comes from now on goes to a disk that is full.
+    // Redirect further appends to `/dev/full`.
     let dir = cluster.node_dir(node).join("appendonlydir");
     std::os::unix::fs::symlink("/dev/full", dir.join("full")).expect("a link");
     let manifest = dir.join("appendonly.aof.manifest");
@@ -222,7 +225,7 @@ fn who_ends_since_nothing_can_be_logged_leaves_no_part_of_another_file() {
     assert!(!has_part(&cluster));
 }
 
-/// Redis before 5 has written what clients have sent.
+/// Redis before version 5 logged `EVAL` commands as the client sent them.
 #[test]
 fn a_file_may_have_scripts() {
     let (mut cluster, node) = alone(&[]);
@@ -241,7 +244,7 @@ fn a_file_may_have_scripts() {
     assert_eq!(cluster.client(node).ask("GET n"), "2");
 }
 
-/// Valkey goes on with our files, and we with its.
+/// Valkey can continue from Holdfast's append-only files, and vice versa.
 #[test]
 fn files_go_to_valkey_and_back() {
     let theirs = tools::valkey_server();
@@ -291,7 +294,8 @@ fn files_go_to_valkey_and_back() {
     }
 }
 
-/// Servers read it that know no file of this version (`aof-use-rdb-preamble no`).
+/// With `aof-use-rdb-preamble no`, servers that do not support this RDB version can read the base
+/// file.
 #[test]
 fn a_base_may_be_commands() {
     let (mut cluster, node) = alone(&["aof-use-rdb-preamble no"]);
@@ -324,7 +328,7 @@ fn a_base_may_be_commands() {
     });
     let base = files(&cluster, node).remove(0);
     let text = String::from_utf8_lossy(&std::fs::read(&base).expect("read")).into_owned();
-    // What expires: three fields.
+    // Three hash fields have an expiry.
     assert_eq!(text.matches("\r\nPXAT\r\n").count(), 3, "{text}");
     assert_eq!(text.matches("RESTORE").count(), 1, "the stream");
     cluster.kill(node);

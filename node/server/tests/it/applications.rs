@@ -1,5 +1,5 @@
-//! Job queues with their workers, unchanged, on a durable server whose primary is killed again and again.
-//! `tests/clients/applications.py` starts them, and judges.
+//! Runs unmodified job queues and their workers against a durable server whose primary is killed
+//! repeatedly. `tests/clients/applications.py` starts them and checks the results.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::harness::cluster::free_port;
 use crate::harness::{Cluster, NodeRef};
 use crate::tools;
 
-/// For `option redis-check` a node is up while it answers `PING`.
+/// With `option redis-check`, a node counts as up while it responds to `PING`.
 const HAPROXY: &str = "defaults
   mode tcp
   timeout connect 2s
@@ -25,12 +25,12 @@ listen server
   default-server check on-marked-down shutdown-sessions
 ";
 
-/// A process that ends with its test.
+/// A child process, terminated on drop.
 struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // With SIGKILL it would leave its own processes behind.
+        // Use SIGTERM, because SIGKILL would orphan its children.
         if let Ok(None) = self.0.try_wait() {
             let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
             let _ = self.0.wait();
@@ -52,7 +52,8 @@ fn haproxy(cluster: &Cluster, nodes: &[NodeRef], port: u16) -> Process {
     Process(command.spawn().expect("haproxy starts"))
 }
 
-/// The applications, each with its way to the server: `celery:sentinel`.
+/// The running applications, each named by library and connection method, such as
+/// `celery:sentinel`.
 struct Applications {
     process: Process,
     said: BufReader<ChildStdout>,
@@ -84,7 +85,7 @@ impl Applications {
         assert_eq!(line.trim(), word);
     }
 
-    /// Sends a command of `applications.py`, and waits for its result.
+    /// Sends a command to `applications.py` and waits for its result.
     #[track_caller]
     fn run(&mut self, command: &str) {
         let input = self.process.0.stdin.as_mut().expect("a pipe");
@@ -92,8 +93,8 @@ impl Applications {
         self.wait_for("OK");
     }
 
-    /// Waits until all jobs are done. Panics if a job was lost or a worker has ended, other than
-    /// as `docs/compatibility.md` allows.
+    /// Waits until all jobs are done. Panics if a job was lost or a worker exited, except as
+    /// allowed by `docs/compatibility.md`.
     fn finish(mut self) {
         drop(self.process.0.stdin.take());
         let report = std::io::read_to_string(&mut self.said).expect("a report");
@@ -103,7 +104,7 @@ impl Applications {
     }
 }
 
-/// Keeps the log of a stopped node, which removes what is old: it tells what has become of a job.
+/// Hard-links a stopped node's files, to preserve its log from compaction for diagnosing lost jobs.
 fn keep_log(node: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder");
     for entry in std::fs::read_dir(node).expect("the node's folder") {
@@ -116,8 +117,8 @@ fn keep_log(node: &Path, to: &Path) {
     }
 }
 
-/// Kills the primary while jobs are being put. With `holds_job`, each worker is in the middle of a
-/// job at every kill, and finishes it during the failover. Otherwise the moment is arbitrary.
+/// Kills the primary while jobs are being enqueued. With `holds_job`, each worker is in the middle
+/// of a job at every kill and finishes it during the failover. Otherwise the timing is arbitrary.
 fn through_kills(python: &Path, names: &[&str], kills: usize, holds_job: bool) {
     let mut cluster = Cluster::new()
         .common("sentinel-port {sentinel-port}")
@@ -163,7 +164,7 @@ fn through_kills(python: &Path, names: &[&str], kills: usize, holds_job: bool) {
     applications.finish();
 }
 
-/// A library of Python that `module` names, or one of node.js.
+/// Runs one application through two kills. `module` is the Python or Node.js library that it needs.
 fn go_on(name: &str, module: &str) {
     let has_proxy = !name.ends_with(":haproxy") || tools::find("haproxy").is_some();
     let has_module = module != "bullmq" || tools::tools_dir().join("node_modules/bullmq").is_dir();
@@ -193,7 +194,8 @@ fn bullmq_has_one_address() {
     go_on("bullmq:witness", "bullmq");
 }
 
-/// All libraries by all ways. A worker that loses its connection while it takes a job can lose that one. Others may not be lost.
+/// Runs all libraries over all connection methods. A job may be lost only if a worker loses its
+/// connection while fetching it.
 #[test]
 #[ignore = "takes five minutes"]
 fn all_applications_through_twenty_kills() {

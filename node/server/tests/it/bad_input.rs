@@ -1,4 +1,4 @@
-//! What no sane client sends: Valkey's own errors, and neighbours that notice nothing.
+//! Tests that malformed input gets Valkey's errors and does not affect other clients.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -12,7 +12,8 @@ fn one_node() -> (Cluster, NodeRef) {
     (cluster, node)
 }
 
-/// Sends bytes on a new connection, and returns what comes back until the node closes it or falls silent.
+/// Sends `bytes` and reads until the node closes the connection or a timeout passes. Returns the
+/// response and whether the connection was closed.
 fn answer(client: &mut Client, bytes: &[u8]) -> (String, bool) {
     client
         .socket()
@@ -119,7 +120,7 @@ fn http_is_not_spoken() {
     assert_eq!(cluster.client(node).ask("PING"), "PONG");
 }
 
-/// Random bytes, on the port for clients and those for nodes: the node lives on.
+/// The node survives random bytes on its client port and its inter-node port.
 #[test]
 fn noise_on_every_port_is_survived() {
     let (mut cluster, [primary, ..]) = Cluster::one_durable_shard();
@@ -144,7 +145,7 @@ fn noise_on_every_port_is_survived() {
         };
         for port in [cluster.port(primary), cluster.cluster_port(primary)] {
             let mut other = Client::connect(port).expect("the port is open");
-            // It may be closed before all is sent.
+            // The node may close the connection before everything is sent.
             let _ = other.socket().write_all(&[begin, &noise].concat());
         }
     }

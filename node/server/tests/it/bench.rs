@@ -1,4 +1,4 @@
-//! `holdfast bench` as users run it.
+//! End-to-end tests of `holdfast bench`.
 
 use std::collections::BTreeMap;
 use std::process::{Child, Command, Output, Stdio};
@@ -21,7 +21,7 @@ fn output(args: &str) -> Output {
     bench(args).output().expect("the program runs")
 }
 
-/// Runs it with JSON out; it must succeed.
+/// Runs a benchmark, which must succeed, and returns its JSON report.
 fn figures(args: &str) -> Json {
     let output = output(&format!("{args} --json -q"));
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -38,7 +38,7 @@ fn lone(config: &[&str]) -> (Cluster, NodeRef) {
     (cluster, node)
 }
 
-/// How often the server ran a command.
+/// Returns how many times the server has executed a command.
 fn calls(cluster: &Cluster, node: NodeRef, command: &str) -> u64 {
     let mut client = cluster.client(node);
     let line = client.info("commandstats", &format!("cmdstat_{command}"));
@@ -69,7 +69,7 @@ fn exactly_the_commands_that_were_asked_for() {
     assert_eq!(calls(&cluster, node, "get") as f64, get);
     assert_eq!(calls(&cluster, node, "set") as f64, set + 400.0);
     assert_eq!(calls(&cluster, node, "hset"), 40);
-    // Everything that is looked for is there.
+    // Every key that is read was preloaded.
     assert_eq!(value.at("total.nils").number(), 0.0);
     assert_eq!(value.at("total.errors").number(), 0.0);
     assert_eq!(cluster.client(node).ask("DBSIZE"), "440");
@@ -115,8 +115,8 @@ fn a_stalled_server_counts_with_all_that_waited() {
     cluster.pause(node, false);
     let output = child.wait_with_output().expect("it ends");
     let value = Json::read(&String::from_utf8_lossy(&output.stdout));
-    // For 0.8 of 2 seconds commands were due and could not be answered: the 90th percentile has waited for long, though
-    // only four commands were on their way while it lasted.
+    // The server was stalled for 0.8 of 2 seconds. Measured from the scheduled send time, p90 is
+    // therefore high, although only four commands were in flight during the stall.
     let p90 = value.at("total.p90_us").number();
     let sent = value.at("total.once_sent_p90_us").number();
     assert!(p90 > 200_000.0, "{p90}");
@@ -153,7 +153,7 @@ fn keys_go_where_their_slots_are_also_when_those_move() {
     let value = Json::read(&String::from_utf8_lossy(&output.stdout));
     assert_eq!(value.at("total.errors").number(), 0.0, "{value:?}");
     assert_eq!(value.at("total.nils").number(), 0.0);
-    // Each thread is told of the slot's new place, and remembers it.
+    // Each thread is redirected to the slot's new owner and remembers it.
     let redirected = value.at("redirected").number();
     assert!((1.0..=8.0).contains(&redirected), "{value:?}");
     let keys: u64 = shards
@@ -163,12 +163,12 @@ fn keys_go_where_their_slots_are_also_when_those_move() {
         .sum();
     assert_eq!(keys, 200);
 
-    // Without --cluster, the user is told what is wrong.
+    // Without `--cluster`, the error suggests that option.
     let lone = output_text(&format!("-p {port} -q -n 100 -r 100 --mix get"));
     assert!(lone.contains("use --cluster"), "{lone}");
 }
 
-/// What it says when the user ends it, a second from now.
+/// Sends SIGINT after one second and returns the output.
 fn interrupted(child: Child) -> Output {
     std::thread::sleep(Duration::from_secs(1));
     let pid = rustix::process::Pid::from_child(&child);
@@ -212,7 +212,7 @@ fn two_servers_in_turns() {
     }
     let chart = std::fs::read_to_string(svg).expect("a chart");
     assert!(chart.starts_with("<svg") && chart.matches("<path").count() == 2);
-    // Both were filled, and both were asked.
+    // Both servers were preloaded and benchmarked.
     for node in [first, second] {
         assert!(calls(&cluster, node, "get") > 100);
         assert_eq!(cluster.client(node).ask("DBSIZE"), "100");
@@ -270,18 +270,18 @@ fn connections_come_back_if_they_are_asked_to() {
     let ended = ends.wait_with_output().expect("it ends");
     let text = String::from_utf8_lossy(&ended.stderr).into_owned();
     assert!(!ended.status.success() && text.contains("closed"), "{text}");
-    // All are connected again by then, and nothing is lost any more.
+    // By then all clients have reconnected and no more commands fail.
     std::thread::sleep(Duration::from_millis(1500));
     let output = interrupted(comes_back);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{text}");
     let value = Json::read(&String::from_utf8_lossy(&output.stdout));
-    // Two commands of each of six clients were on their way, at most; and so many again whenever the listening socket
-    // of a process that is ending took them.
+    // At most two commands for each of the six clients were in flight. As many fail again each time
+    // the dying process's listening socket accepts a reconnect.
     let errors = value.at("total.errors").number();
     assert!((1.0..=120.0).contains(&errors), "{value:?}");
     assert!(value.at("total.max_us").number() > 10_000.0);
-    // Who is interrupted does not wait for what is on its way.
+    // An interrupted run does not wait for commands in flight.
     assert!(value.at("unanswered").number() <= 12.0, "{value:?}");
     let series = value.at("series").list().iter().rev().take(10);
     let last: f64 = series.map(|p| p.at("per_second").number()).sum();
@@ -309,7 +309,7 @@ fn the_load_follows_a_failover() {
         let calls = calls.as_deref().and_then(|c| c.split(['=', ',']).nth(1));
         calls.is_some_and(|n| n.parse().is_ok_and(|n: u64| n > 100))
     });
-    // The last second of the series is to have some of them.
+    // Let the last second of the time series include commands on the new primary.
     std::thread::sleep(Duration::from_millis(1500));
     let output = interrupted(child);
     assert!(output.status.success());
@@ -355,7 +355,7 @@ fn tls_with_values_of_any_size() {
     assert!(anyone.contains("50 commands in"), "{anyone}");
 }
 
-/// JSON, as far as reports have it.
+/// The subset of JSON used in reports.
 #[derive(Clone, Debug, PartialEq)]
 enum Json {
     Null,
@@ -439,7 +439,7 @@ impl Json {
         None
     }
 
-    /// What names with dots between them lead to; a name may hold a dot itself.
+    /// Looks up a dot-separated path. A key may itself contain a dot.
     fn at(&self, path: &str) -> &Json {
         let Json::Object(pairs) = self else {
             panic!("{path}: {self:?}")

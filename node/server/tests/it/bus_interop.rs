@@ -1,6 +1,6 @@
-//! The bus beside a real `valkey-server`: both greet each other and agree on everything.
+//! Interoperability tests of the cluster bus against a real `valkey-server`.
 //!
-//! Skipped, with a message, where `valkey-server` and `valkey-cli` are not installed.
+//! Skipped with a message if `valkey-server` and `valkey-cli` are not installed.
 
 use holdfast_cluster_bus::{BusConfig, Reach};
 use holdfast_control::bus::{BusEvent, BusNode, BusOutput};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 const NODE_TIMEOUT_MS: u64 = 2000;
 
-/// A Valkey process, killed at the end of the test.
+/// A Valkey process, killed on drop.
 struct Valkey {
     process: Child,
     port: u16,
@@ -28,7 +28,7 @@ impl Drop for Valkey {
     }
 }
 
-/// A port whose bus port is free as well.
+/// Returns a free port whose bus port is also free.
 fn free_port() -> u16 {
     ports::free_port(&[10_000])
 }
@@ -104,7 +104,7 @@ async fn holdfast(dir: &Path) -> BusNode {
     .expect("the bus starts")
 }
 
-/// Drives the bus until `done`, or fails after `seconds`. Returns what the bus asked of the server meanwhile.
+/// Runs the bus until `done` returns `true`, and panics after `seconds`. Returns the bus's outputs.
 async fn drive(
     node: &mut BusNode,
     what: &str,
@@ -139,7 +139,7 @@ fn run(test: impl Future<Output = ()>) {
         .block_on(test);
 }
 
-/// Starts both, gives each half of the slots, and lets them greet each other.
+/// Starts a Valkey and a Holdfast node, assigns half of the slots to each, and has them meet.
 async fn two_nodes(dir: &Path, we_greet: bool) -> Option<(Valkey, BusNode, NodeId)> {
     let (theirs, ours) = (dir.join("valkey"), dir.join("holdfast"));
     std::fs::create_dir_all(&theirs).expect("a folder");
@@ -212,7 +212,7 @@ fn agree(valkey: &Valkey, node: &BusNode, id: &NodeId) {
         them.shard.to_string(),
         valkey.cli(&["CLUSTER", "MYSHARDID"]).trim()
     );
-    // One of the two moved on to another epoch; both know.
+    // One node resolved the config epoch collision, and both know the result.
     let epochs: Vec<&str> = theirs
         .lines()
         .filter_map(|line| line.split(' ').nth(6))
@@ -235,11 +235,11 @@ fn greeting_from_either_side() {
             let Some((valkey, mut node, id)) = two_nodes(dir.path(), we_greet).await else {
                 return;
             };
-            // Valkey 8.0 shows the names of other shards in its nodes.conf only.
+            // Valkey 8.0 shows other shards' IDs only in its `nodes.conf`.
             let conf = || {
                 std::fs::read_to_string(dir.path().join("valkey/nodes.conf")).unwrap_or_default()
             };
-            // Shard ids and host names come with the pings after the greeting.
+            // Shard IDs and host names arrive with the pings after the handshake.
             drive(&mut node, "the shard's name", 10, |node| {
                 valkey
                     .cli(&["CLUSTER", "NODES"])
@@ -251,7 +251,7 @@ fn greeting_from_either_side() {
             })
             .await;
             agree(&valkey, &node, &id);
-            // Our own extensions go to Holdfast nodes only.
+            // Holdfast's extensions are sent only to Holdfast nodes.
             let log = std::fs::read_to_string(dir.path().join("valkey/log")).unwrap_or_default();
             assert!(
                 log.contains("Ready to accept connections") && !log.contains("unknown extension"),
@@ -313,7 +313,7 @@ fn a_dead_peer_is_noticed_and_a_restarted_node_finds_its_way_back() {
             return;
         };
 
-        // We go away and come back: our name and slots are in nodes.conf.
+        // Restart the Holdfast node. Its ID and slots are restored from `nodes.conf`.
         let (me, shard, cfg) = (
             node.bus.my_id(),
             node.bus.my_shard(),
@@ -321,7 +321,7 @@ fn a_dead_peer_is_noticed_and_a_restarted_node_finds_its_way_back() {
         );
         drive(&mut node, "nodes.conf is written", 5, |_| true).await;
         drop(node);
-        // The task that has the port ends a little later.
+        // The listener task releases the port slightly later.
         let is_free = || std::net::TcpListener::bind(("127.0.0.1", cfg.bus_port)).is_ok();
         while !is_free() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -350,7 +350,7 @@ fn a_dead_peer_is_noticed_and_a_restarted_node_finds_its_way_back() {
         })
         .await;
 
-        // Valkey reads our nodes.conf: the format is the same.
+        // Valkey can read Holdfast's `nodes.conf`.
         let text = std::fs::read_to_string(&conf).expect("nodes.conf");
         let theirs = dir.path().join("other");
         std::fs::create_dir_all(&theirs).expect("a folder");
@@ -371,7 +371,7 @@ fn a_dead_peer_is_noticed_and_a_restarted_node_finds_its_way_back() {
     });
 }
 
-/// Servers, killed at the end of the test.
+/// Server processes, killed on drop.
 struct Servers(Vec<(Child, u16)>);
 
 impl Drop for Servers {
@@ -395,7 +395,7 @@ fn cluster_tool(args: &[&str]) -> (bool, String) {
     )
 }
 
-/// Two of our servers and a Valkey, made into one cluster by Valkey's own tool.
+/// `valkey-cli --cluster create` forms a cluster of two Holdfast nodes and one Valkey node.
 #[test]
 fn valkeys_tool_makes_and_checks_a_mixed_cluster() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -459,7 +459,7 @@ fn valkeys_tool_makes_and_checks_a_mixed_cluster() {
             std::thread::sleep(Duration::from_millis(200));
         }
     }
-    // The tool asks who has the slots. A node serves them a moment later.
+    // The tool checks only slot ownership. A node starts serving its slots slightly later.
     for address in &addresses {
         let port = address.rsplit(':').next().unwrap_or_default();
         let info = || {
@@ -472,7 +472,7 @@ fn valkeys_tool_makes_and_checks_a_mixed_cluster() {
             std::thread::sleep(Duration::from_millis(50));
         }
     }
-    // A client that follows redirections reaches every slot through any node.
+    // A client that follows redirects can reach every slot through any node.
     for address in &addresses {
         let port = address.rsplit(':').next().unwrap_or_default();
         for key in ["a", "b", "c", "d", "e", "f"] {

@@ -1,4 +1,4 @@
-//! valkey-cli and valkey-benchmark, unchanged.
+//! Tests with unmodified `valkey-cli` and `valkey-benchmark`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,7 +18,7 @@ fn cli() -> Option<PathBuf> {
     found
 }
 
-/// Runs valkey-cli; it must succeed. Returns what it wrote.
+/// Runs `valkey-cli`, which must succeed, and returns its output.
 fn valkey_cli(cli: &Path, args: &[&str]) -> String {
     let (success, output) = tools::run(Command::new(cli).args(args), PATIENCE);
     assert!(success, "valkey-cli {}:\n{output}", args.join(" "));
@@ -55,7 +55,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
     let load = Load::start(&cluster, "cli", 2);
     load.wait_for(200, PATIENCE);
 
-    // A fourth shard, empty; then some slots by hand; then a small share of all.
+    // Add an empty fourth shard, reshard a few slots to it, then rebalance it to a small weight.
     let fourth = cluster.add_node(&["durability quorum"]);
     cluster.start(fourth);
     let new = address(&cluster, fourth);
@@ -90,7 +90,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
     wait_checked(&mut cluster, &cli, fourth);
     load.wait_for(200, PATIENCE);
 
-    // And away again: all its slots to the first, then the node itself.
+    // Remove the shard again: move all its slots to the first node, then delete the node.
     let slots = cluster.client(fourth).ask("CLUSTER NODES");
     let own: u32 = slots
         .lines()
@@ -125,7 +125,8 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
     ));
 }
 
-/// The nodes need a moment to agree after each change.
+/// Waits until `valkey-cli --cluster check` passes. The nodes need a moment to converge after each
+/// change.
 fn wait_checked(cluster: &mut Cluster, cli: &Path, node: NodeRef) {
     let address = address(cluster, node);
     cluster.wait("valkey-cli --cluster check to be content", |_| {
@@ -137,12 +138,12 @@ fn wait_checked(cluster: &mut Cluster, cli: &Path, node: NodeRef) {
     });
 }
 
-/// A reshard by hand was stopped behind so many of the slot's three keys. The tool brings it to an
-/// end.
+/// Interrupts a manual reshard after `moved` of the slot's three keys, and checks that
+/// `valkey-cli --cluster fix` completes it.
 fn fix_half_moved(cluster: &mut Cluster, cli: &Path, from: NodeRef, to: NodeRef, moved: usize) {
     let keys = ["{b}1", "{b}2", "{b}3"];
     let (mut source, port) = (cluster.client(from), cluster.port(to));
-    // The slot of {b} is 3300.
+    // `{b}` hashes to slot 3300.
     let importing = format!("CLUSTER SETSLOT 3300 IMPORTING {}", cluster.id(from));
     cluster.client(to).ok(&importing);
     let migrating = format!("CLUSTER SETSLOT 3300 MIGRATING {}", cluster.id(to));
@@ -160,7 +161,7 @@ fn fix_half_moved(cluster: &mut Cluster, cli: &Path, from: NodeRef, to: NodeRef,
     }
 }
 
-/// It has the node go on that has the slot, whichever has more of the keys.
+/// The tool completes the move from the slot's owner, whichever node has more of the keys.
 #[test]
 fn a_half_moved_slot_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -171,7 +172,7 @@ fn a_half_moved_slot_is_fixed() {
     }
 }
 
-/// That one deletes its keys as soon as it hears that another node has the slot.
+/// A node without a log deletes a slot's keys as soon as it learns that another node owns the slot.
 #[test]
 fn a_slot_that_has_half_left_a_node_without_a_log_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -187,7 +188,8 @@ fn a_slot_that_has_half_left_a_node_without_a_log_is_fixed() {
     fix_half_moved(&mut cluster, &cli, plain, durable, 2);
 }
 
-/// The shard's log has the slot open still. The tool closes only what `CLUSTER NODES` shows.
+/// The slot is still migrating in the shard's log, and the tool fixes only what `CLUSTER NODES`
+/// shows.
 #[test]
 fn a_slot_that_was_moving_to_a_forgotten_node_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -211,7 +213,7 @@ fn a_slot_that_was_moving_to_a_forgotten_node_is_fixed() {
     source.ok("SET {b} 1");
 }
 
-/// The tool sends such transactions.
+/// `valkey-cli` sends transactions like this.
 #[test]
 fn a_slot_is_given_up_and_added_again_in_a_transaction() {
     for durability in ["durability async", "durability quorum"] {
@@ -294,7 +296,8 @@ fn valkey_benchmark_runs_through() {
     assert!(output.contains("MSET"), "{output}");
 }
 
-/// Its slots go elsewhere first. Then each node is removed, the last one, too, although a witness votes with it.
+/// After the shard's slots have moved, all its nodes can be removed. That includes the last one,
+/// although a witness still votes with it.
 #[test]
 fn a_shard_is_removed_to_its_last_node() {
     let Some(cli) = cli() else { return };
@@ -314,7 +317,7 @@ fn a_shard_is_removed_to_its_last_node() {
         valkey_cli(&cli, &["--cluster", "del-node", &at, &id]);
         let nodes = cluster.client(stays).ask("CLUSTER NODES");
         assert!(!nodes.contains(&id), "{nodes}");
-        // It is a cluster of its own.
+        // The removed node forms a cluster of its own.
         cluster.wait("the node to lead a shard of its own", |c| {
             let info = c.client(gone).info("durability", "durability_voters");
             info == Some("1".into()) && c.client(gone).ask("CLUSTER NODES").lines().count() == 1
@@ -322,15 +325,15 @@ fn a_shard_is_removed_to_its_last_node() {
     }
 }
 
-/// Runs `holdfast form` for all nodes in the order in which they were added.
+/// Runs `holdfast form` on all nodes, in the order in which they were added.
 fn form(cluster: &Cluster) -> (bool, String) {
     let addresses: Vec<String> = cluster.nodes().map(|n| address(cluster, n)).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
     tools::run(command.arg("form").args(addresses), PATIENCE)
 }
 
-/// `deploy/compose.yaml` runs it at every start. A node that has lost its disk looks like a new one,
-/// but its slots are its shard's.
+/// `deploy/compose.yaml` runs `holdfast form` on every start. A node that has lost its disk looks
+/// new, but its slots still belong to its shard.
 #[test]
 fn form_gives_slots_to_new_nodes_only() {
     let mut cluster = Cluster::new();
@@ -351,13 +354,14 @@ fn form_gives_slots_to_new_nodes_only() {
     assert!(!success && output.contains("has lost its disk"), "{output}");
     let info = cluster.client(lost).ask("CLUSTER INFO");
     assert!(info.contains("cluster_slots_assigned:0"), "{info}");
-    // The slot of {b} is 3300.
+    // `{b}` hashes to slot 3300.
     cluster.wait("the shard to serve", |c| {
         words(&c.client(data[3]).run("GET {b}")) == "1"
     });
 }
 
-/// It was interrupted before the witness joined, and the replica leads the first shard now.
+/// An earlier run was interrupted before the witness joined, and the first shard has since failed
+/// over.
 #[test]
 fn form_goes_on_after_a_failover() {
     let mut cluster = Cluster::new();
@@ -379,8 +383,8 @@ fn form_goes_on_after_a_failover() {
     cluster.wait_voters(&[replica, data[1], data[2]], 3);
 }
 
-/// By `BGSAVE`, `valkey-cli --rdb` and `valkey-cli --cluster backup`, from the primary and from the replica, while clients
-/// write. Another server has the keys then.
+/// Takes backups of the primary and the replica under write load, with `BGSAVE`, `valkey-cli --rdb`
+/// and `valkey-cli --cluster backup`. Loads each file into another server.
 #[test]
 fn a_durable_shard_is_backed_up_and_restored() {
     let Some(cli) = cli() else { return };

@@ -1,4 +1,4 @@
-//! Real client libraries, unchanged, through a failover.
+//! Tests unmodified client libraries across a failover.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -11,7 +11,8 @@ use crate::tools;
 
 const STEADY_SECONDS: &str = "6";
 
-/// Runs a client script; once it says that it is at its steady writes, the primary of slot 0 is killed.
+/// Runs a client script and kills the primary of slot 0 once the script reports that it is writing
+/// steadily.
 fn through_a_failover(name: &str, mut command: Command) {
     let (mut cluster, ..) = Cluster::durable_shards(2);
     let primary = cluster.primary_of(0);
@@ -93,7 +94,7 @@ fn valkey_glide() {
     }
 }
 
-/// The same for a library of node.js.
+/// Runs `through_a_failover` for a Node.js library.
 fn node_through_a_failover(module: &str, file: &str) {
     let modules = tools::tools_dir().join("node_modules");
     let Some(node) = tools::find("node") else {
@@ -116,13 +117,13 @@ fn ioredis() {
     node_through_a_failover("ioredis", "ioredis.js");
 }
 
-/// Queues of jobs that are made of scripts.
+/// BullMQ implements its job queues with Lua scripts.
 #[test]
 fn bullmq() {
     node_through_a_failover("bullmq", "bullmq.js");
 }
 
-/// Locks and a rate limiter that are made of scripts.
+/// Locks and a rate limiter implemented with Lua scripts.
 #[test]
 fn locks_of_redis_py() {
     match python_with("redis") {
@@ -135,7 +136,7 @@ fn locks_of_redis_py() {
     }
 }
 
-/// The parts of valkey-py's own suite that are about scripts, functions, locks and users.
+/// Runs valkey-py's own tests for scripts, functions, locks and ACLs.
 #[test]
 fn the_suite_of_valkey_py() {
     let suite = tools::tools_dir().join("valkey-py");
@@ -174,7 +175,7 @@ fn the_suite_of_valkey_py() {
     assert!(passes, "{said}");
 }
 
-/// redis-rs is a crate, so its client runs in here.
+/// redis-rs is a crate, so this client runs in the test process.
 #[test]
 fn redis_rs() {
     use redis::Commands;

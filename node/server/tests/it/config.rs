@@ -1,4 +1,4 @@
-//! Configuration: what is wrong is named, with its place.
+//! Tests configuration and startup, including that errors name the cause and its location.
 
 use std::io::Write;
 use std::os::unix::net::UnixDatagram;
@@ -10,7 +10,7 @@ use crate::harness::cluster::{PATIENCE, server_program};
 use crate::harness::{Cluster, text};
 use crate::tools;
 
-/// Starts the server with this configuration file; it must refuse. Returns what it said.
+/// Starts the server with a configuration that it must reject, and returns its output.
 fn refusal(config: &str) -> String {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let file = dir.path().join("node.conf");
@@ -43,7 +43,7 @@ fn a_bad_value_is_named_with_its_line() {
     assert!(text.contains("durability") && text.contains('2'), "{text}");
 }
 
-/// Files of servers that load them have such lines.
+/// Configuration files from servers that use these modules contain `loadmodule` lines.
 #[test]
 fn only_modules_that_the_server_has_may_be_loaded() {
     let mut cluster = Cluster::new();
@@ -98,7 +98,7 @@ fn redisblooms_arguments_and_directives_decide_what_filters_are_like() {
     assert!(made.contains("buckets:32 "), "{made}");
 }
 
-/// Tests of client libraries start servers like this.
+/// Test suites of client libraries start servers this way.
 #[test]
 fn the_configuration_may_come_from_the_standard_input() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -192,7 +192,8 @@ fn directives_on_the_command_line_win() {
     );
 }
 
-/// The container image turns protected mode off for those who say nothing of it.
+/// The container image uses this variable to disable protected mode unless it is configured
+/// explicitly.
 #[test]
 fn the_environment_says_how_protected_mode_begins() {
     for (lines, value) in [(&[][..], "no"), (&["protected-mode yes"], "yes")] {
@@ -234,7 +235,8 @@ fn the_example_file_is_accepted() {
     child.wait().expect("waited for");
 }
 
-/// A storage network that fails for ten seconds may keep all nodes of a shard from starting.
+/// A ten-second storage outage can make all nodes of a shard fail to start, so systemd must keep
+/// retrying.
 #[test]
 fn systemd_does_not_give_a_node_up() {
     let file = tools::workspace().join("deploy/holdfast.service");
@@ -244,7 +246,7 @@ fn systemd_does_not_give_a_node_up() {
     assert!(rest.contains("\nRestart=on-failure\n"), "{rest}");
 }
 
-/// The Debian package has `holdfast` as such a link.
+/// The Debian package installs `holdfast` as a symlink to the server binary.
 #[test]
 fn a_link_named_holdfast_takes_its_commands() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -258,7 +260,7 @@ fn a_link_named_holdfast_takes_its_commands() {
     assert_ne!(usage(&link), usage(&server_program()));
 }
 
-/// What `ps` shows of a process.
+/// Returns the process title shown by `ps`.
 #[cfg(target_os = "linux")]
 fn title_of(pid: u32) -> String {
     let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).expect("a running process");
@@ -271,7 +273,7 @@ fn title_of(pid: u32) -> String {
 fn the_title_of_the_process_says_where_it_listens() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no"]);
-    // The arguments are shorter than the titles below; what lies behind them is the environment.
+    // The titles below are longer than the arguments, so they spill into the environment's memory.
     let mut command = cluster.command(node);
     let mut child = command
         .env("LONG", "x".repeat(500))
@@ -328,7 +330,7 @@ fn the_title_stays_if_that_is_wanted() {
     assert!(title.ends_with(&file), "{title}");
 }
 
-/// What the kernel adds to the score by which it looks for a process to end.
+/// Returns the process's `oom_score_adj`.
 #[cfg(target_os = "linux")]
 fn oom_score_of(pid: u32) -> i32 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/oom_score_adj"));
@@ -357,8 +359,8 @@ fn the_kernel_ends_replicas_before_primaries() {
     assert_eq!(oom_score_of(pid), own);
 }
 
-/// Clients beyond the limit would take the files that a node needs for its log. So would links
-/// to many nodes.
+/// Otherwise many clients, or links to many nodes, would use up the file descriptors that the log
+/// needs.
 #[cfg(target_os = "linux")]
 #[test]
 fn with_more_clients_more_files_may_be_open() {
@@ -385,19 +387,19 @@ fn with_more_clients_more_files_may_be_open() {
     assert!(files > Some(2000), "{limits}");
 }
 
-/// The node may have been started by somebody else before.
+/// This happens if the node was previously started by another user.
 #[test]
 fn a_file_that_a_node_may_not_write_is_named() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum"]);
     let mut command = cluster.command(node);
-    // Whoever runs this test may write every file.
+    // The test's user may be able to write any file, so put a directory in the file's place.
     std::fs::create_dir(cluster.node_dir(node).join("holdfast.lock")).expect("a folder");
     let (success, output) = tools::run(&mut command, PATIENCE);
     assert!(!success && output.contains("holdfast.lock: "), "{output}");
 }
 
-/// Valkey's `create-cluster` has all nodes keep their files side by side.
+/// Valkey's `create-cluster` script keeps the files of all nodes in one directory.
 #[test]
 fn plain_nodes_may_share_a_directory_but_not_a_cluster_file() {
     let mut cluster = Cluster::new();
@@ -412,7 +414,7 @@ fn plain_nodes_may_share_a_directory_but_not_a_cluster_file() {
     assert!(!success && named, "{output}");
 }
 
-/// The first start makes the directory.
+/// The directory does not exist until the first start creates it.
 #[test]
 fn a_new_node_keeps_its_log_in_its_own_directory() {
     let mut cluster = Cluster::new();
@@ -426,7 +428,7 @@ fn a_new_node_keeps_its_log_in_its_own_directory() {
     child.wait().expect("waited for");
 }
 
-/// systemd waits for that, and so does whoever restarts one node after the other.
+/// systemd and rolling restarts wait for this readiness notification.
 #[test]
 fn a_durable_node_is_ready_once_it_has_read_its_log() {
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -447,7 +449,7 @@ fn a_durable_node_is_ready_once_it_has_read_its_log() {
     let said_first = String::from_utf8_lossy(&said[..heard.expect("a word")]).into_owned();
     assert!(said_first.contains("READY=1"), "{said_first}");
 
-    // Without its log it does not start.
+    // The node does not start without its log.
     std::fs::remove_dir_all(cluster.node_dir(node).join("raft")).expect("removed");
     let (success, output) = tools::run(&mut command, PATIENCE);
     assert!(!success && output.contains("its log is gone"), "{output}");
@@ -455,8 +457,8 @@ fn a_durable_node_is_ready_once_it_has_read_its_log() {
     assert!(manager.recv(&mut said).is_err(), "it was never ready");
 }
 
-/// No log says what it is. Who is told that one is gone would empty the directory, and have a data
-/// node there.
+/// No log records that the node is a witness. An error about a missing log would lead the operator
+/// to empty the directory, turning it into a data node.
 #[test]
 fn a_witness_of_no_shard_does_not_start_as_a_data_node() {
     let mut cluster = Cluster::new();
@@ -471,7 +473,8 @@ fn a_witness_of_no_shard_does_not_start_as_a_data_node() {
     assert!(!success && is_told, "{output}");
 }
 
-/// Test tools of client libraries read Valkey's version from it. People read Holdfast's.
+/// Client library test tools parse the Valkey version from this output. The Holdfast version is for
+/// people.
 #[test]
 fn both_programs_say_their_version_and_that_of_valkey() {
     for program in [server_program(), env!("CARGO_BIN_EXE_holdfast").into()] {
@@ -489,7 +492,7 @@ fn both_programs_say_their_version_and_that_of_valkey() {
     }
 }
 
-/// Notepad puts a mark in front of what it saves.
+/// Notepad adds a byte order mark when it saves a file.
 #[test]
 fn files_with_a_byte_order_mark_are_read() {
     let mut cluster = Cluster::new();
@@ -509,7 +512,7 @@ fn files_with_a_byte_order_mark_are_read() {
     assert!(users.contains("user ann on"), "{users}");
 }
 
-/// Until the command returns, the server listens. It is in a session of its own then.
+/// With `daemonize yes`, the command returns only when the server is listening, in its own session.
 #[test]
 fn a_server_in_the_background_listens_before_the_command_returns() {
     let port = crate::harness::cluster::free_port();
@@ -530,7 +533,7 @@ fn a_server_in_the_background_listens_before_the_command_returns() {
         client.info("server", "process_id").as_deref(),
         Some(pid.trim())
     );
-    // Whoever starts another one is told at once why it does not run.
+    // A daemon that fails to start reports the reason to the caller immediately.
     let (success, said) = start(&["--unknown", "1"]);
     assert!(!success && said.contains("unknown"), "{said}");
     let (success, said) = start(&[]);
@@ -564,7 +567,7 @@ fn threads_run_on_the_processors_of_their_lists() {
     };
     let main = format!("/proc/{pid}/task/{pid}");
     assert_eq!(field(main.as_ref(), "Cpus_allowed_list:"), first);
-    // A new thread has its creator's name and processors until it has run for a moment.
+    // A new thread has its parent's name and CPU affinity until it has run for a moment.
     for (name, list) in [("io_thd_1", &first), ("holdfast-free", &last)] {
         cluster.wait(&format!("{name} to run on processor {list}"), |_| {
             let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("threads");

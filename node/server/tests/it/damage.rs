@@ -1,4 +1,4 @@
-//! A damaged file on one node of a durable server. The node keeps running and repairs it.
+//! Tests a corrupt file on one node of a durable server. The node must keep running and repair it.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::harness::{Cluster, NodeRef};
 
-/// The offset and the segment of `text` in the log of a node.
+/// Returns the offset and segment file at which `text` occurs in a node's log.
 fn find(cluster: &Cluster, node: NodeRef, text: &str) -> Option<(usize, PathBuf)> {
     let shards = fs::read_dir(cluster.node_dir(node).join("raft")).expect("a directory");
     let shards = shards
@@ -21,7 +21,7 @@ fn find(cluster: &Cluster, node: NodeRef, text: &str) -> Option<(usize, PathBuf)
     })
 }
 
-/// Flips one bit of the first byte of `text`: `a` becomes `c`.
+/// Flips one bit in the first byte of `text`, turning `a` into `c`.
 fn flip(cluster: &Cluster, node: NodeRef, text: &str) {
     let (offset, path) = find(cluster, node, text).expect("the log has the text");
     let file = fs::File::options().write(true).open(path).expect("opened");
@@ -29,7 +29,7 @@ fn flip(cluster: &Cluster, node: NodeRef, text: &str) {
     file.write_all_at(&flipped, offset as u64).expect("written");
 }
 
-/// Waits until a node has found damage, and is ready again.
+/// Waits until a node has detected corruption and is ready again.
 fn wait_repaired(cluster: &mut Cluster, node: NodeRef) {
     cluster.wait("the repair", |cluster| {
         let mut client = cluster.client(node);
@@ -59,7 +59,7 @@ fn the_scrub_finds_damage_at_the_primary_and_at_the_witness() {
     for node in damaged {
         wait_repaired(&mut cluster, node);
     }
-    // The primary reports the damage before it has replaced the file.
+    // The primary reports the corruption before it has replaced the file.
     cluster.wait("the damaged segment to go", |cluster| {
         find(cluster, damaged[0], "ccknowledged").is_none()
     });
@@ -84,7 +84,7 @@ fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
     let mut cluster = Cluster::new().common("raft-scrub-rate 0");
     let nodes = cluster.add_durable_server();
     write_to_all(&mut cluster, "key", "acknowledged");
-    // The entry leaves the log's cache.
+    // Push the entry out of the log's cache.
     for _ in 0..6 {
         write_to_all(&mut cluster, "filler", &"x".repeat(1 << 20));
     }
@@ -94,7 +94,8 @@ fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
     let others: Vec<NodeRef> = others.collect();
     let mut client = cluster.client(old);
     client.ok("CLIENT DURABILITY async");
-    // They must not receive the write. The lease outlasts them by a moment.
+    // Kill the other nodes so that they do not receive the write. The lease stays valid for a
+    // moment.
     others.iter().for_each(|node| cluster.kill(*node));
     client.ok("SET uncommitted 1");
     cluster.pause(old, true);

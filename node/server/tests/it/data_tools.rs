@@ -82,7 +82,7 @@ fn make_cluster(port: u16, options: &[&str]) -> Outcome {
     tools::run(&mut command, PATIENCE)
 }
 
-/// Starts a plain server. Returns it and a connection to it.
+/// Starts a non-durable standalone server. Returns the node and a connection to it.
 fn plain(cluster: &mut Cluster, config: &[&str]) -> (NodeRef, Client) {
     let node = cluster.add_node(&[&PLAIN[..], config].concat());
     cluster.start(node);
@@ -98,7 +98,7 @@ fn saved(cluster: &Cluster, node: NodeRef, name: &str) -> PathBuf {
     file
 }
 
-/// The files in `dir` whose names end with `suffix`, sorted.
+/// Returns the files in `dir` whose names end with `suffix`, sorted.
 fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).expect("a directory");
     let mut paths: Vec<PathBuf> = entries.map(|it| it.expect("an entry").path()).collect();
@@ -112,7 +112,7 @@ fn load_library(client: &mut Client) {
     assert_eq!(reply.expect("a reply").as_bytes(), Some(&b"lib"[..]));
 }
 
-/// Runs `valkey-cli`, which must succeed. `false`: it is not installed.
+/// Runs `valkey-cli`, which must succeed. Returns `false` if it is not installed.
 fn valkey_cli(args: &[&str], path: &Path) -> bool {
     let Some(program) = tools::find("valkey-cli") else {
         tools::skipped("backups", "valkey-cli is not installed");
@@ -164,7 +164,7 @@ fn restore_refuses_an_rdb_file_that_lacks_logged_writes() {
     succeeds(named, &["Warning", "may lack writes"]);
     assert_eq!(target.ask("GET balance"), "10");
 
-    // `valkey-cli --rdb -` cannot remove the end mark from its output.
+    // `valkey-cli --rdb -` cannot remove the EOF marker from its output.
     let piped = cluster.dir().join("piped.rdb");
     fs::write(&piped, [&parts[0][..], &[b'a'; 40]].concat()).expect("written");
     succeeds(restore(port, &[&piped], &["--replace"]), &["restored: 1 "]);
@@ -210,11 +210,11 @@ fn restore_takes_exactly_one_backup_of_a_cluster() {
     back_up(&tuesday);
     let (old, current) = (files(&monday, ".rdb"), files(&tuesday, ".rdb"));
 
-    // The two nights have no key in common.
+    // The two backups have no key in common.
     let outcome = restore(port, &[&monday, &tuesday], &[]);
     fails(outcome, &["backups of the same data"]);
 
-    // After a failover the directory keeps the file of the former primary.
+    // After a failover, the directory still contains the former primary's file.
     for (at, file) in old.iter().enumerate() {
         let name = format!("valkey-node-127.0.0.1-1-{at:040}.rdb");
         fs::rename(file, tuesday.join(name)).expect("moved");
@@ -259,12 +259,12 @@ fn restore_does_not_evict() {
     }
     assert_eq!(target.ask("DBSIZE"), "1");
 
-    // The keys that a first run has restored do not count twice.
+    // Keys restored by the first run are not counted again in the memory check.
     target.ok("CONFIG SET maxmemory 20mb");
     succeeds(restore(port, &[&file], &[]), &["restored: 10000 "]);
     succeeds(restore(port, &[&file], &[]), &["as they are: 10000"]);
 
-    // The limit is lowered after the check.
+    // Lower the limit after the check has passed.
     target.ok("FLUSHALL");
     target.ok("CONFIG SET maxmemory 0");
     target.ok("CLIENT PAUSE 60000 WRITE");
@@ -287,7 +287,7 @@ fn restore_notices_a_restart_that_loses_keys() {
     client.ok("FLUSHALL");
     let port = cluster.port(node);
     let restoring = thread::spawn(move || restore(port, &[&file], &[]));
-    // More keys than are in flight, and would be sent again.
+    // Wait for more keys than can be in flight, since those would be resent.
     cluster.wait("the first keys", |_| {
         client.ask("DBSIZE").parse::<u32>().expect("a number") > 5000
     });
@@ -328,7 +328,7 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
     fails(migrate(from, to, &[]), &["maxmemory", "evict"]);
     assert_eq!(source.info("stats", "sync_full").as_deref(), Some("0"));
 
-    // The copy exists already, so only its actual size can prevent the switch.
+    // Replication is already running, so only the replica's actual size can prevent the switchover.
     target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
     fails(migrate(from, to, &[]), &["maxmemory", "evict"]);
     assert_eq!(
@@ -551,7 +551,7 @@ fn migrate_names_what_keeps_the_copy_from_starting() {
     let outcome = migrate(from, to, &["--replace", "--timeout", "3"]);
     fails(outcome, &["does not reach", "NOPERM"]);
 
-    // The old server starts the file, and then takes a minute for each key.
+    // The old server starts the snapshot, then takes a minute per key.
     source.ok("DEBUG POPULATE 10");
     source.ok("CONFIG SET rdb-key-save-delay 60000000");
     source.ok("ACL SETUSER default +psync");
@@ -574,7 +574,7 @@ fn make_durable_finds_a_server_that_still_runs() {
     fails(outcome, &["a server or another make-durable uses"]);
     cluster.stop(node);
 
-    // A Valkey takes no lock.
+    // Valkey does not take the lock, so a running one is detected by its port.
     let _listener = TcpListener::bind(("127.0.0.2", cluster.port(node))).expect("bound");
     for bind in ["127.0.0.2", "*"] {
         let outcome = make_durable(&cluster, node, &["--bind", bind]);
@@ -603,7 +603,7 @@ fn make_durable_converts_the_newest_data_or_nothing() {
     let cache = ["--maxmemory", "2mb", "--maxmemory-policy", "allkeys-lru"];
     fails(make_durable(&cluster, node, &cache), &["would evict"]);
 
-    // The single append-only file of Redis 6, newer than the RDB file, and truncated.
+    // A single append-only file as written by Redis 6, newer than the RDB file and truncated.
     let commands = "*3\r\n$3\r\nSET\r\n$7\r\nbalance\r\n$2\r\n99\r\n*3\r\n$3\r\nSE";
     fs::write(dir.join("appendonly.aof"), commands).expect("written");
     fails(make_durable(&cluster, node, &[]), &["aof-load-truncated"]);
@@ -619,7 +619,7 @@ fn make_durable_converts_the_newest_data_or_nothing() {
     });
 }
 
-/// The port of the server that writes this log, from its process title.
+/// Returns the port of the server that writes this log, taken from its process title.
 fn port_of_writer(log: &Path) -> Option<u16> {
     let text = fs::read_to_string(log).ok()?;
     let (pid, _) = text.split_once(':')?;

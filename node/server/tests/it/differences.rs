@@ -1,4 +1,4 @@
-//! Small behaviours that programs written for Valkey rely on.
+//! Tests small behaviours that programs written for Valkey rely on.
 
 use crate::harness::client::words;
 use crate::harness::cluster::tail;
@@ -11,7 +11,7 @@ use std::time::Duration;
 const ALONE: &str = "cluster-enabled no";
 const FILES: [&str; 2] = ["unixsocket server.sock", "pidfile server.pid"];
 
-/// Whether the files of [`FILES`] exist.
+/// Returns whether each file in [`FILES`] exists.
 fn files(cluster: &Cluster, node: NodeRef) -> [bool; 2] {
     ["server.sock", "server.pid"].map(|name| cluster.node_dir(node).join(name).exists())
 }
@@ -54,7 +54,7 @@ fn files_of_another_server_are_kept() {
     assert_eq!(files(&cluster, first), [false; 2]);
 }
 
-/// Starts a node that has to fail with `cause` in its log, without a reply to any client.
+/// Starts a node that must fail with `cause` in its log, without replying to any client.
 fn assert_fails_silently(cluster: &mut Cluster, node: NodeRef, cause: &str) {
     for line in FILES {
         cluster.configure(node, line);
@@ -102,7 +102,8 @@ fn a_node_with_a_corrupt_nodes_conf_answers_no_client() {
     assert_fails_silently(&mut cluster, node, "nodes.conf");
 }
 
-/// The hash does not wait for a regular cycle: these are paused once one has seen the fields.
+/// Deletion does not depend on the regular expiry cycle, which is paused here after it has seen the
+/// fields once.
 #[test]
 fn a_hash_is_deleted_when_its_last_field_is_due() {
     let mut cluster = Cluster::new();
@@ -110,7 +111,7 @@ fn a_hash_is_deleted_when_its_last_field_is_due() {
     cluster.start(node);
     let mut client = cluster.client(node);
     client.run("HSETEX hash PX 2000 FIELDS 2 a 1 b 2");
-    // Only a cycle deletes a key that is never read.
+    // Only an expiry cycle deletes a key that is never read.
     client.ok("SET marker v PX 1");
     cluster.wait("a regular cycle", |_| {
         client.info("stats", "expired_keys").as_deref() == Some("1")

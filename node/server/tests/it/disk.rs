@@ -1,4 +1,4 @@
-//! The disk is full.
+//! Tests behaviour when the disk is full.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,7 +9,7 @@ use crate::harness::router::Outcome;
 use crate::harness::{Cluster, Load};
 use crate::tools;
 
-/// A small file system of its own, unmounted when dropped.
+/// A small tmpfs, unmounted on drop.
 struct SmallDisk {
     path: PathBuf,
 }
@@ -48,8 +48,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// A shard of one, whose disk fills up: writes are refused with a clear error, nothing acknowledged is lost, and
-/// with room again it goes on.
+/// When the disk of a single-node shard fills up, writes fail with a clear error and no
+/// acknowledged write is lost. The node recovers once space is freed.
 #[test]
 fn a_full_disk_refuses_writes_and_loses_nothing() {
     if tools::find("mount").is_none() {
@@ -60,7 +60,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         Err(why) => return tools::skipped("a full disk", &why),
     };
     let mut cluster = Cluster::in_dir(&disk.path);
-    // A ballast that can be thrown off later.
+    // A ballast file that is deleted later to free space.
     let ballast = disk.path.join("ballast");
     std::fs::write(&ballast, vec![0; 8 << 20]).expect("a ballast of 8 MiB");
     let node = cluster.add_node(&[
@@ -93,7 +93,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
 
     std::fs::remove_file(&ballast).expect("removed");
     if cluster.ended(node).is_some() {
-        // A log that cannot be trusted any more may end its process, with a word about why.
+        // The process may exit if its log is no longer reliable, but must state the reason.
         let log = cluster.log(node);
         assert!(!log.contains("panicked"), "{log}");
         assert!(

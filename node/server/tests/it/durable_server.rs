@@ -1,5 +1,5 @@
-//! A durable server: three nodes with the same `durable-nodes`, which clients see as one server
-//! without a cluster.
+//! Tests a durable server: three nodes with the same `durable-nodes`, which clients see as a single
+//! standalone server.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -12,14 +12,14 @@ use crate::harness::cluster::PATIENCE;
 use crate::harness::{Client, Cluster, Load, NodeRef};
 use crate::tools;
 
-/// Generous, for slow machines.
+/// Failover timeout, generous enough for slow machines.
 const FAILOVER_MAX: Duration = Duration::from_secs(20);
 
 fn digest(cluster: &Cluster, node: NodeRef) -> String {
     cluster.client(node).ask("DEBUG DIGEST")
 }
 
-/// A client of the primary, once that serves.
+/// Waits until there is a serving primary and connects to it.
 fn client(cluster: &mut Cluster) -> Client {
     let primary = cluster.primary();
     cluster.client(primary)
@@ -50,7 +50,7 @@ fn it_has_all_databases_and_commands_take_any_keys() {
     c.ok("SELECT 6");
     assert_eq!(c.ask("GET x"), "8");
 
-    // What was acknowledged is at the next primary, in its database.
+    // Acknowledged writes survive the failover, each in its database.
     cluster.kill(primary);
     let mut c = client(&mut cluster);
     assert_eq!(c.ask("GET five"), "5");
@@ -81,7 +81,7 @@ fn the_primary_is_killed_under_load_and_nothing_is_lost() {
     });
 }
 
-/// The next primary hashes keys as the last one did.
+/// The cursor stays valid because the new primary uses the same hash seed.
 #[test]
 fn a_scan_goes_on_after_a_failover() {
     let (mut cluster, _) = Cluster::durable_server();
@@ -118,7 +118,7 @@ fn a_scan_goes_on_after_a_failover() {
     }
 }
 
-/// That is all that `valkey-cli --replica` says.
+/// `valkey-cli --replica` sends nothing but `SYNC`.
 #[test]
 fn after_a_plain_sync_the_primary_sends_what_is_written() {
     let (mut cluster, _) = Cluster::durable_server();
@@ -177,7 +177,7 @@ fn it_is_formed_once_all_nodes_are_there() {
     client(&mut cluster).ok("SET k v");
 }
 
-/// Whoever looks after it asks any node.
+/// Operators may query any node for the status of all nodes.
 #[test]
 fn every_node_says_which_ones_are_there() {
     let (mut cluster, nodes) = Cluster::durable_server();
@@ -207,7 +207,7 @@ fn every_node_says_which_ones_are_there() {
     wait_for(&mut cluster, &[primary, nodes[2]], Some(other));
 }
 
-/// `maxmemory` is for keys: what the log has in memory is no reason to evict any.
+/// `maxmemory` limits the dataset, so memory used by the log must not cause evictions.
 #[test]
 fn the_log_takes_no_room_of_the_data() {
     const MIB: u64 = 1 << 20;
@@ -228,7 +228,7 @@ fn the_log_takes_no_room_of_the_data() {
         let figure = client.info("memory", name).expect(name);
         figure.parse().expect("a number")
     };
-    // A thread frees what was overwritten.
+    // Overwritten values are freed by a background thread.
     cluster.wait("the data to be small", |_| {
         figure("used_memory_dataset") < 3 * MIB
     });
@@ -280,7 +280,7 @@ fn a_data_node_that_has_lost_its_disk_comes_back() {
         cluster.wait("the new node to have the data", |cluster| {
             cluster.primary() == other && digest(cluster, a) == digest(cluster, b)
         });
-        // The one that it takes the place of is a member no more.
+        // The replaced member is removed from the group.
         cluster.wait_complete(3);
     }
 }
@@ -290,7 +290,7 @@ fn a_witness_that_has_lost_its_disk_comes_back() {
     let (mut cluster, [_, _, witness]) = Cluster::durable_server();
     cluster.kill(witness);
     cluster.wipe(witness);
-    // The lost witness has written to the same file.
+    // The previous witness wrote to the same log file.
     let old_log = cluster.log(witness).len();
     cluster.spawn(witness);
     cluster.wait("the new witness to vote", |cluster| {
@@ -315,7 +315,7 @@ fn a_lone_durable_server_keeps_its_data_and_others_join_it() {
     c.ok("SET k v");
     cluster.stop(old);
     cluster.configure(old, &format!("durable-nodes {}", places.join(" ")));
-    // The empty ones are there first.
+    // Start the empty nodes first.
     cluster.spawn(nodes[0]);
     cluster.spawn(nodes[2]);
     std::thread::sleep(Duration::from_secs(1));
@@ -327,7 +327,7 @@ fn a_lone_durable_server_keeps_its_data_and_others_join_it() {
     assert_eq!(c.ask("GET k"), "v");
 }
 
-/// `holdfast make-durable`: with what is in its append-only file.
+/// `holdfast make-durable` converts the data in the append-only file.
 #[test]
 fn a_plain_server_becomes_durable_with_its_data() {
     let mut cluster = Cluster::new();
@@ -371,7 +371,7 @@ fn nodes_are_found_by_their_names() {
     );
 }
 
-/// The nodes of another server would lose their data, and so would a cluster's.
+/// Absorbing a node of another server or of a cluster would destroy its data.
 #[test]
 fn nothing_happens_if_a_list_names_a_node_of_a_cluster() {
     let mut cluster = Cluster::new();

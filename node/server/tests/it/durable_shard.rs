@@ -1,4 +1,4 @@
-//! One shard of two data nodes and a witness: what is acknowledged stays, whoever dies.
+//! Tests a shard of two data nodes and a witness: acknowledged writes survive the loss of any node.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use crate::harness::cluster::{PATIENCE, tail};
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, Load, NodeRef};
 
-/// Generous, for slow machines; `cargo bench --bench failover` measures what it takes.
+/// Failover timeout, generous enough for slow machines. `cargo bench --bench failover` measures the
+/// actual time.
 const FAILOVER_MAX: Duration = Duration::from_secs(20);
 
 fn survives_the_kill_of(pick: impl Fn(&mut Cluster, [NodeRef; 3]) -> NodeRef) {
@@ -19,7 +20,7 @@ fn survives_the_kill_of(pick: impl Fn(&mut Cluster, [NodeRef; 3]) -> NodeRef) {
     cluster.kill(victim);
     load.wait_for(500, FAILOVER_MAX);
 
-    // It rejoins by itself, and the shard can then lose another one.
+    // The node rejoins automatically, after which the shard can tolerate another failure.
     cluster.start(victim);
     load.wait_for(500, PATIENCE);
     let report = load.finish();
@@ -50,7 +51,8 @@ fn the_witness_is_killed_under_load() {
     survives_the_kill_of(|_, [_, _, witness]| witness);
 }
 
-/// Each data node in turn, again and again: the witness must pass on what only it and the dead one had.
+/// Kills the data nodes alternately. The witness must forward the entries that only it and the dead
+/// primary had.
 #[test]
 fn one_primary_after_the_other_is_killed() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
@@ -70,7 +72,7 @@ fn one_primary_after_the_other_is_killed() {
 #[test]
 fn a_node_that_lost_its_disk_is_replaced() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
-    // Started later; added now, so that the writers know its port.
+    // Add the node now, so that the writers know its port, but start it later.
     let replacement = cluster.add_node(&["durability quorum"]);
     let load = Load::start(&cluster, "k", 4);
     load.wait_for(500, PATIENCE);
@@ -97,7 +99,7 @@ fn a_node_that_lost_its_disk_is_replaced() {
     cluster.wait_voters(&[survivor], 3);
     load.wait_for(500, PATIENCE);
 
-    // The replacement is a full member: the shard lives on without the survivor.
+    // The replacement is a full member: the shard keeps working without the survivor.
     cluster.kill(survivor);
     load.wait_for(500, FAILOVER_MAX);
     let report = load.finish();
@@ -139,8 +141,8 @@ fn all_are_stopped_and_come_back_with_the_data() {
     report.assert_nothing_lost(&mut cluster.router());
 }
 
-/// `valkey-cli --cluster reshard` leaves some for each slot. If whoever reads them back had to wait
-/// for the control loop, which waits for that, the start would never end.
+/// `valkey-cli --cluster reshard` logs several changes per slot. Startup would deadlock if log
+/// replay waited for the control loop, which itself waits for the replay.
 #[test]
 fn a_node_starts_again_whose_log_has_hundreds_of_changes_of_slots() {
     const CHANGES: u32 = 300;
@@ -178,7 +180,7 @@ fn without_a_majority_nothing_is_acknowledged() {
     router.run("SET together 1");
 }
 
-/// A client that waited for the quorum would not know what has become of its write.
+/// If the write waited for the quorum instead, its outcome would be unknown to the client.
 #[test]
 fn a_primary_without_its_quorum_refuses_writes_until_it_is_back() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -193,7 +195,7 @@ fn a_primary_without_its_quorum_refuses_writes_until_it_is_back() {
     let refusal =
         "CLUSTERDOWN The quorum of this shard does not answer; the write was not executed";
     cluster.wait("writes to be refused", |_| {
-        // The first ones may yet take effect.
+        // The first writes are uncertain and may still take effect.
         client.error("INCR uncertain") == refusal
     });
     for write in ["SET refused 1", "BLPOP refused 0", "SPOP refused"] {
@@ -203,20 +205,21 @@ fn a_primary_without_its_quorum_refuses_writes_until_it_is_back() {
     for node in [replica, witness] {
         cluster.pause(node, false);
     }
-    // The others may have elected another primary as soon as they could.
+    // The other nodes may have elected a new primary as soon as they resumed.
     let mut router = cluster.router();
     assert!(router.run("SET after 1").is_ok());
     assert_eq!(router.run("GET before").as_bytes(), Some(&b"1"[..]));
     assert_eq!(router.run("GET refused"), Reply::Null);
 }
 
-/// A primary that stands still for longer than its lease has been replaced, and must not answer from before.
+/// A primary that is paused for longer than its lease has been replaced, and must not serve its old
+/// data.
 #[test]
 fn a_primary_that_was_paused_does_not_answer_stale_reads() {
     let (mut cluster, _) = Cluster::one_durable_shard();
     for reads in ["lease", "quorum"] {
         cluster.router().run("SET k old");
-        // Both nodes may call themselves the primary for a moment after the round before.
+        // After the previous round, both nodes may briefly report being the primary.
         let mut old = cluster.primary_of(0);
         cluster.wait("the primary to answer", |cluster| {
             old = cluster.primary_of(0);
@@ -235,7 +238,7 @@ fn a_primary_that_was_paused_does_not_answer_stale_reads() {
         others.patience = Duration::from_secs(1);
         others.run("SET k new");
         cluster.pause(old, false);
-        // It does not know yet who has followed, or it names the new primary.
+        // The old primary either does not know its successor yet or redirects to it.
         let refusal = direct.error("GET k");
         let code = refusal.split(' ').next().unwrap_or_default();
         assert!(
@@ -277,8 +280,8 @@ fn conf(cluster: &mut Cluster, node: NodeRef) -> Vec<std::ffi::OsString> {
         .collect()
 }
 
-/// What changes a key on a replica has been executed elsewhere. And the replica may be the primary when the
-/// transaction ends.
+/// A replica's keys are changed by commands executed elsewhere. These must invalidate `WATCH`,
+/// because the replica may be the primary by the time of `EXEC`.
 #[test]
 fn a_replica_tells_those_who_watch_and_wait_what_has_changed() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -305,7 +308,7 @@ fn a_replica_tells_those_who_watch_and_wait_what_has_changed() {
     });
     writer.ok("SET k 20");
     writer.run("XADD {t}s 1-1 f v");
-    // A replica deletes no expired keys.
+    // The expired stream is hidden, although the replica has not deleted it.
     let found = words(&waiting.receive().expect("entries"));
     assert!(
         found.contains("{t}s") && !found.contains("expired"),
@@ -321,7 +324,7 @@ fn a_replica_tells_those_who_watch_and_wait_what_has_changed() {
     assert_eq!(watching.ask("GET k"), "20");
 }
 
-/// Writes until the node has a snapshot with all that it has now.
+/// Writes filler until the node has a snapshot that covers its current log.
 fn take_snapshot(cluster: &mut Cluster, node: NodeRef) {
     let index = |cluster: &Cluster, field: &str| {
         let field = cluster.client(node).info("durability", field);
@@ -335,8 +338,8 @@ fn take_snapshot(cluster: &mut Cluster, node: NodeRef) {
     });
 }
 
-/// A snapshot has all keys, and so has the node that starts from it, whoever owns their slots: an operator who gives a slot
-/// its owner back has the only copies there.
+/// Snapshots include keys of unowned slots, and a restart keeps them. They are the only copy if an
+/// operator assigns the slot again.
 #[test]
 fn keys_of_slots_without_an_owner_are_there_after_a_restart() {
     let mut cluster = Cluster::new();
@@ -353,7 +356,7 @@ fn keys_of_slots_without_an_owner_are_there_after_a_restart() {
     });
     take_snapshot(&mut cluster, node);
     cluster.stop(node);
-    // Slots are new to it, and it owns none.
+    // The node has never been in cluster mode, so it owns no slots.
     cluster.configure(node, "cluster-enabled yes");
     cluster.start(node);
     cluster.add_slots(node, 0, 16383);
@@ -370,7 +373,8 @@ fn keys_of_slots_without_an_owner_are_there_after_a_restart() {
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
-/// A node that reads its log says so. Whoever counts or lists its keys would take it for empty otherwise.
+/// A node that is replaying its log must report that. Otherwise clients that count or list its keys
+/// would think it is empty.
 #[test]
 fn a_node_that_reads_its_log_shows_no_part_of_its_keys() {
     let mut cluster = Cluster::new();
@@ -380,7 +384,7 @@ fn a_node_that_reads_its_log_shows_no_part_of_its_keys() {
         c.client(node).run("SET k v").is_ok()
     });
     let mut client = cluster.client(node);
-    // So much that it takes a while.
+    // Write enough data to make the replay slow.
     let value = "x".repeat(100_000);
     for n in 0..300 {
         client.ok(&format!("SET k{n} {value}"));
@@ -396,11 +400,12 @@ fn a_node_that_reads_its_log_shows_no_part_of_its_keys() {
         }
         first.is_some()
     });
-    // The last entries are known to be committed once it leads.
+    // The last entries are known to be committed only once the node is the leader.
     assert!(first > Some(250), "{first:?}");
 }
 
-/// The owners are in `nodes.conf`. Clients tell the application of `-CLUSTERDOWN`.
+/// The owners come from `nodes.conf`. Clients would pass a `-CLUSTERDOWN` error on to the
+/// application.
 #[test]
 fn a_node_that_has_just_started_knows_the_owners_of_other_slots() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -419,7 +424,8 @@ fn a_node_that_has_just_started_knows_the_owners_of_other_slots() {
     }
 }
 
-/// What a node has acknowledged last it may know only once it leads again. Before that it must not take itself for empty.
+/// A restarted node may not apply its last acknowledged writes until it leads again. Until then it
+/// must not consider itself empty.
 #[test]
 fn a_node_that_has_just_started_is_not_reset_with_its_keys() {
     let mut cluster = Cluster::new().common("raft-election-timeout 2000");
@@ -436,7 +442,8 @@ fn a_node_that_has_just_started_is_not_reset_with_its_keys() {
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
-/// As Valkey does: one redirection, and whoever may read from a replica goes on waiting there.
+/// As in Valkey, a blocked client is redirected once, and a `READONLY` client stays blocked on the
+/// demoted node.
 #[test]
 fn who_waits_for_a_key_follows_a_planned_failover() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -469,7 +476,7 @@ fn who_waits_for_a_key_follows_a_planned_failover() {
     assert!(answer.contains("stream"), "{answer}");
 }
 
-/// Whoever watches the cluster compares them.
+/// Monitoring tools compare these offsets.
 #[test]
 fn all_nodes_tell_how_far_each_copy_is() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
@@ -515,7 +522,7 @@ fn a_shard_says_that_it_has_lost_its_quorum_and_before_that_it_may() {
         c.log(leader).contains("can lose a voter again") || leader != primary
     });
 
-    // A replica that is left alone says so, too.
+    // An isolated replica also reports the loss of the quorum.
     let signs = |c: &Cluster, node| {
         let mut client = c.client(node);
         let link = client.info("replication", "master_link_status");

@@ -1,4 +1,5 @@
-//! Clusters under `durability async`: replicas take over, planned or not, also among Valkey's nodes.
+//! Tests planned and automatic failovers in clusters under `durability async`, including mixed
+//! clusters with Valkey nodes.
 
 use crate::harness::load::Load;
 use crate::harness::router::slot_of;
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 const PLAIN: [&str; 2] = ["durability async", "cluster-node-timeout 3000"];
 
-/// Three primaries that share the slots, each started as `primaries` says, and a replica of ours for each.
+/// Starts three primaries that share the slots, each with a Holdfast replica. The primaries run the
+/// program `primaries`, or Holdfast if it is `None`.
 pub(crate) fn three_shards(primaries: Option<PathBuf>) -> (Cluster, Vec<[NodeRef; 2]>) {
     let mut cluster = Cluster::new();
     let shards: Vec<[NodeRef; 2]> = (0..3)
@@ -49,7 +51,7 @@ fn wait_linked(cluster: &mut Cluster, replica: NodeRef) {
     });
 }
 
-/// `CLUSTER FAILOVER` on a replica, until it has happened.
+/// Runs `CLUSTER FAILOVER` on replica `to` and waits until the roles are swapped.
 pub(crate) fn fail_over(cluster: &mut Cluster, to: NodeRef, from: NodeRef) {
     cluster.client(to).ok("CLUSTER FAILOVER");
     cluster.wait("the planned failover", |c| {
@@ -80,7 +82,7 @@ fn planned_failovers_lose_nothing_and_a_dead_primary_is_followed() {
     let report = load.finish();
     assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
 
-    // Of the others' votes there are two.
+    // The two other primaries provide the votes.
     cluster.kill(primary);
     cluster.wait("the replica to take over", |c| {
         c.client(replica).info("replication", "role").as_deref() == Some("master")
@@ -97,7 +99,7 @@ fn planned_failovers_lose_nothing_and_a_dead_primary_is_followed() {
     });
 }
 
-/// Their stream is still at 0. Their replicas have everything all the same.
+/// The replication offset is still 0, but the replicas are nevertheless up to date.
 #[test]
 fn primaries_that_nobody_has_written_to_are_followed_too() {
     let (mut cluster, shards) = three_shards(None);
@@ -110,7 +112,8 @@ fn primaries_that_nobody_has_written_to_are_followed_too() {
     });
 }
 
-/// Containers are soon given each other's addresses. The replica may have the last copy.
+/// Containers often reuse each other's addresses, and the replica may hold the last copy of the
+/// data.
 #[test]
 fn a_replica_does_not_copy_a_stranger_that_has_its_primarys_address() {
     for is_in_a_cluster in ["yes", "no"] {
@@ -139,7 +142,7 @@ fn a_replica_does_not_copy_a_stranger_that_has_its_primarys_address() {
     }
 }
 
-/// Its bus has a thread of its own, which could go on to say that all is well.
+/// The bus runs on its own thread, which must not keep reporting a hung node as healthy.
 #[test]
 fn a_primary_that_answers_nobody_is_followed() {
     let (mut cluster, shards) = three_shards(None);
@@ -148,14 +151,14 @@ fn a_primary_that_answers_nobody_is_followed() {
             c.client(replica).info("replication", "role").as_deref() == Some("master")
         });
     };
-    // A command lasts.
+    // The executor is stuck in a long command.
     let [primary, replica] = shards[0];
     let mut client = cluster.client(primary);
     client.send(&[b"DEBUG", b"SLEEP", b"20"]).expect("sent");
     takes_over(&mut cluster, replica);
     wait_linked(&mut cluster, primary);
 
-    // The disk hangs, and replies wait for it.
+    // The disk hangs, and replies wait for the fsync.
     let [primary, replica] = shards[1];
     let mut client = cluster.client(primary);
     client.ok("CONFIG SET appendfsync always appendonly yes");
@@ -174,7 +177,7 @@ fn a_primary_that_answers_nobody_is_followed() {
     takes_over(&mut cluster, replica);
 }
 
-/// A running cluster of Valkey's is taken over shard by shard, while clients write.
+/// Migrates a running Valkey cluster to Holdfast shard by shard, under write load.
 #[test]
 fn a_cluster_of_valkeys_changes_hands_under_writes() {
     let valkey = tools::valkey_server();
@@ -188,7 +191,7 @@ fn a_cluster_of_valkeys_changes_hands_under_writes() {
         fail_over(&mut cluster, *ours, *valkey);
         load.wait_for(100, Duration::from_secs(30));
     }
-    // And one goes back.
+    // One shard fails back to Valkey, and then over again.
     let [valkey, ours] = shards[2];
     fail_over(&mut cluster, valkey, ours);
     fail_over(&mut cluster, ours, valkey);

@@ -1,4 +1,4 @@
-//! Which files a start loads, who may read them, and what it removes.
+//! Tests which files are loaded at startup, their permissions, and the cleanup of leftovers.
 
 use crate::harness::{Cluster, NodeRef};
 use crate::tools;
@@ -16,7 +16,7 @@ fn alone(config: &[&str]) -> (Cluster, NodeRef) {
     (cluster, node)
 }
 
-/// Stops a node, which saves its data, and starts it with other directives.
+/// Stops a node, which saves its data, and restarts it with additional directives.
 fn restart(cluster: &mut Cluster, node: NodeRef, config: &[&str]) {
     cluster.stop(node);
     config.iter().for_each(|line| cluster.configure(node, line));
@@ -46,7 +46,7 @@ fn an_append_only_file_begins_with_the_saved_data() {
     assert_eq!(client.ask("GET a"), "2");
     assert_eq!(client.ask("FCALL f 0"), "1");
 
-    // While it is off, the RDB file gets ahead of it.
+    // While `appendonly` is off, the RDB file becomes newer than the append-only file.
     for _ in 0..2 {
         restart(&mut cluster, node, &["appendonly no"]);
         assert_eq!(cluster.client(node).ask("INCR a"), "3");
@@ -56,7 +56,7 @@ fn an_append_only_file_begins_with_the_saved_data() {
     }
 }
 
-/// Either may be the one that is wanted.
+/// The server cannot tell which of the two files is wanted.
 #[test]
 fn two_files_with_different_data_stop_the_start() {
     let (mut cluster, node) = alone(&["appendonly yes"]);
@@ -115,10 +115,10 @@ fn files_are_for_their_owner_unless_they_were_open() {
         assert_eq!(mode(&file(name)), 0o600, "{name}");
     }
     assert_eq!(mode(&file("appendonlydir")), 0o700);
-    // Others watch the process by this.
+    // Other users need the PID file to monitor the process.
     assert_ne!(mode(&file("pid")) & 0o044, 0);
 
-    // A backup may be made by another user.
+    // Backups may be taken by another user, so replacement files keep these permissions.
     for name in ["dump.rdb", "appendonlydir/appendonly.aof.manifest"] {
         fs::set_permissions(file(name), Permissions::from_mode(0o640)).expect("set");
     }
@@ -149,7 +149,7 @@ fn what_killed_processes_have_left_is_removed() {
     }
     client.run("BGSAVE");
     cluster.wait("the save to begin", |c| has_part(c));
-    // Another server in the same folder leaves the file alone.
+    // Another server in the same directory does not remove the file while it is in use.
     let dir = format!("dir {}", cluster.node_dir(node).display());
     let other = cluster.add_node(&["cluster-enabled no", "dbfilename other.rdb", &dir]);
     cluster.start(other);

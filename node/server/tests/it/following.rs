@@ -1,4 +1,4 @@
-//! A durable shard follows a plain primary (`REPLICAOF`), and takes its place.
+//! Tests a durable shard that replicates from a plain primary (`REPLICAOF`) and then replaces it.
 
 use crate::harness::client::{Reply, words};
 use crate::harness::cluster::PATIENCE;
@@ -14,7 +14,7 @@ const PLAIN: [&str; 3] = [
     "repl-diskless-sync-delay 0",
 ];
 
-/// A shard of two data nodes and a witness, and a plain server with data in database 1.
+/// Starts a shard of two data nodes and a witness, and a plain server with data in database 1.
 fn shard_and_primary() -> (Cluster, [NodeRef; 2], NodeRef) {
     let mut cluster = Cluster::new().common("cluster-databases 16");
     let [a, b, _] = cluster.add_durable_shard();
@@ -30,21 +30,22 @@ fn follow(cluster: &Cluster, leader: NodeRef, primary: NodeRef) {
     client.ok(&format!("REPLICAOF 127.0.0.1 {port}"));
 }
 
-/// Writes whose effect is another one if they are executed twice, or not at all.
+/// Runs non-idempotent writes, so that duplicated or lost commands are detected.
 fn count(client: &mut Client) {
     for line in ["INCR count", "RPUSH log x"].repeat(100) {
         client.run(line);
     }
 }
 
-/// Waits until the shard has committed a part of the stream, while clients write to the primary.
+/// Waits until the shard has committed part of the replication stream, writing to the primary
+/// meanwhile.
 fn wait_linked(cluster: &mut Cluster, leader: NodeRef, primary: NodeRef) {
     let port = cluster.port(primary).to_string();
     cluster.wait("the shard to follow", |cluster| {
         count(&mut cluster.client(primary));
         let mut client = cluster.client(leader);
         let mut info = |field| client.info("replication", field);
-        // Before it leads, it names the shard's leader.
+        // Until the node leads, it reports the shard's leader as its primary.
         info("master_port").as_ref() == Some(&port)
             && info("master_link_status").as_deref() == Some("up")
             && info("slave_repl_offset").is_some_and(|offset| offset != "0")
@@ -62,7 +63,7 @@ fn other([a, b]: [NodeRef; 2], node: NodeRef) -> NodeRef {
     if node == a { b } else { a }
 }
 
-/// Has writes wait at a server, and waits until another one, which follows it, has all before them.
+/// Pauses writes on `from` and waits until its replica `to` has caught up.
 pub fn pause_until_copied(cluster: &mut Cluster, from: NodeRef, to: NodeRef) {
     let offset = |mut client: Client, field: &str| {
         let offset = client.info("replication", field)?;
@@ -89,7 +90,7 @@ fn a_durable_shard_takes_over_from_a_plain_primary_though_it_loses_its_leader() 
     let refused = cluster.client(first).error("SET count 1");
     assert!(refused.starts_with("READONLY "), "{refused}");
 
-    // What is on its way now is not committed, or not even executed.
+    // These writes are still in flight: uncommitted, or not even executed.
     count(&mut cluster.client(plain));
     cluster.kill(first);
     let second = other(nodes, first);
@@ -103,7 +104,7 @@ fn a_durable_shard_takes_over_from_a_plain_primary_though_it_loses_its_leader() 
     );
     cluster.start(first);
     wait_equal(&mut cluster, [plain, first, second]);
-    // The new leader went on where the committed data end.
+    // The new leader resumed from the committed offset without a full sync.
     assert_eq!(full_syncs(&cluster, plain).as_deref(), Some("1"));
 
     cluster.wait("the shard to be promoted", |cluster| {
@@ -124,13 +125,14 @@ fn a_durable_shard_takes_over_from_a_plain_primary_though_it_loses_its_leader() 
     assert_eq!(own, Reply::Int(0));
 }
 
-/// Nobody reads a part of the primary's data, and nobody goes on with it.
+/// A partially loaded snapshot is never served to clients, and the new leader does not resume from
+/// it.
 #[test]
 fn a_file_that_breaks_off_with_the_leader_begins_anew() {
     let (mut cluster, nodes, plain) = shard_and_primary();
     let first = cluster.primary_of(0);
     let second = other(nodes, first);
-    // It would take longer than the test may.
+    // Make loading take longer than the test's timeout.
     cluster.client(first).ok("CONFIG SET key-load-delay 500000");
     follow(&cluster, first, plain);
     cluster.wait("a part of the file to be committed", |cluster| {
@@ -147,7 +149,7 @@ fn a_file_that_breaks_off_with_the_leader_begins_anew() {
     assert_eq!(full_syncs(&cluster, plain).as_deref(), Some("2"));
 }
 
-/// It is longer than what the shard's log takes in flight.
+/// The value is larger than the log's in-flight limit.
 #[test]
 fn a_long_value_of_a_primary_comes_in_parts() {
     let (mut cluster, [a, b], plain) = shard_and_primary();
@@ -160,7 +162,7 @@ fn a_long_value_of_a_primary_comes_in_parts() {
     wait_equal(&mut cluster, [plain, a, b]);
 }
 
-/// Who copies a server to which much is written has to know why that begins anew.
+/// An operator copying a server under heavy write load needs to know why the sync restarts.
 #[test]
 fn a_shard_says_that_it_keeps_no_more_behind_a_file() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -169,7 +171,7 @@ fn a_shard_says_that_it_keeps_no_more_behind_a_file() {
     let limit: [&[u8]; 2] = [b"client-output-buffer-limit", b"replica 1 0 0"];
     let reply = client.try_call(&[b"CONFIG", b"SET", limit[0], limit[1]]);
     assert!(reply.is_ok_and(|reply| reply.is_ok()));
-    // The log takes the file for longer than the test may take.
+    // Make loading take longer than the test's timeout.
     client.ok("CONFIG SET key-load-delay 500000");
     follow(&cluster, leader, plain);
     cluster.wait("a warning", |cluster| {
@@ -178,8 +180,8 @@ fn a_shard_says_that_it_keeps_no_more_behind_a_file() {
     });
 }
 
-/// An operator has paused it, and says next what the error names. What clients wrote in between
-/// would be lost.
+/// The operator has paused the old server and will next run the command that the error suggests.
+/// Writes accepted in between would be lost.
 #[test]
 fn a_server_in_no_cluster_stays_paused_though_somebody_asks_for_a_failover() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -196,7 +198,8 @@ fn a_server_in_no_cluster_stays_paused_though_somebody_asks_for_a_failover() {
     assert_eq!(paused.as_deref(), Some("write"));
 }
 
-/// Each shard copies the file of the one that had its slots (docs/clusters.md, "Restore").
+/// Each shard replicates from a server loaded with the file of the old shard that owned its slots
+/// (docs/clusters.md, "Restore").
 #[test]
 fn a_cluster_is_restored_from_the_files_of_another_one() {
     const LIBRARY: &[u8] =
@@ -243,7 +246,7 @@ fn a_cluster_is_restored_from_the_files_of_another_one() {
     }
 }
 
-/// The way back. It has what is committed, also if another node leads.
+/// The rollback path. The plain server receives committed data, also after a leader change.
 #[test]
 fn a_plain_server_follows_a_durable_shard() {
     let (mut cluster, nodes, plain) = shard_and_primary();
@@ -251,7 +254,7 @@ fn a_plain_server_follows_a_durable_shard() {
     write(&mut cluster.client(first), 2);
     follow(&cluster, plain, first);
     count(&mut cluster.client(first));
-    // Longer than an entry of the log.
+    // Larger than one log entry.
     let large = vec![b'v'; 5 << 20];
     let reply = cluster.client(first).try_call(&[b"SET", b"large", &large]);
     assert!(reply.is_ok_and(|reply| reply.is_ok()));
@@ -270,7 +273,7 @@ fn a_plain_server_follows_a_durable_shard() {
     cluster.client(plain).ok("SET own 1");
 }
 
-/// `REPLICAOF` on a shard that clients use would cost its data.
+/// `REPLICAOF` on a shard that is in use would destroy its data.
 #[test]
 fn a_shard_with_data_of_its_own_follows_nobody() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -283,7 +286,7 @@ fn a_shard_with_data_of_its_own_follows_nobody() {
     assert_eq!(cluster.client(leader).ask("GET own"), "1");
 }
 
-/// It would say OK to each step, and refuse all clients after the last one.
+/// Otherwise every migration step would succeed, and the shard would then reject all clients.
 #[test]
 fn a_shard_without_slots_follows_once_it_has_some() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -301,12 +304,12 @@ fn a_shard_without_slots_follows_once_it_has_some() {
     cluster.wait("the shard to follow", |_| client.run(&line).is_ok());
 }
 
-/// Nobody could reach the keys there, and whoever followed the shard would not get them.
+/// Keys in those databases would be unreachable, and would not be sent to the shard's own replicas.
 #[test]
 fn a_shard_follows_no_primary_that_uses_databases_which_it_lacks() {
     let (mut cluster, _) = Cluster::one_durable_shard();
     let leader = cluster.primary_of(0);
-    // The second one has keys in database 1.
+    // The second server has keys in database 1.
     let [first, second] = [0, 1].map(|round| {
         let plain = cluster.add_node(&PLAIN);
         cluster.start(plain);
@@ -315,7 +318,7 @@ fn a_shard_follows_no_primary_that_uses_databases_which_it_lacks() {
     });
     let wait_told = |cluster: &mut Cluster, directive: &str| {
         cluster.wait(directive, |cluster| cluster.log(leader).contains(directive));
-        // What the shard has is still there.
+        // The shard keeps its existing data.
         let count = cluster.client(leader).ask("GET count");
         assert!(count.parse::<u64>().is_ok(), "{count}");
     };
@@ -327,7 +330,7 @@ fn a_shard_follows_no_primary_that_uses_databases_which_it_lacks() {
     let link = client.info("replication", "master_link_status");
     assert_eq!(link.as_deref(), Some("down"));
 
-    // The same in the stream.
+    // The same applies to a database first selected in the replication stream.
     follow(&cluster, leader, first);
     wait_linked(&mut cluster, leader, first);
     let mut client = cluster.client(first);
@@ -336,19 +339,19 @@ fn a_shard_follows_no_primary_that_uses_databases_which_it_lacks() {
     wait_told(&mut cluster, "'cluster-databases 4'");
 }
 
-/// Adds a Sentinel that decides alone.
+/// Adds a single Sentinel.
 fn add_sentinel(cluster: &mut Cluster, server: &Path) -> NodeRef {
-    // Called by this name, the server is one.
+    // The server runs in Sentinel mode when invoked under this name.
     let program = cluster.dir().join("redis-sentinel");
     let server = server.canonicalize().expect("the server's file");
     std::os::unix::fs::symlink(server, &program).expect("a link");
-    // As a witness it gets no clients' commands.
+    // Register it as a witness, so that the harness sends it no client commands.
     let sentinel = cluster.add_program(program, &["cluster-enabled no"], true);
     cluster.start(sentinel);
     sentinel
 }
 
-/// Has the Sentinel send clients to this primary, and waits until it has found the replica there.
+/// Makes the Sentinel monitor `primary`, and waits until it has discovered `replica`.
 fn watch(cluster: &mut Cluster, sentinel: NodeRef, primary: NodeRef, replica: NodeRef) {
     let mut client = cluster.client(sentinel);
     let port = cluster.port(primary);
@@ -359,8 +362,8 @@ fn watch(cluster: &mut Cluster, sentinel: NodeRef, primary: NodeRef, replica: No
     });
 }
 
-/// Clients of a server that is in no cluster move to a durable shard and back, by an operator's
-/// commands (docs/moving-in.md).
+/// Moves the clients of a standalone server to a durable shard and back, using the manual steps in
+/// docs/moving-in.md.
 fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let sentinel = is_watched.then(|| add_sentinel(&mut cluster, &program));
@@ -377,7 +380,7 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     }
     let leader = cluster.primary_of(0);
     follow(&cluster, leader, plain);
-    // From here on the shard refuses writes, so that clients find the old server.
+    // The shard now rejects writes, so the writers settle on the old server.
     let ports = [plain, a, b].map(|node| cluster.port(node));
     let writers = vec!["key".to_owned(); 4];
     let load = Load::start_each(ports.into(), writers, Duration::from_millis(1));
@@ -393,7 +396,7 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     pause_until_copied(&mut cluster, plain, leader);
     let mut new = cluster.client(leader);
     new.ok("REPLICAOF NO ONE");
-    // Whoever still asks the old server is refused.
+    // The old server now rejects writes.
     follow(&cluster, plain, leader);
     old.ok("CLIENT UNPAUSE");
     load.wait_for(500, PATIENCE);
@@ -404,14 +407,15 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
         link.as_deref() == Some("up")
     });
     if let Some(sentinel) = sentinel {
-        // It is not to watch the shard. If it does, it must not find the old server there, and have
-        // that follow the shard again after the way back.
+        // The Sentinel should not monitor the shard. If it does, it must not discover the old
+        // server there, or it would turn that server into a replica again after the rollback.
         watch(&mut cluster, sentinel, leader, other([a, b], leader));
         let replicas = words(&cluster.client(sentinel).run("SENTINEL REPLICAS main"));
         let outside = format!("127.0.0.1:{}", cluster.port(plain));
         assert!(!replicas.contains(&outside), "{replicas}");
     }
-    // The old server may be older, and is sent the payload as it is.
+    // The payload is replicated unchanged, so the old server must be able to read it even if it
+    // runs an older version.
     let reply = new.run("DUMP words");
     let payload = reply.as_bytes().expect("a payload");
     let restored = new.try_call(&[b"RESTORE", b"copy", b"0", payload]);
@@ -419,7 +423,7 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     let counted = new.ask("GET count");
 
     pause_until_copied(&mut cluster, leader, plain);
-    // Without slots the shard refuses writes, whoever leads it next.
+    // Without slots, the shard rejects writes regardless of which node leads next.
     new.ok("CLUSTER DELSLOTSRANGE 0 16383");
     old.ok("REPLICAOF NO ONE");
     new.ok("CLIENT UNPAUSE");

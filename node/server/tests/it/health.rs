@@ -1,4 +1,4 @@
-//! `/livez`, `/readyz`, `PING`, `INFO` and the Sentinel port agree on a node's health.
+//! Tests that `/livez`, `/readyz`, `PING`, `INFO` and the Sentinel port agree on a node's health.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,8 @@ use crate::harness::cluster::{PATIENCE, free_port};
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::metrics::scrape;
 
-/// The status code and body of a reply from the metrics port. Empty while nothing listens there.
+/// Sends a request to the metrics port and returns the status code and body. Returns an empty
+/// string if nothing is listening.
 fn http(port: u16, method: &str, path: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
         return String::new();
@@ -22,7 +23,7 @@ fn http(port: u16, method: &str, path: &str) -> String {
     format!("{code} {}", body.trim_end())
 }
 
-/// Nodes, each with a metrics port.
+/// A cluster in which every node has a metrics port.
 struct Probed {
     cluster: Cluster,
     ports: Vec<u16>,
@@ -38,7 +39,8 @@ impl Probed {
         Probed { cluster, ports }
     }
 
-    /// A durable server whose nodes are all ready: its primary, its replica and its witness.
+    /// Starts a durable server and waits until all nodes are ready. Returns the primary, the
+    /// replica and the witness.
     fn server() -> (Probed, [NodeRef; 3]) {
         let mut cluster = Cluster::new().common("sentinel-port {sentinel-port}");
         let [a, b, witness] = cluster.plan_durable_server();
@@ -136,7 +138,7 @@ fn a_node_fails_its_checks_only_without_a_quorum() {
     }
     server.wait_info(replica, "durability_voters_to_spare", "0");
 
-    // The last node is the primary.
+    // Case 1: the only remaining node is the primary.
     server.cluster.pause(witness, true);
     server.wait_readyz(replica, "503 no_quorum");
     assert_eq!(server.get(replica, "/livez"), "200 ok");
@@ -146,7 +148,7 @@ fn a_node_fails_its_checks_only_without_a_quorum() {
     server.wait_reply(port, "PING", "PONG");
     server.wait_readyz(witness, "200 ok");
 
-    // The last node is the witness.
+    // Case 2: the only remaining node is the witness.
     let (sentinel, ask) = (
         server.cluster.sentinel_port(witness),
         "SENTINEL MASTER mymaster",
@@ -256,7 +258,7 @@ fn sentinel_failover_needs_the_right_to_run_failover() {
     sentinel.ok("SENTINEL FAILOVER mymaster");
     assert!(server.cluster.primary() == replica);
 
-    // Without a password, and at the primary's own Sentinel port.
+    // Fail back without a password, through the primary's own Sentinel port.
     let port = format!("127.0.0.1 {}", server.cluster.port(replica));
     let ask = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
     server.wait_reply(server.cluster.sentinel_port(replica), ask, &port);

@@ -1,5 +1,5 @@
-//! Clients that send too slowly, read nothing, or are gone without a word: they take no more memory than their limits allow, and
-//! their neighbours notice nothing.
+//! Tests clients that send slowly, never read, or disappear silently. They must stay within their
+//! memory limits and not affect other clients.
 
 use crate::harness::client::Reply;
 use crate::harness::{Client, Cluster, NodeRef};
@@ -21,7 +21,7 @@ fn number(client: &mut Client, section: &str, field: &str) -> i64 {
     text.parse().expect("a number")
 }
 
-/// The longest of some commands, which a node that is held up by others would not answer in time.
+/// Returns the highest latency of 50 `PING`s, to detect a node stalled by other clients.
 fn longest_answer(client: &mut Client) -> Duration {
     let times = (0..50).map(|_| {
         let start = Instant::now();
@@ -32,7 +32,7 @@ fn longest_answer(client: &mut Client) -> Duration {
     times.max().unwrap_or_default()
 }
 
-/// Waits until something is so.
+/// Polls until `is_so` returns `true`.
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_so() {
@@ -45,7 +45,8 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 const MIB: i64 = 1 << 20;
-/// Far above what an answer takes on a busy machine, far below what a node takes that serves the hostile first.
+/// Latency threshold: well above a normal reply on a busy machine, and well below that of a node
+/// stalled by hostile clients.
 const NOTICEABLE: Duration = Duration::from_millis(700);
 
 #[test]
@@ -59,26 +60,26 @@ fn announced_arguments_take_no_memory_before_they_come() {
         let head = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$500000000\r\n";
         client.socket().write_all(head).expect("the head");
     }
-    // A byte now and then.
+    // Send one byte at a time.
     for _ in 0..5 {
         for client in &mut slow {
             client.socket().write_all(b"x").expect("a byte");
         }
         assert!(longest_answer(&mut neighbour) < NOTICEABLE);
     }
-    // Room is made for a part of what was announced, and not touched.
+    // Only part of the announced size is reserved, and its pages are not touched.
     let during = number(&mut neighbour, "memory", "used_memory");
     assert!(during - before < 100 * 2 * MIB, "{before} {during}");
     let touched = number(&mut neighbour, "memory", "used_memory_rss");
     assert!(touched - resident < 16 * MIB, "{resident} {touched}");
-    // Of one who has fallen silent even that is given back.
+    // Even that reservation is released once the client is idle.
     until("room given back", || {
         number(&mut neighbour, "memory", "used_memory") - before < 4 * MIB
     });
 }
 
-/// Who knew the hashes could choose members that all have one, and each would be compared with all
-/// before it. The order of a large set shows its hashes.
+/// A client that knew the hash function could choose colliding members and make inserts quadratic.
+/// The iteration order of a large set reflects the hash function.
 #[test]
 fn each_process_hashes_members_in_its_own_way() {
     let members = (0..50_000).map(|n| format!("m{n}").into_bytes());
@@ -104,11 +105,11 @@ fn who_does_not_read_is_closed_at_its_limit() {
     let mut deaf: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     for _ in 0..20 {
         for client in &mut deaf {
-            // It may be closed already.
+            // The connection may already be closed.
             let _ = client.socket().write_all(b"GET k\r\n");
         }
         let now = number(&mut neighbour, "memory", "used_memory");
-        // A buffer that grows doubles its room, and takes one reply more than the limit.
+        // A buffer doubles its capacity when it grows, and may exceed the limit by one reply.
         assert!(now - before < 20 * 10 * MIB, "{before} {now}");
     }
     assert!(longest_answer(&mut neighbour) < NOTICEABLE);
@@ -158,7 +159,7 @@ fn all_clients_together_stay_below_their_limit() {
     let mut neighbour = cluster.client(node);
     neighbour.ok("CLIENT NO-EVICT ON");
     let before = number(&mut neighbour, "memory", "used_memory");
-    // Some send much of a command that never ends, others read nothing of large replies.
+    // Half of the clients send an endless command, and the others never read their large replies.
     neighbour.ok(&format!("SET k {}", "v".repeat(MIB as usize)));
     let mut hostile: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     let part = vec![b'x'; 256 * 1024];
@@ -178,7 +179,8 @@ fn all_clients_together_stay_below_their_limit() {
     assert!(longest_answer(&mut neighbour) < NOTICEABLE);
 }
 
-/// What they are told takes memory, too. If more keys went for that, all would go.
+/// Invalidation messages use memory too. If that triggered further evictions, all keys would be
+/// evicted.
 #[test]
 fn keys_stay_though_many_clients_hear_of_each_that_is_evicted() {
     const KEYS: i64 = 1000;
@@ -201,7 +203,7 @@ fn keys_stay_though_many_clients_hear_of_each_that_is_evicted() {
     until("some keys are evicted", || {
         number(&mut client, "stats", "evicted_keys") > 0
     });
-    // As long as there is a reason to.
+    // Give eviction time to finish.
     std::thread::sleep(Duration::from_millis(500));
     let left: i64 = client.ask("DBSIZE").parse().expect("a number");
     assert!((KEYS / 2..KEYS).contains(&left), "{left} keys");
@@ -213,7 +215,7 @@ fn who_has_hung_up_or_fallen_silent_is_forgotten() {
     let mut neighbour = cluster.client(node);
     neighbour.ok(&format!("SET k {}", "v".repeat(MIB as usize)));
     let count = |c: &mut Client| number(c, "clients", "connected_clients");
-    // They say that they send nothing more, and read nothing of what they have asked for.
+    // These clients half-close their connections and never read their replies.
     let mut half: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     for client in &mut half {
         client
@@ -228,7 +230,7 @@ fn who_has_hung_up_or_fallen_silent_is_forgotten() {
     until("those who have hung up are gone", || {
         count(&mut neighbour) == 1
     });
-    // They say nothing at all, or the beginning of something.
+    // These clients send nothing, or only the start of a command.
     let mut silent: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     for client in silent.iter_mut().skip(10) {
         client
@@ -240,7 +242,7 @@ fn who_has_hung_up_or_fallen_silent_is_forgotten() {
     until("the silent are gone", || count(&mut neighbour) == 1);
 }
 
-/// As a shell does that pipes commands through `nc`.
+/// This happens when a shell pipes commands through `nc`.
 #[test]
 fn a_client_that_closes_its_sending_side_gets_all_replies() {
     const COUNT: usize = 100_000;
@@ -256,7 +258,7 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
             stream
                 .write_all(&b"INCR n\r\n".repeat(COUNT))
                 .expect("sent");
-            // Of what is no whole command nothing comes.
+            // An incomplete trailing command is ignored.
             stream.write_all(b"INCR").expect("sent");
             stream.shutdown(Shutdown::Write).expect("shut down");
         });
@@ -268,7 +270,8 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
             "the server closes the connection"
         );
         writer.join().expect("the writer ends");
-        // Who has closed the connection, as far as anybody can tell, gets no element.
+        // A blocked client that has half-closed counts as disconnected and is not served an
+        // element.
         let mut gone = cluster.client(node);
         gone.socket()
             .write_all(b"SET n 1\r\nBLPOP list 0\r\n")
@@ -281,7 +284,8 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
     }
 }
 
-/// Together they would keep the node from all else, and a primary would lose its leadership for that.
+/// Running them all in one turn (event loop iteration) would stall the node and cost a primary its
+/// leadership.
 #[test]
 fn many_clients_with_slow_commands_are_served_in_several_turns() {
     for threads in ["io-threads 1", "io-threads 3"] {
@@ -291,13 +295,13 @@ fn many_clients_with_slow_commands_are_served_in_several_turns() {
         for client in &mut clients {
             assert_eq!(client.ask("PING"), "PONG");
         }
-        // Meanwhile the others send, so that one turn finds all their commands.
+        // The other clients send during this sleep, so that one turn finds all their commands.
         first.send(&[b"DEBUG", b"SLEEP", b"1"]).expect("sent");
         std::thread::sleep(Duration::from_millis(200));
         for client in &mut clients {
             client.send(&[b"DEBUG", b"SLEEP", b"0.01"]).expect("sent");
         }
-        // Replies leave at the end of a turn.
+        // Replies are flushed at the end of a turn.
         assert!(clients[0].receive().expect("an answer").is_ok());
         let start = Instant::now();
         for client in &mut clients[1..] {
@@ -308,7 +312,7 @@ fn many_clients_with_slow_commands_are_served_in_several_turns() {
     }
 }
 
-/// The same if they have waited for something.
+/// The same applies to commands that resume together after a pause.
 #[test]
 fn many_slow_commands_that_go_on_together_are_executed_in_several_turns() {
     let (cluster, node) = one_node(&[]);
@@ -321,7 +325,7 @@ fn many_slow_commands_that_go_on_together_are_executed_in_several_turns() {
     for client in &mut clients {
         client.send(&[b"DEBUG", b"SLEEP", b"0.01"]).expect("sent");
     }
-    // Replies leave at the end of a turn.
+    // Replies are flushed at the end of a turn.
     assert!(clients[0].receive().expect("an answer").is_ok());
     let start = Instant::now();
     for client in &mut clients[1..] {

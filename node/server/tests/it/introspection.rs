@@ -1,10 +1,10 @@
-//! What a node says of itself.
+//! Tests the commands through which a node describes itself.
 
 use holdfast_resp::reply::Reply;
 
 use crate::harness::Cluster;
 
-/// `INFO` of a single node of a cluster, and what only the control thread knows of it.
+/// `INFO` includes the `CLUSTER INFO` fields, which only the control thread knows.
 #[test]
 fn info_has_the_lines_of_cluster_info() {
     let mut cluster = Cluster::new();
@@ -35,7 +35,7 @@ fn info_has_the_lines_of_cluster_info() {
         );
     }
     assert!(!client.ask("INFO").contains("Cluster Info"));
-    // Replies keep their order, though one comes from another thread.
+    // Replies stay in order although one comes from another thread.
     client.send(&[b"INFO", b"cluster_info"]).expect("sent");
     client.send(&[b"PING"]).expect("sent");
     let first = client.receive().expect("a reply");
@@ -45,7 +45,7 @@ fn info_has_the_lines_of_cluster_info() {
         client.receive().expect("a reply").as_bytes(),
         Some(&b"PONG"[..])
     );
-    // A transaction cannot wait for it.
+    // Inside a transaction the section is empty, because it cannot wait for the control thread.
     client.ok("MULTI");
     client.run("INFO cluster_info");
     let Reply::Array(replies) = client.run("EXEC") else {
@@ -54,7 +54,7 @@ fn info_has_the_lines_of_cluster_info() {
     assert_eq!(replies[0].as_bytes(), Some(&b"# Cluster Info\r\n"[..]));
 }
 
-/// What is announced is told as long as it is set, and the real figures again afterwards.
+/// Announced ports are reported while they are set, and the real ports once they are cleared.
 #[test]
 fn what_is_announced_can_be_changed_and_taken_back() {
     let mut cluster = Cluster::new();
@@ -243,7 +243,7 @@ fn values_and_clients_are_described_to_those_who_debug() {
     assert_ne!(id(&mut client), before);
 }
 
-/// Who has had a transaction, or watched, has none of so many commands from then on.
+/// After a client has used `MULTI` or `WATCH`, its `multi` field is 0 instead of -1.
 #[test]
 fn transactions_are_seen_in_the_list_of_clients() {
     let mut cluster = Cluster::new();

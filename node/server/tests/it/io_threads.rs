@@ -1,4 +1,5 @@
-//! Connections that belong to I/O threads: the order of replies, large values, waiting clients, and threads that come and go.
+//! Tests connections served by I/O threads: reply order, large values, blocked clients, and changes
+//! to the thread count.
 
 use crate::harness::client::{encode, text};
 use crate::harness::*;
@@ -17,7 +18,7 @@ fn node_with(threads: u32, more: &[&str]) -> (Cluster, NodeRef) {
     (cluster, node)
 }
 
-/// Numbers from a small generator, the same each time.
+/// Returns a small deterministic random number generator.
 fn numbers(mut state: u64) -> impl FnMut(u64) -> u64 {
     move |below| {
         state = state
@@ -27,7 +28,8 @@ fn numbers(mut state: u64) -> impl FnMut(u64) -> u64 {
     }
 }
 
-/// A client that sends pipelines of all sizes, in pieces that end anywhere, and knows every reply.
+/// Sends pipelines of varying size, split at arbitrary points, and verifies every reply. Returns
+/// the number of rounds.
 fn talk(port: u16, who: u64, stop: &AtomicBool) -> u64 {
     let mut below = numbers(who + 1);
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
@@ -58,7 +60,7 @@ fn talk(port: u16, who: u64, stop: &AtomicBool) -> u64 {
                     expected.extend(b"\r\n");
                 }
                 2 => {
-                    // Inline, as by telnet.
+                    // An inline command, as sent by telnet.
                     request.extend(b"PING\r\n");
                     expected.extend(b"+PONG\r\n");
                 }
@@ -68,7 +70,7 @@ fn talk(port: u16, who: u64, stop: &AtomicBool) -> u64 {
                         .extend(b"-ERR unknown command 'NOSUCH', with args beginning with: \r\n");
                 }
                 4 => {
-                    // What comes behind a command that waits is executed behind it.
+                    // Commands pipelined after a blocking command run only after it finishes.
                     let key = format!("list:{who}");
                     encode(
                         &mut request,
@@ -136,7 +138,7 @@ fn replies_stay_in_order_while_threads_come_and_go() {
     });
     let mut admin = cluster.client(node);
     assert!(admin.info("stats", "io_threaded_reads_processed") > Some("0".into()));
-    // The last of the others has closed its socket just now.
+    // The other clients have only just closed their sockets.
     let begin = Instant::now();
     while admin.info("clients", "connected_clients") != Some("1".into()) {
         assert!(
@@ -147,7 +149,7 @@ fn replies_stay_in_order_while_threads_come_and_go() {
     }
 }
 
-/// More than one read takes is waiting for each: nobody may go to sleep over it.
+/// Each argument needs several reads, and no thread may go to sleep while data is pending.
 #[test]
 fn large_arguments_arrive() {
     let (cluster, node) = node_with(2, &[]);
@@ -161,7 +163,7 @@ fn large_arguments_arrive() {
     assert_eq!(text(&reply).map(|t| t.len()), Some(value.len()));
 }
 
-/// What is committed is heard from the control thread, not from the I/O threads.
+/// Commit notifications come from the control thread, and must not be starved by the I/O threads.
 #[test]
 fn writers_hear_of_commits_while_others_send_slow_commands() {
     let (mut cluster, node) = node_with(2, &["durability quorum"]);
@@ -176,7 +178,8 @@ fn writers_hear_of_commits_while_others_send_slow_commands() {
             scope.spawn(|| {
                 let mut client = Client::connect(port).expect("a connection");
                 while !stop.load(Ordering::Relaxed) {
-                    // Whoever fails ends. The others would not be stopped.
+                    // Exit quietly on an error instead of panicking, because nothing would then
+                    // stop the other threads.
                     if client.try_run("DEBUG SLEEP 0.005").is_err() {
                         return;
                     }
@@ -192,7 +195,7 @@ fn writers_hear_of_commits_while_others_send_slow_commands() {
         let took = begin.elapsed();
         stop.store(true, Ordering::Relaxed);
         assert_eq!(last.and_then(|reply| text(&reply)), Some("5".into()));
-        // Some turns of 80 ms for each, and not dozens.
+        // Each write should take a few turns of 80 ms, not dozens.
         assert!(took < Duration::from_secs(4), "{took:?}");
     });
 }
@@ -205,7 +208,7 @@ fn idle_threads_sleep() {
     drop(clients);
 }
 
-/// Asserts that a node takes hardly any processor time.
+/// Asserts that a node uses almost no CPU time.
 pub fn assert_idle(cluster: &Cluster, node: NodeRef) {
     let cpu = || {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", cluster.pid(node)));
@@ -217,7 +220,7 @@ pub fn assert_idle(cluster: &Cluster, node: NodeRef) {
     std::thread::sleep(Duration::from_millis(300));
     let before = cpu();
     std::thread::sleep(Duration::from_secs(2));
-    // A hundredth of a second each: a thread that turned in circles would take 200.
+    // A tick is 10 ms, so a spinning thread would use 200.
     let took = cpu() - before;
     assert!(took < 20, "{took} ticks");
 }
@@ -230,7 +233,8 @@ fn what_is_closed_is_closed_for_all() {
     let id = other.ask("CLIENT ID");
     assert_eq!(admin.ask(&format!("CLIENT KILL ID {id}")), "1");
     assert!(other.try_run("PING").is_err());
-    // One that never reads is closed at its limit, with what is on its way to the socket counted.
+    // A client that never reads is closed at its limit, which includes output queued in the I/O
+    // thread.
     admin.ok(&format!("SET big {}", "x".repeat(500_000)));
     let mut never = TcpStream::connect(("127.0.0.1", cluster.port(node))).expect("a connection");
     let mut request = Vec::new();
@@ -244,7 +248,7 @@ fn what_is_closed_is_closed_for_all() {
         );
         std::thread::sleep(Duration::from_millis(20));
     }
-    // What a client sent before it left is executed.
+    // Commands sent before a client disconnects are still executed.
     let mut leaving = TcpStream::connect(("127.0.0.1", cluster.port(node))).expect("a connection");
     let mut request = Vec::new();
     (0..1000).for_each(|_| encode(&mut request, &[b"INCR".as_slice(), b"left"]));
@@ -310,7 +314,7 @@ fn what_a_thread_has_read_of_a_command_is_seen() {
         });
     };
     seen("the bytes to be seen", 40_000, 0);
-    // What comes next is read to where the others are.
+    // Further bytes are read into the same buffer.
     stream.write_all(&[b'x'; 10_000]).expect("written");
     seen("the bytes to be seen, and room for more", 50_000, 1);
 }

@@ -1,4 +1,5 @@
-//! Long strings are sent as they lie in the keyspace: whoever changes a key meanwhile changes nothing of what is on its way.
+//! Tests zero-copy replies of long strings: modifying a key must not affect a reply that is being
+//! sent.
 
 use crate::harness::client::{Reply, encode, text};
 use crate::harness::*;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 const MIB: usize = 1 << 20;
 const KEYS: usize = 3;
 
-/// Changes a key again and again; its value is one letter throughout at any time.
+/// Modifies a key repeatedly. Its value always consists of a single repeated letter.
 fn change(mut client: Client, key: usize, stop: &AtomicBool) {
     let key = format!("key:{key}");
     let mut round = 0u8;
@@ -55,7 +56,7 @@ fn line(from: &mut impl Read) -> String {
     String::from_utf8_lossy(&line[..line.len() - 2]).into_owned()
 }
 
-/// Reads a string of one letter, or null. Its length.
+/// Reads a null or a string of one repeated letter, and returns its length.
 fn uniform(from: &mut impl Read, pause: Duration) -> usize {
     let head = line(from);
     if head == "_" || head == "$-1" {
@@ -79,7 +80,7 @@ fn uniform(from: &mut impl Read, pause: Duration) -> usize {
     len
 }
 
-/// Reads the keys in all ways, several replies at a time. How many were there.
+/// Reads the keys with various pipelined commands. Returns the number of non-null values.
 fn read(stream: impl Read + Write, who: usize, stop: &AtomicBool) -> usize {
     let mut stream = BufReader::new(stream);
     let pause = Duration::from_micros(who as u64 % 3 * 300);
@@ -132,7 +133,7 @@ fn read(stream: impl Read + Write, who: usize, stop: &AtomicBool) -> usize {
     found
 }
 
-/// Some clients read while others change what they read.
+/// Runs readers and writers concurrently on the same keys.
 fn read_and_change<S: Read + Write>(
     cluster: &Cluster,
     node: NodeRef,
@@ -156,7 +157,7 @@ fn read_and_change<S: Read + Write>(
             && !readers.iter().any(|t| t.is_finished())
             && !writers.iter().any(|t| t.is_finished())
         {
-            // Snapshots read the same bytes.
+            // Snapshots read the same buffers.
             admin.run("BGSAVE");
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -170,7 +171,7 @@ fn read_and_change<S: Read + Write>(
             .for_each(|t| t.join().expect("a writer"));
         assert!(found > 50, "{found} values");
     });
-    // All that was sent is let go.
+    // All reply buffers are released.
     let mut admin = cluster.client(node);
     admin.ok("FLUSHALL");
     let begin = Instant::now();
@@ -232,7 +233,7 @@ fn values_are_whole_while_they_change_under_tls() {
     }
 }
 
-/// What is sent without a copy counts as all that is sent.
+/// Zero-copy replies are included in statistics and limits like any other output.
 #[test]
 fn all_bytes_are_counted() {
     for threads in [1, 2] {
@@ -255,7 +256,8 @@ fn all_bytes_are_counted() {
         let between = sent(&mut admin) - before - 10 * (MIB + "$1048576\r\n\r\n".len());
         assert!(between < 20_000, "{between} bytes too many");
         assert_eq!(admin.ask("COMMANDLOG LEN large-reply"), "10");
-        // One that does not read has all of it in its output, and is closed at its limit.
+        // For a client that does not read, they count as output buffer memory and trigger its
+        // limit.
         let id = client.ask("CLIENT ID");
         let mut request = Vec::new();
         (0..30).for_each(|_| encode(&mut request, &[b"GET", b"key"]));

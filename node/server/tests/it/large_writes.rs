@@ -1,4 +1,5 @@
-//! Writes of many MiB in a durable shard: they are logged in parts, take effect as one, and cost nobody else much.
+//! Tests writes of many MiB in a durable shard. They are logged in chunks, take effect atomically,
+//! and barely affect other clients.
 
 use std::process::Command;
 use std::thread;
@@ -14,12 +15,12 @@ fn value(letter: u8, mib: usize) -> Vec<u8> {
     vec![letter; mib * MIB]
 }
 
-/// A client that waits long enough for slow machines.
+/// Connects with a timeout long enough for slow machines.
 fn patient_with(cluster: &Cluster, node: NodeRef) -> Client {
     Client::connect_within(cluster.port(node), Duration::from_secs(60)).expect("a connection")
 }
 
-/// The same, of the primary.
+/// Like `patient_with`, but connects to the primary.
 fn patient(cluster: &mut Cluster) -> Client {
     let primary = cluster.primary_of(0);
     patient_with(cluster, primary)
@@ -54,7 +55,7 @@ fn large_writes_of_all_kinds_leave_the_shard_its_primary() {
     ok(&[b"INCR", b"{t}n"]);
     ok(&[b"SET", b"{t}f", &b]);
     assert!(matches!(ok(&[b"EXEC"]), Reply::Array(replies) if replies.len() == 3));
-    // Nobody knows how long its effects are before it is executed.
+    // Commands whose effect size is unknown until they are executed.
     let members: Vec<Vec<u8>> = (0..60_000).map(|n| format!("{n:0100}").into()).collect();
     for some in members.chunks(5000) {
         let mut argv: Vec<&[u8]> = vec![b"SADD", b"{t}set"];
@@ -63,7 +64,7 @@ fn large_writes_of_all_kinds_leave_the_shard_its_primary() {
     }
     ok(&[b"SORT", b"{t}set", b"ALPHA", b"STORE", b"{t}list"]);
     ok(&[b"SPOP", b"{t}set", b"59990"]);
-    // Refused, and without effect, though its words are logged.
+    // The command fails and has no effect, although its arguments are logged.
     let refused = client.try_call(&[b"LSET", b"{t}a", b"0", &b]);
     assert!(matches!(refused, Ok(Reply::Error(_))), "{refused:?}");
     for (key, len) in [
@@ -90,7 +91,7 @@ fn large_writes_of_all_kinds_leave_the_shard_its_primary() {
     report.assert_nothing_lost(&mut cluster.router());
     wait_until_level(&mut cluster, nodes);
 
-    // What is in the log is there after a restart.
+    // The logged writes survive a restart.
     let digest = client.ask("DEBUG DIGEST");
     for node in nodes {
         cluster.kill(node);
@@ -149,7 +150,7 @@ fn too_large_a_write_is_refused_before_it_is_executed() {
     assert_eq!(client.ask("EXISTS k"), "0");
 }
 
-/// Keys that a command makes outside the log would be missed by the next one that is logged.
+/// If keys were created outside the log, later logged commands would not find them on the replicas.
 #[test]
 fn debug_populate_makes_keys_on_all_members() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
@@ -188,7 +189,7 @@ fn an_entry_can_be_shown_and_left_out() {
         output.contains("\"SET\" \"bad\" \"2\"")
     };
     let entry = (1..20).find(bad).expect("the entry");
-    // What the log itself goes by is no effect, and cannot be left out.
+    // An entry with slot metadata is not an effect and cannot be skipped.
     let assigns = |entry: &u64| {
         tool(&cluster, *entry, &[])
             .1

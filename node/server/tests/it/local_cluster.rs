@@ -1,4 +1,4 @@
-//! `holdfast local-cluster`, as a user runs it.
+//! End-to-end tests of `holdfast local-cluster`.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::tools;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// One node of the JSON line.
+/// A node as listed in the JSON output.
 #[derive(Debug)]
 struct Node {
     id: String,
@@ -28,7 +28,8 @@ struct Running {
     nodes: Vec<Node>,
 }
 
-/// Seven ports in a row, with room for those of the bus and of the log. No other test is given one of them.
+/// Reserves seven consecutive ports, with their inter-node ports, and returns the first. No other
+/// test gets any of them.
 fn base_port() -> u16 {
     loop {
         let ports: Vec<u16> = (0..7).map(|_| free_port()).collect();
@@ -83,11 +84,11 @@ fn start_program(program: &Path, dir: &Path, port: u16, more: &[&str]) -> Runnin
     }
 }
 
-/// `local-server`, run by the server's own program in a folder that holds nothing else.
+/// A `local-server` run by the server binary in an otherwise empty directory.
 struct LocalServer {
     child: Child,
     folder: std::path::PathBuf,
-    /// Its JSON line.
+    /// The JSON line that it printed.
     line: String,
 }
 
@@ -141,15 +142,15 @@ impl Drop for LocalServer {
     }
 }
 
-/// The first field of this name.
+/// Returns the value of the first JSON field called `name`.
 fn field(line: &str, name: &str) -> String {
     let value = line.split_once(&format!("\"{name}\":")).expect(name).1;
     let end = value.find([',', '}']).expect("an end");
     value[..end].trim_matches('"').to_owned()
 }
 
-/// A server without a cluster that outlives the loss of its primary, and of its disk. The same
-/// command brings it back, although the folder that it made has its name.
+/// A standalone durable server survives the loss of its primary, including the primary's disk. The
+/// same command restarts it, although a directory named `local-server` now exists.
 #[test]
 fn a_local_server_goes_on_without_its_primary_and_comes_back() {
     let parent = tempfile::tempdir().expect("a temporary folder");
@@ -170,7 +171,7 @@ fn a_local_server_goes_on_without_its_primary_and_comes_back() {
     kill_process(pid, Signal::KILL).expect("it runs");
     let lost = format!("local-server/node-{primary}");
     std::fs::remove_dir_all(folder.join(lost)).expect("its folder");
-    // It comes back empty, and gets all data from the other one.
+    // The node restarts empty and gets all data from the other one.
     server.wait("the lost node is not back", || {
         let Ok(mut client) = Client::connect(primary) else {
             return false;
@@ -188,7 +189,7 @@ fn a_local_server_goes_on_without_its_primary_and_comes_back() {
     again.interrupt();
 }
 
-/// The JSON line, which holds no escapes and no nesting but one list of flat objects.
+/// Parses the JSON line, which is a single list of flat objects without escapes.
 #[test]
 fn a_local_server_names_each_new_primary_and_restarts_killed_nodes_without_backoff() {
     let parent = tempfile::tempdir().expect("a temporary directory");
@@ -347,7 +348,7 @@ fn forms_survives_a_kill_stops_and_comes_back() {
     for n in 0..100 {
         router.run(&format!("SET key:{n} {n}"));
     }
-    // One of its processes is killed: the cluster goes on, and the process is started again.
+    // Kill one process. The cluster keeps working and the process is restarted.
     let victim = running
         .nodes
         .iter()
@@ -374,7 +375,8 @@ fn forms_survives_a_kill_stops_and_comes_back() {
     again.interrupt();
 }
 
-/// Only while its nodes run can an operator put another one in the place of the lost one.
+/// The cluster must start, because an operator can replace the lost node only while the others are
+/// running.
 #[test]
 fn a_cluster_comes_back_although_a_node_has_lost_its_folder() {
     let parent = tempfile::tempdir().expect("a temporary folder");
@@ -389,7 +391,7 @@ fn a_cluster_comes_back_although_a_node_has_lost_its_folder() {
 
     let again = start(&dir, port, &[]);
     let said = std::fs::read_to_string(dir.with_extension("err")).unwrap_or_default();
-    // The node that is new is empty, and in no cluster.
+    // The recreated node is empty and not part of the cluster.
     assert!(said.contains("s  ready"), "{said}");
     let others = again.nodes.iter().filter(|n| n.role != "witness");
     let others = others.map(|n| n.port).filter(|port| *port != lost);
@@ -450,8 +452,8 @@ fn its_nodes_do_not_outlive_it() {
     running.assert_no_process_left();
 }
 
-/// The program's file is gone meanwhile, and the node's configuration is damaged. The others go on, and the node is started
-/// once that is possible again.
+/// With the binary deleted and one node's configuration broken, the other nodes keep running, and
+/// that node is restarted once its configuration is fixed.
 #[test]
 fn a_node_that_cannot_start_is_tried_again() {
     let parent = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary folder");
@@ -531,7 +533,7 @@ fn a_misspelt_command_is_named_and_so_is_what_was_meant() {
     assert!(said.contains("'local-cluster'"), "{said}");
 }
 
-/// Without a log there is nothing to bring back, and nothing else is said.
+/// Without a log, only saved data survives a restart, and the output must not promise more.
 #[test]
 fn an_async_cluster_comes_back_with_what_was_saved_and_says_so() {
     let parent = tempfile::tempdir().expect("a temporary folder");

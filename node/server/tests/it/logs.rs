@@ -1,4 +1,4 @@
-//! What a process says in its log.
+//! Tests the server's log output.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ fn signal(cluster: &Cluster, node: NodeRef, signal: Signal) {
     kill_process(pid, signal).expect("a signal");
 }
 
-/// It may be all that whoever looks after the server gets to see.
+/// The log may be the only evidence of a crash that an operator gets.
 #[test]
 fn the_log_names_the_signal_that_has_ended_the_process() {
     let mut cluster = Cluster::new();
@@ -36,7 +36,8 @@ fn the_log_names_the_signal_that_has_ended_the_process() {
     }
 }
 
-/// It ends a program that does not expect it. A Valkey shows stack traces.
+/// The default action of SIGALRM terminates the process. Valkey uses the signal to print stack
+/// traces.
 #[test]
 fn a_server_goes_on_after_sigalrm() {
     let mut cluster = Cluster::new();

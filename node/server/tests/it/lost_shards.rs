@@ -1,16 +1,19 @@
-//! Shards that are lost: their slots are given to others, and what they were in the midst of is settled by an operator.
+//! Tests the loss of whole shards: their slots are reassigned, and an operator resolves their
+//! unfinished migrations.
+//!
+//! Held keys are keys that a node stores but does not serve, because they may be the only copy.
 
 use crate::harness::cluster::PATIENCE;
 use crate::harness::{Client, Cluster, NodeRef, text};
 use crate::migration::flat;
 use crate::rebuild::rebuild;
 
-/// Shards of one node each that share the slots evenly.
+/// Starts `count` single-node shards that share the slots evenly.
 pub(crate) fn primaries(count: u32) -> (Cluster, Vec<NodeRef>) {
     primaries_in(Cluster::new(), count)
 }
 
-/// As [`primaries`], in a cluster that has no node yet.
+/// Like [`primaries`], but in the given cluster, which must be empty.
 fn primaries_in(mut cluster: Cluster, count: u32) -> (Cluster, Vec<NodeRef>) {
     let nodes: Vec<NodeRef> = (0..count)
         .map(|_| cluster.add_node(&["durability quorum", "cluster-require-full-coverage no"]))
@@ -31,7 +34,7 @@ fn primaries_in(mut cluster: Cluster, count: u32) -> (Cluster, Vec<NodeRef>) {
     (cluster, nodes)
 }
 
-/// Gives a shard of one node a second voter.
+/// Adds a second voter to a single-node shard.
 #[track_caller]
 fn add_replica(cluster: &mut Cluster, primary: NodeRef) -> NodeRef {
     let replica = cluster.add_node(&["durability quorum", "cluster-require-full-coverage no"]);
@@ -43,7 +46,7 @@ fn add_replica(cluster: &mut Cluster, primary: NodeRef) -> NodeRef {
     replica
 }
 
-/// Waits until the node shows a slot migration in this state.
+/// Waits until the node reports a slot migration in `state`.
 #[track_caller]
 fn wait_migration(cluster: &mut Cluster, node: NodeRef, state: &str) {
     cluster.wait(&format!("a migration to be in '{state}'"), |cluster| {
@@ -52,7 +55,7 @@ fn wait_migration(cluster: &mut Cluster, node: NodeRef, state: &str) {
     });
 }
 
-/// What a node holds and nobody sees: the fields of the only entry, if there is one.
+/// Returns the fields of the node's only `CLUSTER GETHELDSLOTS` entry, if there is one.
 #[track_caller]
 fn held(cluster: &Cluster, node: NodeRef) -> Option<Vec<String>> {
     let held = flat(&cluster.client(node).run("CLUSTER GETHELDSLOTS"));
@@ -76,7 +79,7 @@ fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
     let [lost, successor, other] = nodes[..] else {
         unreachable!("three nodes")
     };
-    // The slot of {b} is 3300, that of {a} is 15495.
+    // `{b}` hashes to slot 3300 and `{a}` to slot 15495.
     cluster.client(lost).ok("SET {b}old 1");
     cluster.client(lost).ok("SET {b}both 1");
     let id = cluster.id(lost);
@@ -110,7 +113,7 @@ fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
         client.error(refused);
     }
 
-    // All of it survives a restart, and can be taken to another server.
+    // The held keys survive a restart and can be exported to another server.
     let name = field(&aside, "name");
     cluster.kill(lost);
     cluster.start(lost);
@@ -139,7 +142,7 @@ fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
     assert_eq!(cluster.client(successor).ask("GET {b}both"), "2");
 }
 
-/// It has no log, and goes by config epochs.
+/// A node without a log resolves slot ownership by config epoch alone.
 #[test]
 fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
     let (mut cluster, nodes) = primaries(2);
@@ -177,33 +180,36 @@ fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
 fn slots_of_a_shard_that_answers_are_not_free() {
     let (mut cluster, nodes) = primaries(2);
     let owner = cluster.id(nodes[1]);
-    // Two new nodes have the epochs 0 and 1. The next one is that of slots whose shard has settled in.
+    // The two new nodes have epochs 0 and 1. Epoch 2 is taken once a shard's slot assignment has
+    // settled.
     cluster.wait("the owner to have told of its slots", |cluster| {
         let info = cluster.client(nodes[0]).ask("CLUSTER INFO");
         info.contains("cluster_current_epoch:2")
     });
     let mut why = String::new();
-    // The view is set right by the owner's next word; then the slot is busy again.
+    // The owner's next message corrects this node's view and makes the slot busy again, so retry.
     cluster.wait("the reason to be told", |cluster| {
         let mut client = cluster.client(nodes[0]);
         client.run("CLUSTER DELSLOTS 16000");
         why = client.error("CLUSTER ADDSLOTS 16000");
         why.contains("is still served by node")
     });
-    // Whoever takes that shard for lost may have a node with all of its keys.
+    // The error mentions `rebuild-shard`, since a shard presumed lost may still have a node with
+    // all its keys.
     for part in [owner.as_str(), "MIGRATESLOTS", "rebuild-shard' there"] {
         assert!(why.contains(part), "{why}");
     }
     cluster.client(nodes[1]).ok("SET {a} 1");
 }
 
-/// A move of slot 3300 with 60,000 keys. The target has all of them, and the source cannot decide,
-/// since its replica is paused. Returns source, replica and target, and their names.
+/// Starts a migration of slot 3300 with 60,000 keys and stalls it: the target has all keys, but the
+/// source cannot commit the hand-off because its replica is paused. Returns the source, the replica
+/// and the target, and their IDs.
 fn undecided_move() -> (Cluster, [NodeRef; 3], [String; 3]) {
     undecided_move_in(Cluster::new())
 }
 
-/// As [`undecided_move`], in a cluster that has no node yet.
+/// Like [`undecided_move`], but in the given cluster, which must be empty.
 fn undecided_move_in(cluster: Cluster) -> (Cluster, [NodeRef; 3], [String; 3]) {
     let (mut cluster, nodes) = primaries_in(cluster, 2);
     let [source, target] = nodes[..] else {
@@ -238,13 +244,14 @@ fn undecided_move_in(cluster: Cluster) -> (Cluster, [NodeRef; 3], [String; 3]) {
         }
     };
     state(&["receiving-snapshot", "waiting-for-paused"]);
-    // Without it the source cannot decide.
+    // Without its replica, the source cannot commit the hand-off.
     cluster.pause(replica, true);
     state(&["failover-requested"]);
     (cluster, [source, replica, target], ids)
 }
 
-/// The source of a migration is lost before it could say whether the slots have changed hands. The target has all keys.
+/// The source of a migration is lost before it reports whether the hand-off happened. The target
+/// has all keys.
 #[test]
 fn a_migration_in_doubt_is_settled_by_command() {
     let (mut cluster, [source, replica, target], ids) = undecided_move();
@@ -256,7 +263,8 @@ fn a_migration_in_doubt_is_settled_by_command() {
     assert_eq!(client.ask("DBSIZE"), "0");
     client.error("CLUSTER RESET");
     client.error("CLUSTER FLUSHSLOTS");
-    // The state is shown from the moment on in which the target begins to commit that it has everything.
+    // The target shows that state as soon as it starts to commit the end of the transfer, so wait
+    // for the commit.
     cluster.wait("the doubt to be shown", |c| held(c, target).is_some());
     let doubt = held(&cluster, target).expect("something held");
     assert_eq!(field(&doubt, "reason"), "in-doubt");
@@ -268,7 +276,7 @@ fn a_migration_in_doubt_is_settled_by_command() {
     }
     forget(&cluster, target, &ids[0]);
     forget(&cluster, target, &ids[1]);
-    // Who adds all slots of the lost shard is told where to look for the keys of this one.
+    // An operator who reassigns the lost shard's slots is pointed to the held keys of this slot.
     cluster.wait("the reason to be told", |_| {
         let refused = client.error("CLUSTER ADDSLOTS 3300");
         refused.contains("CLUSTER GETHELDSLOTS")
@@ -278,8 +286,8 @@ fn a_migration_in_doubt_is_settled_by_command() {
     assert_eq!(client.ask("GET {b}59:999"), value);
     client.ok("SET {b}new 1");
 
-    // The source was not lost for good after all. Mostly it had not handed the slot off, and hears
-    // that it was taken. Or its log has the hand-off, which nobody had confirmed: it takes effect now.
+    // The source returns after all. Usually it had not handed the slot off and learns that the slot
+    // was taken. Otherwise its log has an uncommitted hand-off, which takes effect now.
     cluster.start(source);
     cluster.start(replica);
     cluster.wait("the source to give the slot up", |cluster| {
@@ -296,7 +304,8 @@ fn a_migration_in_doubt_is_settled_by_command() {
     );
 }
 
-/// The target is rebuilt while it is in doubt. It keeps the keys until it hears who has them.
+/// The target is rebuilt while the migration is in doubt. It keeps the keys until it learns which
+/// shard has them.
 #[test]
 fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
     let (mut cluster, [source, replica, target], _) = undecided_move();
@@ -307,8 +316,8 @@ fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
     let (success, output) = rebuild(&cluster, target, &["--accept-data-loss"]);
     assert!(success && output.contains("GETHELDSLOTS"), "{output}");
     cluster.start(target);
-    // That the shard was rebuilt stands at the end of its log. The node gets there when it leads.
-    // Until then it may show the doubt as it was before.
+    // The `Rebuilt` record is at the end of the log and is applied once the node leads. Until then,
+    // the node may show the earlier in-doubt state.
     cluster.wait("the rebuilt node to lead", |cluster| {
         let mut client = cluster.client(target);
         let reachable = client.info("durability", "durability_voters_reachable");
@@ -320,7 +329,7 @@ fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
     let mut client = cluster.client(target);
     client.error(&format!("CLUSTER DROPHELDSLOTS {}", field(&doubt, "name")));
 
-    // What the source had decided depends on which of its nodes leads.
+    // The source's decision depends on which of its nodes becomes the leader.
     cluster.start(source);
     cluster.start(replica);
     cluster.wait("the keys to be on one side", |cluster| {
@@ -331,8 +340,8 @@ fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
     });
 }
 
-/// The source is rebuilt from a node that lacks the end of its log, while the target is in doubt.
-/// It may have handed the slot off, and the target may have newer keys.
+/// While the target is in doubt, the source is rebuilt from a node that lacks the end of the log.
+/// The slot may have been handed off, so the target's keys may be newer.
 #[test]
 fn a_target_keeps_the_keys_of_which_a_rebuilt_source_knows_too_little() {
     let (mut cluster, [source, replica, target], _) = undecided_move();
@@ -355,7 +364,8 @@ fn a_target_keeps_the_keys_of_which_a_rebuilt_source_knows_too_little() {
     client.ok(&format!("CLUSTER DROPHELDSLOTS {}", field(&aside, "name")));
     assert_eq!(cluster.client(replica).ask("DBSIZE"), "60000");
 
-    // It reads its log again, which says first that they are put aside.
+    // Replaying the log quarantines the keys again before dropping them. That must not repeat the
+    // warning.
     cluster.kill(target);
     cluster.start(target);
     cluster.wait("the target to lead", |cluster| {
@@ -366,12 +376,12 @@ fn a_target_keeps_the_keys_of_which_a_rebuilt_source_knows_too_little() {
     assert_eq!(warnings(&cluster), 1);
 }
 
-/// The source is rebuilt from a node whose log ends with a hand-off that was never committed. The
-/// target knows nothing of it.
+/// The source is rebuilt from a node whose log ends with an uncommitted hand-off, which the target
+/// never learned of.
 #[test]
 fn a_rebuilt_source_takes_back_a_hand_off_that_was_never_committed() {
-    // A leader takes nothing into its log once its lease has run out. The replica renews it no more
-    // when the hand-off is proposed. So the lease is long, and there is little to move.
+    // A leader stops appending once its lease expires, and the paused replica does not renew the
+    // lease. Use a long lease and few keys, so that the hand-off is still appended.
     let cluster = Cluster::new().common("raft-election-timeout 20000");
     let (mut cluster, nodes) = primaries_in(cluster, 2);
     let [source, target] = nodes[..] else {
@@ -379,11 +389,12 @@ fn a_rebuilt_source_takes_back_a_hand_off_that_was_never_committed() {
     };
     let replica = add_replica(&mut cluster, source);
     let target_id = cluster.id(target);
-    // On a busy machine the cluster may be down for a moment.
+    // On a busy machine, the cluster may be down briefly.
     let written = cluster.router().run("MSET {b}1 1 {b}2 2 {b}3 3");
     assert!(written.is_ok(), "{written:?}");
     let mut client = cluster.client(source);
-    // The beginning of the move needs the replica. The target stands still until that is paused.
+    // Starting the migration needs the replica. Keep the target paused until the replica has been
+    // paused.
     cluster.pause(target, true);
     client.ok(&format!(
         "CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {target_id}"
@@ -411,9 +422,9 @@ fn a_rebuilt_source_takes_back_a_hand_off_that_was_never_committed() {
     });
 }
 
-/// As [`undecided_move`]. But then the source decides, and the target stands still.
+/// Like [`undecided_move`], but the source then commits the hand-off while the target is paused.
 fn handed_off_move() -> (Cluster, [NodeRef; 3], [String; 3]) {
-    // The source goes on to lead, however long its replica stands still.
+    // A long election timeout keeps the source in the lead while its replica is paused.
     let cluster = Cluster::new().common("raft-election-timeout 20000");
     let (mut cluster, nodes, ids) = undecided_move_in(cluster);
     let [source, replica, target] = nodes;
@@ -428,11 +439,12 @@ fn handed_off_move() -> (Cluster, [NodeRef; 3], [String; 3]) {
     (cluster, nodes, ids)
 }
 
-/// The source has handed the slot off, and the target stands still before it has taken it.
+/// The source has handed the slot off, and the target is paused before adopting it.
 #[test]
 fn nobody_waits_for_ever_for_a_slot_that_nobody_serves() {
     let (mut cluster, [source, replica, target], ids) = handed_off_move();
-    // The replica has no keys of the slot any more. It must not say that there are none.
+    // The replica has deleted the slot's keys, so it must redirect instead of reporting them as
+    // missing.
     let mut reader = cluster.client(replica);
     reader.ok("READONLY");
     let sent_on = reader.error("GET {b}0:0");
@@ -440,7 +452,8 @@ fn nobody_waits_for_ever_for_a_slot_that_nobody_serves() {
     let mut client = cluster.client(source);
     let told = client.error("GET {b}0:0");
     assert_eq!(told, "CLUSTERDOWN Hash slot not served");
-    // The source has no keys any more. But nobody else can tell the target that it has the slot.
+    // The source has no keys left, but only it can notify the target of the hand-off, so it must
+    // not be reset.
     forget(&cluster, source, &ids[1]);
     let refused = client.error("CLUSTER RESET");
     assert!(
@@ -453,8 +466,8 @@ fn nobody_waits_for_ever_for_a_slot_that_nobody_serves() {
     });
 }
 
-/// The source has handed the slot off, and the target is lost for good before it has taken it. The
-/// source still speaks for the slot, and serves nobody. No other shard is given it.
+/// The source has handed the slot off, and the target is permanently lost before adopting it. The
+/// source still claims the slot without serving it, so no other shard can be assigned it.
 #[test]
 fn a_slot_is_taken_back_by_command_if_its_new_owner_is_lost() {
     let (mut cluster, [source, replica, target], ids) = handed_off_move();
@@ -469,7 +482,8 @@ fn a_slot_is_taken_back_by_command_if_its_new_owner_is_lost() {
     client.ok("SET {b} 1");
 }
 
-/// As `valkey-cli --cluster fix` does it. Each claim of the new owner is told with every message.
+/// `valkey-cli --cluster fix` takes slots one by one. The claims must be merged, because every bus
+/// message carries all of them.
 #[test]
 fn slots_that_are_taken_one_by_one_are_one_claim() {
     let (mut cluster, nodes) = primaries(2);
@@ -477,14 +491,14 @@ fn slots_that_are_taken_one_by_one_are_one_claim() {
     cluster.kill(nodes[0]);
     forget(&cluster, nodes[1], &id);
     let mut successor = cluster.client(nodes[1]);
-    // What the lost node has sent last may be read only now. So it counts as alive for a moment.
+    // The lost node's last messages may be read only now, so it briefly counts as alive.
     cluster.wait("the lost node to be silent", |_| {
         successor.ask("CLUSTER ADDSLOTS 0") == "OK"
     });
     for slot in 1..10 {
         successor.ok(&format!("CLUSTER ADDSLOTS {slot}"));
     }
-    // The node that returns writes down what it hears.
+    // The returning node records the claims in its `nodes.conf`.
     cluster.start(nodes[0]);
     cluster.wait("the old owner to put them aside", |cluster| {
         held(cluster, nodes[0]).is_some_and(|held| field(&held, "slot_ranges") == "0-9")
@@ -514,7 +528,7 @@ fn what_was_taken_stays_taken_when_all_nodes_start_again() {
     });
     cluster.kill(successor);
     cluster.kill(other);
-    // The successor is the last to come back.
+    // The successor restarts last.
     cluster.start(other);
     cluster.start(lost);
     let refused = cluster.client(lost).error("SET {b} forked");
@@ -526,7 +540,8 @@ fn what_was_taken_stays_taken_when_all_nodes_start_again() {
     });
 }
 
-/// Some keys were moved by hand. Then the slot was closed on both sides, and the new way was tried.
+/// Some keys were moved with `MIGRATE`, the slot was set to `STABLE` on both sides, and
+/// `MIGRATESLOTS` was tried next.
 #[test]
 fn keys_left_by_a_move_by_hand_are_kept() {
     let (mut cluster, nodes) = primaries(2);
@@ -555,7 +570,7 @@ fn keys_left_by_a_move_by_hand_are_kept() {
     });
     let why = "the target has keys of slot 3300 already";
     assert!(shown.iter().any(|text| text.contains(why)), "{shown:?}");
-    // As the error says.
+    // Finish the manual move, as the error suggests.
     open(source, target);
     for key in ["{b}2", "{b}3"] {
         source.ok(&format!("MIGRATE 127.0.0.1 {port} {key} 0 5000"));
@@ -568,7 +583,7 @@ fn keys_left_by_a_move_by_hand_are_kept() {
     }
 }
 
-/// A restore leaves them as well: its file may have keys of any slots.
+/// A restore can also leave such keys, because its file may contain keys of any slot.
 #[test]
 fn keys_of_slots_that_a_shard_does_not_own_are_dropped_on_all_its_nodes() {
     let (mut cluster, nodes) = primaries(2);
@@ -619,7 +634,7 @@ fn keys_of_slots_that_a_shard_does_not_own_are_dropped_on_all_its_nodes() {
     });
 }
 
-/// The target of a move by hand has lost its quorum when it is to take the slot.
+/// The target of a manual move has lost its quorum when it should take over the slot.
 #[test]
 fn a_slot_that_cannot_be_taken_over_keeps_nobody_waiting() {
     let (mut cluster, nodes) = primaries(2);

@@ -1,6 +1,6 @@
-//! Stories about real processes: nodes, clients and tools as users run them.
+//! End-to-end tests that run real nodes, clients and tools as users do.
 //!
-//! A test that lacks a tool prints `SKIPPED` with the reason and passes; where `CI` is set it fails.
+//! If a tool is missing, a test prints `SKIPPED` with the reason and passes, unless `CI` is set.
 //! `.ci/tools` installs all tools.
 
 use holdfast_testkit::harness;

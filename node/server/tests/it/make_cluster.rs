@@ -1,4 +1,4 @@
-//! `holdfast make-cluster`: a durable server becomes the first shard of a cluster, which grows.
+//! Tests `holdfast make-cluster`, which turns a durable server into the first shard of a cluster.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -15,7 +15,7 @@ fn make_cluster(cluster: &Cluster, node: NodeRef) -> Command {
     command
 }
 
-/// Restarts the nodes that the command names, in its order.
+/// Runs `make-cluster` and restarts each node in cluster mode when the command asks for it.
 fn lead_over(cluster: &mut Cluster, nodes: &[NodeRef]) {
     let mut command = make_cluster(cluster, nodes[0]);
     let mut child = (command.stdout(Stdio::piped()).spawn()).expect("the command starts");
@@ -66,7 +66,7 @@ fn a_durable_server_becomes_a_cluster_and_grows_without_losing_a_write() {
     let report = load.finish();
     report.assert_nothing_lost(&mut cluster.router());
 
-    // It cannot be one server again: it would miss the other shard's keys.
+    // The nodes cannot return to standalone mode, because the other shard's keys would be missing.
     let replica = if from == a { b } else { a };
     for node in [replica, witness] {
         cluster.stop(node);
@@ -81,7 +81,7 @@ fn a_durable_server_becomes_a_cluster_and_grows_without_losing_a_write() {
     }
 }
 
-/// One of the three would serve slots that the shard has given away.
+/// A node still in standalone mode would keep serving slots that the shard has given away.
 #[test]
 fn other_nodes_are_met_when_all_of_the_server_are_in_the_cluster() {
     let (mut cluster, [a, _, _]) = Cluster::durable_server();

@@ -1,4 +1,4 @@
-//! What befalls members of a shard, and who pretends to be one.
+//! Tests shard membership changes, crashes during them, and unauthorized peers.
 
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, NodeRef, text};
@@ -8,7 +8,8 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// A shard of one node, and two that are to join it.
+/// Starts a single-node shard and two more nodes, with the given roles, that have not joined it
+/// yet.
 fn lone_primary(joining: [&str; 2]) -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::new().common("cluster-node-timeout 2000");
     let primary = cluster.add_node(&["durability quorum"]);
@@ -27,13 +28,13 @@ fn voters(cluster: &Cluster, node: NodeRef) -> String {
     voters.unwrap_or_default()
 }
 
-/// Whether a node answers a command with OK.
+/// Returns `true` if the node replies to `command` with OK.
 fn does(cluster: &Cluster, node: NodeRef, command: &str) -> bool {
     let reply = cluster.client(node).try_run(command);
     reply.is_ok_and(|reply| reply.is_ok())
 }
 
-/// Has a node ask to be taken in, and does not wait for the answer.
+/// Sends `CLUSTER REPLICATE` to `node` without waiting for the reply.
 fn ask_to_join(cluster: &Cluster, node: NodeRef, primary: NodeRef) -> Client {
     let mut asking = cluster.client(node);
     let id = cluster.id(primary);
@@ -47,7 +48,7 @@ fn a_replica_that_dies_while_it_is_taken_in_comes_back_to_its_new_shard() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
     cluster.client(primary).ok("SET x 1");
     let _asking = ask_to_join(&cluster, replica, primary);
-    // From then on nothing is written without it.
+    // Once the replica is a voter, no write can commit without it.
     while voters(&cluster, primary) != "2" {}
     cluster.kill(replica);
     cluster.start(replica);
@@ -64,7 +65,7 @@ fn a_replica_that_dies_while_it_is_taken_in_comes_back_to_its_new_shard() {
     });
 }
 
-/// The shard goes on to send it the log. Nobody has to repeat the command.
+/// The shard resumes sending the log, so the command does not have to be repeated.
 #[test]
 fn a_replica_that_dies_before_it_has_the_log_goes_on_joining() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
@@ -91,8 +92,8 @@ fn a_replica_that_dies_before_it_has_the_log_goes_on_joining() {
     cluster.wait_voters(&[primary], 2);
 }
 
-/// `nodes.conf` is written when the bus has heard of a change, and when there is room. By then the
-/// node may be on its way to the next shard.
+/// `nodes.conf` is written only after the bus learns of a change and if the disk has space. By then
+/// the node may already be joining the next shard.
 #[test]
 fn a_replica_that_dies_on_its_way_to_a_third_shard_comes_back_to_the_second() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
@@ -122,13 +123,13 @@ fn a_node_starts_whose_first_two_starts_were_cut_short() {
     let dir = cluster.node_dir(node).to_path_buf();
     let name = dir.join("raft/node");
     let mut id = String::new();
-    // The first one ends before the node's name is on the disk, the second one before `nodes.conf` is.
+    // The first start ends before the node's ID is on disk, and the second before `nodes.conf` is.
     for is_named in [false, true] {
         cluster.start(node);
         cluster.wait("the node's name to be written", |_| name.exists());
         id = cluster.id(node);
         cluster.kill(node);
-        // It may not have been written yet.
+        // The file may not have been written yet.
         let _ = std::fs::remove_file(dir.join("nodes.conf"));
         if !is_named {
             std::fs::remove_file(&name).expect("the file with the name");
@@ -140,7 +141,7 @@ fn a_node_starts_whose_first_two_starts_were_cut_short() {
     cluster.client(node).ok("SET x 1");
 }
 
-/// A Valkey that was there before may have left one. It makes the file before it writes anything.
+/// A previous Valkey may have left an empty file, because it creates the file before writing to it.
 #[test]
 fn a_new_node_takes_an_empty_nodes_conf_for_none() {
     let mut cluster = Cluster::new();
@@ -153,21 +154,22 @@ fn a_new_node_takes_an_empty_nodes_conf_for_none() {
     cluster.client(node).ok("SET x 1");
 }
 
-/// `CLUSTER RESET` needs no empty keyspace on a replica, whose keys others have. Here it has become the last of its shard
-/// meanwhile, and has yet to hear of it.
+/// `CLUSTER RESET` is allowed on a replica with keys, because other nodes have them. Here the
+/// replica has meanwhile become the shard's last data node, but does not know it yet.
 #[test]
 fn the_last_data_node_of_a_shard_is_not_reset_with_its_keys() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
     cluster.client(primary).ok("SET x 1");
-    // The node comes to the second command only when the primary is gone.
+    // The sleep delays the reset until the primary is gone.
     let mut client = cluster.client(replica);
     client.send(&[b"DEBUG", b"SLEEP", b"4"]).expect("sent");
     client.send(&[b"CLUSTER", b"RESET"]).expect("sent");
     let forget = format!("CLUSTER FORGET {}", cluster.id(primary));
     cluster.kill(primary);
-    // Until it has been silent for a while, it leads.
+    // The primary counts as the leader, and cannot be forgotten, until it has been silent for a
+    // while.
     cluster.wait("the witness to forget it", |c| does(c, witness, &forget));
     let [slept, answer] = [(); 2].map(|()| client.receive().expect("an answer"));
     assert!(matches!(slept, Reply::Simple(_)), "{slept:?}");
@@ -197,8 +199,8 @@ fn a_shard_that_ends_acknowledges_no_write() {
     assert!(refused || written == 0, "{written} writes are lost");
 }
 
-/// Nobody is left to let the witnesses go. One that went while the data node is only out of reach
-/// would cost the shard its quorum.
+/// No leader remains to remove the witnesses. But a witness that left while the data node is merely
+/// unreachable would cost the shard its quorum.
 #[test]
 fn witnesses_are_free_when_the_last_data_node_has_left() {
     let (mut cluster, [primary, first, second]) = lone_primary(["witness", "witness"]);
@@ -206,10 +208,10 @@ fn witnesses_are_free_when_the_last_data_node_has_left() {
         cluster.replicate(witness, primary);
     }
     cluster.wait_voters(&[primary], 3);
-    // For 2 s a leader counts as heard.
+    // A leader counts as alive for 2 s after its last message.
     let silence = Duration::from_secs(3);
-    // Until the primary has told them that it has the last change of the members, a witness may lead
-    // in its place.
+    // Wait until the primary has announced that it has the last membership change. Until then a
+    // witness may lead in its place.
     std::thread::sleep(silence);
     cluster.pause(primary, true);
     std::thread::sleep(silence);
@@ -221,7 +223,7 @@ fn witnesses_are_free_when_the_last_data_node_has_left() {
     cluster.wait("the data node to leave", |c| {
         does(c, primary, "CLUSTER RESET")
     });
-    // It serves again, in a shard of its own.
+    // The data node serves again, in a new shard of its own.
     cluster.add_slots(primary, 0, 16383);
     std::thread::sleep(silence);
     let forget = format!("CLUSTER FORGET {}", cluster.id(primary));
@@ -233,8 +235,8 @@ fn witnesses_are_free_when_the_last_data_node_has_left() {
     }
 }
 
-/// It would be told that it is in no shard, and the new one would count on it. And it would forget
-/// members of the old one that are not removed.
+/// Otherwise a new shard would count on a witness that is about to be reset, and the witness would
+/// forget members that its old shard has not removed.
 #[test]
 fn a_witness_joins_no_shard_and_forgets_no_member_while_it_leaves_all() {
     let (mut cluster, [primary, witness, other]) = lone_primary(["witness", "data"]);
@@ -243,7 +245,7 @@ fn a_witness_joins_no_shard_and_forgets_no_member_while_it_leaves_all() {
     let commands = ["REPLICATE", "FORGET"].map(|command| format!("CLUSTER {command} {id}"));
     let mut resetting = cluster.client(witness);
     resetting.run("PING");
-    // Nobody else could let it go.
+    // Only the primary can remove the witness, so pausing it stalls the reset.
     cluster.pause(primary, true);
     resetting.send(&[b"CLUSTER", b"RESET"]).expect("sent");
     let refused = commands.map(|command| cluster.client(witness).error(&command));
@@ -264,16 +266,16 @@ fn a_witness_starts_whatever_is_left_of_a_joining_that_was_cut_short() {
     let gone = gone.with_extension("gone");
     std::fs::create_dir(&gone).expect("a directory");
     cluster.start(witness);
-    // It is a voter of its old shard again.
+    // The write commits only if the witness is a voter of its old shard again.
     cluster.client(primary).ok("SET x 1");
     assert!(!gone.exists());
 }
 
-/// The shard's log is served there as well.
+/// The same port also serves the shard's log.
 #[test]
 fn the_cluster_port_is_open_only_where_bind_says() {
     let mut cluster = Cluster::new();
-    // As in the stock configuration file.
+    // The same value as in the default configuration file.
     let node = cluster.add_node(&["durability quorum", "bind 127.0.0.1 -::1"]);
     cluster.start(node);
     let port = cluster.cluster_port(node);
@@ -286,7 +288,7 @@ fn the_cluster_port_is_open_only_where_bind_says() {
 fn strangers_on_the_cluster_port_keep_no_node_out() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
     let port = cluster.cluster_port(primary);
-    // The beginning of a message of a mebibyte.
+    // The header of a 1 MiB bus message.
     let mut head = b"RCmb".to_vec();
     head.extend((1_u32 << 20).to_be_bytes());
     head.extend([0, 1, 0, 0, 0, 0, 0, 0]);
@@ -303,7 +305,7 @@ fn strangers_on_the_cluster_port_keep_no_node_out() {
         open.count()
     };
     cluster.wait("most of the strangers to be gone", |_| open() < 400);
-    // What they send is not kept without limit.
+    // The data buffered for unknown peers is limited too.
     let body = vec![0; 512 << 10];
     for mut stream in &strangers {
         let _ = stream.set_write_timeout(Some(Duration::from_millis(200)));
@@ -335,7 +337,7 @@ fn a_replica_with_the_wrong_password_stays_in_its_shard() {
         let log = cluster.log(other);
         log.contains("The node at 127.0.0.1 may not join")
     });
-    // The node there has a password, and it is the user who has none.
+    // The target node has a password, but this user does not.
     asking.ok("CONFIG SET primaryuser open primaryauth secret");
     let error = asking.error(&format!("CLUSTER REPLICATE {id}"));
     assert!(error.contains("logs in as needs no password"), "{error}");
@@ -343,13 +345,13 @@ fn a_replica_with_the_wrong_password_stays_in_its_shard() {
     cluster.client(primary).ok("SET x 1");
 }
 
-/// It would remove nobody from either shard.
+/// Forgetting a node at this point would not remove it from either shard.
 #[test]
 fn a_node_that_changes_its_shard_forgets_nobody() {
     let (mut cluster, [primary, joining, other]) = lone_primary(["data", "data"]);
     let forget = format!("CLUSTER FORGET {}", cluster.id(other));
     let id = cluster.id(primary);
-    // By then the node has heard that the primary has a log.
+    // Wait until the joining node has learned that the primary has a log.
     std::thread::sleep(Duration::from_secs(2));
     cluster.pause(primary, true);
     let mut asking = cluster.client(joining);
@@ -366,7 +368,7 @@ fn a_node_that_changes_its_shard_forgets_nobody() {
     cluster.client(joining).ok(&forget);
 }
 
-/// The keys would go with the shard, of which it is the last data node.
+/// The node is the last data node of its shard, so a reset would destroy the migrated keys.
 #[test]
 fn a_node_to_which_slots_are_moving_is_not_reset() {
     let mut cluster = Cluster::new().common("cluster-node-timeout 2000");
@@ -386,7 +388,7 @@ fn a_node_to_which_slots_are_moving_is_not_reset() {
     moving.ok(&format!(
         "CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {target_id}"
     ));
-    // The target waits for the first key, or has it already.
+    // Wait until the migration has started on the target.
     while flat(&resetting.run("CLUSTER GETSLOTMIGRATIONS")).is_empty() {}
     cluster.pause(source, true);
     resetting.send(&[b"CLUSTER", b"RESET"]).expect("sent");

@@ -1,4 +1,4 @@
-//! `metrics-port`, and the dashboard that is drawn from it.
+//! Tests `metrics-port` and the dashboard built on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::harness::cluster::free_port;
 use crate::harness::{Cluster, NodeRef};
 
-/// What the node answers to a request.
+/// Sends a raw HTTP request and returns the response.
 fn ask(port: u16, request: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the port of the metrics");
     stream
@@ -16,17 +16,17 @@ fn ask(port: u16, request: &str) -> String {
         .expect("a limit");
     stream.write_all(request.as_bytes()).expect("room");
     let mut answer = String::new();
-    // What came before the other side closed is the answer.
+    // Ignore errors: the response is whatever arrived before the connection closed.
     let _ = stream.read_to_string(&mut answer);
     answer
 }
 
-/// All samples, by name and labels.
+/// Scrapes all samples, keyed by name and labels.
 pub fn scrape(port: u16) -> BTreeMap<String, f64> {
     scrape_typed(port).0
 }
 
-/// The same, and the type of each metric by its name.
+/// Like `scrape`, but also returns the type of each metric.
 fn scrape_typed(port: u16) -> (BTreeMap<String, f64>, BTreeMap<String, String>) {
     let answer = ask(port, "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
@@ -63,7 +63,7 @@ fn scrape_typed(port: u16) -> (BTreeMap<String, f64>, BTreeMap<String, String>) 
     (samples, typed)
 }
 
-/// Buckets, sum and count of each series of a histogram must be about the same values.
+/// Checks that the buckets, sum and count of each series of a histogram are consistent.
 fn check_histogram(name: &str, samples: &BTreeMap<String, f64>) {
     let series = |end: &str| {
         let start = format!("{name}_{end}");
@@ -106,7 +106,7 @@ fn check_histogram(name: &str, samples: &BTreeMap<String, f64>) {
     }
 }
 
-/// The metrics that the dashboard and the alert rules name, but for those of certificates.
+/// Returns the metrics used by the dashboard and the alert rules, except the TLS ones.
 fn of_dashboard() -> BTreeSet<String> {
     let deploy = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/");
     let read = |name: &str| std::fs::read_to_string(format!("{deploy}{name}")).expect(name);
@@ -187,14 +187,14 @@ fn every_metric_of_the_dashboard_is_there_and_tells_the_truth() {
             "holdfast_slot_received_bytes_total{{slot=\"{slot}\"}}"
         )) > 20.0 * 25.0
     );
-    // Only slots with something are listed.
+    // Only slots that contain keys are listed.
     let listed = samples
         .keys()
         .filter(|n| n.starts_with("holdfast_slot_keys"));
     assert_eq!(listed.count(), 3);
 }
 
-/// Prometheus takes a counter that falls for one that was set to zero and has grown since.
+/// Prometheus interprets any decrease of a counter as a reset.
 #[test]
 fn what_may_fall_is_no_counter() {
     let mut cluster = Cluster::new();
@@ -250,7 +250,7 @@ fn what_may_fall_is_no_counter() {
     }
 }
 
-/// The histogram has the calls that were measured, and the sum is that of these.
+/// A histogram's count and sum both cover only the calls that were measured.
 #[test]
 fn histograms_fit_together_when_tracking_is_turned_off() {
     let (cluster, node, port) = durable_node();

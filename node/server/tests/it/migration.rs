@@ -1,4 +1,4 @@
-//! Slots on the move while clients write to them.
+//! Tests slot migration under write load.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,10 @@ use crate::harness::cluster::PATIENCE;
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, Load, NodeRef, text};
 
-/// The slot that the load writes to.
+/// Hash tag of the slot that the load writes to.
 const TAG: &str = "{moving}";
 
-/// The states of a move that has ended.
+/// The terminal states of a migration.
 const OVER: [&str; 3] = ["success", "failed", "cancelled"];
 
 fn start_move(cluster: &mut Cluster, slot: u16, target: NodeRef) {
@@ -21,7 +21,7 @@ fn start_move(cluster: &mut Cluster, slot: u16, target: NodeRef) {
     ));
 }
 
-/// Where the slot is once all agree: on exactly one shard.
+/// Waits until all migrations have ended, and returns the primary of `slot`.
 fn wait_settled(cluster: &mut Cluster, slot: u16) -> NodeRef {
     cluster.wait_well();
     cluster.wait("no migration to be under way", |cluster| {
@@ -40,7 +40,7 @@ fn wait_settled(cluster: &mut Cluster, slot: u16) -> NodeRef {
     cluster.primary_of(slot)
 }
 
-/// All texts inside a reply.
+/// Flattens a reply into its strings.
 pub(crate) fn flat(reply: &crate::harness::client::Reply) -> Vec<String> {
     match reply {
         Reply::Array(items) | Reply::Set(items) => items.iter().flat_map(flat).collect(),
@@ -70,7 +70,7 @@ fn a_slot_moves_under_load() {
     });
     load.wait_for(1000, PATIENCE);
     let report = load.finish();
-    // Writes wait while the slot changes hands, and are then answered or sent on.
+    // Writes are delayed during the hand-off, and then either executed or redirected.
     assert_eq!(report.unknown(), 0, "{}", report.last_refusal());
     assert!(
         report.longest_write() < Duration::from_secs(5),
@@ -86,11 +86,12 @@ fn a_slot_moves_under_load() {
     }
 }
 
-/// The target's log has them many at a time. Whoever reads it after a start has to find them all.
+/// The target logs the keys in batches, and replaying the log after a restart must restore all of
+/// them.
 #[test]
 fn keys_of_all_kinds_move_and_each_member_has_them() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
-    // The slot of {b} is 3300.
+    // `{b}` hashes to slot 3300.
     let source = cluster.primary_of(3300);
     let mut client = cluster.client(source);
     for line in [
@@ -107,7 +108,7 @@ fn keys_of_all_kinds_move_and_each_member_has_them() {
         let reply = client.run(line);
         assert!(!matches!(reply, Reply::Error(_)), "{line}: {reply:?}");
     }
-    // Several chunks, and one that is logged in parts.
+    // Enough keys for several chunks, and one value large enough to span several log entries.
     for n in 0..20 {
         let pairs = (0..100).map(|i| format!(" {{b}}{n}:{i} {}", "v".repeat(i + 1)));
         client.ok(&format!("MSET{}", pairs.collect::<String>()));
@@ -135,7 +136,7 @@ fn keys_of_all_kinds_move_and_each_member_has_them() {
     });
 }
 
-/// The slots are lost with one disk from then on.
+/// After the move, the loss of a single disk would lose the slots.
 #[test]
 fn both_sides_warn_of_a_target_with_one_voter() {
     let mut cluster = Cluster::new();
@@ -159,7 +160,7 @@ fn both_sides_warn_of_a_target_with_one_voter() {
     }
 }
 
-/// Moves the slot again and again, and kills a node so long after each beginning.
+/// Migrates the slot repeatedly, killing a node at various delays after the start.
 fn survives_a_kill_of(pick: impl Fn(NodeRef, NodeRef) -> NodeRef) {
     let (mut cluster, ..) = Cluster::durable_shards(2);
     let slot = slot_of(TAG.as_bytes());
@@ -169,7 +170,7 @@ fn survives_a_kill_of(pick: impl Fn(NodeRef, NodeRef) -> NodeRef) {
         let (mut source, mut target) = (NodeRef(0), NodeRef(0));
         cluster.wait("a move to begin", |cluster| {
             source = cluster.primary_of(slot);
-            // Each shard has one end of the slots.
+            // One shard owns the first slot and the other the last.
             let ends = [0, 16383].map(|end| cluster.primary_of(end));
             let Some(other) = ends.into_iter().find(|node| *node != source) else {
                 return false;
@@ -214,7 +215,7 @@ fn a_move_can_be_cancelled() {
         .expect("another shard");
     let target_id = cluster.id(target);
     let mut client = cluster.client(source);
-    // A target that stands still keeps the move from its end until it is cancelled.
+    // Pause the target, so that the migration cannot finish before it is cancelled.
     cluster.pause(target, true);
     client.ok(&format!(
         "CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {target_id}"
@@ -256,7 +257,7 @@ fn a_move_to_a_stranger_is_refused() {
             .starts_with("ERR")
     );
     let witness = cluster.id(witness);
-    // What a node is, it tells the others itself, some time after they have heard of it.
+    // A node announces its role itself, some time after the others first learn of it.
     cluster.wait("the source to know the witness for one", |cluster| {
         let shards = cluster.client(source).run("CLUSTER SHARDS");
         !flat(&shards).contains(&witness)
@@ -271,7 +272,7 @@ fn a_move_to_a_stranger_is_refused() {
     client.ok("SET {b} 1");
 }
 
-/// `CONFIG SET` of what concerns slot migrations takes effect at once.
+/// `CONFIG SET` of slot migration settings takes effect immediately.
 #[test]
 fn the_log_of_finished_moves_is_as_long_as_configured() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -301,12 +302,12 @@ fn the_log_of_finished_moves_is_as_long_as_configured() {
     });
 }
 
-/// A slot was opened towards a node that no longer leads its shard. Clients are sent to its successor, which
-/// takes the slot in the end.
+/// A slot is migrating to a node that loses its shard's leadership. Clients are redirected to its
+/// successor, which eventually takes the slot.
 #[test]
 fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
-    // The slot of {b} is 3300.
+    // `{b}` hashes to slot 3300.
     let (from, old) = (cluster.primary_of(3300), cluster.primary_of(16000));
     let nodes = shards.iter().find(|nodes| nodes.contains(&old));
     let new = nodes.and_then(|nodes| nodes.iter().find(|node| **node != old));
@@ -323,7 +324,7 @@ fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
         cluster.client(new).info("replication", "role") == Some("master".into())
     });
     cluster.wait_well();
-    // Whatever happens to other slots.
+    // Changes to other slots must not affect the redirect.
     source.ok(&format!("CLUSTER SETSLOT 5 MIGRATING {}", ids[2]));
     source.ok("CLUSTER SETSLOT 5 STABLE");
     let port = cluster.port(new);
@@ -346,8 +347,8 @@ fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
     assert_eq!(text(&router.run("GET {b}2")).as_deref(), Some("2"));
 }
 
-/// By hand a slot comes to a durable shard from a node without a log. It does not go back: what that
-/// node claims does not count against a log.
+/// A slot can be moved manually from a node without a log to a durable shard, but not back: such a
+/// node's claims do not override a log.
 #[test]
 fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
     let mut cluster = Cluster::new();
@@ -361,7 +362,7 @@ fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
     let ids = [plain, durable].map(|node| cluster.id(node));
     let port = cluster.port(durable);
     let (mut source, mut target) = (cluster.client(plain), cluster.client(durable));
-    // The slot of {b} is 3300.
+    // `{b}` hashes to slot 3300.
     source.ok("SET {b} 1");
     target.ok(&format!("CLUSTER SETSLOT 3300 IMPORTING {}", ids[0]));
     source.ok(&format!("CLUSTER SETSLOT 3300 MIGRATING {}", ids[1]));
@@ -376,7 +377,7 @@ fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
     for line in [
         format!("CLUSTER SETSLOT 3300 MIGRATING {}", ids[0]),
         format!("CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {}", ids[0]),
-        // As a Valkey begins to migrate a slot.
+        // The command with which Valkey starts a slot migration.
         format!(
             "CLUSTER SYNCSLOTS ESTABLISH SOURCE {} NAME {job} SLOTSRANGE 0 0",
             ids[0]
@@ -385,12 +386,13 @@ fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
         let refused = target.error(&line);
         assert!(refused.contains("durability quorum"), "{refused}");
     }
-    // Tools open a slot at its new owner first.
+    // Tools open a slot on its new owner first, so that step is refused too.
     let refused = source.error(&format!("CLUSTER SETSLOT 3300 IMPORTING {}", ids[1]));
     assert!(refused.contains("durability quorum"), "{refused}");
 }
 
-/// No write is lost between the moment in which a key's value is sent and that of its deletion here, without slots either.
+/// Checks that `MIGRATE` loses no write between sending a key and deleting it, outside cluster mode
+/// too.
 fn keys_leave_under_writes(config: &[&str]) {
     let mut cluster = Cluster::new();
     let lines = [&["cluster-enabled no"], config].concat();
@@ -411,7 +413,7 @@ fn keys_leave_under_writes(config: &[&str]) {
             let mut writer = cluster.client(source);
             let (stop, written) = (&stop, &written);
             scope.spawn(move || {
-                // The scope waits for the writers, also if something fails in it.
+                // The scope joins the writers even after a panic, so they need a deadline.
                 while !stop.load(std::sync::atomic::Ordering::Relaxed)
                     && Instant::now() < deadline + PATIENCE
                 {
@@ -421,7 +423,7 @@ fn keys_leave_under_writes(config: &[&str]) {
             });
         }
         let (mut here, mut there) = (cluster.client(source), cluster.client(target));
-        // On a busy machine the writers may need a while to begin.
+        // On a busy machine, the writers may be slow to start.
         for n in 0.. {
             if n >= 100 && gone > 0 || Instant::now() > deadline {
                 break;
@@ -434,14 +436,14 @@ fn keys_leave_under_writes(config: &[&str]) {
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     let mut here = cluster.client(source);
-    // No counter is left if nobody has written since the last one was moved.
+    // The counter is missing if there was no write after the last `MIGRATE`.
     let left = match here.run("GET counter") {
         Reply::Null => 0,
         reply => text(&reply).and_then(|n| n.parse().ok()).unwrap(),
     };
     assert!(gone > 0);
     assert_eq!(gone + left, written.into_inner());
-    // What is kept for the next time is closed when that does not come.
+    // The connection to the target is cached for the next `MIGRATE`.
     assert_eq!(
         here.info("stats", "migrate_cached_sockets"),
         Some("1".into())

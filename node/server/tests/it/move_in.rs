@@ -1,4 +1,4 @@
-//! `holdfast migrate`: clients move to this server while they write, and back.
+//! Tests `holdfast migrate`, which switches writing clients to this server and back.
 
 use crate::harness::client::{Reply, words};
 use crate::harness::{Client, Cluster, NodeRef};
@@ -21,7 +21,7 @@ const ALONE: [&str; 4] = [
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The command for two servers, the old one first.
+/// Builds the `holdfast migrate` command from the old server to the new one.
 fn command(cluster: &Cluster, [old, new]: [NodeRef; 2], options: &[&str]) -> Command {
     let [from, to] = [old, new].map(|node| format!("127.0.0.1:{}", cluster.port(node)));
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
@@ -31,12 +31,13 @@ fn command(cluster: &Cluster, [old, new]: [NodeRef; 2], options: &[&str]) -> Com
     command
 }
 
-/// Runs it: whether it succeeded, and what it said.
+/// Runs `holdfast migrate` and returns whether it succeeded, and its output.
 fn migrate(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> (bool, String) {
     tools::run(&mut command(cluster, nodes, options), PATIENCE)
 }
 
-/// Starts it, and waits until it has asked a question. It gets the answer from `input`.
+/// Starts `holdfast migrate` and waits for its confirmation prompt. The answer is read from
+/// `input`.
 fn asked(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str], input: Stdio) -> Child {
     let mut command = command(cluster, nodes, options);
     command.stdin(input).stdout(Stdio::piped());
@@ -50,7 +51,7 @@ fn asked(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str], input: Stdio)
     child
 }
 
-/// Answers that with yes, and nothing that comes behind it. It must fail. Returns why it does.
+/// Confirms the pending prompt, but no later one. The command must fail; returns its error output.
 fn refused_late(mut child: Child) -> String {
     let input = child.stdin.as_mut().expect("its input");
     input.write_all(b"y\n").expect("it waits for that");
@@ -60,14 +61,14 @@ fn refused_late(mut child: Child) -> String {
     errors
 }
 
-/// As [`migrate`]; it must succeed.
+/// Like [`migrate`], but asserts success.
 fn migrated(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> String {
     let (success, output) = migrate(cluster, nodes, options);
     assert!(success, "migrate {}:\n{output}", options.join(" "));
     output
 }
 
-/// As [`migrate`]; it must fail.
+/// Like [`migrate`], but asserts failure.
 fn refused(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> String {
     let (success, output) = migrate(cluster, nodes, options);
     assert!(!success, "migrate {}:\n{output}", options.join(" "));
@@ -81,7 +82,7 @@ fn roles(cluster: &Cluster, nodes: [NodeRef; 2]) -> [String; 2] {
     })
 }
 
-/// Clients that count, each with a key of its own, at the one of two servers that takes writes.
+/// Clients that each increment their own counter on whichever of two servers accepts writes.
 struct Counters {
     is_over: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
@@ -119,7 +120,7 @@ impl Counters {
         }
     }
 
-    /// Waits until clients are served.
+    /// Waits until another 100 increments are acknowledged.
     fn wait(&self) {
         let deadline = Instant::now() + PATIENCE;
         let goal = self.acknowledged.load(Ordering::Relaxed) + 100;
@@ -129,7 +130,7 @@ impl Counters {
         }
     }
 
-    /// How far each client has counted.
+    /// Stops the clients and returns each one's number of acknowledged increments.
     fn finish(mut self) -> Vec<u64> {
         self.is_over.store(true, Ordering::Relaxed);
         let writers = std::mem::take(&mut self.writers);
@@ -164,7 +165,7 @@ fn clients_move_from_valkey_and_back() {
         "ZADD zset 0.1 a",
         "XADD stream * a 1",
         "SET short 1 PX 1",
-        // One of them must not come amid a switch.
+        // Make replication pings frequent, since one must not interfere with a switchover.
         "CONFIG SET repl-ping-replica-period 1",
     ] {
         client.run(line);
@@ -191,7 +192,7 @@ fn clients_move_from_valkey_and_back() {
         let [old, new] = both.map(|node| c.client(node).ask("DEBUG DIGEST"));
         old == new
     });
-    // Only the first copy was a whole one.
+    // Only the first sync was a full one.
     for (node, copies) in [(old, "1"), (new, "0")] {
         let full = cluster.client(node).info("stats", "sync_full");
         assert_eq!(full.as_deref(), Some(copies));
@@ -208,7 +209,7 @@ fn clients_move_from_valkey_and_back() {
     assert!(output.contains("final"), "{output}");
 }
 
-/// A server with some data, beside the nodes that are there.
+/// Adds the old server, with some data, to the cluster.
 fn add_old(cluster: &mut Cluster) -> NodeRef {
     let old = match tools::find("valkey-server") {
         Some(theirs) => cluster.add_program(theirs, &ALONE, false),
@@ -222,8 +223,8 @@ fn add_old(cluster: &mut Cluster) -> NodeRef {
     old
 }
 
-/// Clients move to a durable primary, back, and there again. Each time another one of its nodes is
-/// named.
+/// Switches clients to a durable primary, back, and forward again. Each run is given the address of
+/// the next node in `named`.
 fn move_to_and_fro(cluster: &mut Cluster, old: NodeRef, data: [NodeRef; 2], named: [NodeRef; 3]) {
     let [new, _] = data;
     let counters = Counters::start([old, new].map(|node| cluster.port(node)), 2);
@@ -251,7 +252,7 @@ fn move_to_and_fro(cluster: &mut Cluster, old: NodeRef, data: [NodeRef; 2], name
     assert_eq!(roles(cluster, [old, new]), ["master", "master"]);
 }
 
-/// Any of its nodes' addresses will do.
+/// The address of any node of the durable server works.
 #[test]
 fn clients_move_to_a_durable_server_and_back() {
     let mut cluster = Cluster::new();
@@ -263,7 +264,7 @@ fn clients_move_to_a_durable_server_and_back() {
     move_to_and_fro(&mut cluster, old, [new, replica], named);
 }
 
-/// Both addresses lead to the primary, which would delete its keys to copy itself.
+/// Both addresses lead to the same primary, which would delete its keys to sync from itself.
 #[test]
 fn a_durable_server_does_not_move_to_itself() {
     let (mut cluster, [a, b, witness]) = Cluster::durable_server();
@@ -276,7 +277,7 @@ fn a_durable_server_does_not_move_to_itself() {
     assert_eq!(cluster.client(primary).ask("GET k"), "v");
 }
 
-/// If one shard has all slots, it takes a server's place like any other one.
+/// A shard that owns all slots can replace a standalone server.
 #[test]
 fn clients_move_to_a_durable_cluster_and_back() {
     let mut cluster = Cluster::new().common("cluster-databases 16");
@@ -288,7 +289,7 @@ fn clients_move_to_a_durable_cluster_and_back() {
     move_to_and_fro(&mut cluster, old, [new, replica], named);
 }
 
-/// The others would have keys of their own.
+/// The other shards would own some of the keys.
 #[test]
 fn clients_do_not_move_to_one_shard_of_several() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -300,7 +301,7 @@ fn clients_do_not_move_to_one_shard_of_several() {
     );
 }
 
-/// It does not hear who leads the durable server since.
+/// The old server is not notified of failovers in the durable server.
 #[test]
 fn the_old_server_follows_the_next_primary_of_a_durable_one() {
     let mut cluster = Cluster::new();
@@ -316,7 +317,7 @@ fn the_old_server_follows_the_next_primary_of_a_durable_one() {
         let reply = cluster.client(new).try_run("FLUSHALL");
         reply.is_ok_and(|reply| reply.is_ok())
     });
-    // The old server may have the last copy.
+    // The old server may hold the last copy of the data.
     let output = refused(&cluster, [old, new], &["--back", "--yes"]);
     assert!(output.contains("would lose its 1"), "{output}");
     cluster.client(new).ok("SET after 2");
@@ -326,7 +327,7 @@ fn the_old_server_follows_the_next_primary_of_a_durable_one() {
     assert_eq!(cluster.client(old).ask("GET after"), "2");
 }
 
-/// Two runs would end the pause on which the other one counts, and clients' writes would be lost.
+/// One run would end the write pause that the other relies on, and writes would be lost.
 #[test]
 fn one_run_at_a_time_has_clients_switch() {
     let (cluster, both) = two(&[]);
@@ -342,7 +343,7 @@ fn one_run_at_a_time_has_clients_switch() {
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
 }
 
-/// Two servers of ours, the second one empty.
+/// Starts two Holdfast servers. Only the first has data.
 fn two(config: &[&str]) -> (Cluster, [NodeRef; 2]) {
     let mut cluster = Cluster::new();
     let config = [&ALONE[..], config].concat();
@@ -352,7 +353,7 @@ fn two(config: &[&str]) -> (Cluster, [NodeRef; 2]) {
     (cluster, nodes)
 }
 
-/// Has the second server copy the first one, by hand.
+/// Manually makes the second server a replica of the first.
 fn copy(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
     let port = cluster.port(old);
     cluster
@@ -364,7 +365,7 @@ fn copy(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
     });
 }
 
-/// Waits until the second server has executed all that the first one has.
+/// Waits until the second server has caught up with the first.
 fn wait_level(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
     cluster.wait("the copy to be level", |c| {
         let end = c.client(old).info("replication", "master_repl_offset");
@@ -377,14 +378,14 @@ fn an_interrupted_switch_goes_on() {
     let (mut cluster, both) = two(&["enable-debug-command no"]);
     let [old, new] = both;
     copy(&mut cluster, both);
-    // The program ended between its last two commands, and no client has written since.
+    // Simulate an interruption between the last two steps, with no client writes since.
     cluster.client(new).ok("REPLICAOF NO ONE");
     migrated(&cluster, both, &["--yes"]);
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
     let output = migrated(&cluster, both, &["--back", "--yes"]);
     assert!(output.contains("Equal: the number of keys"), "{output}");
 
-    // The same, but clients have gone on with the old server.
+    // The same interruption, but clients have continued to write to the old server.
     cluster.client(new).ok("REPLICAOF NO ONE");
     cluster.client(old).ok("SET a 2");
     migrated(&cluster, both, &["--yes"]);
@@ -392,8 +393,8 @@ fn an_interrupted_switch_goes_on() {
     assert_eq!(cluster.client(new).ask("GET a"), "2");
 }
 
-/// It looks like a switch that was interrupted. All that was deleted there would be deleted at the
-/// old server as well.
+/// This looks like an interrupted switchover. Completing it would replicate the deletions to the
+/// old server.
 #[test]
 fn a_copy_that_was_tried_out_does_not_replace_the_old_data() {
     let (mut cluster, both) = two(&[]);
@@ -416,13 +417,13 @@ fn a_copy_that_was_tried_out_does_not_replace_the_old_data() {
     assert_eq!(roles(&cluster, both), ["master", "master"]);
     assert_eq!(cluster.client(old).ask("GET a"), "2");
 
-    // As it was told.
+    // Resync, as the error suggests.
     copy(&mut cluster, both);
     migrated(&cluster, both, &["--yes"]);
     assert_eq!(cluster.client(new).ask("GET a"), "2");
 }
 
-/// An operator may have it take writes by hand when this program has refused to.
+/// An operator may promote the replica manually after the tool has refused to.
 #[test]
 fn a_copy_that_differs_is_not_taken_for_a_switch() {
     let (mut cluster, both) = two(&[]);
@@ -440,7 +441,7 @@ fn a_copy_that_differs_is_not_taken_for_a_switch() {
     assert_eq!(cluster.client(old).ask("GET a"), "2");
 }
 
-/// What it lacks for that is hardly among the keys that are compared.
+/// The data lost to a rejected command is unlikely to be among the sampled keys.
 #[test]
 fn clients_do_not_move_to_a_copy_that_has_refused_commands() {
     let (mut cluster, both) = two(&["enable-debug-command no"]);
@@ -490,7 +491,7 @@ fn nothing_is_deleted_unasked() {
     assert_eq!(cluster.client(new).ask("EXISTS mine a"), "1");
 }
 
-/// Somebody else may have moved the clients before a question is answered.
+/// Another run may switch the clients while a prompt is waiting.
 #[test]
 fn a_late_answer_changes_nothing_that_was_not_asked() {
     let (cluster, both) = two(&[]);
@@ -513,7 +514,7 @@ fn a_late_answer_changes_nothing_that_was_not_asked() {
     assert_eq!(cluster.client(new).ask("GET a"), "2");
 }
 
-/// Somebody may press a key while the data are copied.
+/// A user may press a key while the data is being copied.
 #[test]
 fn what_was_typed_before_a_question_is_no_answer() {
     let (cluster, both) = two(&[]);
@@ -530,7 +531,7 @@ fn what_was_typed_before_a_question_is_no_answer() {
     assert_eq!(roles(&cluster, both), ["master", "slave"]);
 }
 
-/// What they write to a server that is detached is lost.
+/// Writes to the old server are lost once it is detached.
 #[test]
 fn a_server_that_clients_use_is_not_detached_unasked() {
     let (cluster, both) = two(&[]);
@@ -543,7 +544,7 @@ fn a_server_that_clients_use_is_not_detached_unasked() {
         assert!(output.contains(part), "{output}");
     }
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
-    // It connects anew for each command.
+    // A client that reconnects for every command.
     let is_over = Arc::new(AtomicBool::new(false));
     let (port, ends) = (cluster.port(old), Arc::clone(&is_over));
     let writer = std::thread::spawn(move || {
@@ -579,7 +580,7 @@ fn each_server_has_its_own_password() {
     assert!(output.contains("wants a password"), "{output}");
     let passwords = ["--from-password", "one", "--to-password", "two", "--yes"];
     migrated(&cluster, both, &passwords);
-    // Whom it follows next is likely to have its own password.
+    // `primaryauth` is reset to the server's own password, which its next primary probably shares.
     let shown = new.run("CONFIG GET primaryauth");
     assert_eq!(words(&shown), "primaryauth two");
     let role = |client: &mut Client| client.info("replication", "role");
@@ -589,11 +590,11 @@ fn each_server_has_its_own_password() {
     assert_eq!(link.as_deref(), Some("up"));
 }
 
-/// They take a primary that has become a replica for lost, and choose another one.
+/// Sentinels treat a primary that has become a replica as failed, and promote another server.
 #[test]
 fn clients_do_not_move_while_sentinels_watch() {
     let (cluster, both) = two(&[]);
-    // Without the right to ask nobody knows it.
+    // Without `PUBSUB` permission, the tool cannot detect Sentinels.
     let user = "ACL SETUSER ann on >secret ~* &* +@all -pubsub";
     cluster.client(both[0]).ok(user);
     let options = ["--from-user", "ann", "--from-password", "secret", "--yes"];
@@ -611,26 +612,26 @@ fn clients_do_not_move_while_sentinels_watch() {
         assert!(output.contains("SENTINEL REMOVE"), "{output}");
         sentinel.run("UNSUBSCRIBE __sentinel__:hello");
     }
-    // The first one was copied all the same.
+    // The data was replicated despite the refusal.
     assert_eq!(roles(&cluster, both), ["master", "slave"]);
     migrated(&cluster, both, &["--yes"]);
     assert_eq!(roles(&cluster, both), ["slave", "master"]);
 
-    // By now they watch the new one, and find the old one there.
+    // By now the Sentinels monitor the new server and have discovered the old one as its replica.
     let mut sentinel = cluster.client(both[0]);
     sentinel.run("SUBSCRIBE __sentinel__:hello");
     let output = refused(&cluster, both, &["--finish", "--yes"]);
     assert!(output.contains("Stop 127.0.0.1:"), "{output}");
 }
 
-/// Who has begun it may count on it, and switch by hand.
+/// An operator who started the pause may rely on it for a manual switchover.
 #[test]
 fn a_switch_that_fails_ends_no_pause_of_somebody_else() {
     let (cluster, both) = two(&[]);
     let [old, new] = both;
     let user = "ACL SETUSER ann on >secret ~* &* +@all";
     cluster.client(new).ok(user);
-    // Nobody has to have the right to write for that.
+    // Detecting the pause does not require write permission.
     let reader = "ACL SETUSER ben on >secret ~* &* +@all -@write";
     cluster.client(old).ok(reader);
     let users = ["--from-user", "ben", "--to-user", "ann"];
@@ -651,7 +652,8 @@ fn a_switch_that_fails_ends_no_pause_of_somebody_else() {
     }
 }
 
-/// A run that was killed in the switch leaves it. A replica takes nothing from its primary then.
+/// A run that is killed during the switchover leaves a pause behind, which stops the replica from
+/// applying its primary's stream.
 #[test]
 fn a_pause_that_an_earlier_run_has_left_is_ended() {
     let (cluster, both) = two(&[]);
@@ -667,13 +669,14 @@ fn a_pause_that_an_earlier_run_has_left_is_ended() {
     migrated(&cluster, both, &["--back", "--yes"]);
     assert_eq!(cluster.client(old).ask("GET a"), "2");
 
-    // Somebody else's.
+    // A pause that the tool did not start is left alone.
     cluster.client(new).ok("CLIENT PAUSE 600000 WRITE");
     migrated(&cluster, both, &["--back", "--yes"]);
     assert_eq!(paused(new).as_deref(), Some("write"));
 }
 
-/// It would start with old data after a crash, and the old server would copy these.
+/// After a crash, the new server would restart with stale data, and the old server would replicate
+/// that.
 #[test]
 fn a_server_without_an_append_only_file_takes_no_clients_of_one_with_it() {
     let (mut cluster, both) = two(&[]);
@@ -712,11 +715,11 @@ fn names_primary(config: &str) -> bool {
     config.lines().any(|line| line.starts_with("replicaof "))
 }
 
-/// A Sentinel writes into a replica's configuration file whom it follows. If that line stayed, the
-/// server would follow again when it restarts.
+/// Sentinel writes `replicaof` into a replica's configuration file. If the line stayed, the
+/// promoted server would become a replica again on restart.
 #[test]
 fn whoever_takes_writes_does_so_after_a_restart() {
-    // A server without a password would refuse this one.
+    // A primary without a password would reject this `primaryauth`.
     let (cluster, both) = two(&["primaryauth secret"]);
     let [old, new] = both;
     let will_follow = |node| names_primary(&config_file(&cluster, node));
@@ -729,7 +732,8 @@ fn whoever_takes_writes_does_so_after_a_restart() {
     }
 }
 
-/// Other servers may be started from it, each in its own directory. All would have the same one.
+/// Several servers may share the file, each with its own directory. A rewrite would pin them all to
+/// the same one.
 #[test]
 fn a_configuration_file_without_a_primary_is_left_alone() {
     let (cluster, both) = two(&[]);
@@ -740,7 +744,7 @@ fn a_configuration_file_without_a_primary_is_left_alone() {
     assert_eq!(config_file(&cluster, new), before);
 }
 
-/// Only the user can change that.
+/// The tool cannot change a command line, so it warns the user.
 #[test]
 fn the_user_hears_of_a_command_line_that_names_a_primary() {
     let (mut cluster, both) = two(&[]);
@@ -751,7 +755,8 @@ fn the_user_hears_of_a_command_line_that_names_a_primary() {
     command.args(["--replicaof", &primary]);
     cluster.spawn_by(new, command);
     cluster.wait_answers(new);
-    // The file has that line, too. Nobody would look there once the command line is changed.
+    // Put `replicaof` in the file too. It must be removed, since users would overlook it after
+    // fixing the command line.
     cluster.client(new).ok("CONFIG REWRITE");
     assert!(names_primary(&config_file(&cluster, new)));
     let output = migrated(&cluster, both, &["--yes"]);

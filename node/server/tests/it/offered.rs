@@ -1,7 +1,8 @@
-//! What programs, scripts and dashboards of users hold on to: commands and their arguments, directives,
-//! fields of `INFO`, metrics, options of the command line.
+//! Guards the public interface: commands and their arguments, directives, `INFO` fields, metrics
+//! and command-line options.
 //!
-//! `offered.txt` lists all that any release has offered. Nothing may leave it: users could not upgrade.
+//! `offered.txt` lists everything that any release has offered. Removing an item would break
+//! upgrades.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,10 +16,10 @@ use crate::harness::cluster::{free_port, server_program};
 use crate::harness::{Client, Cluster, text};
 use crate::{metrics, tools};
 
-/// With this variable the test takes what is new into the list.
+/// If this environment variable is set, the test adds new items to the list.
 const TAKE: &str = "HOLDFAST_OFFER";
 
-/// By kind and name, such as `command set`: the words that belong to it.
+/// Maps a kind and name, such as `command set`, to its arguments, values or fields.
 type Offer = BTreeMap<String, BTreeSet<String>>;
 
 fn read(file: &Path) -> Offer {
@@ -39,7 +40,7 @@ fn written(offer: &Offer) -> String {
     offer.iter().map(line).collect()
 }
 
-/// All of `these` that `those` lack, one a line.
+/// Lists the items of `these` that are missing from `those`, one per line.
 fn lacking(these: &Offer, those: &Offer) -> String {
     let mut lines = String::new();
     for (name, words) in these {
@@ -54,7 +55,7 @@ fn lacking(these: &Offer, those: &Offer) -> String {
     lines
 }
 
-/// The map that `COMMAND DOCS` uses for everything, by its names.
+/// Converts a flat name-value array from `COMMAND DOCS` into a map.
 fn fields(reply: &Reply) -> BTreeMap<String, &Reply> {
     let Reply::Array(pairs) = reply else {
         panic!("no pairs: {reply:?}")
@@ -64,7 +65,7 @@ fn fields(reply: &Reply) -> BTreeMap<String, &Reply> {
     pairs.map(|pair| (name(&pair[0]), &pair[1])).collect()
 }
 
-/// Tokens, and names of what stands for values.
+/// Collects the tokens and placeholder names of `arguments`.
 fn add_arguments(arguments: &Reply, words: &mut BTreeSet<String>) {
     let Reply::Array(arguments) = arguments else {
         panic!("no arguments: {arguments:?}")
@@ -77,7 +78,7 @@ fn add_arguments(arguments: &Reply, words: &mut BTreeSet<String>) {
         } else if let Some(name) = word("name") {
             words.insert(name);
         }
-        // An empty one stands for a pair of quotes.
+        // Skip the token `""`, which denotes an empty argument.
         words.extend(word("token").filter(|token| !token.trim_matches('"').is_empty()));
     }
 }
@@ -115,7 +116,7 @@ fn add_directives(offer: &mut Offer) {
     }
 }
 
-/// Sections whose fields are named after what clients have done.
+/// `INFO` sections whose field names depend on client activity.
 const COUNTED: [&str; 3] = ["Commandstats", "Errorstats", "Latencystats"];
 
 fn add_info(client: &mut Client, offer: &mut Offer) {
@@ -141,7 +142,7 @@ fn add_metrics(port: u16, offer: &mut Offer) {
     }
 }
 
-/// The options that each program names when it is asked for help.
+/// Collects the options in each program's `--help` output.
 fn add_options(offer: &mut Offer) {
     let main = env!("CARGO_BIN_EXE_holdfast").to_owned();
     let server = server_program().display().to_string();
@@ -172,7 +173,7 @@ fn add_options(offer: &mut Offer) {
     }
 }
 
-/// All that this build offers.
+/// Collects the public interface of this build.
 fn offered() -> Offer {
     let mut offer = Offer::new();
     add_directives(&mut offer);
@@ -195,7 +196,7 @@ fn offered() -> Offer {
             == Some("up")
     });
     cluster.client(primary).ok("SET key value EX 1000");
-    // There is a figure for each kind of error that has come up.
+    // Trigger an error, because error metrics appear only once one has occurred.
     cluster.client(primary).run("GET");
     cluster.client(durable).ok("SET key value EX 1000");
     for node in [primary, replica, durable] {

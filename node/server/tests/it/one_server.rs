@@ -1,4 +1,4 @@
-//! Commands that are not about keys: every node of a durable server answers as one server would.
+//! Tests that every node of a durable server answers keyless commands as a single server would.
 
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use crate::harness::cluster::PATIENCE;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 
-/// A durable server, with its primary, its replica and its witness in this order.
+/// Starts a durable server. Returns the primary, the replica and the witness, in that order.
 fn server() -> (Cluster, [NodeRef; 3]) {
     let (mut cluster, [a, b, witness]) = Cluster::durable_server();
     let nodes = match cluster.primary() == a {
@@ -62,7 +62,7 @@ fn scripts_survive_failovers() {
         let loaded = call(client, &["SCRIPT", "LOAD", &format!("return 'load{n}'")]);
         scripts.push((loaded, format!("load{n}")));
     }
-    // A script in use outlasts the eviction of others, also at the nodes that do not run it.
+    // A script in use is not evicted, even on nodes that do not run it.
     for n in 0..600 {
         call(&mut clients[0], &["EVAL", &format!("return {n}"), "0"]);
         for (sha, value) in scripts.iter().filter(|_| n % 100 == 0) {
@@ -80,7 +80,7 @@ fn scripts_survive_failovers() {
     assert_eq!(cluster.primary(), replica);
     clients.iter_mut().for_each(check);
 
-    // Only the witness keeps them while both data nodes restart.
+    // Only the witness retains the scripts while both data nodes restart.
     cluster.kill(primary);
     cluster.kill(replica);
     cluster.spawn(primary);
@@ -158,7 +158,7 @@ fn subscribers_of_all_nodes_are_counted() {
         assert_eq!(message, "smessage delivered m");
     }
 
-    // A node that starts later receives the existing subscriptions, in several parts.
+    // A restarted node receives the existing subscriptions, in several chunks.
     let mut many = cluster.client(witness);
     let names: Vec<String> = (0..5000).map(|n| format!("many{n}")).collect();
     many.run(&format!("SUBSCRIBE {}", names.join(" ")));
@@ -185,7 +185,7 @@ fn clients_of_all_nodes_are_listed_unblocked_and_killed() {
         worker.ok("CLIENT SETNAME worker");
         worker.ask("CLIENT ID")
     });
-    // One of them is also known to the primary, and must not be listed twice.
+    // This write makes the worker a forwarded client on the primary. It must not be listed twice.
     workers[1].ok("SET k v");
     for node in nodes {
         cluster.wait("all workers in the list", |cluster| {
@@ -264,7 +264,7 @@ fn transactions_mix_data_with_commands_about_the_connection() {
         let replies = [(); 5].map(|()| words(&client.receive().expect("a reply")));
         assert_eq!(replies, ["OK", "QUEUED", "QUEUED", "0 mixed", "0"]);
     }
-    // The write would be executed for the previous user.
+    // Refused, because the forwarded write would run as the previous user.
     let mut client = cluster.client(nodes[2]);
     let refused = words(&transaction(&mut client, &["AUTH user secret", "SET k 4"]));
     assert!(refused.starts_with("EXECABORT "), "{refused}");

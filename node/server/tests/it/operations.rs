@@ -1,4 +1,4 @@
-//! What an operator does to a quorum shard: failing over by force, resetting nodes, taking members out.
+//! Tests operator actions on a quorum shard: forced failovers, node resets and member removal.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, Load, NodeRef};
 use crate::tools;
 
-/// The words of the line of `CLUSTER NODES` about the node itself.
+/// Returns the fields of the node's own line in `CLUSTER NODES`.
 fn own_line(cluster: &Cluster, node: NodeRef) -> Vec<String> {
     let nodes = cluster.client(node).ask("CLUSTER NODES");
     let line = nodes.lines().find(|line| line.contains("myself"));
@@ -16,7 +16,7 @@ fn own_line(cluster: &Cluster, node: NodeRef) -> Vec<String> {
     line.split_ascii_whitespace().map(str::to_owned).collect()
 }
 
-/// `FORCE` does not wait for the primary, nor for the time after which the replica would stand by itself.
+/// `FORCE` waits neither for the primary nor for the replica's election timeout.
 #[test]
 fn failover_force_campaigns_although_the_primary_does_not_answer() {
     let parent = std::env::temp_dir();
@@ -45,7 +45,8 @@ fn failover_force_campaigns_although_the_primary_does_not_answer() {
         cluster.client(replica).info("replication", "role") == Some("master".into())
     });
     let took = since.elapsed();
-    // The witness is bound for 10 s at most; by itself the replica would stand after 12.4 s at the earliest.
+    // The witness withholds its vote for at most 10 s. Unforced, the replica would not campaign
+    // before 12.4 s.
     assert!(took < Duration::from_secs(12), "took {took:?}");
     let mut direct = cluster.client(replica);
     assert_eq!(direct.ask("GET k7"), "7");
@@ -63,7 +64,7 @@ fn failover_force_campaigns_although_the_primary_does_not_answer() {
     }
 }
 
-/// A living primary cannot be overruled, but it can be asked.
+/// A live primary cannot be overruled, but it can be asked to transfer leadership.
 #[test]
 fn failover_force_also_works_while_the_primary_is_well() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -84,7 +85,8 @@ fn failover_force_also_works_while_the_primary_is_well() {
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
-/// Its bus goes on while the command lasts. It must not defend slots that another node serves by now.
+/// The old primary's bus keeps running during the command. It must not reclaim slots that its
+/// successor now serves.
 #[test]
 fn a_primary_that_is_busy_for_long_does_not_fight_its_successor() {
     let mut cluster = Cluster::new().common("cluster-node-timeout 1500");
@@ -119,7 +121,8 @@ fn a_primary_that_is_busy_for_long_does_not_fight_its_successor() {
     });
 }
 
-/// A node that its shard may have counted on already keeps what it has, and goes on joining when it is told again.
+/// The shard may already count on the joining node, so the node keeps its state and resumes when
+/// the command is repeated.
 #[test]
 fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     let mut cluster = Cluster::new();
@@ -138,7 +141,7 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     cluster.wait_voters(&[a], 2);
     cluster.client(a).ok("SET k 1");
     let id = cluster.id(a);
-    // Without b there is no majority that could take c in.
+    // Without `b` there is no majority to admit `c`.
     cluster.kill(b);
     let mut client = cluster.client(c);
     client.set_timeout(Duration::from_secs(90));
@@ -156,8 +159,8 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     assert_eq!(reply.as_bytes(), Some(&b"1"[..]));
 }
 
-/// Nobody answers the replica for half a minute then. It is the only one with the data, and the
-/// others have to hear at once that it leads.
+/// The `REPLICATE` request goes unanswered for 30 s. The replica is the only node with the data, so
+/// it must announce its leadership without waiting for that.
 #[test]
 fn a_replica_that_is_told_again_whom_to_follow_takes_over() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -178,8 +181,8 @@ fn a_replica_that_is_told_again_whom_to_follow_takes_over() {
     assert!(took < Duration::from_secs(15), "took {took:?}");
 }
 
-/// A node that leads its shard while it is told to join that anew, and the one that could lead
-/// instead. Nobody answers the first one for half a minute from now on.
+/// Returns a node that became leader while its `CLUSTER REPLICATE` for the same shard is pending,
+/// and another node that could lead. The request stays unanswered for about 30 s.
 fn leader_that_joins_anew() -> (Cluster, [NodeRef; 2]) {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let c = cluster.add_node(&["durability quorum"]);
@@ -195,7 +198,7 @@ fn leader_that_joins_anew() -> (Cluster, [NodeRef; 2]) {
     let next = if primary == a { b } else { a };
     let old = cluster.id(primary);
     let mut client = cluster.client(next);
-    // Else it might be elected.
+    // Pause `c`, so that it is not elected.
     cluster.pause(c, true);
     cluster.kill(primary);
     let command: [&[u8]; 3] = [b"CLUSTER", b"REPLICATE", old.as_bytes()];
@@ -230,7 +233,7 @@ fn a_leader_that_joins_anew_hands_over_when_it_ends() {
     assert!(log.contains("Handed the shard over"), "{log}");
 }
 
-/// The port to which a node sends clients for a slot.
+/// Returns the port of the primary of `slot`, according to `node`.
 fn primary_port(cluster: &Cluster, node: NodeRef, slot: u16) -> Option<u16> {
     let Reply::Array(runs) = cluster.client(node).run("CLUSTER SLOTS") else {
         return None;
@@ -252,7 +255,7 @@ fn primary_port(cluster: &Cluster, node: NodeRef, slot: u16) -> Option<u16> {
     })
 }
 
-/// The others go on to send clients to the old primary until they know the new one.
+/// Other nodes keep redirecting clients to the old primary until they learn of the new one.
 #[test]
 fn a_primary_that_is_stopped_redirects_clients_until_all_know_the_next_one() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -264,14 +267,14 @@ fn a_primary_that_is_stopped_redirects_clients_until_all_know_the_next_one() {
         .expect("its shard");
     let next = cluster.port(if primary == a { b } else { a });
     let moved = Reply::Error(format!("MOVED {slot} 127.0.0.1:{next}").into());
-    // Its lease may end before a read that it has executed is answered.
+    // The lease may expire between executing a read and sending its reply.
     let late = "CLUSTERDOWN The primary of this shard has changed before the read was confirmed";
     let late = Reply::Error(late.into());
     let mut waiting = cluster.client(primary);
     let sent = waiting.send(&[b"BLPOP", b"{k}list", b"0"]);
     sent.expect("it waits there");
 
-    // From now on clients come anew, each with a read and a write, until nobody is there.
+    // Keep reconnecting, with a read and a write each time, until the node has exited.
     cluster.terminate(primary);
     let port = cluster.port(primary);
     let ask = || -> std::io::Result<[Reply; 2]> {
@@ -297,7 +300,7 @@ fn a_primary_that_is_stopped_redirects_clients_until_all_know_the_next_one() {
     assert_eq!(waiting.receive().expect("an answer"), moved);
 }
 
-/// A replica can be given to another shard. The one that it was in does not count on it any more.
+/// A replica can move to another shard, and is then no longer a voter of the old one.
 #[test]
 fn a_replica_changes_its_shard() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -328,7 +331,7 @@ fn a_replica_changes_its_shard() {
     cluster.wait("the replica to follow its new primary", |cluster| {
         own_line(cluster, moved).get(3) == Some(&to_id)
     });
-    // Both shards go on, with two voters and with four.
+    // Both shards keep working, with two and four voters.
     let mut router = cluster.router();
     for i in 0..50 {
         let reply = router.run(&format!("GET k{i}"));
@@ -337,7 +340,8 @@ fn a_replica_changes_its_shard() {
     }
 }
 
-/// `RESET` takes a replica out of its shard; it can then come back, and the shard was whole all the time.
+/// `RESET` removes a replica from its shard, and it can rejoin later. The shard stays available
+/// throughout.
 #[test]
 fn a_replica_that_is_reset_leaves_its_shard_and_can_come_back() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -360,13 +364,13 @@ fn a_replica_that_is_reset_leaves_its_shard_and_can_come_back() {
         assert_eq!(me.len(), 8, "it has slots: {me:?}");
         assert_eq!(cluster.client(replica).ask("DBSIZE"), "0");
         cluster.wait_voters(&[primary], 2);
-        // A majority of the members that are left: the shard did not lose one.
+        // The remaining members form a quorum, since the replica was removed rather than lost.
         cluster.router().run("SET alone 1");
 
-        // It is well by itself, also after a restart.
+        // The reset node is healthy on its own, also after a restart.
         cluster.kill(replica);
         if how == "HARD" {
-            // As if it had been killed before the last of its files was written.
+            // Simulate a crash before the last of its files was written.
             let file = cluster.node_dir(replica).join("raft/node");
             std::fs::write(file, format!("{id}\n")).expect("a file");
         }
@@ -380,7 +384,7 @@ fn a_replica_that_is_reset_leaves_its_shard_and_can_come_back() {
             digest(replica) == digest(primary)
         });
     }
-    // It votes and leads again.
+    // The rejoined replica can vote and lead.
     cluster.kill(primary);
     let mut router = cluster.router();
     for i in 0..50 {
@@ -390,7 +394,7 @@ fn a_replica_that_is_reset_leaves_its_shard_and_can_come_back() {
     cluster.start(primary);
 }
 
-/// Somebody has restored the wrong file. With one name, neither node would be found.
+/// Simulates restoring the wrong file. Two nodes with the same ID would both be unreachable.
 #[test]
 fn a_node_does_not_start_with_the_nodes_conf_of_another_member() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -419,7 +423,7 @@ fn replicate_no_one_makes_a_shard_of_its_own() {
     assert_eq!(own_line(&cluster, replica)[2], "myself,master");
     assert_eq!(cluster.client(replica).ask("DBSIZE"), "0");
     cluster.wait_voters(&[primary], 2);
-    // The others hear of it.
+    // The other nodes learn of the change.
     cluster.wait("the primary to see a second primary", |cluster| {
         let nodes = cluster.client(primary).ask("CLUSTER NODES");
         let line = nodes.lines().find(|line| line.starts_with(&id));
@@ -434,7 +438,7 @@ fn replicate_no_one_makes_a_shard_of_its_own() {
     cluster.start(primary);
 }
 
-/// What cannot be done safely is refused, and changes nothing.
+/// Unsafe resets are refused and change nothing.
 #[test]
 fn a_member_that_cannot_leave_stays() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -446,7 +450,7 @@ fn a_member_that_cannot_leave_stays() {
         refused,
         "ERR CLUSTER RESET can't be called with master nodes containing keys"
     );
-    // Without a majority nobody can be let go.
+    // Without a majority, no member can be removed.
     cluster.kill(primary);
     cluster.kill(witness);
     let shard = cluster.client(replica).ask("CLUSTER MYSHARDID");
@@ -462,7 +466,7 @@ fn a_member_that_cannot_leave_stays() {
     cluster.wait_voters(&[primary], 3);
 }
 
-/// Whichever member is asked to forget another one: the shard has removed it when the answer is OK.
+/// Whichever member receives `CLUSTER FORGET`, an OK means that the shard has removed the node.
 #[test]
 fn a_follower_that_is_told_to_forget_has_the_member_removed() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -473,7 +477,7 @@ fn a_follower_that_is_told_to_forget_has_the_member_removed() {
     cluster.kill(witness);
     cluster.kill(primary);
 
-    // Without a majority nothing can be removed, and nothing is said to be.
+    // Without a majority, the removal neither happens nor is reported as successful.
     let mut client = cluster.client(replica);
     client.set_timeout(Duration::from_secs(60));
     let refused = client.error(&format!("CLUSTER FORGET {id}"));
@@ -484,7 +488,7 @@ fn a_follower_that_is_told_to_forget_has_the_member_removed() {
     let primary = cluster.primary_of(0);
     let follower = if primary == a { b } else { a };
     cluster.client(follower).ok(&format!("CLUSTER FORGET {id}"));
-    // At once: nothing is under way any more.
+    // The removal is already complete when the reply arrives.
     let voters = cluster
         .client(primary)
         .info("durability", "durability_voters");
@@ -495,7 +499,7 @@ fn a_follower_that_is_told_to_forget_has_the_member_removed() {
     assert_eq!(reply.as_bytes(), Some(&b"1"[..]));
 }
 
-/// It would be no member any more, though it serves.
+/// The leader would no longer be a member while it is still serving.
 #[test]
 fn no_member_forgets_the_node_that_leads_the_shard() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -512,7 +516,7 @@ fn no_member_forgets_the_node_that_leads_the_shard() {
     assert_eq!(voters.as_deref(), Some("3"));
 }
 
-/// Operators know nodes by the names that `CLUSTER NODES` shows.
+/// Operators know nodes by the IDs that `CLUSTER NODES` shows.
 #[test]
 fn the_log_names_a_new_voter_as_the_cluster_does() {
     let (cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -524,7 +528,7 @@ fn the_log_names_a_new_voter_as_the_cluster_does() {
     assert!(votes.any(|line| line.contains(&id)), "{log}");
 }
 
-/// A shard reaches its members where the bus says that they are, and would lose a voter.
+/// A shard gets its members' addresses from the bus, so forgetting one there would cost it a voter.
 #[test]
 fn a_shard_keeps_a_member_that_other_nodes_are_told_to_forget() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -543,7 +547,7 @@ fn a_shard_keeps_a_member_that_other_nodes_are_told_to_forget() {
         let nodes = cluster.client(other).ask("CLUSTER NODES");
         !nodes.contains(&id)
     });
-    // The primary hears of it in this time, too.
+    // The gossip also reaches the primary within this time.
     let until = Instant::now() + Duration::from_secs(3);
     while Instant::now() < until {
         let nodes = cluster.client(primary).ask("CLUSTER NODES");
@@ -552,7 +556,7 @@ fn a_shard_keeps_a_member_that_other_nodes_are_told_to_forget() {
     }
 }
 
-/// A lost witness votes in shards of which the node that is told knows nothing.
+/// A lost witness votes in shards that the node receiving `FORGET` knows nothing about.
 #[test]
 fn one_node_is_told_to_forget_a_lost_one_and_all_shards_remove_it() {
     for (is_witness, left) in [(false, ["3", "2"]), (true, ["2", "2"])] {
@@ -578,7 +582,7 @@ fn one_node_is_told_to_forget_a_lost_one_and_all_shards_remove_it() {
     }
 }
 
-/// As while it restarts. It comes back with its data, which may be the only other copy.
+/// The member may just be restarting, and its data may be the only other copy.
 #[test]
 fn a_shard_keeps_a_member_that_is_away_when_another_one_is_told_to_forget_it() {
     let (mut cluster, shards, witness) = Cluster::durable_shards(2);
@@ -609,7 +613,8 @@ fn a_shard_keeps_a_member_that_is_away_when_another_one_is_told_to_forget_it() {
     assert_eq!(voters.as_deref(), Some("3"));
 }
 
-/// Whoever upgrades a shard restarts the next node then. That one may be the last that has a write.
+/// A rolling upgrade restarts the next node as soon as this one is ready. That next node may be the
+/// only one with a recent write.
 #[test]
 fn a_node_that_was_restarted_is_ready_once_it_has_caught_up() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -621,11 +626,11 @@ fn a_node_that_was_restarted_is_ready_once_it_has_caught_up() {
         for n in 0..200 {
             client.ok(&format!("SET k {round}:{n}"));
         }
-        // It returns with the first `PONG`.
+        // `start` returns at the first `PONG`.
         cluster.start(replica);
         let mut reader = cluster.client(replica);
         reader.ok("READONLY");
-        // For a moment it may refuse to answer. What it answers is not old.
+        // The replica may briefly refuse reads, but must not return a stale value.
         let mut value = None;
         cluster.wait("an answer", |_| {
             value = text(&reader.run("GET k"));
@@ -635,7 +640,7 @@ fn a_node_that_was_restarted_is_ready_once_it_has_caught_up() {
     }
 }
 
-/// How many shards' logs are in a node's folder.
+/// Returns the number of shard logs in a node's directory.
 fn count_logs(cluster: &Cluster, node: NodeRef) -> usize {
     let logs = std::fs::read_dir(cluster.node_dir(node).join("raft")).expect("the folder");
     let is_log =
@@ -643,7 +648,8 @@ fn count_logs(cluster: &Cluster, node: NodeRef) -> usize {
     logs.map(is_log).filter(|is| *is).count()
 }
 
-/// Nobody can agree that a node has failed when most primaries have. What is lost is given up all the same.
+/// With most primaries down, no majority can mark a node as failed. `FORGET` must still be able to
+/// abandon the lost shard.
 #[test]
 fn a_witness_forgets_the_only_shard_with_slots() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -659,12 +665,13 @@ fn a_witness_forgets_the_only_shard_with_slots() {
     }
     let nodes = cluster.client(witness).ask("CLUSTER NODES");
     assert_eq!(nodes.lines().count(), 1, "{nodes}");
-    // It is free for others then.
+    // The witness can then be reset and used for other shards.
     cluster.client(witness).ok("CLUSTER RESET");
     assert_eq!(count_logs(&cluster, witness), 0);
 }
 
-/// A node that names the new primary does so when that one serves: clients are not sent to and fro.
+/// The old primary redirects only once the new one is serving, so clients are not bounced back and
+/// forth.
 #[test]
 fn a_planned_failover_costs_clients_one_redirection() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -683,7 +690,7 @@ fn a_planned_failover_costs_clients_one_redirection() {
     }
 }
 
-/// A witness that is reset leaves each of its shards, and can be given to them again.
+/// A reset witness leaves all of its shards and can join them again.
 #[test]
 fn a_witness_that_is_reset_leaves_its_shards() {
     let (mut cluster, shards, witness) = Cluster::durable_shards(2);
@@ -705,12 +712,13 @@ fn a_witness_that_is_reset_leaves_its_shards() {
     cluster.start(primary);
 }
 
-/// The other shards would be without their witness, and nobody would know. Only the log of a shard
-/// that is given up goes: the one that needs the witness may wait for the room on its disk.
+/// A partial reset would silently leave the other shards without their witness. Only the abandoned
+/// shard's log is deleted, because the shard that needs the witness may be waiting for that disk
+/// space.
 #[test]
 fn a_witness_that_one_shard_needs_stays_in_all() {
     let (mut cluster, mut shards, witness) = Cluster::durable_shards(3);
-    // If nothing else decides, it leaves them in this order.
+    // By default, the witness leaves its shards in this order.
     shards.sort_by_cached_key(|[node, _]| cluster.client(*node).ask("CLUSTER MYSHARDID"));
     let [[whole, _], [_, lost], given_up] = shards[..] else {
         panic!("three shards");
@@ -737,7 +745,8 @@ fn a_witness_that_one_shard_needs_stays_in_all() {
     assert_eq!(voters.as_deref(), Some("3"));
 }
 
-/// `WAIT` counts what each voter has acknowledged itself, and goes on counting while it waits.
+/// `WAIT` counts each voter's own acknowledgements, including those that arrive while it is
+/// blocked.
 #[test]
 fn wait_counts_the_voters_that_have_the_write() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -747,7 +756,7 @@ fn wait_counts_the_voters_that_have_the_write() {
     assert_eq!(client.ask("WAIT 0 0"), "2", "nothing was written");
     client.ok("SET k 1");
     assert_eq!(client.ask("WAIT 2 20000"), "2");
-    // All logs are on disks.
+    // Every voter syncs its log to disk.
     let synced = client.run("WAITAOF 1 2 20000");
     assert_eq!(synced, Reply::Array(vec![Reply::Int(1), Reply::Int(2)]));
 
@@ -756,9 +765,9 @@ fn wait_counts_the_voters_that_have_the_write() {
     assert_eq!(client.ask("WAIT 1 20000"), "1");
     let since = Instant::now();
     assert_eq!(client.ask("WAIT 2 1000"), "1");
-    // The server looks at its clock once a turn, perhaps a little before it reads the command.
+    // The server reads its clock once per turn, possibly just before the command arrives.
     assert!(since.elapsed() >= Duration::from_millis(900));
-    // Sent together: it waits for the commit, too.
+    // When pipelined after a write, `WAIT` also waits for its commit.
     client.send(&[b"SET", b"k", b"3"]).expect("sent");
     client.send(&[b"WAIT", b"1", b"20000"]).expect("sent");
     assert!(client.receive().expect("a reply").is_ok());
@@ -770,7 +779,7 @@ fn wait_counts_the_voters_that_have_the_write() {
     let copies = client.receive().expect("a reply");
     assert_eq!(crate::harness::client::text(&copies).as_deref(), Some("2"));
 
-    // A leadership that ends takes those who wait with it.
+    // Losing leadership unblocks clients in `WAIT` with an error.
     cluster.kill(witness);
     client.ok("SET k 4");
     client.send(&[b"WAIT", b"2", b"0"]).expect("sent");
@@ -788,7 +797,8 @@ fn wait_counts_the_voters_that_have_the_write() {
     );
 }
 
-/// A primary whose executor stands still gives its leadership up, although the rest of its process is well.
+/// A primary with a stalled executor transfers its leadership, although the rest of the process is
+/// healthy.
 #[test]
 fn a_primary_that_executes_nothing_hands_its_leadership_over() {
     let parent = std::env::temp_dir();
@@ -855,7 +865,7 @@ fn a_long_command_does_not_silence_the_bus() {
     assert!(forgetter.receive().expect("a reply").is_ok());
 }
 
-/// By default a node listens on all addresses of both kinds.
+/// By default a node listens on all IPv4 and IPv6 addresses.
 #[test]
 fn a_shard_forms_by_ipv6() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {

@@ -1,5 +1,5 @@
-//! Any node of a durable server will do: those that are not the primary pass clients' commands on. So do nodes of a cluster with
-//! `cluster-pass-on`.
+//! Tests command forwarding. In a durable server, nodes other than the primary forward their
+//! clients' commands. Cluster nodes do the same with `cluster-pass-on`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,7 +28,7 @@ fn every_node_serves_every_client() {
         assert_eq!(ask("SELECT 0"), "OK");
         assert_eq!(ask("EXISTS three"), "0");
 
-        // Watched by this client alone.
+        // `WATCH` works per forwarded client.
         ask("WATCH b");
         direct.ok("SET b 3");
         ask("MULTI");
@@ -50,7 +50,7 @@ fn every_node_serves_every_client() {
         assert_eq!(c.ask("RPUSH queue job"), "1");
         assert_eq!(words(&waiting.receive().expect("an element")), "queue job");
 
-        // A message from any node reaches any other one.
+        // A message published on one node reaches subscribers on the others.
         let mut subscriber = cluster.client(node);
         subscriber.run("SUBSCRIBE news");
         direct.run("PUBLISH news all");
@@ -58,7 +58,7 @@ fn every_node_serves_every_client() {
             words(&subscriber.receive().expect("a message")),
             "message news all"
         );
-        // So does a keyspace event. This node itself is told to delete the key.
+        // Keyspace events also reach them. This node receives the expiry as a replicated deletion.
         direct.ok("CONFIG SET notify-keyspace-events Ex");
         subscriber.run("SUBSCRIBE __keyevent@0__:expired");
         c.ok("SET short x PX 1");
@@ -77,10 +77,10 @@ fn every_node_serves_every_client() {
     }
 }
 
-/// What a client knows of the jobs that it has put into its list.
+/// The outcomes of the jobs that a client pushed to its list.
 #[derive(Default)]
 struct Jobs {
-    /// By their numbers.
+    /// Numbers of the acknowledged jobs.
     done: Vec<u64>,
     unknown: Vec<u64>,
     refused: Vec<u64>,
@@ -91,7 +91,8 @@ struct Worker {
     thread: JoinHandle<Jobs>,
 }
 
-/// Puts numbers into a list, each once, until it is to stop. Each answer has to be its own.
+/// Pushes consecutive numbers to a list until stopped, and checks that each reply matches its
+/// request.
 fn work(port: u16, list: &str, stop: &AtomicBool, done: &AtomicU64) -> Jobs {
     let mut jobs = Jobs::default();
     let mut client = None;
@@ -142,7 +143,8 @@ fn work(port: u16, list: &str, stop: &AtomicBool, done: &AtomicU64) -> Jobs {
     jobs
 }
 
-/// Clients of all nodes write while a primary is killed again and again, and no job is lost or done twice.
+/// Kills a primary repeatedly while clients write through all nodes. No job may be lost or
+/// duplicated.
 fn kill_primaries(mut cluster: Cluster, primary: impl Fn(&mut Cluster, u16) -> NodeRef) {
     let nodes: Vec<NodeRef> = cluster.nodes().collect();
     let (stop, done) = (
@@ -207,7 +209,8 @@ fn the_primary_is_killed_while_clients_of_all_nodes_write() {
     kill_primaries(cluster, |cluster, _| cluster.primary());
 }
 
-/// As whoever restarts nodes one by one does. Nothing is under way when the leadership changes hands.
+/// Rolling restarts use `FAILOVER`. No forwarded command is in flight when leadership is
+/// transferred.
 #[test]
 fn clients_do_not_notice_a_failover_that_was_asked_for() {
     let (mut cluster, nodes) = Cluster::durable_server();
@@ -232,7 +235,7 @@ fn clients_do_not_notice_a_failover_that_was_asked_for() {
     });
 }
 
-/// Two shards, whose nodes pass commands on.
+/// Starts two shards whose nodes forward commands.
 fn spread() -> (Cluster, Vec<NodeRef>) {
     let mut cluster = Cluster::new().common("cluster-pass-on yes");
     cluster.add_durable_shards(2);
@@ -240,7 +243,7 @@ fn spread() -> (Cluster, Vec<NodeRef>) {
     (cluster, nodes)
 }
 
-/// The slots of `b` and `a` are 3300 and 15495.
+/// `b` hashes to slot 3300 and `a` to slot 15495.
 #[test]
 fn every_node_of_a_cluster_serves_every_client() {
     let (mut cluster, nodes) = spread();
@@ -278,14 +281,15 @@ fn every_node_of_a_cluster_serves_every_client() {
             "b:queue job"
         );
 
-        // One that can be sent to the right node is.
+        // A client that sends `READONLY` is cluster-aware, so it is redirected instead.
         c.ok("READONLY");
         let told = ["SET a 1", "SET b 1"].map(|line| c.run(line));
         assert!(told.iter().any(|reply| !reply.is_ok()), "{told:?}");
     }
 }
 
-/// One without a log takes none. Nor does one without `cluster-pass-on`, as those of earlier versions.
+/// Nodes without a log do not accept forwarded commands, nor do nodes without `cluster-pass-on`,
+/// such as those of earlier versions.
 #[test]
 fn clients_are_sent_to_nodes_that_take_no_commands_of_others() {
     let mut cluster = Cluster::new().common("cluster-pass-on yes");
@@ -300,7 +304,7 @@ fn clients_are_sent_to_nodes_that_take_no_commands_of_others() {
     }
     cluster.meet_all();
     cluster.wait_well();
-    // The slots of `b`, `k` and `a`.
+    // Each key with its slot.
     let keys = [("b", 3300), ("k", 7629), ("a", 15495)];
     for (from, node) in nodes.into_iter().enumerate() {
         let mut client = cluster.client(node);

@@ -1,4 +1,4 @@
-//! A node under `durability async`: what it keeps in its RDB file, and what it sends to those that follow.
+//! Tests the RDB file and the replication stream of a node under `durability async`.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -47,7 +47,7 @@ fn what_was_saved_is_there_after_a_kill() {
     assert!(client.ask("PTTL volatile").parse::<i64>().unwrap() > 0);
     client.ok("DEBUG RELOAD");
     assert_eq!(client.ask("DEBUG DIGEST"), digest);
-    // Without save points the end saves nothing.
+    // Without save points, shutdown does not save.
     client.run("SET lost 1");
     assert!(cluster.stop(node).success());
     cluster.start(node);
@@ -77,7 +77,7 @@ fn with_save_points_the_end_saves() {
     cluster.start(node);
     let mut client = cluster.client(node);
     assert_eq!(client.ask("GET k"), "v");
-    // A save that fails is told, keeps the process alive, and has writes refused.
+    // A failed save is reported, blocks shutdown and causes writes to be refused.
     let refused = client.error("CONFIG SET dbfilename x/dump.rdb");
     assert!(refused.ends_with("can't be a path, just a filename"));
     std::fs::create_dir_all(cluster.node_dir(node).join("taken/by")).unwrap();
@@ -100,7 +100,7 @@ fn with_save_points_the_end_saves() {
     assert!(cluster.stop(node).success());
 }
 
-/// Nobody else would remove it.
+/// A second interrupt must remove the temporary file, since nothing else would clean it up.
 #[test]
 fn who_insists_on_the_end_is_left_no_part_of_a_file() {
     let (mut cluster, node) = alone(&["save 3600 1", "rdb-key-save-delay 1000000"]);
@@ -172,7 +172,7 @@ impl Follower {
         while !line.ends_with(b"\r\n") {
             let mut byte = [0];
             self.0.read_exact(&mut byte).unwrap();
-            // Empty lines say that the other side is alive.
+            // Skip empty lines, which the primary sends as keepalives.
             if !(line.is_empty() && byte == *b"\n") {
                 line.push(byte[0]);
             }
@@ -245,7 +245,7 @@ fn a_follower_gets_a_file_and_then_the_effects() {
     f.expect(b"*3\r\n$3\r\nSET\r\n$5\r\nwhile\r\n$4\r\naway\r\n");
 }
 
-/// It would start empty, and what it acknowledged under the other one would be missing.
+/// Otherwise the node would start empty and lose the writes it acknowledged in the other mode.
 #[test]
 fn a_node_does_not_start_with_data_of_another_durability() {
     let (mut cluster, node) = alone(&["save 3600 1"]);
@@ -278,7 +278,8 @@ fn a_node_does_not_start_with_data_of_another_durability() {
     );
 }
 
-/// What it has saved is a backup, and older than what the other nodes of its shard have.
+/// A durable node's RDB file is only a backup, and is older than the data on the other nodes of its
+/// shard.
 #[test]
 fn a_durable_node_that_has_a_backup_and_no_log_says_what_to_do() {
     let (mut cluster, node) = alone(&["durability quorum"]);

@@ -1,4 +1,5 @@
-//! Slots on the move in clusters under `durability async`, also between our nodes and Valkey's.
+//! Slot migration in clusters under `durability async`, including between Holdfast and Valkey
+//! nodes.
 
 use crate::elections::{fail_over, three_shards};
 use crate::harness::cluster::PATIENCE;
@@ -7,10 +8,10 @@ use crate::harness::{Cluster, Load, NodeRef};
 use crate::migration::flat;
 use crate::tools;
 
-/// The slot that the load writes to.
+/// Hash tag of the slot that the load writes to.
 const TAG: &str = "{moving}";
 
-/// Moves the slot to a node, and waits until both sides say that it is there.
+/// Migrates the slot to `target` and waits until both sides report success.
 fn move_to(cluster: &mut Cluster, target: NodeRef) {
     let slot = slot_of(TAG.as_bytes());
     let (source, id) = (cluster.primary_of(slot), cluster.id(target));
@@ -18,7 +19,7 @@ fn move_to(cluster: &mut Cluster, target: NodeRef) {
     cluster.client(source).ok(&line);
     cluster.wait("the slot to be on the target", |cluster| {
         let is_over = |node: NodeRef| {
-            // The newest comes first.
+            // The most recent migration is listed first.
             let shown = flat(&cluster.client(node).run("CLUSTER GETSLOTMIGRATIONS"));
             let at = shown.iter().position(|text| text == "state");
             at.and_then(|at| shown.get(at + 1))
@@ -32,7 +33,7 @@ fn move_to(cluster: &mut Cluster, target: NodeRef) {
     assert_eq!(left, "0", "keys of the slot are left on the source");
 }
 
-/// A replica has the keys that its primary has.
+/// Waits until the replica has the same data as its primary.
 fn wait_equal(cluster: &mut Cluster, primary: NodeRef, replica: NodeRef) {
     cluster.wait("equal copies", |c| {
         let digest = |node| c.client(node).ask("DEBUG DIGEST");
@@ -51,7 +52,7 @@ fn a_slot_moves_there_and_back_under_load() {
     for [target, replica] in others.copied().collect::<Vec<_>>() {
         move_to(&mut cluster, target);
         load.wait_for(500, PATIENCE);
-        // What has come is in the target's stream.
+        // The imported keys must have reached the replica through the target's replication stream.
         fail_over(&mut cluster, replica, target);
         load.wait_for(500, PATIENCE);
         fail_over(&mut cluster, target, replica);
@@ -64,7 +65,8 @@ fn a_slot_moves_there_and_back_under_load() {
     }
 }
 
-/// It takes none before it has heard the others. Writes do not wait for that.
+/// A restarted node accepts no slots until it has received gossip from the other nodes. Writes are
+/// not blocked in the meantime.
 #[test]
 fn a_slot_moves_to_a_node_that_has_just_started() {
     let (mut cluster, shards) = three_shards(None);
@@ -81,7 +83,8 @@ fn a_slot_moves_to_a_node_that_has_just_started() {
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
-/// It gives none away before it has heard the others. Otherwise it would keep the keys.
+/// A restarted node gives up no slots until it has received gossip from the other nodes. Otherwise
+/// it would keep the migrated keys.
 #[test]
 fn a_slot_moves_from_a_node_that_has_just_started() {
     let (mut cluster, shards) = three_shards(None);
@@ -89,7 +92,8 @@ fn a_slot_moves_from_a_node_that_has_just_started() {
     let source = cluster.primary_of(slot);
     cluster.kill(source);
     cluster.start(source);
-    // Then it listens to them for five seconds, and serves clients after two.
+    // With this timeout the node waits five seconds for gossip from the others, but serves clients
+    // after two.
     let directive = "CONFIG SET cluster-node-timeout 15000";
     cluster.client(source).ok(directive);
     cluster.wait_well();
@@ -124,11 +128,12 @@ fn slots_move_between_valkeys_and_our_nodes() {
     wait_equal(&mut cluster, ours, old);
 }
 
-/// Each node takes a new config epoch for the slot that comes to it, and may hear of the other's only then.
+/// Each node bumps its config epoch for the incoming slot, possibly before it learns of the other
+/// node's new epoch.
 #[test]
 fn slots_move_both_ways_at_once() {
     let (mut cluster, shards) = three_shards(None);
-    // The first slot and the last.
+    // These tags hash to the first and the last slot.
     let tags = ["{06S}", "{6ZJ}"];
     let slots = tags.map(|tag| slot_of(tag.as_bytes()));
     let loads = tags.map(|tag| Load::start(&cluster, tag, 2));

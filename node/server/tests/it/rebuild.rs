@@ -1,4 +1,4 @@
-//! A majority of a shard is gone for good, and the shard is rebuilt from a node that is left.
+//! Tests for rebuilding a shard from a surviving node after the permanent loss of its majority.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ use crate::harness::{Cluster, NodeRef};
 
 const KEYS: usize = 300;
 
-/// Runs `rebuild-shard` for a node: whether it succeeded, and what it said.
+/// Runs `rebuild-shard` on a node's directory. Returns whether it succeeded, and its output.
 pub(crate) fn rebuild(cluster: &Cluster, node: NodeRef, more: &[&str]) -> (bool, String) {
     let dir = cluster.node_dir(node);
     let mut command = Command::new(server_program());
@@ -38,7 +38,7 @@ fn assert_all_there(cluster: &Cluster) {
     }
 }
 
-/// A shard of three data nodes that has all slots.
+/// Starts a shard of three data nodes that owns all slots.
 fn shard_of_three() -> (Cluster, Vec<NodeRef>) {
     let mut cluster = Cluster::new();
     let nodes: Vec<NodeRef> = (0..3)
@@ -84,7 +84,7 @@ fn a_shard_is_rebuilt_from_the_one_voter_that_is_left() {
         cluster.wipe(*node);
     }
 
-    // Without the confirmation it tells, and changes nothing.
+    // Without the confirmation flag, the tool only explains the consequences and changes nothing.
     let (success, output) = rebuild(&cluster, survivor, &[]);
     assert!(!success, "{output}");
     for part in ["may be lost", "Nothing was changed", "--accept-data-loss"] {
@@ -106,13 +106,13 @@ fn a_shard_is_rebuilt_from_the_one_voter_that_is_left() {
     assert_all_there(&cluster);
     cluster.router().run("SET after 1");
 
-    // The lost ones come back with their old disks after all. They are a majority of what they know of, and would have
-    // the survivor follow them.
+    // The lost nodes return with their old disks. They form a majority of the old membership and
+    // would try to make the survivor their follower.
     for node in &lost {
         copy_dir(&kept.join(node.0.to_string()), cluster.node_dir(*node));
         cluster.start(*node);
     }
-    // Whether they elect one of themselves before that is a matter of milliseconds.
+    // Depending on timing, they may or may not elect a leader first.
     cluster.wait(
         "the lost ones to learn that they were given up",
         |cluster| {
@@ -126,12 +126,12 @@ fn a_shard_is_rebuilt_from_the_one_voter_that_is_left() {
     assert_eq!(direct.ask("GET after"), "1");
     direct.ok("SET after 2");
 
-    // Nobody has to let them go, and nobody counts on their keys.
+    // A removed node can be reset without a membership change, even though it still holds keys.
     for node in &lost {
         cluster.client(*node).ok("CLUSTER RESET");
     }
 
-    // As new nodes they are welcome.
+    // Once wiped, they can rejoin as new nodes.
     for node in &lost {
         cluster.kill(*node);
         cluster.wipe(*node);
@@ -151,15 +151,15 @@ fn a_shard_is_rebuilt_from_the_one_voter_that_is_left() {
     assert_eq!(reply.as_bytes(), Some(&b"2"[..]));
 }
 
-/// The lost nodes are a majority of what they know of. The survivor has been replaced, and they
-/// have never heard of the node that has the shard now.
+/// The lost nodes form a majority of the old membership. The survivor has since been replaced, and
+/// the node that now leads the shard is unknown to them.
 #[test]
 fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     let (mut cluster, nodes) = shard_of_three();
     let [first, second, survivor] = nodes[..] else {
         unreachable!("three nodes")
     };
-    // Of another shard. It tells of whoever is there.
+    // A node of another shard, which gossips about the current nodes.
     let other = cluster.add_node(&["durability quorum"]);
     cluster.start(other);
     cluster.meet(survivor, other);
@@ -191,7 +191,7 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     for node in [first, second] {
         cluster.start(node);
     }
-    // Their leader first, which does not elect the other one then.
+    // The old leader learns of the rebuild first, and then does not vote for the other lost node.
     cluster.wait("both to hear of it", |cluster| {
         let member = |n: &NodeRef| cluster.client(*n).info("durability", "durability_member");
         let removed = Some("removed".to_owned());
@@ -199,7 +199,7 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     });
     assert_eq!(cluster.client(successor).ask("GET a"), "1");
 
-    // Whoever has heard it joins again, and stays.
+    // A node that has learned of its removal can rejoin, and is not removed again.
     let member = |n: &NodeRef| cluster.client(*n).info("durability", "durability_member");
     let mut back = vec![first, second];
     back.retain(|node| member(node) == Some("removed".into()));
@@ -216,7 +216,7 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     }
 }
 
-/// The operator takes a second node for the only one that is left.
+/// The operator mistakes a second node for the only survivor and rebuilds the shard from it too.
 #[test]
 fn a_shard_that_is_rebuilt_from_two_nodes_goes_on_with_one() {
     let (mut cluster, nodes) = shard_of_three();
@@ -234,7 +234,7 @@ fn a_shard_that_is_rebuilt_from_two_nodes_goes_on_with_one() {
     assert_eq!(cluster.primary_of(0), first);
     cluster.wait_well();
     cluster.client(first).ok("SET a 1");
-    // It does not start again either, whoever is there.
+    // The second node stops, and also refuses to restart, whichever nodes are reachable.
     for _ in 0..2 {
         cluster.spawn(second);
         cluster.wait("the second one to stop", |cluster| {

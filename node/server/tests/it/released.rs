@@ -1,9 +1,10 @@
-//! Data that released versions have written open in this one, whole and unchanged.
+//! Checks that data written by released versions opens in this version, complete and unchanged.
 //!
 //! `tests/data/released` has a directory or an archive for each release, named after its commit.
-//! `node-0` to `node-2` are a durable shard's two data nodes and its witness, and `alone` is a plain
-//! server. An archive has these as `durable/node-<port>` and `plain`, and a durable server as
-//! `server/node-<port>`. Log segments are preallocated, so they are only small when compressed.
+//! `node-0` to `node-2` are a durable shard's two data nodes and its witness, and `alone` is a
+//! plain server. In an archive these are `durable/node-<port>` and `plain`, and
+//! `server/node-<port>` is a durable server. Log segments are preallocated, so they are only small
+//! when compressed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -44,7 +45,8 @@ fn unpack(release: &str) -> TempDir {
     dir
 }
 
-/// Gives each node its data, and replaces the ports in `nodes_file`, which begin at `first_port`.
+/// Copies each node's data into place and rewrites the ports in `nodes_file`. The original ports
+/// start at `first_port`.
 fn install(
     cluster: &Cluster,
     nodes: [NodeRef; 3],
@@ -69,7 +71,8 @@ fn node_dirs(parent: &Path, first: u16) -> [PathBuf; 3] {
     [0, 1, 2].map(|n| parent.join(format!("node-{}", first + n)))
 }
 
-/// The shard of a release, started. `lines` are those of its configuration files that the harness has not.
+/// Starts a shard from a release's data. `lines` are the directives of its original configuration
+/// that the harness does not set.
 fn shard_of(dirs: &[PathBuf; 3], lines: &[&str]) -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::new();
     let nodes = ["no", "no", "yes"].map(|witness| {
@@ -83,7 +86,7 @@ fn shard_of(dirs: &[PathBuf; 3], lines: &[&str]) -> (Cluster, [NodeRef; 3]) {
     (cluster, nodes)
 }
 
-/// How many keys a node has, and what of.
+/// Returns a node's key count and data digest.
 fn held(cluster: &Cluster, node: NodeRef) -> [String; 2] {
     let mut client = cluster.client(node);
     ["DBSIZE", "DEBUG DIGEST"].map(|question| client.ask(question))
@@ -108,7 +111,7 @@ fn assert_a_file_opens(dir: &Path, kind: &str, expected: [&str; 2]) {
     cluster.wait("the data", |cluster| held(cluster, node) == expected);
 }
 
-/// Its log is of the first format level, and had a port of its own.
+/// This release wrote its log at format level 1 and used a separate port for Raft.
 #[test]
 fn a_shard_of_c9bf8bc_opens() {
     let own_port = ["raft-port 35700", "raft-announce-ip 127.0.0.1"];
@@ -134,7 +137,7 @@ fn an_append_only_file_of_9b939cb_opens() {
     assert_a_file_opens(&data("9b939cb/alone"), "appendonly yes", held);
 }
 
-/// The shard and the plain server of f31677a hold the same keys.
+/// Key count and digest of both the shard and the plain server of f31677a.
 const KEYS_OF_F31677A: [&str; 2] = ["722", "32e9daaa9346a544bf3cad46b9a8838d17bbbc87"];
 
 #[test]
@@ -152,8 +155,8 @@ fn both_kinds_of_files_of_f31677a_open() {
     }
 }
 
-/// Its logs were compacted, so it starts from snapshots. It has every module type, search indexes,
-/// a function and a second database.
+/// This server's logs were compacted, so it starts from snapshots. The data includes every module
+/// type, search indexes, a function and a second database.
 #[test]
 fn a_durable_server_of_f31677a_opens() {
     let release = unpack("f31677a");

@@ -1,5 +1,4 @@
-//! Changes of membership: replacing nodes, admitting only the right ones, and
-//! `durability-min-voters`.
+//! Tests for membership changes: node replacement, admission checks and `durability-min-voters`.
 
 use std::time::Duration;
 
@@ -7,7 +6,7 @@ use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tls::certificates::Authority;
 
-/// The reply to a command, or nothing if the node does not answer.
+/// Returns the reply to a command, or an empty string if the node does not answer.
 fn reply(cluster: &Cluster, node: NodeRef, command: &str) -> String {
     let client = Client::connect_within(cluster.port(node), Duration::from_secs(10));
     let reply = client.and_then(|mut client| client.try_run(command));
@@ -42,7 +41,7 @@ fn lose_disk(cluster: &mut Cluster, node: NodeRef) {
     cluster.spawn(node);
 }
 
-/// Waits until a new node of a durable server has its vote.
+/// Waits until a new node of a durable server has become a voter.
 #[track_caller]
 fn wait_joined(cluster: &mut Cluster, node: NodeRef) {
     wait_log(cluster, node, "This node is a member of its durable server");
@@ -53,7 +52,7 @@ fn list(cluster: &Cluster, nodes: [NodeRef; 3]) -> String {
     places.join(" ")
 }
 
-/// Changes a directive of a running node, and of its next start.
+/// Sets a directive on a running node and in its configuration file.
 fn set(cluster: &mut Cluster, node: NodeRef, name: &str, value: &str) {
     let words = ["CONFIG", "SET", name, value].map(str::as_bytes);
     let reply = cluster.client(node).try_call(&words).expect("a reply");
@@ -61,7 +60,7 @@ fn set(cluster: &mut Cluster, node: NodeRef, name: &str, value: &str) {
     cluster.configure(node, &format!("{name} {value}"));
 }
 
-/// A durable server with one key: its primary, the other data node, and the witness.
+/// Starts a durable server with one key. Returns the primary, the other data node and the witness.
 fn server(mut cluster: Cluster) -> (Cluster, [NodeRef; 3]) {
     let [a, b, witness] = cluster.add_durable_server();
     let primary = cluster.primary();
@@ -70,7 +69,7 @@ fn server(mut cluster: Cluster) -> (Cluster, [NodeRef; 3]) {
     (cluster, [primary, replica, witness])
 }
 
-/// Kills a node, and checks that another one has the key and takes writes.
+/// Kills `killed` and checks that `left` has the key and accepts writes.
 #[track_caller]
 fn assert_survives(cluster: &mut Cluster, killed: NodeRef, left: NodeRef) {
     cluster.kill(killed);
@@ -129,7 +128,8 @@ fn a_replacement_with_the_wrong_role_can_be_corrected_in_a_cluster() {
     assert_survives(&mut cluster, primary, replica);
 }
 
-/// Starts a data node at a new address, with a list of it and `left`. `told` get that list, too.
+/// Starts a data node at a new address, with a `durable-nodes` list of itself and `left`. Also sets
+/// that list on the nodes in `told`.
 fn start_in_place(cluster: &mut Cluster, left: [NodeRef; 2], told: &[NodeRef]) -> NodeRef {
     let new = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
     let places = list(cluster, [left[0], new, left[1]]);
@@ -148,7 +148,7 @@ fn a_node_at_another_address_replaces_a_lost_one() {
     let new = start_in_place(&mut cluster, [primary, witness], &[primary, witness]);
     cluster.wait_answers(new);
     assert_eq!(voters(&cluster, primary), "3");
-    // The old machine returns, with the old list.
+    // The old machine returns with the old `durable-nodes` list.
     lose_disk(&mut cluster, lost);
     wait_log(&mut cluster, lost, "1 of its 3 nodes");
     wait_log(&mut cluster, primary, "Removing node");
@@ -167,7 +167,7 @@ fn a_node_at_another_address_replaces_a_running_primary() {
     assert_survives(&mut cluster, left, new);
 }
 
-/// It still has the old list, by which the new node is the spare one.
+/// The primary still has the old list, according to which the new node is the surplus member.
 #[test]
 fn a_primary_does_not_remove_the_node_that_replaces_it() {
     let (mut cluster, [old, left, witness]) = server(Cluster::new());
@@ -214,7 +214,7 @@ fn disks_are_replaced_after_the_password_has_changed() {
     cluster.wait("the key", |_| words(&client.run("GET k")) == "v");
 }
 
-/// Stale DNS leads a node to the addresses of another server.
+/// Simulates stale DNS records that point a node at the addresses of another server.
 #[test]
 fn an_empty_node_with_another_name_or_list_is_not_admitted() {
     let (mut cluster, nodes @ [primary, lost, witness]) = server(Cluster::new());
@@ -310,7 +310,7 @@ fn a_voter_leaves_only_if_enough_are_left() {
     cluster.meet_all();
     let forget = format!("CLUSTER FORGET {}", cluster.id(replica));
     let leave = format!("CLUSTER REPLICATE {}", cluster.id(new));
-    // Both the receiving node and the leader enforce their own setting.
+    // Both the node that receives the command and the leader enforce their own setting.
     for guarded in [&[replica, witness][..], &[primary]] {
         for node in [primary, replica, witness] {
             let min = if guarded.contains(&node) { "3" } else { "1" };

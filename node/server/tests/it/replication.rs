@@ -1,4 +1,4 @@
-//! Replicas under `durability async`, of this server and of Valkey's, with either as the primary.
+//! Replication under `durability async`, with Holdfast or Valkey as the primary or the replica.
 
 use crate::harness::client::{Reply, words};
 use crate::harness::{Client, Cluster, NodeRef};
@@ -37,13 +37,13 @@ fn offset(client: &mut Client) -> Option<String> {
     client.info("replication", "master_repl_offset")
 }
 
-/// All have executed the same, and have the same data.
+/// Waits until all nodes have the same replication offset and the same data.
 fn assert_equal_copies(cluster: &mut Cluster, nodes: &[NodeRef]) {
     cluster.wait("all copies to be equal", |c| {
         let mut states = nodes.iter().map(|node| {
             let mut client = c.client(*node);
             let digest = client.ask("DEBUG DIGEST");
-            // A key may expire between two questions.
+            // A key may expire between the two queries.
             (offset(&mut client), digest)
         });
         let first = states.next();
@@ -51,7 +51,7 @@ fn assert_equal_copies(cluster: &mut Cluster, nodes: &[NodeRef]) {
     });
 }
 
-/// Writes of all kinds, whose effects are not what was sent.
+/// Issues a variety of writes, including ones that are replicated as different commands.
 pub fn write(client: &mut Client, round: usize) {
     client.run(&format!("SELECT {}", round % 3));
     for n in 0..60 {
@@ -70,7 +70,8 @@ pub fn write(client: &mut Client, round: usize) {
     client.run("EVAL redis.call('incr','scripted')return(redis.call('lpush','list',1)) 0");
 }
 
-/// A chain of a primary, its replica, and that one's replica, through the loss of links and of the primary.
+/// Tests a chain of a primary, a replica and a sub-replica through a dropped link and the loss of
+/// the primary.
 fn chain(programs: [PathBuf; 3]) {
     let mut cluster = Cluster::new();
     let [a, b, c] = programs.map(|program| cluster.add_program(program, &ALONE, false));
@@ -79,13 +80,13 @@ fn chain(programs: [PathBuf; 3]) {
     follow(&mut cluster, b, a);
     write(&mut cluster.client(a), 1);
     follow(&mut cluster, c, b);
-    // The stream does not select this database again.
+    // Same database as the previous round, so the stream contains no new `SELECT`.
     write(&mut cluster.client(a), 4);
     assert_equal_copies(&mut cluster, &[a, b, c]);
     let refused = cluster.client(b).error("SET s0 1");
     assert!(refused.starts_with("READONLY "), "{refused}");
 
-    // A link that breaks goes on where it was.
+    // A dropped link resumes with a partial resynchronization.
     cluster.client(a).run("CLIENT KILL TYPE replica");
     write(&mut cluster.client(a), 2);
     wait_linked(&mut cluster, b);
@@ -93,7 +94,8 @@ fn chain(programs: [PathBuf; 3]) {
     let partial = cluster.client(a).info("stats", "sync_partial_ok");
     assert_eq!(partial.as_deref(), Some("1"));
 
-    // What was waited for survives the primary, and the replica's replica need not begin anew.
+    // A write confirmed by `WAIT` survives the primary, and the sub-replica needs no full
+    // resynchronization.
     cluster.client(a).ok("SET kept 1");
     assert_eq!(cluster.client(a).ask("WAIT 1 5000"), "1");
     cluster.kill(a);
@@ -125,7 +127,7 @@ fn valkey_and_this_server_follow_each_other() {
     chain([ours(), theirs, ours()]);
 }
 
-/// An address that this machine does not have counts as none.
+/// A source address that this machine does not have is ignored.
 #[test]
 fn a_replica_connects_from_the_configured_address() {
     let mut cluster = Cluster::new();
@@ -143,7 +145,7 @@ fn a_replica_connects_from_the_configured_address() {
     }
 }
 
-/// A file that is never whole unless the delay is taken away.
+/// Stalls the RDB transfer until the delay is reset.
 const NO_KEYS: &str = "CONFIG SET rdb-key-save-delay 1000000000";
 
 fn has_both_channels(cluster: &mut Cluster, primary: NodeRef) -> bool {
@@ -154,8 +156,8 @@ fn has_both_channels(cluster: &mut Cluster, primary: NodeRef) -> bool {
         .all(|kind| channels.iter().any(|channel| channel.contains(kind)))
 }
 
-/// The replica gets the file on one connection and the stream on another, also after both were
-/// lost.
+/// Tests dual-channel replication: the replica receives the RDB file on one connection and the
+/// stream on another, including after both were dropped.
 fn synchronize_on_two_connections(replica: PathBuf) {
     let mut cluster = Cluster::new();
     let config = [&ALONE[..], &["dual-channel-replication-enabled yes"]].concat();
@@ -173,7 +175,7 @@ fn synchronize_on_two_connections(replica: PathBuf) {
         full.as_deref() == Some("2") && has_both_channels(c, a)
     });
 
-    // The replica keeps what comes before it has the file.
+    // The replica buffers the stream until it has loaded the file.
     write(&mut cluster.client(a), 1);
     cluster.wait("the stream to be kept by the replica", |c| {
         let kept = c.client(b).info("replication", "replicas_repl_buffer_size");
@@ -213,7 +215,7 @@ fn valkey_and_this_server_synchronize_on_two_connections() {
     follow(&mut cluster, b, a);
     write(&mut cluster.client(a), 1);
     assert_equal_copies(&mut cluster, &[a, b]);
-    // Each of the two connections has asked for its part.
+    // One connection requested a full synchronization, the other a partial one.
     let mut client = cluster.client(a);
     let counts = ["sync_full", "sync_partial_ok"].map(|field| client.info("stats", field));
     assert_eq!(counts, [Some("1".to_owned()), Some("1".to_owned())]);
@@ -235,7 +237,8 @@ fn a_file_may_be_longer_than_what_waits_for_a_replica() {
     assert_equal_copies(&mut cluster, &[a, b]);
 }
 
-/// Whose data went for a file that never came whole has nothing left that it could go on with.
+/// A replica that flushed its data for an RDB transfer that then failed cannot resynchronize
+/// partially.
 #[test]
 fn a_replica_without_its_data_begins_anew() {
     let mut cluster = Cluster::new();
@@ -272,15 +275,15 @@ fn a_replica_without_its_data_begins_anew() {
     assert_equal_copies(&mut cluster, &[a, b]);
 }
 
-/// Otherwise a replica that takes longer than its connections last would load one file after the
-/// other.
+/// Otherwise a replica whose load time exceeds the lifetime of its connections would repeat the
+/// full synchronization forever.
 #[test]
 fn a_replica_that_loses_its_primary_while_it_loads_goes_on_behind_the_file() {
     let mut cluster = Cluster::new();
     let [a, b] = [(); 2].map(|()| cluster.add_node(&ALONE));
     cluster.start_all();
     cluster.client(a).ok("DEBUG POPULATE 100 key 10");
-    // Five seconds in all. That the connection is gone shows sooner.
+    // Loading takes five seconds in total, so the dropped connection is noticed before it ends.
     let mut replica = cluster.client(b);
     replica.ok("CONFIG SET key-load-delay 50000");
     let port = cluster.port(a);
@@ -297,7 +300,7 @@ fn a_replica_that_loses_its_primary_while_it_loads_goes_on_behind_the_file() {
     assert_eq!(full.as_deref(), Some("1"));
 }
 
-/// Clients go on writing while a primary hands over.
+/// Clients keep writing while the primary hands over to its replica.
 #[test]
 fn a_planned_failover_loses_no_write() {
     let mut cluster = Cluster::new();
@@ -350,7 +353,7 @@ fn a_planned_failover_loses_no_write() {
     assert_equal_copies(&mut cluster, &[a, b]);
 }
 
-/// Passes on what one side sends, until `ends` says so or either side is gone.
+/// Forwards bytes from `from` to `to` until `ends` returns true or either side closes.
 fn pass_on(mut from: TcpStream, mut to: TcpStream, ends: impl Fn(&[u8]) -> bool + Send + 'static) {
     std::thread::spawn(move || {
         let mut piece = [0; 4096];
@@ -359,13 +362,13 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, ends: impl Fn(&[u8]) -> bool 
                 break;
             }
         }
-        // They may be closed already.
+        // The sockets may already be closed.
         let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
     });
 }
 
-/// A port behind which this server is. The first connection breaks when the server has been asked
-/// to take over, and before it answers.
+/// Starts a proxy to `server` and returns its port. The proxy drops the first connection after
+/// forwarding the failover request and before the reply.
 fn lose_first_answer(server: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port();
@@ -387,7 +390,7 @@ fn lose_first_answer(server: u16) -> u16 {
     port
 }
 
-/// Otherwise both would take writes.
+/// Otherwise both nodes would accept writes.
 #[test]
 fn a_primary_makes_way_though_it_does_not_hear_that_its_replica_has_taken_over() {
     let mut cluster = Cluster::new();
@@ -432,13 +435,13 @@ fn a_scan_goes_on_at_a_replica_with_the_same_hash_seed() {
                 break;
             }
         }
-        // A step may find nothing.
+        // An iteration may return no elements.
         found.remove("");
         assert_eq!(found.len(), count, "{command}");
     }
 }
 
-/// A replica is configured like that by those who automate it.
+/// Automated deployments configure replicas this way.
 #[test]
 fn a_replica_comes_back_after_a_restart_by_its_configuration() {
     let mut cluster = Cluster::new();
@@ -451,12 +454,13 @@ fn a_replica_comes_back_after_a_restart_by_its_configuration() {
     write(&mut cluster.client(a), 1);
     assert_equal_copies(&mut cluster, &[a, b]);
     assert!(cluster.stop(b).success());
-    // Into the same database, which the stream does not select again.
+    // Same database as before, so the stream contains no new `SELECT`.
     write(&mut cluster.client(a), 4);
     cluster.start(b);
     wait_linked(&mut cluster, b);
     assert_equal_copies(&mut cluster, &[a, b]);
-    // Its file says where it was.
+    // The replica's RDB file records its replication offset, which allows a partial
+    // resynchronization.
     let partial = cluster.client(a).info("stats", "sync_partial_ok");
     assert_eq!(partial.as_deref(), Some("1"));
 }

@@ -1,4 +1,4 @@
-//! `holdfast restore`: the keys of files come into servers and clusters that run.
+//! Tests for `holdfast restore`, which loads keys from files into running servers and clusters.
 
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
@@ -15,7 +15,7 @@ const ALONE: [&str; 3] = [
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Runs it: whether all is there, and what it said.
+/// Runs `holdfast restore`. Returns whether it succeeded, and its output.
 fn restore(cluster: &Cluster, to: NodeRef, files: &[&Path], options: &[&str]) -> (bool, String) {
     let to = format!("127.0.0.1:{}", cluster.port(to));
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
@@ -23,7 +23,7 @@ fn restore(cluster: &Cluster, to: NodeRef, files: &[&Path], options: &[&str]) ->
     tools::run(command.args(options), PATIENCE)
 }
 
-/// As [`restore`]; it must succeed.
+/// Like [`restore`], but asserts success and returns the output.
 fn restored(cluster: &Cluster, to: NodeRef, files: &[&Path], options: &[&str]) -> String {
     let (success, output) = restore(cluster, to, files, options);
     assert!(success, "{output}");
@@ -36,7 +36,7 @@ fn has(output: &str, parts: &[&str]) {
     }
 }
 
-/// Two plain servers.
+/// Starts two plain servers.
 fn two() -> (Cluster, [NodeRef; 2]) {
     let mut cluster = Cluster::new();
     let nodes = [(); 2].map(|()| cluster.add_node(&ALONE));
@@ -44,7 +44,7 @@ fn two() -> (Cluster, [NodeRef; 2]) {
     (cluster, nodes)
 }
 
-/// Has a node save its data, which go into a file of this name.
+/// Runs `SAVE` on a node and moves the RDB file to `name`.
 fn saved(cluster: &Cluster, node: NodeRef, name: &str) -> PathBuf {
     cluster.client(node).ok("SAVE");
     let file = cluster.dir().join(name);
@@ -91,11 +91,11 @@ fn all_types_and_databases_come_into_a_server() {
     assert_eq!(client.ask("DBSIZE"), "0");
     let output = restored(&cluster, new, &[&file], &[]);
     has(&output, &["Keys restored: 8 ", "libraries loaded: 1"]);
-    // The old server may have yet to delete the key that has expired.
+    // The old server may not have deleted the expired key yet.
     cluster.wait("equal data", |c| digest(c, old) == digest(c, new));
     assert_eq!(client.ask("FCALL f 0"), "5");
 
-    // What clients have written since stays, unless it is to be replaced.
+    // Existing keys are kept unless `--replace` is given.
     client.ok("SET string new");
     let output = restored(&cluster, new, &[&file], &[]);
     has(&output, &["Keys restored: 0 ", "stay as they are: 8"]);
@@ -128,7 +128,7 @@ fn a_damaged_file_is_named_before_anything_changes() {
     assert!((300..700).contains(&keys), "{keys}");
 }
 
-/// Keys of all shards, and how many these are.
+/// Returns the total number of keys in a cluster of `shards` shards.
 fn keys(cluster: &mut Cluster, shards: usize) -> usize {
     let count = |client: &mut Client| client.ask("DBSIZE").parse::<usize>().expect("a number");
     let slot = |n: usize| (n * 16384 / shards) as u16;
@@ -151,7 +151,7 @@ fn a_durable_cluster_gets_all_keys_although_a_primary_dies() {
     let folder = cluster.dir().join("backup");
     fs::create_dir(&folder).expect("a folder");
     saved(&cluster, old, "backup/a.rdb");
-    // A cluster's keys are in several files.
+    // A cluster's backup consists of several files.
     client.ok("FLUSHALL");
     client.ok("SET another 1");
     saved(&cluster, old, "backup/b.rdb");
@@ -179,7 +179,7 @@ fn a_durable_cluster_gets_all_keys_although_a_primary_dies() {
         crate::harness::client::Reply::Bulk(_)
     ));
 
-    // The cluster has one database.
+    // The cluster has only one database, so keys of another database are rejected.
     client.ok("FLUSHALL");
     client.ok("SELECT 4");
     client.ok("SET in-another-database 1");

@@ -1,11 +1,11 @@
-//! Scripts and functions of real nodes.
+//! Tests for scripts and functions on real server processes.
 
 use crate::harness::client::{Reply, text};
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster};
 use std::time::{Duration, Instant};
 
-/// A command whose arguments have blanks.
+/// Runs a command whose arguments may contain spaces.
 fn run(client: &mut Client, args: &[&str]) -> Reply {
     let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
     client.send(&args).expect("sent");
@@ -53,13 +53,13 @@ fn functions_and_what_scripts_write_outlive_a_primary() {
     cluster.wait("the other one to lead", |cluster| {
         let mut client = cluster.client(other);
         let reply = run(&mut client, &["FCALL", "count", "1", "k", "me"]);
-        // One that is `-UNCERTAIN` may have counted.
+        // An earlier call that returned `-UNCERTAIN` may have incremented the counter.
         matches!(reply, Reply::Int(2..))
     });
     let mut client = cluster.client(other);
     assert_eq!(ask(&mut client, &["LLEN", "list"]), "1000");
 
-    // What it has of the functions came from the log, and goes on to who joins or starts again.
+    // Functions are replicated through the log, so a node that joins or restarts gets them too.
     cluster.start(primary);
     cluster.wait_well();
     let mut client = cluster.client(primary);
@@ -69,7 +69,7 @@ fn functions_and_what_scripts_write_outlive_a_primary() {
         format!("{libraries:?}").len() > 20
     });
 
-    // What changes data without naming a key is the primary's business, too.
+    // Write commands without keys are also restricted to the primary.
     let slot = slot_of(b"list");
     for command in ["FUNCTION FLUSH", &format!("CLUSTER FLUSHSLOT {slot}")] {
         let error = client.error(command);
@@ -100,7 +100,8 @@ fn a_script_that_never_ends_is_not_there_once_its_primary_is_gone() {
         "others to be told",
         |_| matches!(other.run("GET before"), Reply::Error(text) if text.starts_with(b"BUSY")),
     );
-    // For longer than others give a node that does not answer: it keeps its leadership.
+    // The primary keeps its leadership even though the script runs for longer than the node
+    // timeout.
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(4) {
         assert!(other.error("GET before").starts_with("BUSY"));
@@ -116,7 +117,7 @@ fn a_script_that_never_ends_is_not_there_once_its_primary_is_gone() {
     assert_eq!(text(&left).as_deref(), Some("0"), "half of a script");
 }
 
-/// The witness cannot lead.
+/// The witness cannot become leader, so the busy replica must.
 #[test]
 fn a_script_on_a_replica_does_not_keep_it_from_leading() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();

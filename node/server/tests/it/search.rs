@@ -1,4 +1,4 @@
-//! Search indexes through restarts, replication and failover, and what limits a query.
+//! Tests for search indexes across restarts, replication and failover, and for query limits.
 
 use crate::harness::client::words;
 use crate::harness::cluster::PATIENCE;
@@ -21,7 +21,7 @@ fn alone<const N: usize>(more: &[&str]) -> (Cluster, [NodeRef; N]) {
     (cluster, nodes)
 }
 
-/// One definition of each kind, and two documents.
+/// Creates one definition of each kind, and two documents.
 fn define(c: &mut Client) {
     c.ok("FT.CREATE items PREFIX 1 item: SCHEMA name TEXT");
     c.ok("FT.ALTER items SCHEMA ADD price NUMERIC");
@@ -32,7 +32,7 @@ fn define(c: &mut Client) {
     assert_eq!(c.ask("HSET item:2 name shoe price 40"), "2");
 }
 
-/// The keys that a query finds which needs all of these definitions.
+/// Runs a query that depends on all definitions from `define` and returns the matching keys.
 fn shoes(c: &mut Client) -> String {
     assert_eq!(words(&c.run("FT.DICTDUMP brands")), "acme");
     words(&c.run("FT.SEARCH shop shoe NOCONTENT SORTBY price"))
@@ -150,7 +150,7 @@ fn a_replica_gets_definitions_with_the_file_and_the_stream() {
 fn a_durable_server_answers_at_any_node_and_after_a_failover() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let primary = cluster.primary();
-    // The witness has no data, and passes all commands on.
+    // The witness has no data and forwards all commands.
     let mut c = cluster.client(nodes[2]);
     define(&mut c);
     for node in nodes {
@@ -161,7 +161,7 @@ fn a_durable_server_answers_at_any_node_and_after_a_failover() {
     let mut c = cluster.client(next);
     assert_eq!(shoes(&mut c), BOTH);
     c.run("DEL item:1");
-    // It starts without data, so it needs a snapshot or the whole log.
+    // The old primary restarts without data, so it needs a snapshot or the whole log.
     cluster.wipe(primary);
     cluster.start(primary);
     cluster.wait_complete(3);
@@ -174,7 +174,7 @@ fn a_durable_server_answers_at_any_node_and_after_a_failover() {
 fn a_query_waits_for_the_backfill_and_transactions_see_their_writes() {
     let (cluster, [node]) = alone(&[]);
     let mut c = Client::connect_within(cluster.port(node), PATIENCE).expect("a connection");
-    // More than a query indexes by itself.
+    // More documents than a query would index inline.
     fill(&mut c, 12_000);
     c.ok("FT.CREATE items SCHEMA name TEXT");
     assert_eq!(words(&c.run("FT.SEARCH items * LIMIT 0 0")), "12000");

@@ -1,5 +1,6 @@
-//! RedisVL with a real embedding model, unchanged, on a durable server.
-//! `tests/clients/semantic_cache.py` runs the example of the documentation, and goes on from there.
+//! Runs unmodified RedisVL with a real embedding model against a durable server.
+//! `tests/clients/semantic_cache.py` runs the example from the documentation, followed by further
+//! checks.
 
 use std::process::Command;
 

@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA name TEXT colour TAG price NUMERIC \
      v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
 const ITEMS: usize = 60;
-/// That of the tag `{b}`, which every third key has.
+/// Slot of the hash tag `{b}`, which every third key has.
 const SLOT: u16 = 3300;
 
-/// The commands that write the documents. Four letters are a vector of one number.
+/// Returns the commands that write the documents. Each four-character `v` value is a
+/// one-dimensional `FLOAT32` vector.
 fn items() -> impl Iterator<Item = String> {
     (0..ITEMS).map(|n| {
         let (tag, name) = [("{b}", "boot"), ("", "shoe"), ("", "sandal")][n % 3];
@@ -34,7 +35,7 @@ fn fill(cluster: &Cluster) {
     items().for_each(|line| assert_eq!(words(&router.run(&line)), "4"));
 }
 
-/// Two primaries with half of the slots each, and one with none.
+/// Starts two primaries with half of the slots each, and a third with none.
 fn two_shards_and_a_spare(durability: &str) -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::new().common("cluster-allow-replica-migration no");
     let nodes = [(); 3].map(|()| cluster.add_node(&[durability]));
@@ -48,7 +49,8 @@ fn two_shards_and_a_spare(durability: &str) -> (Cluster, [NodeRef; 3]) {
     (cluster, nodes)
 }
 
-/// The words of a reply that is no error. A `^` in the line stands for a space within an argument.
+/// Runs a command, asserts that it succeeds and returns the flattened reply. A `^` in `line` stands
+/// for a space within an argument.
 fn say(c: &mut Client, line: &str) -> String {
     let args = line.split_ascii_whitespace().map(|it| it.replace('^', " "));
     let args: Vec<String> = args.collect();
@@ -134,7 +136,7 @@ fn every_node_answers_as_a_single_server() {
 
     let [primary, replica] = shards[1];
     c.ok("READONLY");
-    // Primaries answer while a replica lags, or is not known as one.
+    // Retry, because the primary answers while the replica lags or is not yet known as a replica.
     cluster.wait("an answer of the replica alone", |it| {
         let before = [primary, replica].map(|node| calls(it, node));
         assert_eq!(say(c, "FT.TAGVALS items colour"), "c0 c1 c2 c3");
@@ -249,7 +251,8 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
     assert_eq!(words(&c.run("FT._LIST")).split(' ').count(), 4);
 }
 
-/// What a node knows of an index when it executes its first command for a slot that comes to it.
+/// Returns a node's local `FT.INFO` for an index at the moment it first serves a slot that is
+/// migrating to it.
 fn first_info(cluster: &Cluster, node: NodeRef, index: &str) -> String {
     let mut c = cluster.client(node);
     let until = Instant::now() + PATIENCE;
@@ -324,7 +327,7 @@ fn a_node_that_joins_gives_up_its_own_definitions() {
         }
     }
     cluster.client(other).ok("CLUSTER FLUSHSLOTS");
-    // One owner's word is enough.
+    // The definitions of one slot owner are enough, even if some slots are unassigned.
     cluster.client(owner).ok("CLUSTER DELSLOTS 0");
     cluster.meet_all();
     let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
@@ -372,7 +375,7 @@ fn the_replica_of_a_new_shard_indexes_the_keys_that_have_come() {
     cluster.wait("its link", |it| link(it).as_deref() == Some("up"));
     let mut c = cluster.client(a);
     c.ok("FT.CREATE late PREFIX 1 late: SKIPINITIALSCAN SCHEMA name TEXT");
-    // In slot 15495.
+    // This key is in slot 15495.
     cluster.client(b).ask("HSET late:{a} name boot");
     move_at_once(&mut cluster, (8192, 16383), b, spare);
     assert_eq!(say(&mut c, "FT.SEARCH late * LIMIT 0 0"), "1");

@@ -1,4 +1,4 @@
-//! Valkey's Sentinel watches servers under `durability async`, and fails over.
+//! Tests that Valkey's Sentinel can monitor and fail over servers under `durability async`.
 
 use crate::harness::client::words;
 use crate::harness::{Cluster, NodeRef, text};
@@ -16,7 +16,7 @@ fn role(cluster: &Cluster, node: NodeRef) -> Option<String> {
     cluster.client(node).info("replication", "role")
 }
 
-/// Whether a replica has the stream of this primary.
+/// Returns whether `replica` has a working replication link to `primary`.
 fn follows(cluster: &Cluster, replica: NodeRef, primary: NodeRef) -> bool {
     let mut client = cluster.client(replica);
     let port = client.info("replication", "master_port");
@@ -24,7 +24,8 @@ fn follows(cluster: &Cluster, replica: NodeRef, primary: NodeRef) -> bool {
     port == Some(cluster.port(primary).to_string()) && status.as_deref() == Some("up")
 }
 
-/// Whether a node has the write. Sentinel may close any connection of a node that it configures.
+/// Returns whether a node has the test key. Tolerates I/O errors, because Sentinel may close any
+/// connection to a node that it reconfigures.
 fn has_write(cluster: &Cluster, node: NodeRef) -> bool {
     let reply = cluster.client(node).try_run("GET kept");
     reply.is_ok_and(|reply| text(&reply).as_deref() == Some("1"))
@@ -38,7 +39,7 @@ fn sentinel_replaces_a_dead_primary_and_takes_it_back() {
     };
     let mut cluster = Cluster::new();
     let [a, b, c] = [(); 3].map(|()| cluster.add_node(&ALONE));
-    // Valkey's server goes by the name under which it is started.
+    // Valkey's server runs as a Sentinel when it is started under this name.
     let program = cluster.dir().join("valkey-sentinel");
     let valkey = valkey.canonicalize().expect("it is there");
     symlink(valkey, &program).expect("a link");
@@ -54,7 +55,7 @@ fn sentinel_replaces_a_dead_primary_and_takes_it_back() {
     });
 
     let mut client = cluster.client(sentinel);
-    // It looks often, and corrects soon what it finds.
+    // Use short periods, so that Sentinel detects and corrects problems quickly.
     client.ok("SENTINEL DEBUG info-period 300 publish-period 100");
     client.ok(&format!("SENTINEL MONITOR shard 127.0.0.1 {port} 1"));
     client.ok("SENTINEL SET shard down-after-milliseconds 500 failover-timeout 3000");
@@ -77,7 +78,7 @@ fn sentinel_replaces_a_dead_primary_and_takes_it_back() {
     });
     let (primary, _) = next.expect("found");
 
-    // It knows of no other primary.
+    // The old primary restarts unaware of its successor.
     cluster.start(a);
     cluster.wait("the old primary to follow", |cluster| {
         follows(cluster, a, primary) && has_write(cluster, a)

@@ -1,4 +1,5 @@
-//! `sentinel-port`: clients that know Sentinels find the primary of a durable server.
+//! Tests for `sentinel-port`, which lets Sentinel-aware clients find the primary of a durable
+//! server.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -22,7 +23,7 @@ fn sentinel(cluster: &Cluster, node: NodeRef) -> Client {
     Client::connect(cluster.sentinel_port(node)).expect("it listens")
 }
 
-/// As the nodes name it: `127.0.0.1 6379`.
+/// Returns a node's address as Sentinel replies format it, such as `127.0.0.1 6379`.
 fn place(cluster: &Cluster, node: NodeRef) -> String {
     format!("127.0.0.1 {}", cluster.port(node))
 }
@@ -52,7 +53,7 @@ fn every_node_names_the_primary_and_publishes_its_successor() {
                 others.contains(&port) == (*other != node)
             })
         });
-        // One that has just been taken in learns so a moment later.
+        // A node that has just been admitted learns of its membership slightly later.
         cluster.wait("the quorum to be there", |_| {
             let quorum = words(&client.run("SENTINEL ckquorum mymaster"));
             quorum.starts_with("OK 3 usable")
@@ -71,7 +72,7 @@ fn every_node_names_the_primary_and_publishes_its_successor() {
     for node in [other, witness] {
         assert_eq!(words(&sentinel(&cluster, node).run(ask)), to);
     }
-    // It serves already.
+    // The new primary already accepts writes when it is announced.
     cluster.client(other).ok("SET after 1");
 }
 
@@ -95,7 +96,8 @@ fn a_primary_that_starts_again_names_its_successor() {
     assert_eq!(named, to);
 }
 
-/// Runs a client; once it says that it is at its steady writes, the primary is killed.
+/// Runs a client program, and kills the primary once the client reports that it is writing
+/// steadily.
 fn through_a_failover(name: &str, mut command: Command) {
     let (mut cluster, nodes) = server();
     let ports = nodes.map(|node| cluster.sentinel_port(node).to_string());

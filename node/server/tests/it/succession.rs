@@ -1,4 +1,5 @@
-//! A cluster of plain primaries becomes durable shard by shard, while clients write.
+//! Tests for converting a cluster of plain primaries to durable shards, one at a time, while
+//! clients write.
 
 use crate::following::pause_until_copied;
 use crate::harness::cluster::{PATIENCE, server_program};
@@ -9,11 +10,11 @@ use std::time::Duration;
 
 const PLAIN: [&str; 2] = ["save \"\"", "repl-diskless-sync-delay 0"];
 
-/// Three plain primaries that share the slots, and as many durable shards without any.
+/// Three plain primaries that share the slots, and three durable shards without slots.
 struct Mixed {
     cluster: Cluster,
     plain: Vec<NodeRef>,
-    /// The data nodes of each. The first one leads.
+    /// The data nodes of each durable shard, leader first.
     durable: Vec<Vec<NodeRef>>,
     witness: NodeRef,
 }
@@ -21,7 +22,7 @@ struct Mixed {
 fn mixed(program: PathBuf) -> Mixed {
     let mut cluster = Cluster::new();
     let plain = [(); 3].map(|()| cluster.add_program(program.clone(), &PLAIN, false));
-    // One copy of the data more is enough to lose a leader.
+    // One shard with a second data node is enough to test the loss of a leader.
     let durable = [2, 1, 1].map(|nodes| {
         let nodes = 0..nodes;
         let added = nodes.map(|_| cluster.add_node(&["durability quorum"]));
@@ -51,7 +52,7 @@ fn mixed(program: PathBuf) -> Mixed {
     }
 }
 
-/// Waits until a node, or the shard that it leads, gets the stream of this primary.
+/// Waits until a node, or the shard that it leads, is replicating from `primary`.
 fn wait_linked(cluster: &mut Cluster, node: NodeRef, primary: NodeRef) {
     let port = cluster.port(primary).to_string();
     cluster.wait("the primary's stream", |cluster| {
@@ -76,7 +77,7 @@ fn moves_into_durable_shards(program: PathBuf) {
         cluster.replicate(leader, *old);
         wait_linked(&mut cluster, leader, *old);
         if let [first, second] = shard[..] {
-            // The next leader goes on following.
+            // The next leader continues to replicate from the old primary.
             cluster.kill(first);
             wait_linked(&mut cluster, second, *old);
             cluster.start(first);
@@ -90,7 +91,8 @@ fn moves_into_durable_shards(program: PathBuf) {
         load.wait_for(100, PATIENCE);
     }
 
-    // It has become a replica of the shard that took its place, and can read what that sends.
+    // The old primary is now a replica of the shard that replaced it, and can read that shard's
+    // replication stream.
     let leader = cluster.primary_of(0);
     wait_linked(&mut cluster, plain[0], leader);
     let gone: Vec<String> = plain.iter().map(|node| cluster.id(*node)).collect();
@@ -99,7 +101,7 @@ fn moves_into_durable_shards(program: PathBuf) {
     }
     for node in durable.into_iter().flatten().chain([witness]) {
         for id in &gone {
-            // Another node may have told it already.
+            // The node may already have forgotten this ID through gossip.
             cluster.client(node).run(&format!("CLUSTER FORGET {id}"));
         }
     }
@@ -107,7 +109,7 @@ fn moves_into_durable_shards(program: PathBuf) {
     load.wait_for(100, PATIENCE);
     let report = load.finish();
     assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
-    // Nobody has waited until a pause ran out.
+    // No write had to wait for a client pause to time out.
     let longest = report.longest_write();
     assert!(longest < Duration::from_secs(8), "{longest:?}");
 }
@@ -131,7 +133,7 @@ fn a_cluster_of_redis_servers_becomes_durable_under_writes() {
     }
 }
 
-/// The way back, by an operator's commands.
+/// Tests the reverse migration, from a durable shard to a plain primary, using manual commands.
 fn moves_out_of_a_durable_shard(program: PathBuf) {
     let (mut cluster, [first, ..]) = Cluster::one_durable_shard();
     let plain = cluster.add_program(program, &PLAIN, false);
@@ -171,7 +173,7 @@ fn a_durable_shard_goes_back_to_a_valkey_under_writes() {
     }
 }
 
-/// What the old primary's replica has not lost, the shard does not lose either.
+/// The shard keeps every write that the old primary's promoted replica has.
 #[test]
 fn a_shard_follows_whoever_takes_its_primarys_place() {
     let mut cluster = Cluster::new();
@@ -199,7 +201,8 @@ fn a_shard_follows_whoever_takes_its_primarys_place() {
         cluster.client(next).run("SET after 1").is_ok()
     });
 
-    // Without a quorum nobody could say whose the slots are. So the primary keeps them.
+    // Without a quorum the shard cannot commit the change of slot ownership, so the primary keeps
+    // the slots.
     cluster.kill(witness);
     cluster.wait("the shard to miss its quorum", |cluster| {
         let mut client = cluster.client(durable);
@@ -218,13 +221,13 @@ fn a_shard_follows_whoever_takes_its_primarys_place() {
         let value = router.run(&format!("GET {key}"));
         assert_eq!(value.as_bytes(), Some(&b"1"[..]), "{key}");
     }
-    // The old primary and its replica keep a copy.
+    // The old primary and its replica become replicas of the shard.
     for node in [next, old] {
         wait_linked(&mut cluster, node, durable);
     }
 }
 
-/// A primary without a log, and a durable shard of one node that follows it.
+/// Starts a plain primary and a single-node durable shard that replicates from it.
 fn followed_primary() -> (Cluster, [NodeRef; 2]) {
     let mut cluster = Cluster::new();
     let old = cluster.add_node(&PLAIN);
@@ -238,11 +241,11 @@ fn followed_primary() -> (Cluster, [NodeRef; 2]) {
     (cluster, [old, durable])
 }
 
-/// Who has begun it may count on it, and switch by hand.
+/// The operator who started the pause may rely on it for a manual switchover.
 #[test]
 fn a_failover_that_fails_ends_no_pause_of_somebody_else() {
     let (mut cluster, [old, durable]) = followed_primary();
-    // The shard takes nothing of the stream from here on, and does not catch up.
+    // From here on the shard does not apply the replication stream, so it cannot catch up.
     cluster.client(durable).ok("CLIENT PAUSE 60000 WRITE");
     let mut client = cluster.client(old);
     client.ok("SET key 1");
@@ -255,8 +258,8 @@ fn a_failover_that_fails_ends_no_pause_of_somebody_else() {
     assert_eq!(paused.as_deref(), Some("write"));
 }
 
-/// The primary may be back before the shard stops following it. It would delete the keys of slots
-/// that it has lost, and the shard would follow it in that, too.
+/// The primary may return before the shard stops replicating from it. It would then delete the keys
+/// of the slots it has lost, and the shard would replicate those deletions.
 #[test]
 fn a_shard_is_given_no_slots_while_it_follows_a_primary() {
     let (mut cluster, [old, durable]) = followed_primary();
@@ -279,7 +282,7 @@ fn a_shard_is_given_no_slots_while_it_follows_a_primary() {
     });
 }
 
-/// Whoever has these slots here would lose their keys.
+/// The owners of these slots in this cluster would otherwise lose their keys.
 #[test]
 fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
     let mut cluster = Cluster::new();
@@ -287,7 +290,7 @@ fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
     let durable = cluster.add_node(&["durability quorum"]);
     cluster.start_all();
     cluster.add_slots(foreign, 0, 16383);
-    // Without slots the shard would follow nobody outside of its cluster.
+    // A shard without slots would refuse to replicate from a node outside its cluster.
     cluster.add_slots(durable, 0, 8191);
     cluster.add_slots(own, 8192, 16383);
     cluster.meet(own, durable);
@@ -308,14 +311,15 @@ fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
     }
 }
 
-/// That may have another leader at any time, whose clients nobody has paused.
+/// A durable source shard can change leaders at any time, and the new leader's clients would not be
+/// paused.
 #[test]
 fn a_shard_does_not_take_the_place_of_a_durable_one() {
     let mut cluster = Cluster::new();
     let [old, durable] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.start_all();
     cluster.add_slots(old, 0, 8191);
-    // Without slots the shard would follow nobody.
+    // A shard without slots would refuse `REPLICAOF`.
     cluster.add_slots(durable, 8192, 16383);
     cluster.meet_all();
     cluster.wait_well();

@@ -1,13 +1,16 @@
-//! A saved file is synced before it takes the place of the old one. A killed process cannot show that,
-//! since the system writes what it has taken. But a pipe takes bytes like a file, and refuses to be
-//! synced. Small files are replaced by the log's crate, which has such a test of its own.
+//! Checks that a saved file is synced before it replaces the old one.
+//!
+//! Killing the process cannot show this, since the OS still writes out buffered data. The test uses
+//! a FIFO instead, which accepts writes like a file but fails `fsync`. Small files are replaced by
+//! the log crate, which has its own test of this kind.
 
 use crate::harness::Cluster;
 use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
-/// Puts a pipe where a file is to be written. It is to be kept: nobody can write to a pipe without a reader.
+/// Creates a FIFO at the path where a file will be written. The caller must keep the returned
+/// handle, because a FIFO without a reader cannot be written to.
 fn pipe(path: &Path) -> File {
     let made = Command::new("mkfifo").arg(path).status();
     assert!(made.expect("mkfifo").success());

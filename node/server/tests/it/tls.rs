@@ -1,4 +1,4 @@
-//! TLS: for clients, and between nodes.
+//! Tests for TLS, both for clients and between nodes.
 
 mod algorithms;
 pub mod certificates;
@@ -17,7 +17,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A node by itself that listens on both ports.
+/// Starts a standalone node that listens on a plaintext port and a TLS port.
 pub fn one_node(authority: &Authority, more: &[&str]) -> (Cluster, NodeRef) {
     let (mut cluster, node) = one_node_to_be_started(authority, more);
     cluster.start(node);
@@ -37,7 +37,7 @@ fn one_node_to_be_started(authority: &Authority, more: &[&str]) -> (Cluster, Nod
     (cluster, node)
 }
 
-/// At each address it is accepted by itself.
+/// Each bind address has its own TLS listener.
 #[test]
 fn a_node_with_tls_at_several_addresses_is_idle() {
     let authority = Authority::new();
@@ -57,7 +57,7 @@ fn clients_speak_tls_with_io_threads() {
     clients_speak_tls_with(&["io-threads 3"]);
 }
 
-/// A session goes on where it was when its connection moves from thread to thread.
+/// A TLS session keeps its state when its connection moves between threads.
 #[test]
 fn io_threads_come_and_go_under_tls() {
     let authority = Authority::new();
@@ -88,7 +88,7 @@ fn clients_speak_tls_with(directives: &[&str]) {
         let mut client = TlsClient::connect(port, &config).expect("connected");
         assert_eq!(client.version(), Some(version.version));
         assert_eq!(client.ask("PING").expect("a reply"), "+PONG");
-        // Larger than all buffers on the way, in both directions.
+        // The value is larger than every buffer on the path, in both directions.
         let value = "0123456789abcdef".repeat(200_000);
         let set = format!(
             "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n",
@@ -97,14 +97,14 @@ fn clients_speak_tls_with(directives: &[&str]) {
         client.0.write_all(set.as_bytes()).expect("sent");
         assert_eq!(client.reply().expect("a reply"), "+OK");
         assert_eq!(client.ask("GET k").expect("a reply"), value);
-        // A reply that waits for a slow reader.
+        // Replies queue up for a slow reader.
         let many = "GET k\r\n".repeat(10);
         client.0.write_all(many.as_bytes()).expect("sent");
         std::thread::sleep(Duration::from_millis(300));
         for _ in 0..10 {
             assert_eq!(client.reply().expect("a reply").len(), value.len());
         }
-        // Many commands in one record, and one command in many.
+        // Many commands in one TLS record, then one command split across many records.
         client
             .0
             .write_all("INCR n\r\n".repeat(1000).as_bytes())
@@ -116,7 +116,7 @@ fn clients_speak_tls_with(directives: &[&str]) {
             client.0.write_all(&[*byte]).expect("sent");
         }
         assert_eq!(client.reply().expect("a reply"), "hello");
-        // The end is told, so that the client knows that nothing was cut off.
+        // The server sends `close_notify`, so the client knows that nothing was truncated.
         assert_eq!(client.ask("QUIT").expect("a reply"), "+OK");
         let mut rest = Vec::new();
         let end = client.0.read_to_end(&mut rest);
@@ -221,7 +221,7 @@ fn a_client_that_trickles_its_bytes_is_understood() {
     assert_eq!(reply, b"+PONG\r\n");
 }
 
-/// Waits until the log of a node has a line with all these words.
+/// Waits until a node's log has a line that contains all of `words`.
 fn wait_logged(cluster: &mut Cluster, node: NodeRef, words: &[&str]) {
     cluster.wait(&format!("a line with {words:?} in the log"), |cluster| {
         let log = cluster.log(node);
@@ -240,7 +240,7 @@ fn who_speaks_no_tls_is_sent_away_and_named() {
         .expect("set");
     socket.write_all(b"PING\r\nPING\r\n").expect("sent");
     let mut answer = Vec::new();
-    // An end or a reset, and no alert: that would be read as a reply.
+    // Expect EOF or a reset, but no TLS alert, which a plaintext client would read as a reply.
     let _ = socket.read_to_end(&mut answer);
     assert!(answer.is_empty(), "{answer:?}");
     let me = socket.local_addr().expect("an address").to_string();
@@ -249,7 +249,7 @@ fn who_speaks_no_tls_is_sent_away_and_named() {
         node,
         &["Error accepting a client connection", &me],
     );
-    // One that leaves in the midst of its handshake.
+    // A client that disconnects in the middle of the handshake.
     let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connected");
     socket.write_all(&[0x16, 0x03, 0x01]).expect("sent");
     let me = socket.local_addr().expect("an address").to_string();
@@ -302,7 +302,7 @@ fn certificates_of_clients_are_asked_for_as_configured() {
     };
     let known = || authority.client(true, &TLS13);
     let unknown = || {
-        // Trusts the server's authority, and shows a certificate of another.
+        // Trusts the server's CA, but presents a certificate from another CA.
         std::fs::copy(stranger.path("client.crt"), authority.path("other.crt")).expect("copied");
         let key = rustls::pki_types::PrivateKeyDer::from_pem_file(stranger.path("client.key"));
         let mut roots = rustls::RootCertStore::empty();
@@ -354,7 +354,7 @@ fn new_certificates_are_taken_at_run_time() {
     let first = certificate(&authority.path("node.crt"));
     assert_eq!(shown(), first);
     let mut plain = cluster.client(node);
-    // A bad file leaves everything as it was.
+    // An invalid file leaves the TLS configuration unchanged.
     let bad = authority.path("bad.crt");
     std::fs::write(&bad, "no certificate").expect("written");
     let refused = plain.error(&format!("CONFIG SET tls-cert-file {}", bad.display()));
@@ -368,7 +368,7 @@ fn new_certificates_are_taken_at_run_time() {
         refused.contains("Unable to update TLS configuration"),
         "{refused}"
     );
-    // A key that is not the certificate's.
+    // A key that does not match the certificate.
     let other = authority.path("client.key");
     let refused = plain.error(&format!("CONFIG SET tls-key-file {}", other.display()));
     assert!(
@@ -376,16 +376,16 @@ fn new_certificates_are_taken_at_run_time() {
         "{refused}"
     );
     assert_eq!(shown(), first);
-    // The same names, other contents.
+    // Same file names, new contents.
     authority.sign("node");
     let same = authority.path("node.crt");
     plain.ok(&format!("CONFIG SET tls-cert-file {}", same.display()));
     let second = certificate(&same);
     assert_ne!(first, second);
     assert_eq!(shown(), second);
-    // Who was there before stays.
+    // Existing connections stay open.
     assert_eq!(old.ask("PING").expect("a reply"), "+PONG");
-    // Another port, and none.
+    // Disable the TLS port and enable it again.
     plain.ok("CONFIG SET tls-port 0");
     assert!(TlsClient::connect(port, &config).is_err());
     assert!(
@@ -423,7 +423,7 @@ fn changed_files_are_taken_without_a_command() {
         c.log(node)
             .contains("TLS reload skipped: materials unchanged")
     });
-    // A certificate without its key changes nothing.
+    // A new certificate is not loaded until its key is in place too.
     let first = shown();
     authority.sign("next");
     let put = |kind: &str| {
@@ -530,7 +530,8 @@ fn the_command_line_client_speaks_tls() {
     assert_eq!(text.trim(), "OK");
 }
 
-/// Bus, log and moving slots between nodes that speak nothing but TLS to each other.
+/// Covers the cluster bus, log replication and slot migration between nodes that only use TLS with
+/// each other.
 #[test]
 fn durable_shards_speak_tls_to_each_other() {
     let authority = Authority::new();
@@ -551,7 +552,7 @@ fn durable_shards_speak_tls_to_each_other() {
     for i in 0..100 {
         router.run(&format!("SET k{i} {i}"));
     }
-    // The port for other nodes wants a certificate, and sends away who has none.
+    // The cluster port requires a client certificate and rejects peers without one.
     let known = Arc::new(authority.client(true, &TLS13));
     let unknown = Arc::new(authority.client(false, &TLS13));
     let port = cluster.cluster_port(witness);
@@ -564,10 +565,10 @@ fn durable_shards_speak_tls_to_each_other() {
         .expect("set");
     plain.write_all(&[0; 64]).expect("sent");
     let mut bytes = Vec::new();
-    // An alert or a reset.
+    // Expect a TLS alert or a reset.
     let _ = plain.read_to_end(&mut bytes);
     assert!(bytes.len() < 64, "{bytes:?}");
-    // A client is told the ports of its kind.
+    // TLS clients are given TLS ports, and plaintext clients plaintext ports.
     let [first, _] = shards[0];
     let mut client = TlsClient::connect(cluster.tls_port(first), &known).expect("connected");
     let nodes = client.ask("CLUSTER NODES").expect("a reply");
@@ -580,7 +581,7 @@ fn durable_shards_speak_tls_to_each_other() {
             "{plain_nodes}"
         );
     }
-    // One of the two has the key, and the other says where it is.
+    // One of the two primaries owns the key, and the other redirects to it.
     let moved: Vec<String> = shards
         .iter()
         .filter_map(|[primary, _]| {
@@ -597,7 +598,7 @@ fn durable_shards_speak_tls_to_each_other() {
             .any(|port| moved[0].ends_with(&format!(":{port}"))),
         "{moved:?}"
     );
-    // Slots move by TLS, too.
+    // Slot migration also uses TLS.
     let [target, _] = shards[1];
     let id = cluster.client(target).ask("CLUSTER MYID");
     cluster
@@ -609,7 +610,7 @@ fn durable_shards_speak_tls_to_each_other() {
             .lines()
             .any(|l| l.contains("myself") && l.contains(" 0-99 "))
     });
-    // The shard lives on without its primary.
+    // The shard survives the loss of its primary.
     cluster.kill(first);
     let mut router = cluster.router();
     for i in 0..100 {
@@ -618,7 +619,8 @@ fn durable_shards_speak_tls_to_each_other() {
     }
 }
 
-/// Certificates were replaced before all nodes knew the new authority. The shard may stop.
+/// Simulates certificates that were replaced before all nodes trusted the new CA, which can make a
+/// shard unavailable.
 #[test]
 fn nodes_that_do_not_trust_each_other_say_so() {
     let mut cluster = Cluster::new();
@@ -680,10 +682,10 @@ fn certificates_name_users() {
         assert!(denied.starts_with("-NOPERM"), "{denied}");
         plain.ok("CONFIG SET tls-auth-clients-user URI");
         assert_eq!(who(), "user:client");
-        // Who is named needs no password, who is not needs one.
+        // A client identified by its certificate needs no password. Other clients do.
         plain.ok("ACL SETUSER default resetpass >secret");
         assert_eq!(who(), "user:client");
-        // Nor is its first command a stranger's, which must be short.
+        // Its first command is also exempt from the size limit for unauthenticated clients.
         let long = "v".repeat(20_000);
         let echo = format!("*2\r\n$4\r\nECHO\r\n$20000\r\n{long}");
         assert_eq!(connect().ask(&echo).expect("a reply"), long);

@@ -1,4 +1,4 @@
-//! Programs that are not part of the project: found, or said to be missing.
+//! Helpers that locate and run external programs, and report tests as skipped if one is missing.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 pub use holdfast_testkit::tools::*;
 
-/// The program, if it is on the path.
+/// Looks up a program in `PATH`.
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)
@@ -14,7 +14,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// A `valkey-server`. `None`: there is none, and it has been said that `what` is skipped.
+/// Finds a `valkey-server`. If there is none, reports `what` as skipped and returns `None`.
 pub fn valkey(what: &str) -> Option<PathBuf> {
     let installed = Some(valkey_server()).filter(|program| program.is_file());
     let found = installed.or_else(|| find("valkey-server"));
@@ -24,9 +24,8 @@ pub fn valkey(what: &str) -> Option<PathBuf> {
     found
 }
 
-/// Redis 7.0 or 7.2: the program that `HOLDFAST_REDIS` names, else the one that `.ci/tools` has
-/// installed, else `redis-server` from the path. `None`: there is none, and `what` has been reported
-/// as skipped.
+/// Finds Redis 7.0 or 7.2, trying `HOLDFAST_REDIS`, then the installation made by `.ci/tools`, then
+/// `redis-server` in `PATH`. If there is none, reports `what` as skipped and returns `None`.
 pub fn redis(what: &str) -> Option<PathBuf> {
     let named = std::env::var_os("HOLDFAST_REDIS").map(PathBuf::from);
     let installed = Some(tools_dir().join("redis/bin/redis-server")).filter(|file| file.is_file());
@@ -48,7 +47,8 @@ pub fn redis(what: &str) -> Option<PathBuf> {
     None
 }
 
-/// Runs a command to its end, at most `patience`; returns whether it succeeded, and all that it wrote.
+/// Runs a command to completion, killing it after `patience`. Returns whether it succeeded, and its
+/// combined stdout and stderr.
 pub fn run(command: &mut Command, patience: Duration) -> (bool, String) {
     let output = tempfile::tempfile().expect("a temporary file");
     let mut child = command

@@ -1,6 +1,6 @@
-//! Rolling upgrades: nodes whose versions know different format levels of the shard's log.
+//! Tests for rolling upgrades, in which nodes support different format levels of the shard's log.
 //!
-//! `debug-format-level` makes a node one of an older version.
+//! `debug-format-level` makes a node behave like an older version.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use crate::migration::flat;
 
 const OLDER: &str = "debug-format-level 1";
 const NEWEST: &str = "debug-format-level 0";
-/// What `INFO durability` says of a shard whose members all have the newest version.
+/// The log level that `INFO durability` reports once all members run the newest version.
 const NEWEST_LEVEL: &str = "7";
-/// More than an entry of the first level may have.
+/// A value size that exceeds the entry size limit of level 1.
 const LARGE: usize = 40 << 20;
 
 fn shard_of_level_1() -> (Cluster, [NodeRef; 3]) {
@@ -30,7 +30,7 @@ fn level(cluster: &Cluster, node: NodeRef) -> Option<String> {
     patient(cluster, node).info("durability", "durability_log_level")
 }
 
-/// Stops a node and starts it with this directive.
+/// Restarts a node with the directive `version`.
 fn restart_with(cluster: &mut Cluster, node: NodeRef, version: &str) {
     cluster.stop(node);
     cluster.configure(node, version);
@@ -86,7 +86,7 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
     wait_for_equal_data(&mut cluster, [a, b]);
 }
 
-/// Nobody leads while the nodes say what they are.
+/// The shard has no leader at the time the nodes announce their supported levels.
 #[test]
 fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
     let (mut cluster, nodes @ [a, b, _]) = shard_of_level_1();
@@ -108,7 +108,7 @@ fn a_node_of_an_older_version_stops_and_harms_nobody() {
     wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
     let load = Load::start(&cluster, "k", 3);
 
-    // One that joins is refused. Else the shard would count on a node that cannot run.
+    // An older node cannot join. Otherwise the shard would count on a member that cannot run.
     let shard = cluster.id(a);
     let refused = patient(&cluster, stranger).error(&format!("CLUSTER REPLICATE {shard}"));
     assert!(
@@ -119,7 +119,7 @@ fn a_node_of_an_older_version_stops_and_harms_nobody() {
     assert_eq!(voters(&cluster).as_deref(), Some("3"));
 
     for _ in 0..2 {
-        // The second time it may be the other one.
+        // In the second iteration the primary may be the other data node.
         let primary = cluster.primary_of(0);
         cluster.stop(primary);
         cluster.configure(primary, OLDER);
@@ -134,7 +134,7 @@ fn a_node_of_an_older_version_stops_and_harms_nobody() {
         cluster.kill(primary);
         cluster.configure(primary, NEWEST);
         cluster.start(primary);
-        // The next one to be stopped leaves no majority unless this one follows.
+        // Wait for this node to follow, or stopping the next one would leave no majority.
         cluster.wait("the node to follow", |cluster| {
             let link = patient(cluster, primary).info("replication", "master_link_status");
             link.as_deref() == Some("up")
@@ -144,7 +144,7 @@ fn a_node_of_an_older_version_stops_and_harms_nobody() {
     wait_for_equal_data(&mut cluster, [a, b]);
 }
 
-/// A log of the first level cannot say under which epoch its shard owns a slot.
+/// A level 1 log cannot record the epoch under which its shard owns a slot.
 #[test]
 fn slots_move_to_a_shard_of_an_older_version_unless_they_have_epochs() {
     let mut cluster = Cluster::new();
@@ -173,7 +173,8 @@ fn slots_move_to_a_shard_of_an_older_version_unless_they_have_epochs() {
         });
         shown
     };
-    // Slots that a node had when it was alone get their epoch a few seconds after it has met others.
+    // Slots assigned while a node was alone get their epoch a few seconds after it meets other
+    // nodes.
     let refused = (0..500)
         .map(|slot| end_of_move(slot, new, old))
         .find(|shown| shown.contains("state failed"))

@@ -1,11 +1,11 @@
-//! Users are kept: in a file of their own, or in the configuration.
+//! Tests for persisting ACL users in an ACL file or in the configuration file.
 
 use crate::harness::{Cluster, text};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Who may do what with a file.
+/// Returns a file's permission bits.
 fn mode(file: &Path) -> u32 {
     let metadata = std::fs::metadata(file).expect("a file");
     metadata.permissions().mode() & 0o777

@@ -1,15 +1,15 @@
-//! What a client sends: commands made of the table's own words, and what is wrong with some of them.
+//! Generates client input: random commands built from the command table, some of them corrupted.
 
 use holdfast_engine::Rng;
 use holdfast_executor::commands::{Entry, Table};
 use std::sync::OnceLock;
 
-/// Commands that stop the world of a test or make it wait for another: they are not meant here.
+/// Commands that are excluded because they would stop the server or make it wait for another one.
 const LEFT_OUT: &[&str] = &[
     "shutdown", "debug", "failover", "migrate", "psync", "sync", "replconf",
 ];
 
-/// Names and the words of the arguments of all commands.
+/// The entries and option keywords of all commands.
 struct Words {
     entries: Vec<&'static Entry>,
     options: Vec<&'static str>,
@@ -55,7 +55,7 @@ fn arg(rng: &mut Rng, out: &mut Vec<u8>) {
         13 => (0..rng.below(12)).for_each(|_| out.push(rng.next_u64() as u8)),
         14 => out.resize(rng.below(40) as usize, b'a' + rng.below(26) as u8),
         _ => {
-            // Few are large.
+            // Large arguments are rare.
             let bits = if rng.below(20) == 0 { 18 } else { 7 };
             let len = 1 << rng.below(bits);
             let fill = rng.next_u64() as u8;
@@ -64,9 +64,9 @@ fn arg(rng: &mut Rng, out: &mut Vec<u8>) {
     }
 }
 
-/// A command's name and some arguments for it.
+/// Generates a command name with random arguments.
 fn command(rng: &mut Rng) -> Vec<Vec<u8>> {
-    // Those that change what a connection is come often enough to matter.
+    // Commands that change the connection state are chosen more often, so that they have an effect.
     const OFTEN: &[&str] = &[
         "HELLO 3",
         "HELLO 2",
@@ -123,7 +123,7 @@ fn encode(rng: &mut Rng, argv: &[Vec<u8>], out: &mut Vec<u8>) {
     holdfast_resp::write::command(out, argv);
 }
 
-/// Bytes for one connection: a command, often more, sometimes none that anybody would understand.
+/// Appends input for one connection: one or more commands, occasionally malformed.
 pub fn bytes(rng: &mut Rng, out: &mut Vec<u8>) {
     let start = out.len();
     for _ in 0..=rng.below(6) {
@@ -131,7 +131,7 @@ pub fn bytes(rng: &mut Rng, out: &mut Vec<u8>) {
         encode(rng, &argv, out);
     }
     match rng.below(40) {
-        // A byte is another, is missing, or comes twice.
+        // Replace, remove or duplicate one byte.
         0 | 1 => {
             let at = start + rng.index(out.len() - start);
             out[at] = rng.next_u64() as u8;
@@ -144,7 +144,7 @@ pub fn bytes(rng: &mut Rng, out: &mut Vec<u8>) {
             let at = start + rng.index(out.len() - start);
             out.insert(at, out[at]);
         }
-        // It ends too early: what follows becomes part of an argument.
+        // Truncate the input, so that subsequent bytes become part of an argument.
         4 => out.truncate(start + rng.index(out.len() - start)),
         5 => {
             let lines: &[&[u8]] = &[

@@ -1,9 +1,14 @@
-//! Random bytes against the executor with its connections and parsers: commands of all kinds, whole and broken, inline and RESP, in
-//! pieces of any length, on connections that come, go, stop reading and switch their protocol; everything follows from one seed.
+//! Soak test that feeds random input to the executor, its connections and its parsers.
 //!
-//! What must hold: nothing panics, what a client is sent is a sequence of well-formed replies, and no query buffer grows beyond its limit.
+//! The input consists of valid and malformed commands of all kinds, inline and RESP, in chunks of
+//! any length. Connections open, close, stop reading and switch protocols. Each run is determined
+//! by its seed.
 //!
-//! A run of the tests is short. `cargo soak` takes as many bytes as `SOAK_BYTES` says, from `SOAK_SEED` on:
+//! The test checks that nothing panics, that every client receives a sequence of well-formed
+//! replies, and that no query buffer exceeds its limit.
+//!
+//! The default run is short. `cargo soak` sends `SOAK_BYTES` bytes, starting at the seed
+//! `SOAK_SEED`:
 //!
 //! ```text
 //! SOAK_BYTES=1000000000 cargo soak
@@ -15,7 +20,7 @@ mod world;
 use std::time::Instant;
 use world::World;
 
-/// Bytes that one world, made of one seed, is sent.
+/// Number of bytes sent to each `World`, that is, per seed.
 const WORLD_BYTES: u64 = 300_000;
 
 fn from_env(name: &str, default: u64) -> u64 {
@@ -32,7 +37,7 @@ fn soak() {
     let mut seed = first;
     let mut said = 0;
     while sent < bytes {
-        // The last line says which seed it was that failed.
+        // After a failure, the last line printed identifies the seed.
         if std::env::var_os("SOAK_SEEDS").is_some() {
             println!("seed {seed}");
         }
@@ -55,6 +60,6 @@ fn soak() {
         seed - 1,
         start.elapsed().as_secs()
     );
-    // Most of what is sent is broken, but not all.
+    // Most of the input is invalid, but some of it must produce replies.
     assert!(replies > sent / 1000);
 }

@@ -1,4 +1,4 @@
-//! An executor, its clients, and a journal that commits when it likes.
+//! The simulated environment: an executor, its clients, and a journal that commits at random times.
 
 use super::input;
 use holdfast_engine::Rng;
@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 const CLIENTS: usize = 6;
-/// `client-query-buffer-limit`, and what one read may add to it.
+/// The configured `client-query-buffer-limit`. A single read may exceed it by up to `READ_BYTES`.
 const QUERY_BYTES_MAX: usize = 1024 * 1024;
 const READ_BYTES: usize = 64 * 1024;
 
@@ -82,11 +82,11 @@ impl Journal for SomeJournal {
 
 struct Client {
     conn: ConnId,
-    /// What it is about to send.
+    /// Bytes that the client has yet to send.
     sending: VecDeque<u8>,
-    /// What it has been sent and is no whole reply yet.
+    /// Received bytes that do not form a complete reply yet.
     received: Vec<u8>,
-    /// Turns for which it does not read.
+    /// Remaining number of turns during which the client does not read.
     deaf: u64,
 }
 
@@ -97,7 +97,7 @@ pub struct World {
     now: Now,
     gated: bool,
     clients: Vec<Client>,
-    /// What has been read of some connections, and not been given to the executor.
+    /// Completed reads that have not been passed to the executor yet.
     reads: Vec<Read>,
     read: Vec<u8>,
     pub sent: u64,
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Sends so many bytes.
+    /// Runs until `bytes` bytes have been sent or the executor shuts down.
     pub fn run(&mut self, bytes: u64) {
         while self.sent < bytes && self.ex.core.ending() == Ending::Running {
             self.turn();
@@ -221,7 +221,7 @@ impl World {
         };
         let n = n.min(all).min(READ_BYTES);
         let conn = client.conn;
-        // What is on its way of a connection is looked at before more of it.
+        // A connection's pending read must be processed before its next one.
         if self.reads.iter().any(|r| r.conn == conn) || self.rng.below(2) == 0 {
             self.execute();
         }
@@ -240,7 +240,7 @@ impl World {
         self.sent += n as u64;
     }
 
-    /// Has what was read of some connections executed.
+    /// Passes the pending reads to the executor.
     fn execute(&mut self) {
         self.log.clone_from(&self.read);
         self.ex.on_reads(&self.reads, &self.read);
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Does as a driver does with what is to be written; each client takes as much of it as it likes.
+    /// Flushes pending output as an I/O driver would. Each client reads a random amount of it.
     fn receive(&mut self) {
         let mut dirty = Vec::new();
         self.ex.take_dirty(&mut dirty);

@@ -1,11 +1,12 @@
-//! Both ends in one thread, on sockets that are two buffers.
+//! Tests `TlsStream` against a rustls client in the same thread, over in-memory sockets.
 
 use super::*;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use std::collections::VecDeque;
 
-/// A socket whose other end is the test. Reading gives no more than `piece` bytes, writing takes no more than `room`.
+/// An in-memory socket. A read returns at most `piece` bytes, and the send buffer holds at most
+/// `room` bytes.
 struct Pipe {
     incoming: VecDeque<u8>,
     outgoing: Vec<u8>,
@@ -42,7 +43,7 @@ impl Write for Pipe {
 struct Pair {
     server: TlsStream<Pipe>,
     client: ClientConnection,
-    /// What the server has read.
+    /// Plaintext read by the server so far.
     read: Vec<u8>,
     end: Option<io::Error>,
 }
@@ -89,7 +90,7 @@ impl Configs {
 }
 
 impl Pair {
-    /// What the client has to send goes to the server's socket; `change` may spoil it.
+    /// Moves the client's pending output to the server's socket, letting `change` corrupt it.
     fn client_sends(&mut self, mut change: impl FnMut(&mut Vec<u8>)) {
         let mut sealed = Vec::new();
         while self.client.wants_write() {
@@ -99,7 +100,7 @@ impl Pair {
         self.server.socket.incoming.extend(sealed);
     }
 
-    /// The server reads into a buffer of that size until nothing is left.
+    /// Reads on the server, with a buffer of `room` bytes, until no input is left.
     fn server_reads(&mut self, room: usize) {
         let mut buf = vec![0; room];
         for _ in 0..1_000_000 {
@@ -110,7 +111,7 @@ impl Pair {
                 }
                 Ok(n) => {
                     self.read.extend_from_slice(&buf[..n]);
-                    // As an epoll does: an edge for what is new only.
+                    // Emulate edge-triggered epoll, which signals only new input.
                     if !self.server.may_have_more() && self.server.socket.incoming.is_empty() {
                         return;
                     }
@@ -136,7 +137,7 @@ impl Pair {
         while !rest.is_empty() {
             self.client.read_tls(&mut rest).unwrap();
             self.client.process_new_packets().unwrap();
-            // Nothing there is an error, too.
+            // Ignore the `WouldBlock` error for an empty reader.
             let _ = self.client.reader().read_to_end(&mut plain);
         }
         plain
@@ -175,7 +176,7 @@ fn bytes_arrive_whatever_the_sizes_of_pieces_and_buffers() {
                 pair.server_reads(room);
             }
             assert!(pair.read == sent, "{piece} {room}");
-            // Nothing is kept while it is idle.
+            // An idle connection holds no buffers.
             let s = &pair.server;
             assert_eq!(
                 (
@@ -202,7 +203,7 @@ fn what_the_socket_does_not_take_is_kept_and_goes_first() {
                 Ok(n) => at += n,
                 Err(e) => assert_eq!(e.kind(), ErrorKind::WouldBlock),
             }
-            // What is kept is bounded.
+            // The buffered ciphertext is bounded.
             assert!(pair.server.outgoing.len() <= SEAL_BYTES + OVERHEAD_BYTES);
             assert!(at == sent.len() || pair.server.wants_write());
             let plain = pair.client_reads();
@@ -234,7 +235,7 @@ fn what_is_held_up_is_written_later() {
     let mut pair = Configs::new(&rustls::version::TLS13).pair(1 << 20, usize::MAX);
     let held = pair.server.held.clone();
     held.store(true, Ordering::Relaxed);
-    // Handshakes and reading go on.
+    // The handshake and reads still work while writes are blocked.
     pair.shake_hands(1 << 16);
     pair.client.writer().write_all(b"words").unwrap();
     pair.client_sends(|_| {});
@@ -279,14 +280,15 @@ fn the_ends_notice_each_other_closing() {
     pair.server_reads(1 << 16);
     assert_eq!(pair.read, b"last");
     assert_eq!(pair.server.read(&mut [0; 10]).unwrap(), 0);
-    // Cut off without notice.
+    // The client disconnects during the handshake.
     let mut pair = Configs::new(&rustls::version::TLS13).pair(1 << 20, usize::MAX);
     pair.server.socket.ended = true;
     let cut = pair.server.read(&mut [0; 10]).unwrap_err();
     assert_eq!(cut.kind(), ErrorKind::UnexpectedEof);
 }
 
-/// Whatever comes, and however it is cut: an error at most. A panic would end the process.
+/// Corrupt input, however it is fragmented, may cause an error but never a panic, which would abort
+/// the process.
 #[test]
 fn spoilt_bytes_are_errors() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -302,7 +304,7 @@ fn spoilt_bytes_are_errors() {
         let piece = [1, 7, 500, 1 << 20][random(4)];
         let mut pair = configs[round % 2].pair(piece, usize::MAX);
         let room = [10, 5_000, 1 << 16][random(3)];
-        // Which flight is spoilt: the first, the second, or what comes after the handshake.
+        // The flight to corrupt: the first, the second, or the data after the handshake.
         let spoilt = random(3);
         for flight in 0..4 {
             if flight > 1 {
@@ -335,7 +337,7 @@ fn spoilt_bytes_are_errors() {
             let _ = pair.server.flush();
             if pair.end.is_some() {
                 errors += 1;
-                // Asked again, it stays what it is.
+                // The error is permanent.
                 assert!(pair.server.read(&mut [0; 100]).is_err());
                 break;
             }

@@ -14,15 +14,15 @@ const RSA: &str = "rsa:2048";
 const RSA_PSS: &str = "rsa-pss -pkeyopt rsa_keygen_bits:2048";
 const PSS_PADDING: &str = "-sha384 -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:max";
 
-/// A node whose certificate is also the one that its clients show.
+/// A node whose certificate its clients also use as their client certificate.
 struct Setup {
     cluster: Cluster,
     node: NodeRef,
 }
 
 impl Setup {
-    /// The arguments are the key of the authority, the key of the certificate, the options for
-    /// signing it, and its extensions. `None` without `openssl`.
+    /// Takes the CA's key type, the certificate's key type, the signing options and the
+    /// certificate's extensions. Returns `None` if `openssl` is not installed.
     fn new(authority: &str, key: &str, signing: &str, extensions: &str) -> Option<Setup> {
         if tools::find("openssl").is_none() {
             tools::skipped("a test of certificates", "there is no openssl");
@@ -82,7 +82,8 @@ impl Setup {
         ));
     }
 
-    /// Whether OpenSSL, showing `{name}.crt`, gets a reply from a server that it has verified.
+    /// Returns whether an OpenSSL client that presents `{name}.crt` verifies the server and gets a
+    /// reply.
     fn serves(&self, name: &str, version: &str) -> bool {
         self.write("input", "PING\r\nQUIT\r\n");
         let port = self.cluster.tls_port(self.node);
@@ -125,7 +126,7 @@ fn certificates_that_openssl_accepts_are_accepted_unless_forged() {
         };
         let kind = format!("{key}, signed by {authority} with {signing}");
         setup.cluster.start(setup.node);
-        // rustls has no cipher suite of TLS 1.2 for such a key.
+        // rustls has no TLS 1.2 cipher suite for RSA-PSS keys.
         let versions = if key == RSA_PSS { 1 } else { 2 };
         for version in &["-tls1_3", "-tls1_2"][..versions] {
             let is_served = setup.serves("own", version);

@@ -1,4 +1,4 @@
-//! Certificates made for a test, and clients that use them.
+//! Generated test certificates, and TLS clients that use them.
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SanType};
 use rustls::pki_types::pem::PemObject;
@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A certificate authority with what it has signed, in a folder.
+/// A certificate authority and the certificates it has signed, in a temporary directory.
 pub struct Authority {
     dir: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// With the certificates `node` and `client` signed.
+    /// Creates a CA and signs the certificates `node` and `client`.
     pub fn new() -> Authority {
         let dir = tempfile::tempdir().expect("a folder");
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
@@ -41,12 +41,12 @@ impl Authority {
         authority
     }
 
-    /// Signs a new certificate, and puts it with its key into files of that name.
+    /// Signs a new certificate and writes it to `{name}.crt`, with its key in `{name}.key`.
     pub fn sign(&self, name: &str) {
         self.sign_until(name, 4096);
     }
 
-    /// The same for a certificate that expires when this year begins.
+    /// Like `sign`, but the certificate expires at the start of `year`.
     pub fn sign_until(&self, name: &str, year: i32) {
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let mut params = CertificateParams::new(names).expect("parameters");
@@ -64,7 +64,7 @@ impl Authority {
         self.dir.path().join(file)
     }
 
-    /// The lines of a configuration that uses it.
+    /// Returns the directives that configure a node with this CA and the `node` certificate.
     pub fn directives(&self) -> Vec<String> {
         [
             ("tls-cert-file", "node.crt"),
@@ -76,7 +76,8 @@ impl Authority {
         .collect()
     }
 
-    /// How a client connects that trusts this authority; with its certificate, if it is to show one.
+    /// Returns a client configuration that trusts this CA. The client presents its certificate if
+    /// `shows` is set.
     pub fn client(&self, shows: bool, version: &'static SupportedProtocolVersion) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(certificate(&self.path("ca.crt"))).expect("added");
@@ -99,11 +100,12 @@ pub fn certificate(path: &Path) -> CertificateDer<'static> {
     CertificateDer::from_pem_file(path).expect("a certificate")
 }
 
-/// A client by TLS.
+/// A blocking TLS client.
 pub struct TlsClient(pub StreamOwned<ClientConnection, TcpStream>);
 
 impl TlsClient {
-    /// Connects, and does the handshake as far as it can be seen from here: of TLS 1.3, a server's refusal is only seen with the first reply.
+    /// Connects and completes the client side of the handshake. With TLS 1.3, a rejection by the
+    /// server only surfaces on the first read.
     pub fn connect(port: u16, config: &Arc<ClientConfig>) -> io::Result<TlsClient> {
         let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
         socket.set_read_timeout(Some(Duration::from_secs(20)))?;
@@ -121,7 +123,7 @@ impl TlsClient {
         self.0.conn.protocol_version()
     }
 
-    /// Sends a line, and reads the line (or the string) that comes back.
+    /// Sends an inline command and returns the reply line or bulk string.
     pub fn ask(&mut self, line: &str) -> io::Result<String> {
         self.0.write_all(line.as_bytes())?;
         self.0.write_all(b"\r\n")?;
@@ -139,7 +141,7 @@ impl TlsClient {
         Ok(String::from_utf8_lossy(&line).into_owned())
     }
 
-    /// A reply that is no collection.
+    /// Reads a non-aggregate reply.
     pub fn reply(&mut self) -> io::Result<String> {
         let line = self.line()?;
         let Some(len) = line.strip_prefix('$') else {

@@ -1,4 +1,4 @@
-//! Certificates that Redis and Valkey take, and most other programs refuse.
+//! Tests for certificates that Redis and Valkey accept but most other programs reject.
 
 use crate::harness::{Cluster, text};
 use crate::tools;
@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// A server and its replica have these files, and speak nothing but TLS with each other and with clients. Both show
-/// certificates.
+/// Starts a primary and a replica with these files and checks replication and client connections
+/// over mutual TLS.
 fn serve_each_other(ca: &Path, certificate: &Path, key: &Path, more: &[&str]) {
     let mut cluster = Cluster::new();
     let lines = [
@@ -41,13 +41,13 @@ fn serve_each_other(ca: &Path, certificate: &Path, key: &Path, more: &[&str]) {
     };
     let (success, said) = run(&[ca]);
     assert!(success, "{said}");
-    // Whoever wants a name gets none.
+    // A client that asks for host name verification rejects the certificate.
     let (success, said) = run(&[ca, Path::new("--sni"), Path::new("other.example.org")]);
     assert!(!success && said.contains("not valid for name"), "{said}");
 }
 
-/// What `utils/gen-test-certs.sh` of Redis makes: an authority with an RSA key, a certificate of version 1, and parameters
-/// for a key exchange that is not used here.
+/// Uses the output of Redis's `utils/gen-test-certs.sh`: a CA with an RSA key, an X.509 version 1
+/// certificate, and DH parameters, which Holdfast does not use.
 #[test]
 fn certificates_of_redis_own_script_serve_all_links() {
     let made: PathBuf = tools::workspace().join("node/server/tests/it/tls/redis");
@@ -60,7 +60,7 @@ fn certificates_of_redis_own_script_serve_all_links() {
     );
 }
 
-/// `openssl req -x509`: authority and leaf at once.
+/// As produced by `openssl req -x509`: one certificate is both the CA and the leaf.
 #[test]
 fn one_certificate_that_has_signed_itself_serves_all_links() {
     let dir = tempfile::tempdir().expect("a folder");

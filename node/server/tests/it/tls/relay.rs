@@ -17,7 +17,7 @@ const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const PASSWORD: &str = "a-long-secret";
 const VALUE: &str = "only-members-may-read-this";
 
-/// What has passed the relay, without TLS.
+/// The bytes that have passed through the relay, after TLS decryption.
 type Seen = Arc<Mutex<Vec<u8>>>;
 
 async fn copy(

@@ -1,4 +1,4 @@
-//! One connection to one node.
+//! A minimal blocking client for one node.
 
 use std::io;
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use holdfast_client::{Address, Connection, Info, Stream, Target};
 
 pub use holdfast_resp::reply::Reply;
 
-/// A blocking connection; every wait is bounded.
+/// A blocking connection with timeouts on all operations.
 #[derive(Debug)]
 pub struct Client {
     connection: Connection,
@@ -41,19 +41,19 @@ impl Client {
         }
     }
 
-    /// Sends a command given as words, and returns its reply, errors included.
+    /// Sends a whitespace-separated command and returns its reply, which may be an error reply.
     pub fn try_run(&mut self, line: &str) -> io::Result<Reply> {
         let words: Vec<&[u8]> = line.split_ascii_whitespace().map(str::as_bytes).collect();
         self.try_call(&words)
     }
 
-    /// As [`Client::try_run`], of arguments with any bytes.
+    /// Like [`Client::try_run`], but with binary arguments.
     pub fn try_call(&mut self, args: &[&[u8]]) -> io::Result<Reply> {
         self.send(args)?;
         self.receive()
     }
 
-    /// A command that must be answered.
+    /// Runs a command, and panics on an I/O error.
     #[track_caller]
     pub fn run(&mut self, line: &str) -> Reply {
         match self.try_run(line) {
@@ -62,21 +62,21 @@ impl Client {
         }
     }
 
-    /// A command that must be answered with text or a number.
+    /// Runs a command and returns its string or integer reply as text. Panics on any other reply.
     #[track_caller]
     pub fn ask(&mut self, line: &str) -> String {
         let reply = self.run(line);
         text(&reply).unwrap_or_else(|| panic!("{line}: {reply:?}"))
     }
 
-    /// A command that must be answered `+OK`.
+    /// Runs a command and asserts that the reply is `+OK`.
     #[track_caller]
     pub fn ok(&mut self, line: &str) {
         let reply = self.run(line);
         assert!(reply.is_ok(), "{line}: {reply:?}");
     }
 
-    /// A command that must be answered with an error; its text.
+    /// Runs a command that must fail and returns the error message.
     #[track_caller]
     pub fn error(&mut self, line: &str) -> String {
         match self.run(line) {
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// One field of `INFO`.
+    /// Returns one field of `INFO`.
     pub fn info(&mut self, section: &str, field: &str) -> Option<String> {
         let info = self.try_run(&format!("INFO {section}")).ok()?;
         Info::from(text(&info)?).get(field).map(str::to_owned)
@@ -101,12 +101,12 @@ impl Client {
     }
 }
 
-/// A command in RESP.
+/// Appends a command to `out` in RESP.
 pub fn encode(out: &mut Vec<u8>, args: &[&[u8]]) {
     holdfast_resp::write::command(out, args);
 }
 
-/// All texts of a reply, with what it consists of, separated by blanks.
+/// Flattens a reply into space-separated text.
 pub fn words(reply: &Reply) -> String {
     let all = |parts: &[Reply]| parts.iter().map(words).collect::<Vec<_>>().join(" ");
     match reply {
@@ -116,7 +116,7 @@ pub fn words(reply: &Reply) -> String {
     }
 }
 
-/// The text of a string or a number.
+/// Returns a string or integer reply as text.
 pub fn text(reply: &Reply) -> Option<String> {
     match reply {
         Reply::Int(n) => Some(n.to_string()),

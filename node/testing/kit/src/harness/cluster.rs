@@ -1,4 +1,4 @@
-//! Nodes as processes.
+//! Starts and controls server processes for tests.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ const BUS: u16 = 10_000;
 const TLS: u16 = 3_000;
 const SENTINEL: u16 = 6_000;
 
-/// How long a cluster may take to do what it is asked to, on a slow machine with other work.
+/// Timeout for cluster operations, generous enough for a slow and busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The server under test.
+/// Returns the path of the server binary under test.
 pub fn server_program() -> PathBuf {
     if let Some(program) = std::env::var_os("CARGO_BIN_EXE_holdfast-server") {
         return program.into();
@@ -34,7 +34,7 @@ pub fn server_program() -> PathBuf {
     dir.join("holdfast-server")
 }
 
-/// Names a node of a [`Cluster`].
+/// A handle to a node of a [`Cluster`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeRef(pub usize);
 
@@ -48,7 +48,7 @@ struct Node {
     child: Option<Child>,
 }
 
-/// Some nodes, and the folder that holds theirs.
+/// A set of nodes and the directory that contains their data directories.
 #[derive(Debug)]
 pub struct Cluster {
     dir: PathBuf,
@@ -64,13 +64,13 @@ impl Default for Cluster {
 }
 
 impl Cluster {
-    /// No nodes yet. They are slower to call an election than by default, since a busy machine may keep a process
-    /// from running for longer than that.
+    /// Creates an empty cluster. The election timeout is raised, because a busy machine can stall a
+    /// process for longer than the default.
     pub fn new() -> Cluster {
         Cluster::in_dir(&std::env::temp_dir()).common("raft-election-timeout 1000")
     }
 
-    /// No nodes yet; their folders are made in `parent`.
+    /// Creates an empty cluster whose directory is under `parent`.
     pub fn in_dir(parent: &Path) -> Cluster {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -84,35 +84,35 @@ impl Cluster {
         }
     }
 
-    /// A directive for every node that is added from here on. `{tls-port}`,
-    /// `{sentinel-port}` and `{bus-port}` in it stand for the node's.
+    /// Sets a directive for all nodes added from now on. `{tls-port}`, `{sentinel-port}` and
+    /// `{bus-port}` are replaced with each node's ports.
     pub fn common(mut self, directive: &str) -> Cluster {
         self.common.push(directive.to_owned());
         self
     }
 
-    /// One shard of two data nodes and a witness, all 16384 slots, formed and well.
+    /// Starts a healthy shard of two data nodes and a witness that owns all 16384 slots.
     pub fn one_durable_shard() -> (Cluster, [NodeRef; 3]) {
         let mut cluster = Cluster::new();
         let nodes = cluster.add_durable_shard();
         (cluster, nodes)
     }
 
-    /// As [`Cluster::one_durable_shard`], in a cluster that has no node yet.
+    /// Like [`Cluster::one_durable_shard`], but in this cluster, which must be empty.
     pub fn add_durable_shard(&mut self) -> [NodeRef; 3] {
         let (shards, witness) = self.add_durable_shards(1);
         let [primary, replica] = shards[0];
         [primary, replica, witness]
     }
 
-    /// `shards` shards of two data nodes each and one witness for all, formed and well.
+    /// Starts `shards` healthy shards of two data nodes each, with one shared witness.
     pub fn durable_shards(shards: u16) -> (Cluster, Vec<[NodeRef; 2]>, NodeRef) {
         let mut cluster = Cluster::new();
         let (nodes, witness) = cluster.add_durable_shards(shards);
         (cluster, nodes, witness)
     }
 
-    /// As [`Cluster::durable_shards`], in a cluster that has no node yet.
+    /// Like [`Cluster::durable_shards`], but in this cluster, which must be empty.
     pub fn add_durable_shards(&mut self, shards: u16) -> (Vec<[NodeRef; 2]>, NodeRef) {
         let data: Vec<[NodeRef; 2]> = (0..shards)
             .map(|_| {
@@ -143,14 +143,15 @@ impl Cluster {
         (data, witness)
     }
 
-    /// One durable server of two data nodes and a witness, which clients do not see as a cluster.
+    /// Starts a durable server: two data nodes and a witness that appear to clients as a standalone
+    /// server.
     pub fn durable_server() -> (Cluster, [NodeRef; 3]) {
         let mut cluster = Cluster::new();
         let nodes = cluster.add_durable_server();
         (cluster, nodes)
     }
 
-    /// As [`Cluster::durable_server`], beside the nodes that are there.
+    /// Like [`Cluster::durable_server`], but in addition to the existing nodes.
     pub fn add_durable_server(&mut self) -> [NodeRef; 3] {
         let nodes = self.plan_durable_server();
         self.start_all();
@@ -158,7 +159,7 @@ impl Cluster {
         nodes
     }
 
-    /// The nodes of one, not yet started. The last one is the witness.
+    /// Adds the nodes of a durable server without starting them. The last one is the witness.
     pub fn plan_durable_server(&mut self) -> [NodeRef; 3] {
         let alone = ["cluster-enabled no", "durability quorum"];
         let nodes = [
@@ -177,7 +178,7 @@ impl Cluster {
         nodes
     }
 
-    /// The primary of a durable server, as it says itself.
+    /// Waits for a node that reports being the primary of a durable server, and returns it.
     #[track_caller]
     pub fn primary(&mut self) -> NodeRef {
         let mut found = None;
@@ -189,7 +190,7 @@ impl Cluster {
                     .ok()
                     .filter(|_| !place.witness)
                     .and_then(|mut client| {
-                        // It refuses clients until it knows that it is in its server.
+                        // A node rejects clients until it has confirmed its membership.
                         let serves = client.info("replication", "role")? == "master"
                             && text(&client.try_run("PING").ok()?).as_deref() == Some("PONG");
                         serves.then(|| client.info("durability", "durability_lease"))?
@@ -201,7 +202,7 @@ impl Cluster {
         found.expect("found")
     }
 
-    /// Waits until a durable server has a primary that so many members vote for.
+    /// Waits until a durable server has a primary and `voters` reachable voters.
     #[track_caller]
     pub fn wait_complete(&mut self, voters: usize) {
         let voters = Some(voters.to_string());
@@ -213,12 +214,12 @@ impl Cluster {
         });
     }
 
-    /// Adds a data node, not yet started. `config` holds lines of its configuration file.
+    /// Adds a data node without starting it. `config` holds lines for its configuration file.
     pub fn add_node(&mut self, config: &[&str]) -> NodeRef {
         self.add_program(server_program(), config, false)
     }
 
-    /// Adds a witness, not yet started.
+    /// Adds a witness without starting it.
     pub fn add_witness(&mut self) -> NodeRef {
         self.add_program(
             server_program(),
@@ -249,7 +250,7 @@ impl Cluster {
             .filter(|line| ours || !line.starts_with("raft-"));
         lines.extend(common.cloned());
         for line in config {
-            // A later directive of the same name takes its place.
+            // A directive replaces any earlier one with the same name.
             let name = line.split(' ').next().unwrap_or(line);
             lines.retain(|l| l.split(' ').next() != Some(name));
             lines.push((*line).to_owned());
@@ -271,7 +272,7 @@ impl Cluster {
         NodeRef(self.nodes.len() - 1)
     }
 
-    /// Gives a node another directive, from its next start on.
+    /// Sets a directive that takes effect at the node's next start.
     pub fn configure(&mut self, node: NodeRef, line: &str) {
         let lines = &mut self.nodes[node.0].config;
         let name = line.split(' ').next();
@@ -279,7 +280,7 @@ impl Cluster {
         lines.push(line.to_owned());
     }
 
-    /// All nodes, in the order in which they were added.
+    /// Iterates over all nodes in the order in which they were added.
     pub fn nodes(&self) -> impl Iterator<Item = NodeRef> + use<> {
         (0..self.nodes.len()).map(NodeRef)
     }
@@ -292,17 +293,17 @@ impl Cluster {
         self.nodes[node.0].port
     }
 
-    /// Where `{tls-port}` is.
+    /// Returns the port substituted for `{tls-port}`.
     pub fn tls_port(&self, node: NodeRef) -> u16 {
         self.port(node) + TLS
     }
 
-    /// Where `{sentinel-port}` is.
+    /// Returns the port substituted for `{sentinel-port}`.
     pub fn sentinel_port(&self, node: NodeRef) -> u16 {
         self.port(node) + SENTINEL
     }
 
-    /// Where the node listens for other nodes.
+    /// Returns the node's inter-node port.
     pub fn cluster_port(&self, node: NodeRef) -> u16 {
         self.port(node) + BUS
     }
@@ -319,7 +320,7 @@ impl Cluster {
             .id()
     }
 
-    /// What the node has written so far.
+    /// Returns the node's log output so far.
     pub fn log(&self, node: NodeRef) -> String {
         let bytes = fs::read(self.log_path(node)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -330,7 +331,7 @@ impl Cluster {
             .join(format!("node-{}.log", self.nodes[node.0].port))
     }
 
-    /// Starts a node and waits until it answers.
+    /// Starts a node and waits until it responds to `PING`.
     #[track_caller]
     pub fn start(&mut self, node: NodeRef) {
         self.spawn(node);
@@ -343,14 +344,14 @@ impl Cluster {
         self.spawn_by(node, command);
     }
 
-    /// The same by this command: [`Cluster::command`] with other arguments.
+    /// Like `spawn`, but with a customized [`Cluster::command`].
     pub fn spawn_by(&mut self, node: NodeRef, mut command: Command) {
         let place = &mut self.nodes[node.0];
         assert!(place.child.is_none(), "the node runs already");
         place.child = Some(command.spawn().expect("the server starts"));
     }
 
-    /// The command that starts a node; writes the node's configuration file.
+    /// Writes the node's configuration file and returns the command that starts it.
     pub fn command(&self, node: NodeRef) -> Command {
         let place = &self.nodes[node.0];
         fs::create_dir_all(&place.dir).expect("a folder for the node");
@@ -399,13 +400,13 @@ impl Cluster {
         });
     }
 
-    /// How the node's process ended, if it has.
+    /// Returns the exit status of the node's process, if it has exited.
     pub fn ended(&mut self, node: NodeRef) -> Option<ExitStatus> {
         let child = self.nodes[node.0].child.as_mut()?;
         child.try_wait().expect("waitpid")
     }
 
-    /// `kill -9`.
+    /// Kills the node with SIGKILL.
     pub fn kill(&mut self, node: NodeRef) {
         if let Some(mut child) = self.nodes[node.0].child.take() {
             child.kill().expect("SIGKILL");
@@ -413,20 +414,20 @@ impl Cluster {
         }
     }
 
-    /// SIGTERM; returns how it ended.
+    /// Sends SIGTERM, waits, and returns the exit status.
     pub fn stop(&mut self, node: NodeRef) -> ExitStatus {
         self.terminate(node);
         self.wait_end(node)
     }
 
-    /// SIGTERM. Does not wait.
+    /// Sends SIGTERM without waiting.
     pub fn terminate(&self, node: NodeRef) {
         let child = self.nodes[node.0].child.as_ref().expect("the node runs");
         let pid = rustix::process::Pid::from_child(child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("SIGTERM");
     }
 
-    /// Waits for the end of a node that was told to end; returns how it ended.
+    /// Waits for a node that is shutting down and returns its exit status.
     pub fn wait_end(&mut self, node: NodeRef) -> ExitStatus {
         let mut child = self.nodes[node.0].child.take().expect("the node runs");
         let deadline = Instant::now() + PATIENCE;
@@ -446,14 +447,14 @@ impl Cluster {
         }
     }
 
-    /// SIGINT. Does not wait.
+    /// Sends SIGINT without waiting.
     pub fn interrupt(&self, node: NodeRef) {
         let child = self.nodes[node.0].child.as_ref().expect("the node runs");
         let pid = rustix::process::Pid::from_child(child);
         rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("a signal");
     }
 
-    /// Stops the process where it stands (SIGSTOP), or lets it go on (SIGCONT).
+    /// Suspends the process with SIGSTOP, or resumes it with SIGCONT.
     pub fn pause(&self, node: NodeRef, paused: bool) {
         let child = self.nodes[node.0].child.as_ref().expect("the node runs");
         let signal = if paused {
@@ -463,7 +464,7 @@ impl Cluster {
         };
         rustix::process::kill_process(rustix::process::Pid::from_child(child), signal)
             .expect("a signal");
-        // On a busy machine its threads go on until one of them has the signal.
+        // On a busy machine, threads keep running until one of them receives the signal.
         let id = child.id();
         let deadline = Instant::now() + Duration::from_secs(30);
         while paused && !stands_still(id) {
@@ -472,7 +473,7 @@ impl Cluster {
         }
     }
 
-    /// The disk is lost: the node's folder is emptied.
+    /// Simulates the loss of a disk by deleting the node's directory.
     pub fn wipe(&self, node: NodeRef) {
         fs::remove_dir_all(self.node_dir(node)).expect("the folder is removed");
     }
@@ -483,12 +484,12 @@ impl Cluster {
         Client::connect(port).unwrap_or_else(|e| panic!("connecting to port {port}: {e}"))
     }
 
-    /// A client that follows redirections.
+    /// Returns a client that follows redirects.
     pub fn router(&self) -> Router {
         Router::new(self.data_ports())
     }
 
-    /// Ports of all nodes that serve clients.
+    /// Returns the ports of all data nodes.
     pub fn data_ports(&self) -> Vec<u16> {
         self.nodes
             .iter()
@@ -508,8 +509,8 @@ impl Cluster {
             .ok(&format!("CLUSTER MEET 127.0.0.1 {}", self.port(other)));
     }
 
-    /// Has all running nodes meet each other, and waits until they have. Each greets all that come
-    /// after it: gossip would take seconds to introduce them.
+    /// Introduces all running nodes and waits until they know each other. Every pair meets
+    /// directly, because gossip would take seconds.
     pub fn meet_all(&mut self) {
         let running = self.running();
         for (n, node) in running.iter().enumerate() {
@@ -520,7 +521,7 @@ impl Cluster {
         self.wait_acquainted();
     }
 
-    /// `CLUSTER ADDSLOTSRANGE`, repeated while the node's own shard has no leader yet.
+    /// Runs `CLUSTER ADDSLOTSRANGE`, retrying while the node's shard has no leader.
     #[track_caller]
     pub fn add_slots(&mut self, node: NodeRef, first: u32, last: u32) {
         self.wait("CLUSTER ADDSLOTSRANGE to be accepted", |cluster| {
@@ -531,7 +532,7 @@ impl Cluster {
         });
     }
 
-    /// `CLUSTER REPLICATE`, repeated while the primary is not known yet.
+    /// Runs `CLUSTER REPLICATE`, retrying while the primary is unknown to the node.
     #[track_caller]
     pub fn replicate(&mut self, node: NodeRef, primary: NodeRef) {
         let id = self.id(primary);
@@ -549,7 +550,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Waits until all running nodes see each other well.
+    /// Waits until all running nodes see each other as connected and healthy.
     #[track_caller]
     pub fn wait_acquainted(&mut self) {
         let running = self.running();
@@ -562,7 +563,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until the shards of these nodes have so many voters.
+    /// Waits until the shard of each of `primaries` has `voters` voters.
     #[track_caller]
     pub fn wait_voters(&mut self, primaries: &[NodeRef], voters: usize) {
         self.wait(&format!("{voters} voters"), |cluster| {
@@ -575,7 +576,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until every running data node sees the cluster well.
+    /// Waits until every running data node reports `cluster_state:ok`.
     #[track_caller]
     pub fn wait_well(&mut self) {
         let running: Vec<NodeRef> = self
@@ -593,7 +594,7 @@ impl Cluster {
         });
     }
 
-    /// The node that serves `slot` now, as the nodes themselves say.
+    /// Waits for a node that reports being the primary of `slot`, and returns it.
     pub fn primary_of(&mut self, slot: u16) -> NodeRef {
         let mut found = None;
         self.wait(&format!("a primary of slot {slot}"), |cluster| {
@@ -616,7 +617,7 @@ impl Cluster {
         found.expect("found")
     }
 
-    /// Polls until `done`, at most [`PATIENCE`].
+    /// Polls until `done` returns `true`. Panics after [`PATIENCE`].
     #[track_caller]
     pub fn wait(&mut self, what: &str, mut done: impl FnMut(&mut Cluster) -> bool) {
         let deadline = Instant::now() + PATIENCE;
@@ -636,7 +637,8 @@ impl Cluster {
                     self.dir.display()
                 );
             }
-            // Much comes soon. What takes longer is not to be slowed down by questions.
+            // Back off: most conditions are met quickly, and polling should not slow down the
+            // others.
             sleep(pause);
             pause = (pause * 2).min(Duration::from_millis(50));
         }
@@ -656,23 +658,23 @@ impl Drop for Cluster {
     }
 }
 
-/// The end of a log.
+/// Returns the last lines of a log.
 pub fn tail(log: &str) -> String {
     let lines: Vec<&str> = log.lines().collect();
     lines[lines.len().saturating_sub(15)..].join("\n")
 }
 
-/// A port for a node, with one for its bus and one for TLS.
+/// Returns a free port whose bus, TLS and Sentinel ports are also free.
 pub fn free_port() -> u16 {
     ports::free_port(&[BUS, TLS, SENTINEL])
 }
 
-/// Whether all threads of a process were stopped.
+/// Returns `true` if all threads of a process are stopped.
 fn stands_still(id: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{id}/task")).expect("the process runs");
     threads.flatten().all(|thread| {
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        // The state stands behind the name, which may have parentheses of its own.
+        // The state follows the command name, which may itself contain parentheses.
         let state = stat.rsplit_once(") ").map(|(_, rest)| rest);
         state.is_none_or(|state| state.starts_with('T'))
     })

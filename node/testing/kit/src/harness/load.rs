@@ -1,4 +1,4 @@
-//! Writers that remember what was acknowledged to them.
+//! A background write load that records which writes were acknowledged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use super::cluster::Cluster;
 use super::router::{Outcome, Router};
 
-/// Writers at work. Each sets keys of its own, every key once, with a value that says which it is.
+/// Running writer threads. Each sets its own keys, once per key, with a value that identifies the
+/// key.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -16,7 +17,7 @@ pub struct Load {
     writers: Vec<JoinHandle<Writer>>,
 }
 
-/// What one writer has seen.
+/// The results of one writer.
 #[derive(Debug, Default)]
 struct Writer {
     prefix: String,
@@ -30,21 +31,21 @@ struct Writer {
     last_refusal: String,
 }
 
-/// What the writers have seen.
+/// The results of all writers.
 #[derive(Debug)]
 pub struct Report {
     writers: Vec<Writer>,
 }
 
-/// Between two writes of a writer, unless it is to be otherwise. Writers without a pause leave the
-/// nodes of a small machine no time for what is tested.
+/// Default delay between a writer's writes. Without it, the writers would starve the nodes on a
+/// small machine.
 const PAUSE: Duration = Duration::from_millis(4);
-/// So many keys are read back together.
+/// Number of keys read back per batch.
 const READ_BACK: usize = 500;
 
 impl Load {
-    /// Starts `writers` threads that write some hundred times a second each. `prefix` begins all keys
-    /// (a hash tag keeps them in one slot).
+    /// Starts `writers` threads that each write a few hundred times per second. All keys start with
+    /// `prefix`; a hash tag keeps them in one slot.
     pub fn start(cluster: &Cluster, prefix: &str, writers: usize) -> Load {
         Load::start_each(
             cluster.data_ports(),
@@ -53,13 +54,13 @@ impl Load {
         )
     }
 
-    /// As [`Load::start`], with threads that write as fast as they are answered.
+    /// Like [`Load::start`], but without a delay between writes.
     pub fn start_fast(cluster: &Cluster, prefix: &str, writers: usize) -> Load {
         let prefixes = vec![prefix.to_owned(); writers];
         Load::start_each(cluster.data_ports(), prefixes, Duration::ZERO)
     }
 
-    /// One writer for each prefix, which pauses for `pause` between two writes.
+    /// Starts one writer per prefix, with a delay of `pause` between writes.
     pub fn start_each(ports: Vec<u16>, prefixes: Vec<String>, pause: Duration) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
@@ -81,7 +82,7 @@ impl Load {
         }
     }
 
-    /// Writes acknowledged so far, by all writers.
+    /// Returns the total number of writes acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
@@ -89,7 +90,7 @@ impl Load {
     /// Waits for `more` further acknowledged writes, and returns how long that took.
     ///
     /// # Panics
-    /// If it takes longer than `at_most`.
+    /// Panics if it takes longer than `at_most`.
     pub fn wait_for(&self, more: u64, at_most: Duration) -> Duration {
         let begin = Instant::now();
         let goal = self.acknowledged() + more;
@@ -115,10 +116,10 @@ impl Load {
 }
 
 impl Report {
-    /// Reads every acknowledged write back; returns how many there were.
+    /// Reads back every acknowledged write and returns their number.
     ///
     /// # Panics
-    /// If one is missing.
+    /// Panics if a write is missing.
     pub fn assert_nothing_lost(&self, router: &mut Router) -> u64 {
         let mut count = 0;
         for writer in &self.writers {
@@ -147,7 +148,7 @@ impl Report {
         count
     }
 
-    /// The longest time without any acknowledgement, of all writers together.
+    /// Returns the longest interval in which no writer got an acknowledgement.
     pub fn longest_gap(&self) -> Duration {
         let mut times: Vec<Instant> = self
             .writers
@@ -162,10 +163,10 @@ impl Report {
             .unwrap_or_default()
     }
 
-    /// Last acknowledgement before `at`, and the first one after it that was not already on its way then.
+    /// Returns the longest gap between acknowledgements around the time `at`.
     pub fn gap_around(&self, at: Instant) -> Option<Duration> {
         let times = || self.writers.iter().flat_map(|w| w.acks_at.iter().copied());
-        // The longest pause that overlaps the two seconds behind `at`.
+        // Consider only gaps that overlap the two seconds after `at`.
         let mut near: Vec<Instant> = times()
             .filter(|t| *t + Duration::from_secs(1) > at && *t < at + Duration::from_secs(60))
             .collect();
@@ -176,7 +177,7 @@ impl Report {
             .max()
     }
 
-    /// The longest that any one write waited for its answer, whatever it was.
+    /// Returns the highest latency of any write, successful or not.
     pub fn longest_write(&self) -> Duration {
         self.writers
             .iter()
@@ -185,7 +186,7 @@ impl Report {
             .unwrap_or_default()
     }
 
-    /// When that write began.
+    /// Returns the start time of the write with the highest latency.
     pub fn longest_write_since(&self) -> Option<Instant> {
         self.writers
             .iter()

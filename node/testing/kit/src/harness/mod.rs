@@ -1,7 +1,8 @@
-//! Real processes for tests and benchmarks: nodes on free ports with folders of their own, a client, a load.
+//! A harness for tests and benchmarks that runs real processes: nodes on free ports with their own
+//! directories, a client, and a load generator.
 //!
-//! A [`Cluster`] ends its processes, by id, and removes its folders when it is dropped. Nothing here uses
-//! anything of a node but its command line, its configuration file and its client port.
+//! When a [`Cluster`] is dropped, it kills its processes by PID and removes its directories. The
+//! harness uses only a node's command line, configuration file and client port.
 
 pub mod client;
 pub mod cluster;

@@ -1,4 +1,5 @@
-//! A small cluster client: follows redirections, and says truthfully what is known about each write.
+//! A small cluster client that follows redirects and distinguishes failed writes from those with an
+//! unknown outcome.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -9,25 +10,26 @@ pub use holdfast_client::cluster::slot_of;
 
 use super::client::{Client, Reply, encode};
 
-/// What is known about a command.
+/// The outcome of a command, as far as the client can tell.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It was answered, and not with an error.
+    /// The command succeeded.
     Done(Reply),
-    /// It may or may not have taken effect: the connection broke, or `-UNCERTAIN`.
+    /// The command may or may not have taken effect: the connection broke, or the reply was
+    /// `-UNCERTAIN`.
     Unknown(String),
-    /// It was refused, so it has no effect.
+    /// The command was rejected and had no effect.
     Refused(String),
 }
 
-/// A client of the whole cluster. Not for many threads: each has its own.
+/// A client for the whole cluster. Each thread needs its own.
 #[derive(Debug)]
 pub struct Router {
     seeds: Vec<u16>,
     slots: BTreeMap<u16, u16>,
     clients: BTreeMap<u16, Client>,
     next_seed: usize,
-    /// Bounds the wait for one answer.
+    /// Timeout for one reply.
     pub patience: Duration,
 }
 
@@ -45,7 +47,8 @@ impl Router {
         }
     }
 
-    /// Sends a command whose key is its second word, once; redirections are followed, failures are not retried.
+    /// Sends a command whose first argument is its key. Follows redirects but does not retry
+    /// failures.
     pub fn once(&mut self, args: &[&[u8]]) -> Outcome {
         let slot = slot_of(args.get(1).copied().unwrap_or_default());
         let mut asking = None;
@@ -109,7 +112,7 @@ impl Router {
         Outcome::Refused("redirected too often".into())
     }
 
-    /// Sends an idempotent command until it is answered, at most 30 s.
+    /// Retries an idempotent command until it succeeds, for at most 30 s.
     #[track_caller]
     pub fn run(&mut self, line: &str) -> Reply {
         let args: Vec<&[u8]> = line.split_ascii_whitespace().map(str::as_bytes).collect();
@@ -123,12 +126,12 @@ impl Router {
         }
     }
 
-    /// The reply to `GET` of each key, as by [`Router::run`]. Keys whose node is known, or can be
-    /// guessed, are asked for together.
+    /// Runs `GET` for each key, like [`Router::run`]. Keys whose node is known or can be guessed
+    /// are pipelined.
     pub fn get_all(&mut self, keys: &[String]) -> Vec<Reply> {
         let mut places: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         for (at, key) in keys.iter().enumerate() {
-            // Most slots have the owner of the one before them.
+            // Guess the owner of the nearest known slot below, since slots are assigned in ranges.
             let known = self.slots.range(..=slot_of(key.as_bytes())).next_back();
             if let Some((_, port)) = known {
                 places.entry(*port).or_default().push(at);
@@ -149,7 +152,7 @@ impl Router {
                     break;
                 }
                 match client.receive() {
-                    // Such a key is asked for again, and errors are followed.
+                    // The key is retried individually below, following redirects.
                     Ok(Reply::Error(_)) => {}
                     Ok(reply) => replies[at] = Some(reply),
                     Err(_) => is_well = false,

@@ -1,4 +1,4 @@
-//! The command line of `holdfast restore`.
+//! Command-line parsing for `holdfast restore`.
 
 use crate::common::command_line::{Environment, TO};
 use crate::common::peer::Server;

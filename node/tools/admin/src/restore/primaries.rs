@@ -13,33 +13,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long a needed primary may be missing. Longer than a failover with default settings.
+/// How long to wait for a missing primary. Longer than a failover takes with default settings.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(25);
 const SURVEY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Memory that a server needs for the batches in flight, at most.
+/// Upper bound on the server memory used by batches in flight.
 const BUFFER_BYTES_MAX: u64 = 2 << 20;
 
 struct Primary {
     peer: Peer,
-    /// Its slots among those that the files have keys of.
+    /// The slots that this primary owns and for which the files contain keys.
     slots: SlotSet,
     facts: Facts,
 }
 
-/// The primaries as they were when they were surveyed.
+/// The state of the primaries at the time of the survey.
 pub struct Primaries {
     all: Vec<Primary>,
     entry: Server,
     slots: SlotSet,
-    /// Nodes to ask for the topology. Empty outside of a cluster.
+    /// Nodes to query for the topology. Empty outside cluster mode.
     seeds: Vec<Address>,
 }
 
-/// What has happened to the primaries since they were surveyed.
+/// Changes to the primaries since the survey.
 #[derive(Default)]
 pub struct Changes {
-    /// Evictions, as lines for the user.
+    /// User-facing messages about evictions.
     pub evictions: Vec<String>,
     /// Primaries that have restarted or were replaced, and may have lost keys.
     pub replaced: Vec<Place>,
@@ -49,7 +49,7 @@ impl Primaries {
     /// Finds the primaries that own `slots`, starting at the node `entry`.
     ///
     /// # Errors
-    /// A slot has no primary that answers.
+    /// Fails if a slot has no reachable primary.
     pub fn survey(entry: &Server, is_cluster: bool, slots: SlotSet) -> Result<Primaries, String> {
         let mut primaries = Primaries {
             all: Vec::new(),
@@ -85,7 +85,7 @@ impl Primaries {
             return Ok(vec![(self.entry.clone(), self.slots.clone())]);
         };
         let topology = Topology::ask(&self.entry.target.at(seed.clone()));
-        // The next attempt asks another node.
+        // Query a different node on the next attempt.
         self.seeds.rotate_left(1);
         let topology = topology.map_err(|e| e.to_string())?;
         for node in topology.nodes.iter().chain(&topology.replicas) {
@@ -113,8 +113,10 @@ impl Primaries {
         owned.into_iter().map(owner).collect()
     }
 
+    /// Checks that every primary has the `needed` databases.
+    ///
     /// # Errors
-    /// A primary lacks one of these databases.
+    /// Fails if a primary lacks one of them or cannot be queried.
     pub fn check_databases(&mut self, needed: &BTreeSet<u32>) -> Result<(), String> {
         for Primary { peer, facts, .. } in &mut self.all {
             let place = &facts.place;
@@ -140,8 +142,10 @@ impl Primaries {
         Ok(())
     }
 
+    /// Checks that the data fits in memory.
+    ///
     /// # Errors
-    /// Adding this much data would take a primary above its `maxmemory`.
+    /// Fails if adding it would take a primary above its `maxmemory`.
     pub fn check_memory(&self, added: &SlotBytes) -> Result<(), String> {
         for Primary { slots, facts, .. } in &self.all {
             let bytes: u64 = slots.iter().filter_map(|slot| added.get(&slot)).sum();
@@ -153,13 +157,13 @@ impl Primaries {
         Ok(())
     }
 
-    /// Detects evictions while keys are being sent, so that the restore stops causing more.
+    /// Detects evictions while keys are being sent, so that the restore stops before causing more.
     ///
     /// # Errors
-    /// A primary has evicted keys since the survey.
+    /// Fails if a primary has evicted keys since the survey.
     pub fn check_evictions(&mut self) -> Result<(), String> {
         for Primary { peer, facts, .. } in &mut self.all {
-            // A primary that does not answer is dealt with by `changes`.
+            // Unreachable primaries are handled by `changes`.
             if facts.memory.can_evict()
                 && let Ok(info) = peer.info(&["INFO", "stats"])
                 && let Some(text) = evictions(facts, info.number("evicted_keys").unwrap_or(0))
@@ -170,17 +174,18 @@ impl Primaries {
         Ok(())
     }
 
-    /// Surveys the primaries again, and compares.
+    /// Surveys the primaries again and compares the result with the first survey.
     ///
     /// # Errors
-    /// A slot has no primary that answers.
+    /// Fails if a slot has no reachable primary.
     pub fn changes(&mut self) -> Result<Changes, String> {
         let now = self.find()?;
         let mut changes = Changes::default();
         for Primary { facts, .. } in &self.all {
             match now.iter().find(|it| it.facts.run == facts.run) {
                 Some(same) => {
-                    // A node of a durable server forwards to its successor, which may have evicted.
+                    // A demoted node of a durable server forwards to the new primary, which may
+                    // have evicted keys.
                     if !facts.is_clustered && same.facts.role != facts.role {
                         changes.replaced.push(facts.place.clone());
                     }

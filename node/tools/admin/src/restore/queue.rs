@@ -1,4 +1,4 @@
-//! Batches on their way from the reader to the connections.
+//! The queue of batches between the file reader and the sending connections.
 
 use super::batch::Batch;
 use super::tally::Tally;
@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often whoever waits looks at the state.
+/// Interval at which waiting threads recheck the state.
 const TICK: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
@@ -18,12 +18,12 @@ pub struct Queue {
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Batch>,
-    /// Bytes of all batches that are not settled.
+    /// Total size of all queued and in-flight batches.
     bytes: usize,
     tally: Tally,
-    /// Why a batch is sent again.
+    /// The reason for the current retry, if any.
     trouble: Option<String>,
-    /// Why nothing more is sent.
+    /// The fatal error that stopped the restore, if any.
     failure: Option<String>,
     is_closed: bool,
 }
@@ -48,15 +48,16 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Adds what was decided without asking the server.
+    /// Updates the tally for keys that were handled without contacting the server.
     pub fn count(&self, add: impl FnOnce(&mut Tally)) {
         add(&mut self.state().tally);
     }
 
-    /// Waits until no more than `most` bytes are in flight. `watch` is shown the state at least once.
+    /// Waits until at most `most` bytes are in flight. Calls `watch` with the progress at least
+    /// once.
     ///
     /// # Errors
-    /// Why nothing more is sent.
+    /// Returns the fatal error if the restore has stopped.
     pub fn settle(
         &self,
         most: usize,
@@ -75,7 +76,7 @@ impl Queue {
         }
     }
 
-    /// The next batch for a connection; `None` when there is nothing more to do.
+    /// Waits for the next batch. Returns `None` if the queue is closed and empty, or has failed.
     pub fn next(&self) -> Option<Batch> {
         let mut state = self.state();
         loop {
@@ -90,7 +91,7 @@ impl Queue {
         }
     }
 
-    /// A batch of so many bytes is settled.
+    /// Records the result of a finished batch of `bytes` bytes.
     pub fn settled(&self, bytes: usize, result: Result<Tally, String>) {
         let mut state = self.state();
         state.bytes -= bytes;
@@ -104,14 +105,14 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Notes why a batch has to be sent again. Whether that makes sense.
+    /// Records why a batch must be retried. Returns `false` if the restore has already failed.
     pub fn is_delayed(&self, trouble: &str) -> bool {
         let mut state = self.state();
         state.trouble = Some(trouble.to_owned());
         state.failure.is_none()
     }
 
-    /// Stops the connections without sending the batches that wait.
+    /// Stops the connections without sending the queued batches.
     pub fn abort(&self, reason: &str) {
         self.state()
             .failure
@@ -119,7 +120,7 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Nothing more comes.
+    /// Signals that no more batches will be pushed.
     pub fn close(&self) {
         self.state().is_closed = true;
         self.changed.notify_all();

@@ -1,7 +1,7 @@
 //! Resolves the paths on the command line to RDB files.
 //!
-//! A directory stands for all data in it, so it is refused unless its RDB files hold that data. A
-//! file that is named explicitly stands only for itself.
+//! Naming a directory means restoring all data in it, so it is rejected unless its RDB files
+//! contain all of that data. A file that is named explicitly is restored as it is.
 
 use super::source::Source;
 use super::{append_only, cluster_backup};
@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The way around a refused directory.
+/// Hint appended to the error for a rejected directory.
 pub const NAME_THE_FILES: &str = "To restore single RDB files regardless, name them instead of the \
                                   directory";
 
@@ -17,18 +17,18 @@ pub const NAME_THE_FILES: &str = "To restore single RDB files regardless, name t
 #[derive(Debug, Default)]
 pub struct Selection {
     pub sources: Vec<Source>,
-    /// A directory was named: the files are expected to be a complete backup.
+    /// Whether a directory was named, in which case the files must form a complete backup.
     pub has_directory: bool,
-    /// Slots were being moved key by key while the files were written.
+    /// Whether slots were being migrated key by key while the files were written.
     pub has_open_slots: bool,
-    /// Lines for the user.
+    /// Messages for the user.
     pub notes: Vec<String>,
 }
 
-/// Opens the files that the paths stand for.
+/// Resolves `paths` and opens the files.
 ///
 /// # Errors
-/// A path cannot be read, or its RDB files are not all of its data.
+/// Fails if a path cannot be read, or if its RDB files do not contain all of its data.
 pub fn select(paths: &[PathBuf]) -> Result<Selection, String> {
     let mut selection = Selection::default();
     for path in paths {
@@ -102,7 +102,8 @@ impl Selection {
     }
 }
 
-/// Why the file may be older than other data in its directory, whose entries are `siblings`.
+/// Returns a message if one of `siblings`, the entries of the file's directory, may contain newer
+/// data than the file.
 fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     let log_end = source.header.log_end.as_deref();
     siblings.iter().find_map(|path| {
@@ -127,10 +128,10 @@ fn is_append_only_directory(path: &Path) -> bool {
     path.is_dir() && entries(path).is_ok_and(|all| all.iter().any(|it| append_only::is_part(it)))
 }
 
-/// The entries of a directory, sorted by name.
+/// Returns the entries of a directory, sorted by name.
 ///
 /// # Errors
-/// It cannot be read.
+/// Fails if the directory cannot be read.
 pub fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
     let paths = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = paths.map_err(|e| format!("{}: {e}", dir.display()))?;

@@ -1,7 +1,7 @@
-//! Connections that send batches until each key has a final answer.
+//! Sends batches to the server, retrying until every key has a final result.
 //!
-//! A `RESTORE` may be sent again after a failure: the key gets the same value. Without `REPLACE` the
-//! answer is then `BUSYKEY` if the first one had its effect, or if the key was there before.
+//! `RESTORE` is safe to retry, because the key gets the same value. Without `REPLACE`, a retry
+//! fails with `BUSYKEY` both if the first attempt succeeded and if the key already existed.
 
 use super::answer::Answer;
 use super::batch::{Aim, Batch, Entry};
@@ -14,20 +14,21 @@ use std::io::{BufWriter, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long a batch may go without any progress: longer than a failover, or a restart with some data.
+/// How long a batch may make no progress. Longer than a failover, or a restart with a moderate
+/// amount of data.
 const DELAY_MAX: Duration = Duration::from_secs(120);
 
-/// Between two attempts. It grows with their number up to the second one.
+/// Initial retry delay. It doubles up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a node may take for a write or an answer, and for each MB that it is sent.
+/// Base timeout for a write or a reply. It is extended for each MB sent.
 const PATIENCE: Duration = Duration::from_secs(10);
 const PATIENCE_PER_MB: Duration = Duration::from_millis(100);
 
 const WRITE_BYTES: usize = 64 << 10;
 
-/// Where the keys go.
+/// The server or cluster that receives the keys.
 #[derive(Clone, Debug)]
 pub struct Destination {
     pub target: Target,
@@ -35,27 +36,27 @@ pub struct Destination {
     pub is_cluster: bool,
 }
 
-/// How the connection to a node, or the node itself, has failed.
+/// Describes a retryable failure of a node or its connection.
 type Trouble = String;
 
-/// One connection to each node.
+/// Sends batches over one connection per node.
 pub struct Sender<'a> {
     to: &'a Destination,
-    /// `None` outside of a cluster, and before the first node was asked.
+    /// The slot map. `None` outside cluster mode and until it is first fetched.
     map: Option<Topology>,
     links: HashMap<Address, (Connection, u32)>,
-    /// Which node is asked next for the cluster's slots.
+    /// Round-robin counter that selects the node to query for the slot map.
     turn: usize,
 }
 
-/// What an attempt leaves.
+/// The outcome of one attempt to send a batch.
 #[derive(Default)]
 struct Attempt {
     tally: Tally,
-    /// Keys without a final answer, and why the last of them has none.
+    /// Keys that must be retried. `trouble` is the reason for the last of them.
     open: Vec<Entry>,
     trouble: Trouble,
-    /// A node that knows more about the slots.
+    /// The target of a `MOVED` redirect, which has a newer slot map.
     knows: Option<Address>,
 }
 
@@ -76,11 +77,11 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Sends a batch until all of its keys are settled. `go_on` is told what delays that, and says
-    /// whether to try again.
+    /// Sends a batch until every key has a final result. Before each retry, calls `go_on` with the
+    /// reason, and stops if it returns `false`.
     ///
     /// # Errors
-    /// Why nothing more can be restored, for the user.
+    /// Returns a message for the user if the restore cannot continue.
     pub fn settle(&mut self, batch: Batch, go_on: impl Fn(&str) -> bool) -> Result<Tally, String> {
         let (db, mut open) = (batch.db, batch.entries);
         let mut tally = Tally::default();
@@ -120,7 +121,7 @@ impl<'a> Sender<'a> {
                 }
             }
         }
-        // All nodes work at the same time.
+        // Send to all nodes before reading any replies, so that they work in parallel.
         let mut sent = Vec::new();
         for (node, entries) in groups {
             if let Err(trouble) = self.select(&node, db)? {
@@ -148,15 +149,15 @@ impl<'a> Sender<'a> {
         map.nodes.get(node).cloned()
     }
 
-    /// Has the connection to a node use this database.
+    /// Connects to `node` if necessary and selects database `db`.
     ///
-    /// The outer error stops all: the node does not have the database.
+    /// The inner error is retryable. The outer error is fatal: the node does not have the database.
     fn select(&mut self, node: &Address, db: u32) -> Result<Result<(), Trouble>, String> {
         if !self.links.contains_key(node) {
             match self.to.target.at(node.clone()).connect() {
                 Ok(mut link) => {
-                    // What a broken connection has not delivered must not arrive after the same keys
-                    // were sent again.
+                    // Discard unsent data on close, so that it cannot arrive after the same keys
+                    // were retried.
                     link.stream().forget_on_close();
                     self.links.insert(node.clone(), (link, 0))
                 }
@@ -208,7 +209,7 @@ impl<'a> Sender<'a> {
         })
     }
 
-    /// Reads the answers for all keys that a node was sent.
+    /// Reads the replies for all keys sent to a node.
     fn receive(
         &mut self,
         db: u32,
@@ -268,8 +269,8 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Asks a node which one has which slots: `first`, or all known ones by turns. If none answers,
-    /// what was known before counts.
+    /// Refreshes the slot map from `first`, falling back to the known nodes in round-robin order.
+    /// Keeps the old map if no node responds.
     fn look_up_slots(&mut self, first: Option<Address>) {
         if !self.to.is_cluster {
             return;
@@ -288,13 +289,13 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Loads a function library on all primaries. The answer is [`Answer::Done`], `Kept` or `Refused`.
+    /// Loads a function library on all primaries. Returns [`Answer::Done`], `Kept` or `Refused`.
     ///
     /// # Errors
-    /// Why nothing more can be restored, for the user.
+    /// Returns a message for the user if the restore cannot continue.
     pub fn load_library(&mut self, code: &[u8]) -> Result<Answer, String> {
         let mut delay = Delay::new();
-        // Its own earlier attempt may be why a library is there.
+        // If the library already exists, an earlier attempt of this call may have loaded it.
         let mut is_loaded = false;
         'again: loop {
             self.look_up_slots(None);
@@ -317,7 +318,7 @@ impl<'a> Sender<'a> {
                         is_loaded |= may_be_done;
                         reason
                     }
-                    // In a cluster another node has become the primary.
+                    // In a cluster, `READONLY` means that another node has become the primary.
                     Ok(Answer::Stop(reason))
                         if self.to.is_cluster && reason.starts_with("READONLY") =>
                     {
@@ -340,11 +341,11 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Has one node bring definitions for search to all shards. Returns how many are kept as they
-    /// were, or why they are refused.
+    /// Sends search definitions to one node, which distributes them to all shards. Returns the
+    /// number of existing definitions that were kept, or the reason for a rejection.
     ///
     /// # Errors
-    /// Why nothing more can be restored, for the user.
+    /// Returns a message for the user if the restore cannot continue.
     pub fn load_for_search(
         &mut self,
         db: u16,
@@ -398,7 +399,8 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// The reply to a command on a connection of its own, or to the `SELECT` before it.
+    /// Runs a command on a new connection. Returns its reply, or the error from the preceding
+    /// `SELECT`.
     fn call_in(&self, node: &Address, db: u16, args: &[&[u8]]) -> Result<Reply, String> {
         let link = self.to.target.at(node.clone()).connect();
         let mut link = link.map_err(|e| e.to_string())?;
@@ -454,7 +456,7 @@ fn error_of(reply: &Reply) -> &[u8] {
     }
 }
 
-/// Attempts without progress.
+/// Backoff state for consecutive attempts without progress.
 struct Delay {
     since: Instant,
     pause: Duration,
@@ -471,7 +473,7 @@ impl Delay {
     /// Waits before the next attempt.
     ///
     /// # Errors
-    /// There were enough of them.
+    /// Fails after `DELAY_MAX` without progress.
     fn wait(&mut self, trouble: &str) -> Result<(), String> {
         if self.since.elapsed() > DELAY_MAX {
             return Err(format!(

@@ -1,4 +1,4 @@
-//! The files, and what is in them.
+//! Opens and reads the RDB files to restore.
 
 use super::append_only::{ADVICE, starts_with_commands};
 use holdfast_client::cluster::slot_of;
@@ -13,16 +13,16 @@ use std::io::{ErrorKind, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Bytes read at a time.
+/// Size of each read.
 const READ_BYTES: usize = 256 << 10;
 
-/// Bytes that are examined to recognize the commands of an append-only file.
+/// Number of bytes examined to recognize the commands of an append-only file.
 const PROBE_BYTES: usize = 128;
 
-/// Estimate of a server's memory for a key, in addition to its name and value.
+/// Estimated server memory per key, in addition to its name and value.
 const KEY_OVERHEAD_BYTES: usize = 32;
 
-/// A file that stays open, so that all passes read the same one.
+/// An RDB file. It is kept open so that all passes read the same file.
 #[derive(Debug)]
 pub struct Source {
     pub path: PathBuf,
@@ -30,12 +30,12 @@ pub struct Source {
     file: File,
 }
 
-/// What the auxiliary fields at the start of a file say. Each of them is optional.
+/// The auxiliary fields at the start of a file. All of them are optional.
 #[derive(Debug, Default)]
 pub struct Header {
     /// Unix time in seconds.
     pub created_s: Option<u64>,
-    /// The writer's replication id.
+    /// The replication ID of the server that wrote the file.
     pub history: Option<Vec<u8>>,
     /// See [`SHARD_FIELD`].
     pub shard: Option<Vec<u8>>,
@@ -43,7 +43,7 @@ pub struct Header {
     pub slots: Option<SlotSet>,
     /// See [`LOG_END_FIELD`].
     pub log_end: Option<Vec<u8>>,
-    /// The writer was importing or migrating slots key by key.
+    /// Whether that server was importing or migrating slots key by key.
     pub has_open_slots: bool,
 }
 
@@ -72,15 +72,15 @@ fn parse_slots(text: &str) -> Option<SlotSet> {
     ranges.map(SlotSet::from_ranges)
 }
 
-/// What a file holds.
+/// An item read from a file.
 #[derive(Debug)]
 pub enum Item {
-    /// The code of a function library, or a definition for search.
+    /// A function library or a search definition.
     Definition(Kind, Vec<u8>),
-    /// Data of this module, which nobody else can read.
+    /// Opaque data of the named module.
     Module(String),
-    /// A key of this slot, which the file's writer was still importing. The node that the slot
-    /// came from had all of its keys.
+    /// A key in this slot, which the server was still importing when it wrote the file. The source
+    /// node still had all keys of the slot.
     Arriving(u16),
     /// An auxiliary field: name and value.
     Field(Vec<u8>, Vec<u8>),
@@ -98,7 +98,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Estimate of the memory that a server needs for it.
+    /// Estimates the server memory needed for the key.
     pub fn memory_bytes(&self) -> u64 {
         let value = match self.value.as_ref() {
             ValueRef::Str(text) => text.len(),
@@ -112,10 +112,10 @@ impl Source {
     /// Opens a file and reads its header.
     ///
     /// # Errors
-    /// It cannot be opened, or is an append-only file.
+    /// Fails if the file cannot be opened or is an append-only file.
     pub fn open(path: &Path) -> Result<Source, String> {
         let failed = |e| format!("{}: {e}", path.display());
-        // It is read several times. Opening a pipe would also wait for a writer.
+        // The file is read several times. Opening a pipe would also block until it has a writer.
         if !path.metadata().map_err(failed)?.is_file() {
             return Err(format!("{} is no regular file", path.display()));
         }
@@ -132,7 +132,7 @@ impl Source {
         }
         let mut header = Header::default();
         let mut items = source.items();
-        // Damage is reported when the whole file is read.
+        // Ignore errors here. Corruption is reported when the whole file is read.
         while let Ok(Some(Item::Field(name, value))) = items.next() {
             header.set(&name, value);
         }
@@ -147,8 +147,8 @@ impl Source {
         Ok(starts_with_commands(&probe[..bytes]))
     }
 
-    /// Checks what follows the RDB data. Other bytes than commands are harmless: `valkey-cli` can
-    /// leave its end mark there, or the rest of a longer file that it has overwritten.
+    /// Fails if commands follow the RDB data. Other trailing bytes are harmless: `valkey-cli` can
+    /// leave its EOF marker there, or the tail of a longer file that it overwrote.
     fn check_end(&self, offset: u64) -> Result<(), String> {
         match self.has_commands_at(offset)? {
             true => Err(format!(
@@ -164,7 +164,7 @@ impl Source {
         self.file.metadata().map_or(0, |it| it.len())
     }
 
-    /// Reads the file from its beginning.
+    /// Returns a reader that starts at the beginning of the file.
     pub fn items(&mut self) -> Items<'_> {
         Items {
             source: self,
@@ -175,25 +175,25 @@ impl Source {
     }
 }
 
-/// A file's content in its order.
+/// Reads a file's items in order.
 pub struct Items<'a> {
     source: &'a mut Source,
     reader: Option<RdbReader>,
-    /// Slots that the file's writer was importing.
+    /// Slots that the server was importing when it wrote the file.
     arriving: SlotSet,
     chunk: Vec<u8>,
 }
 
 impl Items<'_> {
-    /// How much of the file is read.
+    /// Returns the number of bytes parsed so far.
     pub fn offset(&self) -> u64 {
         self.reader.as_ref().map_or(0, RdbReader::offset)
     }
 
-    /// The next item; `None` behind the last one, when the checksum was right.
+    /// Returns the next item, or `None` at the end of the file once the checksum is verified.
     ///
     /// # Errors
-    /// A sentence for the user that names the file, and the place where it is damaged.
+    /// Returns a message for the user with the file name and the offset of the corruption.
     pub fn next(&mut self) -> Result<Option<Item>, String> {
         let path = &self.source.path;
         let reader = match &mut self.reader {
@@ -216,7 +216,7 @@ impl Items<'_> {
             match reader.poll().map_err(damaged)? {
                 Some(Event::End) => return self.source.check_end(reader.offset()).map(|()| None),
                 Some(Event::Aux { name, value }) => return Ok(Some(Item::Field(name, value))),
-                // The target has a version record of its own.
+                // Skip the version record, because the target has its own.
                 Some(Event::Definition(Kind::Search, text))
                     if Scoped::parse(&text)
                         .is_some_and(|it| holdfast_search::is_version_record(&it)) =>

@@ -1,16 +1,16 @@
-//! What has become of the keys.
+//! Counts the outcomes of the restored keys.
 
 use std::collections::BTreeMap;
 
-/// So many of the keys that are missing are named.
+/// Maximum number of rejected keys listed by name.
 const NAMED_MAX: usize = 20;
-/// A key's name is shown up to this length.
+/// Maximum number of bytes shown of a key name.
 const NAME_BYTES_MAX: usize = 100;
 
-/// Bytes for each slot.
+/// Byte counts by slot.
 pub type SlotBytes = BTreeMap<u16, u64>;
 
-/// A key and its database, for a message.
+/// Formats a key and its database for a message.
 pub fn show_key(db: u32, key: &[u8]) -> String {
     let shown = key[..key.len().min(NAME_BYTES_MAX)].escape_ascii();
     let more = if key.len() > NAME_BYTES_MAX {
@@ -24,20 +24,20 @@ pub fn show_key(db: u32, key: &[u8]) -> String {
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     pub restored: u64,
-    /// Of the values that were restored.
+    /// Total size of the restored values.
     pub bytes: u64,
-    /// If keys are only looked up: estimated memory of those that the server lacks.
+    /// In a lookup-only pass, the estimated memory of the keys that the server lacks.
     pub absent: SlotBytes,
-    /// Keys that were there already.
+    /// Keys that already existed.
     pub kept: u64,
-    /// Keys that were there when they were sent again. The first time may have created them.
+    /// Keys that existed when they were retried. The first attempt may have created them.
     pub kept_or_restored: u64,
     pub expired: u64,
-    /// Keys of slots that were on their way to the node that wrote the file.
+    /// Keys in slots that the file's node was still importing.
     pub arriving: u64,
-    /// Keys that the server does not take.
+    /// Keys that the server rejected.
     pub refused: u64,
-    /// Some of these, and why.
+    /// A sample of the rejected keys, with reasons.
     pub named: Vec<String>,
 }
 
@@ -64,7 +64,7 @@ impl Tally {
         self.named.truncate(NAMED_MAX);
     }
 
-    /// Keys of the files that are settled.
+    /// Returns the number of keys that have a final outcome.
     pub fn keys(&self) -> u64 {
         let settled = self.restored + self.kept + self.kept_or_restored + self.refused;
         settled + self.expired + self.arriving
