@@ -1,18 +1,19 @@
-//! What Holdfast's nodes say to each other beside the cluster bus, as types: generated from the
-//! `.proto` files in `proto/`, whose comments are the specification.
+//! Message types for inter-node communication other than the cluster bus. They are generated from
+//! the `.proto` files in `proto/`, whose comments are the specification.
 //!
-//! After a change of these, `cargo test -p holdfast-proto` generates `src/generated` anew. The files are committed,
-//! because the compiler for them takes longer to build than most of Holdfast.
+//! After changing those files, run `cargo test -p holdfast-proto` to regenerate `src/generated`.
+//! The generated code is committed because the protobuf compiler takes longer to build than most of
+//! Holdfast.
 //!
-//! Never looks inside a value, and knows no crate of ours.
+//! This crate never interprets payloads and depends on no other Holdfast crate.
 
-/// What an entry of a shard's replicated log carries.
+/// The payload of entries in a shard's replicated log.
 #[allow(clippy::all, reason = "prost and tonic write it")]
 pub mod journal {
     include!("generated/holdfast.journal.v1.rs");
 }
 
-/// What the members of a shard's Raft group say to each other.
+/// RPCs between the members of a shard's Raft group.
 #[allow(clippy::all, reason = "prost and tonic write it")]
 pub mod raft {
     #[cfg(not(madsim))]

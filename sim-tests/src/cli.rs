@@ -1,4 +1,4 @@
-//! The simulator's command line.
+//! The simulator's command-line interface.
 
 mod runner;
 
@@ -37,11 +37,11 @@ Exit status: 0 passed, 1 failed, 2 wrong usage, 3 (with --seed) the linearizabil
 
 const EXIT_UNDECIDED: u8 = 3;
 
-/// Seeds that `--sample` tries for one bug. One seed in [`CAUGHT_BY`] should catch it. Even at half
-/// that rate, all of them miss it with a probability of 1 in 30,000.
+/// Maximum number of seeds that `--sample` tries per bug. One seed in [`CAUGHT_BY`] should catch
+/// each bug; even at half that rate, the chance that all seeds miss is 1 in 30,000.
 const SAMPLE_SEEDS: u64 = 160;
 
-/// Mistakes that can be put back, with the subject that shows each.
+/// The injectable bugs, each with the subject that exposes it.
 pub const PLANTED: &[(&str, Subject)] = &[
     ("ack_before_fsync", Subject::Log),
     ("vote_not_persisted", Subject::Log),
@@ -107,7 +107,7 @@ impl Options {
         self.from..self.from.saturating_add(self.seeds.unwrap_or(default))
     }
 
-    /// The known bugs of the selected subject.
+    /// Returns the injectable bugs of the selected subject.
     fn bugs(&self) -> Vec<(&'static str, Subject)> {
         let selected = |subject| self.subject.is_none_or(|only| only == subject);
         let bugs = PLANTED.iter().filter(|(_, subject)| selected(*subject));
@@ -247,7 +247,7 @@ fn name_of(subject: Subject) -> &'static str {
     }
 }
 
-/// One seed in this process.
+/// Runs one seed in this process.
 fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
     if let Some(mistake) = &options.plant {
         holdfast_raft_log::planted::plant(mistake);

@@ -1,13 +1,14 @@
-//! Operations and states as text, for the log subject's entries and snapshots.
+//! Text encoding of operations and states, used for the entries and snapshots of the `log` subject.
 //!
-//! One operation a line: `object op key [value]`; a transaction is `object T n` and its `n` lines.
+//! Each operation is one line, `object op key value`. A transaction is a line `object T n 0`
+//! followed by its `n` operations.
 
 use crate::check::model::{Op, State, Val};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-/// Adds an operation's line or lines.
+/// Appends the encoding of an operation to `out`.
 pub fn put_op(out: &mut String, object: u32, op: &Op) {
     let _ = match op {
         Op::Get(k) => writeln!(out, "{object} G {k} 0"),
@@ -24,7 +25,7 @@ pub fn put_op(out: &mut String, object: u32, op: &Op) {
     };
 }
 
-/// Reads what [`put_op`] wrote; `None` if that is not what it is.
+/// Decodes the output of [`put_op`]. Returns `None` if the text is malformed.
 pub fn get_ops(text: &str) -> Option<Vec<(u32, Op)>> {
     let mut lines = text.lines();
     let mut out = Vec::new();
@@ -66,7 +67,7 @@ fn get_op<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Option<Option<(u32, 
     Some(parse(lines))
 }
 
-/// All objects as text.
+/// Encodes the states of all objects.
 pub fn put_states(states: &BTreeMap<u32, State>) -> String {
     let mut out = String::new();
     for (object, state) in states {
@@ -84,7 +85,7 @@ pub fn put_states(states: &BTreeMap<u32, State>) -> String {
     out
 }
 
-/// Reads what [`put_states`] wrote.
+/// Decodes the output of [`put_states`].
 pub fn get_states(text: &str) -> Option<BTreeMap<u32, State>> {
     let mut out: BTreeMap<u32, State> = BTreeMap::new();
     for line in text.lines() {

@@ -1,17 +1,17 @@
-//! What happened in a run: one line an event, in simulated time, and a digest of the lines.
+//! The event log of a run: one line per event in simulated time, plus a digest of all lines.
 //!
 //! ```text
-//! 0001203417 c3 call 118 SET r:4 c3-17          time in µs, who, kind, operation number, what
+//! 0001203417 c3 call 118 SET r:4 c3-17          time in µs, actor, kind, operation ID, details
 //! 0001207730 c3 ok   118 OK
 //! 0001300000 -  fault crash n2 kept=1 lost=4 torn=1 names=0
-//! 0002207731 c3 lost 119                        no answer: it may take effect at any later time, or never
+//! 0002207731 c3 lost 119                        no reply: may take effect at any later time, or never
 //! ```
 //!
-//! Two runs of a seed must give the same bytes; the digest is how that is compared.
+//! Two runs of the same seed must produce identical bytes, which is checked by comparing digests.
 
 use std::fmt::Write as _;
 
-/// 64-bit FNV-1a: short, and the same everywhere.
+/// 64-bit FNV-1a, chosen because it is simple and platform-independent.
 #[derive(Clone, Copy, Debug)]
 pub struct Fnv(u64);
 
@@ -26,7 +26,7 @@ impl Fnv {
         }
     }
 
-    /// The digest so far.
+    /// Returns the digest of the input so far.
     pub fn finish(&self) -> u64 {
         self.0
     }
@@ -38,7 +38,7 @@ impl Default for Fnv {
     }
 }
 
-/// The lines of one run.
+/// The event log of one run.
 #[derive(Default)]
 pub struct History {
     text: String,
@@ -51,7 +51,7 @@ impl History {
         History::default()
     }
 
-    /// Adds one event at `at_us` microseconds of simulated time by `who` (`-` for the simulator itself).
+    /// Records an event by actor `who` at simulated time `at_us`. The simulator itself is `-`.
     pub fn event(&mut self, at_us: u64, who: &str, what: std::fmt::Arguments<'_>) {
         let start = self.text.len();
         // Writing to a String cannot fail.
@@ -68,12 +68,12 @@ impl History {
         self.lines
     }
 
-    /// Digest of all lines.
+    /// Returns the digest of all lines.
     pub fn digest(&self) -> u64 {
         self.digest.finish()
     }
 
-    /// The last `n` lines, for a failure's report.
+    /// Returns the last `n` lines, for a failure report.
     pub fn tail(&self, n: usize) -> String {
         let lines: Vec<&str> = self.text.lines().collect();
         lines[lines.len().saturating_sub(n)..].join("\n")

@@ -1,9 +1,9 @@
-//! Deterministic simulations of Holdfast, and the checkers that judge what came of them.
+//! Deterministic simulation of Holdfast, and checkers for the results.
 //!
-//! Built for the host, this crate holds the plain parts with their tests: the simulated disk, the history,
-//! the checkers, and how a seed becomes a plan. Built with `--cfg madsim` (`cargo sim`), it also holds the
-//! runs themselves: the real node, with its network, disk and clock simulated. Their tests are in
-//! `tests/parts`. Unit tests are those of the plain parts.
+//! The host build contains the parts that do not need madsim, with their unit tests: the simulated
+//! disk, the history, the checkers, and plan generation. With `--cfg madsim` (`cargo sim`), the
+//! crate also contains the simulation itself, which runs the real node on a simulated network, disk
+//! and clock. Its tests are in `tests/parts`.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,9 @@
-//! How a seed becomes a run: which faults come when, to whom, and what the network is like.
+//! Derives a run's plan from its seed: the cluster layout, and which faults hit which nodes at what
+//! times.
 //!
-//! Each seed first draws which *kinds* of fault it knows (swarm testing: a run with everything at once
-//! hides what a run with two kinds shows), then their times. The plan is a value: it can be printed, and two
-//! processes derive the same one.
+//! Each seed first selects a subset of fault *kinds* and then schedules faults of those kinds. This
+//! is swarm testing: enabling everything at once can mask bugs that a few kinds expose. A plan is
+//! plain data that can be printed, and every process derives the same plan from a seed.
 
 mod change;
 mod fault;
@@ -18,91 +19,98 @@ use std::fmt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// One replicated log of `raft-log` with a small application on it.
+    /// A single `raft-log` group with a small state machine on top.
     Log,
     /// The whole server: shards, clients, migrations.
     Node,
-    /// The same for longer, while an operator changes the members of the shards.
+    /// A longer `Node` run in which an operator changes shard membership.
     Members,
-    /// The whole server under `durability async`: replicas, elections, files.
+    /// The whole server under `durability async`: replication, elections and persistence.
     Plain,
-    /// One durable shard that copies a server outside of its cluster, and takes that one's place.
+    /// One durable shard that replicates an external server and then replaces it.
     Following,
-    /// A durable server, which its clients take for an ordinary one.
+    /// A durable server whose clients treat it as a standalone server.
     Server,
 }
 
-/// So long before a log's data node goes away for a while, no other fault begins, in µs.
+/// Fault-free period before a data node goes down in the disk loss scenario of the `log` subject,
+/// in µs.
 const QUIET_US: u64 = 1_000_000;
 
-/// µs of a sync, from and to, while a disk is slow. By itself openraft waits for a vote for less.
+/// Minimum and maximum sync latency of a slow disk, in µs. This exceeds openraft's default wait for
+/// a vote.
 pub const SLOW_SYNC_US: (u64, u64) = (200_000, 400_000);
 
-/// What one seed stands for.
+/// The scenario derived from one seed.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
     pub subject: Subject,
-    /// How long faults and workload last, in µs; then everything heals.
+    /// Duration of the faults and workload in µs, after which all faults are healed.
     pub chaos_us: u64,
-    /// Shards of the cluster (1 for [`Subject::Log`], [`Subject::Following`] and [`Subject::Server`]).
+    /// Number of shards (1 for [`Subject::Log`], [`Subject::Following`] and [`Subject::Server`]).
     pub shards: usize,
-    /// Whether the third voter of each shard is a witness, or a data node.
+    /// Whether the third voter of each shard is a witness instead of a data node.
     pub witness: bool,
-    /// Data nodes of each shard.
+    /// Number of data nodes per shard.
     pub data_nodes: usize,
-    /// Clients whose history is checked.
+    /// Number of clients whose history is checked.
     pub clients: usize,
-    /// Clients beside them that call any command, on keys of their own.
+    /// Number of additional clients that send arbitrary commands on separate keys.
     pub unchecked: usize,
-    /// Faults by time in µs, sorted.
+    /// The faults with their start times in µs, in time order.
     pub faults: Vec<(u64, Fault)>,
-    /// What an operator does to the members, in its order. Such a run is longer, and has fewer faults.
+    /// The operator's membership changes, in order. Runs with changes are longer and have fewer
+    /// faults.
     pub changes: Vec<PlannedChange>,
-    /// Wall clock offsets of the nodes, in ms.
+    /// Wall clock offset of each node, in ms.
     pub skew_ms: Vec<i64>,
-    /// µs of a sync, from and to.
+    /// Minimum and maximum sync latency in µs.
     pub sync_us: (u64, u64),
-    /// When all is healed, a log's leader dies once more, while all disks are slow.
+    /// Whether the `log` subject's leader crashes once more after healing, while all disks are
+    /// slow.
     pub ends_slowly: bool,
-    /// The nodes begin with an older version, whose log has another format level. They have the newest one
-    /// from their next start on.
+    /// Whether nodes start on an older version with a lower log format level, and are upgraded at
+    /// their next restart.
     pub is_upgraded: bool,
-    /// Under `durability async`: replicas take over by themselves. If not, all takeovers are planned, and no fault
-    /// lasts so long that a primary would be given up.
+    /// Under `durability async`: whether automatic failover is enabled. If not, all failovers are
+    /// planned, and no fault lasts long enough for a primary to be marked as failed.
     pub elects: bool,
-    /// Under `durability async`: nodes keep append-only files and sync them before they reply. If not, they save RDB
-    /// files now and then.
+    /// Under `durability async`: whether nodes keep append-only files and sync them before
+    /// replying. If not, they save RDB files periodically.
     pub logs: bool,
-    /// Under `durability async`: nobody takes over. Nodes between which slots move may fail for
-    /// seconds, one at a time.
+    /// Under `durability async`: whether the run has no failovers, and nodes involved in a
+    /// migration instead go down for seconds, one at a time.
     pub has_outages: bool,
-    /// An operator also moves slots by hand. Under `durability async` replicas are forgotten, too.
+    /// Whether an operator also moves slots manually. Under `durability async`, the operator also
+    /// forgets replicas.
     pub moves_by_hand: bool,
-    /// Under `durability async`: replicas also take over without asking anybody (`CLUSTER FAILOVER
-    /// TAKEOVER`).
+    /// Under `durability async`: whether replicas also take over without an election
+    /// (`CLUSTER FAILOVER TAKEOVER`).
     pub has_takeovers: bool,
-    /// Under `durability async`: so long a node takes to load its file at a start, in µs. A shard
-    /// that copies a server takes so long for each piece of that one's file.
+    /// Under `durability async`: the time that a node takes to load its file at startup, in µs. For
+    /// a shard that replicates an external server, the time per chunk of that server's file.
     pub load_us: u64,
 }
 
 impl Plan {
-    /// Number of processes in the cluster; witnesses come last, one for all shards.
+    /// Returns the number of processes in the cluster. A single witness serves all shards and has
+    /// the last index.
     pub fn nodes(&self) -> usize {
         self.shards * self.data_nodes + usize::from(self.witness)
     }
 
-    /// Whether the nodes of the cluster pass clients' commands on, so that any address will do (`cluster-pass-on`).
+    /// Returns whether cluster nodes forward client commands, so that clients can use any node
+    /// (`cluster-pass-on`).
     pub fn passes_on(&self) -> bool {
         let is_cluster = matches!(self.subject, Subject::Node | Subject::Members);
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
     }
 
-    /// Whether more clients write documents and query an index of them.
+    /// Returns whether additional clients write documents and query a search index.
     pub fn searches(&self) -> bool {
         match self.subject {
-            // The older version has no search.
+            // The older version does not support search.
             Subject::Node => !self.is_upgraded,
             Subject::Members | Subject::Server => {
                 Rng::new(self.seed).derive("searches", 0).chance(0.6)
@@ -111,7 +119,7 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed.
+    /// Derives the plan for a seed.
     pub fn of(seed: u64, subject: Subject) -> Plan {
         let root = Rng::new(seed);
         let mut rng = root.derive("plan", subject as u64);
@@ -123,11 +131,12 @@ impl Plan {
             Subject::Server if rng.chance(0.25) => (1, false, 3),
             Subject::Server => (1, true, 2),
             Subject::Node | Subject::Members => (2, true, 2),
-            // As many primaries as an election needs.
+            // An election needs at least three primaries.
             Subject::Plain => (3, false, 3),
         };
         let chaos_us = match subject {
-            // Some seconds of a log take a tenth of the work that those of a whole cluster do.
+            // Simulating a single log costs a tenth as much as a whole cluster, so it can run
+            // longer.
             Subject::Log => rng.range(20, 60) * 1_000_000,
             Subject::Node => rng.range(8, 14) * 1_000_000,
             Subject::Members => rng.range(30, 90) * 1_000_000,
@@ -188,7 +197,7 @@ impl Plan {
             plan.draw_moves_by_hand(&mut root.derive("moves by hand", 0));
         }
         if matches!(subject, Subject::Node | Subject::Members | Subject::Server) {
-            // One alone would meet nobody.
+            // Use none or several: a single client would have no others to interact with.
             plan.unchecked = *root.derive("unchecked", 0).pick(&[0, 3, 3]);
         }
         if subject == Subject::Node && !plan.moves_by_hand {
@@ -198,16 +207,16 @@ impl Plan {
         plan
     }
 
-    /// Machines in the run: the cluster's, and one on which a copy of a node may be started, or
-    /// with the server that a shard copies.
+    /// Returns the number of machines: the cluster's nodes, plus one if the run needs a duplicate
+    /// node or an external server.
     pub fn machines(&self) -> usize {
         let has_copy = self.changes.iter().any(|c| c.change == Change::Twice);
         self.nodes() + usize::from(has_copy || self.subject == Subject::Following)
     }
 
-    /// All nodes are restarted in turn, for another version.
+    /// In some runs, schedules a rolling restart that upgrades all nodes.
     fn draw_upgrade(&mut self, rng: &mut Rng) {
-        // A node of an older version cannot join a shard that has been upgraded.
+        // A replacement node would start on the older version, which cannot join an upgraded shard.
         let joins = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. });
         if !self.changes.is_empty() || self.faults.iter().any(joins) || !rng.chance(0.4) {
             return;
@@ -225,7 +234,7 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// An operator stops a node or two and starts them again, as for maintenance.
+    /// Schedules up to two graceful restarts, as for maintenance.
     fn draw_stops(&mut self, rng: &mut Rng) {
         let stops = *rng.pick(&[0, 0, 0, 1, 2]);
         for _ in 0..stops {
@@ -238,16 +247,17 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// Slots move by hand between durable shards.
+    /// Decides whether an operator moves slots manually between durable shards.
     fn draw_moves_by_hand(&mut self, rng: &mut Rng) {
-        // The keys that a shard has sent to a lost one are lost with it. And an older version lets
-        // other moves begin with a slot that is open.
+        // Keys already sent to a shard that is then declared lost would be lost with it. Also, the
+        // older version allows other migrations to start on an open slot.
         let gives_up = |planned: &PlannedChange| planned.change == Change::GiveUp;
         let keeps_keys = !self.is_upgraded && !self.changes.iter().any(gives_up);
         self.moves_by_hand = keeps_keys && rng.chance(0.6);
     }
 
-    /// Slots migrate twice more. While an operator moves some by hand, that would be refused.
+    /// Schedules two more migrations. Not used together with manual slot moves, during which they
+    /// would be rejected.
     fn draw_migrations(&mut self, rng: &mut Rng) {
         for _ in 0..2 {
             let at_us = rng.range(1_000, self.chaos_us / 1000 - 1_000) * 1000;
@@ -257,7 +267,7 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// Nobody in the cluster reaches the server that a shard copies, now and then.
+    /// Schedules partitions between the cluster and the external server that the shard replicates.
     fn draw_outside(&mut self, rng: &mut Rng) {
         self.load_us = *rng.pick(&[0, 0, 20_000, 100_000]);
         for _ in 0..rng.range(0, 2) {
@@ -268,7 +278,7 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// For a while one disk is slow, or all are.
+    /// In some runs, makes one disk or all disks slow for a while.
     fn draw_slow_disks(&mut self, rng: &mut Rng) {
         self.ends_slowly = self.subject == Subject::Log && rng.chance(0.25);
         if !rng.chance(0.25) {
@@ -308,7 +318,7 @@ impl Plan {
         }
     }
 
-    /// In some runs a shard is rebuilt now and then.
+    /// In some runs, turns every fifth membership change into a rebuild.
     fn draw_rebuilds(&mut self, rng: &mut Rng) {
         if !rng.chance(0.4) {
             return;
@@ -329,27 +339,28 @@ impl Plan {
         let drawn = kinds.iter().filter(|_| rng.chance(0.45));
         let mut known: Vec<u64> = drawn.copied().collect();
         if matches!(self.subject, Subject::Node | Subject::Members) {
-            // Moving slots is the part with the fewest years behind it: it is in most of the runs.
+            // Slot migration is the least mature feature, so most runs include it.
             known.extend([11, 11].iter().filter(|_| rng.chance(0.6)));
         }
         if known.is_empty() {
             known.push(*rng.pick(kinds));
         }
-        // A log's clients can be on either side of a partition, which shows who reads what is out of date.
+        // Clients of the `log` subject can be on either side of a partition, so isolating the
+        // leader exposes stale reads.
         if self.subject == Subject::Log && rng.chance(0.5) {
             known.push(13);
         }
-        // Something that costs a server its primary.
+        // Include at least one fault kind that changes the primary.
         if self.subject == Subject::Server {
             known.push(*rng.pick(&[9, 13, 18]));
         }
-        // A crash now and then belongs to every run.
+        // Add crashes to half of all runs, whichever kinds were selected.
         if rng.chance(0.5) {
             known.push(0);
         }
         let gap_us = match self.changes.is_empty() {
             true => rng.range(200, 1_500) * 1000,
-            // A change needs some quiet now and then, or nothing but the first one would ever be made.
+            // Membership changes need fault-free periods, or the first one would never complete.
             false => rng.range(1_500, 15_000) * 1000,
         };
         let mut at = 1_000_000;
@@ -359,7 +370,7 @@ impl Plan {
             self.faults.push((at, fault));
             at += rng.range(gap_us / 4, gap_us * 2);
         }
-        // A change may cost the shard a disk; a second one would be a majority.
+        // A membership change may already destroy one disk. Losing a second would lose a majority.
         let losses = match self.subject {
             Subject::Log if self.witness => 0.8,
             _ => 0.25,
@@ -367,7 +378,8 @@ impl Plan {
         if self.changes.is_empty() && rng.chance(losses) {
             self.lose(rng);
         }
-        // Whatever comes after it would make the connections anew, and hide who does not.
+        // Break connections last: any later fault would force reconnects and mask a failure to
+        // detect dead connections.
         if rng.chance(0.4) {
             let (node, silent) = (None, true);
             let at = self.chaos_us - 1;
@@ -376,7 +388,7 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// What a cluster under `durability async` keeps, and its faults.
+    /// Selects the persistence settings and faults for a cluster under `durability async`.
     fn draw_plain(&mut self, rng: &mut Rng) {
         (self.elects, self.logs) = *rng.pick(&[
             (false, true),
@@ -387,8 +399,8 @@ impl Plan {
         ]);
         self.has_outages = !self.elects && rng.chance(0.2);
         let takes_over = !self.elects && !self.has_outages;
-        // After a long fault a key that `MIGRATE` has sent may come late, and replace a newer one, as
-        // with Valkey.
+        // After a long fault, a key sent by `MIGRATE` may arrive late and overwrite a newer value,
+        // as in Valkey.
         self.moves_by_hand = takes_over && rng.chance(0.4);
         let kinds: &[u64] = match self.elects {
             true => &[0, 1, 2, 3, 4, 5, 6, 7, 9, 13, 15, 17],
@@ -398,7 +410,7 @@ impl Plan {
         let drawn = kinds.iter().filter(|_| rng.chance(0.45));
         let mut known: Vec<u64> = drawn.copied().collect();
         if self.elects {
-            // Something that costs a shard its primary.
+            // Include at least one fault kind that can take down a primary.
             known.push(*rng.pick(&[0, 2, 4, 13]));
             if rng.chance(0.6) {
                 known.extend([9, 9]);
@@ -410,7 +422,7 @@ impl Plan {
         if self.logs && !self.has_outages && rng.chance(0.75) {
             known.push(16);
         }
-        // Where replicas are elected, less is promised of slots that move.
+        // With automatic failover, migrating slots have weaker guarantees, so migrate less often.
         if self.has_outages || rng.chance(if self.elects { 0.3 } else { 0.8 }) {
             known.extend([11, 11]);
         }
@@ -425,7 +437,7 @@ impl Plan {
             self.faults.push((at, fault));
             at += rng.range(gap_us / 4, gap_us * 2);
         }
-        // Others tell a node of its slots while it loads, or behind that.
+        // Vary the load time, so that slot updates from peers arrive both during and after loading.
         self.load_us = *rng.pick(&[0, 0, 300_000, 1_500_000, 3_000_000]);
         self.has_takeovers = self.elects && known.contains(&9) && rng.chance(0.3);
         if self.elects && rng.chance(0.6) {
@@ -436,8 +448,9 @@ impl Plan {
         }
     }
 
-    /// The last fault leaves a shard with two primaries for a while, and clients write to both.
-    /// Whatever came behind it could bring the old one all data anew, and hide what it has kept.
+    /// Ends the run with a split brain: a shard has two primaries for a while, and clients write to
+    /// both. A later fault could force a full resync of the old primary and mask any stale data
+    /// that it kept.
     fn end_with_two_sides(&mut self, rng: &mut Rng) {
         let at_us = self.chaos_us - 5_500_000;
         self.faults.retain(|(at, _)| *at < at_us);
@@ -448,7 +461,7 @@ impl Plan {
         self.faults.push((at_us, fault));
     }
 
-    /// The power fails for all machines at once.
+    /// Schedules a simultaneous power failure of all machines.
     fn fail_all(&mut self, rng: &mut Rng) {
         let at_us = rng.range(2_000, self.chaos_us / 1000 - 2_000) * 1000;
         for node in 0..self.nodes() {
@@ -458,16 +471,17 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// A data node is away for a while, long enough to fall behind, and about when it comes back another one of its shard
-    /// is lost with its disk: what only that one and the witness have acknowledged must come from the witness now.
+    /// Schedules a disk loss. One data node is down long enough to fall behind, and around its
+    /// return another data node of the shard is lost with its disk. Writes that only the lost node
+    /// and the witness acknowledged must then be recovered from the witness.
     fn lose(&mut self, rng: &mut Rng) {
         let shard = rng.index(self.shards);
         let behind = rng.index(self.data_nodes);
         let gone = (behind + 1 + rng.index(self.data_nodes - 1)) % self.data_nodes;
-        // As `Layout::data_nodes` counts them.
+        // Same numbering as `Layout::data_nodes`.
         let machine = |n: usize| shard + n * self.shards;
         let at = rng.range(1_000, self.chaos_us / 1000 / 2) * 1000;
-        // Long enough for the others to write what a witness keeps in several segments.
+        // Long enough for the witness to accumulate several log segments.
         let away_us = match self.subject {
             Subject::Log => rng.range(3_000, 9_000) * 1000,
             _ => rng.range(1_000, 5_000) * 1000,
@@ -482,8 +496,9 @@ impl Plan {
             _ => Fault::Isolate { node, us: away_us },
         };
         let then = at + away_us * rng.range(70, 105) / 100;
-        // A fault of the other data node or of the witness would stop the writes. A witness that
-        // cuts its log too early has hardly cut anything then that is missed.
+        // A fault on the other data node or the witness would stop writes. A witness that compacts
+        // its log too early would then discard almost nothing that is needed, which would mask the
+        // bug.
         let is_log = self.subject == Subject::Log && self.witness;
         if is_log && rng.derive("quiet", 0).chance(0.6) {
             let quiet = at.saturating_sub(QUIET_US)..then;
@@ -556,7 +571,8 @@ impl Plan {
                 which: rng.u64() >> 32,
                 us: rng.range(1_000, 4_000) * 1000,
             },
-            // Far more than any quartz is off, and within what the lease's margin allows between two nodes.
+            // Far more than real clock drift, but within the lease's safety margin between any two
+            // nodes.
             14 => Fault::ClockDrift {
                 node,
                 ppm: rng.range(0, 100_000) as i32 - 50_000,
@@ -565,12 +581,12 @@ impl Plan {
                 node: Some(node),
                 silent: rng.chance(0.6),
             },
-            // Nobody is elected in so short a time.
+            // Too short for an election.
             16 => Fault::CrashLeader {
                 which: rng.u64() >> 32,
                 down_us: rng.range(50, 600) * 1000,
             },
-            // Another one is elected in most cases.
+            // Usually long enough for an election.
             18 => Fault::CrashLeader {
                 which: rng.u64() >> 32,
                 down_us,
@@ -590,7 +606,7 @@ impl Plan {
     }
 }
 
-/// Leaves of a fault what no primary is given up for, and no old primary misses a takeover by.
+/// Weakens a fault so that no primary is marked as failed and no old primary misses a failover.
 fn shorten(fault: &mut Fault) {
     const LONGEST_US: u64 = 600_000;
     match fault {
@@ -707,7 +723,7 @@ mod tests {
     #[test]
     fn a_log_is_mostly_written_to_until_it_loses_a_disk() {
         let plans = (0..200).map(|seed| Plan::of(seed, Subject::Log));
-        // From the fault before, which is that one data node goes away.
+        // Measure from the preceding fault, which takes down one data node.
         let quiet_us = |plan: Plan| {
             let is_loss = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. });
             let lost = plan.faults.iter().position(is_loss)?;

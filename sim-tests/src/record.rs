@@ -1,20 +1,21 @@
-//! Where clients write down what they asked and what they were told.
+//! Records the requests and replies of clients.
 
 use crate::check::model::{Op, Operation, Ret};
 use crate::history::History;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// What became of one attempt.
+/// The outcome of one attempt at an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Done(Ret),
-    /// Refused before anything was done (redirected, not ready): the same operation may be tried again elsewhere.
+    /// Rejected without taking effect (redirected or not ready). The operation may be retried on
+    /// another node.
     Refused,
-    /// No answer, or one that leaves it open: it may take effect at any later time, or never.
+    /// No reply, or an ambiguous one. The operation may take effect at any later time, or never.
     Unknown,
 }
 
-/// The history of a run and the operations in it; clones write to the same one.
+/// A shared handle to the history and operations of a run.
 #[derive(Clone, Default)]
 pub struct Recorder(Arc<Mutex<Inner>>);
 
@@ -35,19 +36,20 @@ impl Recorder {
         self.0.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// A line that is no operation.
+    /// Records a simulator event that is not an operation.
     pub fn note(&self, at_us: u64, what: std::fmt::Arguments<'_>) {
-        // Shown at once with RUST_LOG=history=info: a run that hangs prints no history.
+        // Also log it immediately (`RUST_LOG=history=info`), since a run that hangs never prints
+        // its history.
         tracing::info!(target: "history", "{:>9} {what}", at_us / 1000);
         self.lock().history.event(at_us, "-", what);
     }
 
-    /// A line of one client that is no checked operation.
+    /// Records an event of the actor `who` that is not a checked operation.
     pub fn note_of(&self, at_us: u64, who: &str, what: std::fmt::Arguments<'_>) {
         self.lock().history.event(at_us, who, what);
     }
 
-    /// A broken promise: the run fails.
+    /// Records a violation, which fails the run.
     pub fn problem(&self, at_us: u64, what: String) {
         let mut inner = self.lock();
         inner
@@ -58,7 +60,7 @@ impl Recorder {
         }
     }
 
-    /// An operation begins; returns its number.
+    /// Records the start of an operation and returns its ID.
     pub fn call(&self, at_us: u64, client: usize, object: u32, op: &Op) -> u64 {
         let mut inner = self.lock();
         let id = inner.operations.len() as u64;
@@ -78,7 +80,7 @@ impl Recorder {
         id
     }
 
-    /// An operation ends. `Refused` means that it was never done, by anybody.
+    /// Records the end of an operation. `Refused` means that no node ever executed it.
     pub fn done(&self, at_us: u64, client: usize, id: u64, outcome: &Outcome) {
         let mut inner = self.lock();
         let who = format!("c{client}");
@@ -102,27 +104,28 @@ impl Recorder {
             Outcome::Refused => inner.history.event(at_us, &who, format_args!("none {id}")),
         }
         if *outcome == Outcome::Refused {
-            // Keeps its number and becomes a read without an answer, which constrains nothing.
+            // Keep the ID, but turn the operation into an unanswered read, which imposes no
+            // constraint.
             inner.operations[id as usize].op = Op::Get(0);
         }
     }
 
-    /// Counts a write that is judged by another record.
+    /// Counts an acknowledged write that a different checker tracks.
     pub fn answered(&self) {
         self.lock().acked += 1;
     }
 
-    /// Number of answered operations.
+    /// Returns the number of answered operations.
     pub fn acked(&self) -> u64 {
         self.lock().acked
     }
 
-    /// The operations so far.
+    /// Returns the operations recorded so far.
     pub fn operations(&self) -> Vec<Operation> {
         self.lock().operations.clone()
     }
 
-    /// Broken promises noted so far.
+    /// Returns the violations recorded so far.
     pub fn problems(&self) -> Vec<String> {
         self.lock().problems.clone()
     }
@@ -131,7 +134,7 @@ impl Recorder {
         self.lock().history.text().to_string()
     }
 
-    /// The history's digest and number of lines.
+    /// Returns the history's digest and line count.
     pub fn digest(&self) -> (u64, u64) {
         let inner = self.lock();
         (inner.history.digest(), inner.history.lines())
@@ -163,7 +166,8 @@ impl Recorder {
     }
 }
 
-/// Configurations that the search visits for one object before it gives up: some seconds of one core at worst.
+/// Maximum number of configurations that the search visits per object, which takes a few CPU
+/// seconds at worst.
 const SEARCH_BUDGET: usize = 400_000;
 
 #[cfg(test)]

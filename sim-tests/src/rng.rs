@@ -1,19 +1,21 @@
-//! The simulator's own random source: SplitMix64.
+//! The simulator's own random number generator, SplitMix64.
 //!
-//! Plans, disks and workloads draw from it and never from madsim's generator, so that a change in how
-//! tasks are scheduled does not change which faults a seed stands for.
+//! Plans, disks and workloads use it instead of madsim's generator, so that changes in task
+//! scheduling do not change the faults that a seed produces.
 
-/// A small, fast, seeded generator. Equal seeds give equal sequences, on every platform, for ever.
+/// A small, fast, seeded generator. A seed's sequence is the same on all platforms and must never
+/// change.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// A generator for `seed`.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Rng {
         Rng(seed)
     }
 
-    /// An independent generator for one purpose (`"disk"`, `"faults"`), derived from this seed alone.
+    /// Derives an independent generator for one purpose (`"disk"`, `"faults"`) without advancing
+    /// this one.
     pub fn derive(&self, purpose: &str, index: u64) -> Rng {
         let mut h = crate::history::Fnv::new();
         h.update(&self.0.to_le_bytes());
@@ -24,7 +26,7 @@ impl Rng {
         rng
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -33,7 +35,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number in `0..n`; 0 for `n` 0.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         if n == 0 {
             return 0;
@@ -41,22 +43,22 @@ impl Rng {
         ((u128::from(self.u64()) * u128::from(n)) >> 64) as u64
     }
 
-    /// A number in `lo..=hi`.
+    /// Returns a number in `lo..=hi`.
     pub fn range(&mut self, lo: u64, hi: u64) -> u64 {
         lo + self.below(hi.saturating_sub(lo) + 1)
     }
 
-    /// An index into something of `n` elements.
+    /// Returns an index in `0..n`.
     pub fn index(&mut self, n: usize) -> usize {
         self.below(n as u64) as usize
     }
 
-    /// True with probability `p`.
+    /// Returns `true` with probability `p`.
     pub fn chance(&mut self, p: f64) -> bool {
         ((self.u64() >> 11) as f64) < p * (1u64 << 53) as f64
     }
 
-    /// One of `items`, which must not be empty.
+    /// Returns a random element of `items`, which must not be empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         let i = self.index(items.len());
         &items[i]

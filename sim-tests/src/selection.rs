@@ -1,8 +1,9 @@
-//! What a batch of simulations covers: the subject of each seed, and a sample of the injected bugs.
+//! Selects what a batch of simulations covers: the subject of each seed, and a sample of the
+//! injected bugs.
 
 use crate::plan::Subject;
 
-/// The subject that a seed simulates unless `--subject` names one.
+/// Returns the subject that a seed simulates unless `--subject` overrides it.
 pub fn subject_of(seed: u64) -> Subject {
     if seed.is_multiple_of(3) {
         Subject::Log

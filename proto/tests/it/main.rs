@@ -1,11 +1,12 @@
-//! The types in `src/generated` are those of the `.proto` files.
+//! Checks that the code in `src/generated` matches the `.proto` files.
 
 use std::fs;
 use std::path::Path;
 
 use prost::Message;
 
-/// The simulator's services are others. The journal has none, so that one file does for both.
+/// The simulator needs its own service stubs. The journal defines no services, so both builds share
+/// its file.
 const GENERATED: [&str; 3] = [
     "holdfast.journal.v1.rs",
     "holdfast.raft.v1.rs",

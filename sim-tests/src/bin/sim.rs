@@ -1,6 +1,6 @@
 //! `cargo sim`: runs simulated clusters.
 //!
-//! One seed is one process; with several seeds this program starts itself once for each.
+//! Each seed runs in its own process. For multiple seeds, this program spawns itself once per seed.
 
 fn main() -> std::process::ExitCode {
     #[cfg(madsim)]

@@ -1,15 +1,18 @@
-//! What must hold at every moment of a run, judged by what each node's executor shows of itself at some instants: equal
-//! copies at equal positions, one leaseholder a shard at a time, one server a slot.
+//! Checks invariants that must hold throughout a run, using samples of each executor's state:
 //!
-//! A sighting is made inside the executor, between two turns, so it shows one instant, and sightings come in the order of
-//! time. No rule can blame a right system: each says why.
+//! - Replicas at the same log index hold the same data.
+//! - Each shard has at most one leaseholder at a time.
+//! - Each slot is served by at most one shard at a time.
+//!
+//! A sample (`Sighting`) is taken inside the executor between two turns, so it reflects a single
+//! instant, and samples arrive in time order. Each rule explains why it has no false positives.
 
 use std::collections::BTreeMap;
 
-/// A shard's id, or a node's.
+/// A shard ID or node ID.
 pub type Id = [u8; 20];
 
-/// What one executor shows at one instant.
+/// A sample of one executor's state at one instant.
 #[derive(Clone, Debug)]
 pub struct Sighting {
     pub machine: usize,
@@ -17,13 +20,14 @@ pub struct Sighting {
     pub node: Id,
     /// Index of the last log entry applied.
     pub index: u64,
-    /// Digest of data and slots, if nothing but what entries up to `index` say is in memory.
+    /// Digest of the data and slots. `None` unless memory reflects exactly the entries up to
+    /// `index`.
     pub digest: Option<u64>,
-    /// If it would answer now: its term, and the slots that it serves, one bit each.
+    /// If the node would serve requests now: its term and a bitmap of the slots that it serves.
     pub serves: Option<(u64, Vec<u8>)>,
 }
 
-/// A node that would answer, as last seen.
+/// The latest sample of a node that was serving a shard.
 #[derive(Debug)]
 struct Served {
     at: u64,
@@ -32,32 +36,32 @@ struct Served {
     slots: Vec<u8>,
 }
 
-/// Everything seen so far.
+/// The checker's state, accumulated from all samples so far.
 #[derive(Debug, Default)]
 pub struct Invariants {
     seen: u64,
     digests: BTreeMap<(Id, u64), (u64, usize)>,
-    /// The latest leadership of each shard that was seen with a lease: term and node, and its machine.
+    /// For each shard, the latest leadership (term and node) seen holding a lease, and its machine.
     leases: BTreeMap<Id, ((u64, Id), usize)>,
     served: BTreeMap<Id, Served>,
     compared: u64,
 }
 
-/// What a sighting came to.
+/// The result of checking one sample.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
     pub broken: Vec<String>,
-    /// Two shards may serve one slot; looking again soon will tell.
+    /// Two shards may be serving the same slot. Another sample is needed soon to decide.
     pub look_again: bool,
 }
 
 impl Invariants {
-    /// How often two copies were compared.
+    /// Returns the number of digest comparisons between different machines.
     pub fn compared(&self) -> u64 {
         self.compared
     }
 
-    /// Takes the next sighting.
+    /// Checks the next sample.
     pub fn saw(&mut self, now: Sighting) -> Judgement {
         let mut judgement = Judgement::default();
         self.seen += 1;
@@ -69,7 +73,8 @@ impl Invariants {
         judgement
     }
 
-    /// The log decides everything that is in a copy.
+    /// Checks that digests match at equal indexes, since the log fully determines a replica's
+    /// state.
     fn copies(&mut self, now: &Sighting, judgement: &mut Judgement) {
         let Some(digest) = now.digest else { return };
         let entry = self.digests.entry((now.shard, now.index));
@@ -83,7 +88,8 @@ impl Invariants {
         }
     }
 
-    /// A later leadership needs a quorum that no longer holds the earlier leader's lease, and grants it none any more.
+    /// Checks that no earlier leader serves after a later one. A new leader needs a quorum in which
+    /// the old leader's lease has expired and will not be renewed.
     fn leases(&mut self, now: &Sighting, term: u64, judgement: &mut Judgement) {
         let of = (term, now.node);
         let (latest, by) = *self.leases.entry(now.shard).or_insert((of, now.machine));
@@ -97,14 +103,17 @@ impl Invariants {
         }
     }
 
-    /// Whoever would answer for a shard has applied all that any other shard was told of its log. Between two sightings of
-    /// it with at most one entry in between a slot that it serves in both cannot have gone and come back, so it
-    /// served it all the time; nobody else may have been seen to serve it meanwhile.
+    /// Checks that no two shards serve a slot at the same time.
+    ///
+    /// A serving node has applied every entry of its log that another shard has learned of. If two
+    /// samples of a shard are at most one entry apart, a slot that it serves in both cannot have
+    /// left and returned. The shard served it throughout, so no other shard may be seen serving it
+    /// in between.
     fn slots(&mut self, now: &Sighting, slots: &[u8], judgement: &mut Judgement) {
         let before = self.served.get(&now.shard);
         for (_, other) in self.served.iter().filter(|(shard, _)| **shard != now.shard) {
             let mut common = slots.iter().zip(&other.slots).map(|(a, b)| a & b);
-            // Mostly there is none, which is soon seen when all are looked at together.
+            // Fast path: there is usually no overlap, and a branch-free fold detects that quickly.
             if common.clone().fold(0, |any, slots| any | slots) == 0 {
                 continue;
             }
@@ -195,7 +204,7 @@ mod tests {
         assert!(broken(good).is_empty());
         let bad = broken(vec![serves(1, A, 2, 2, 0), serves(0, A, 1, 1, 0)]);
         assert_eq!(bad, ["n0 would answer in term 1 after n1 did in term 2"]);
-        // In one term a second leader can only be the one with the greater id.
+        // Within one term, only a node with a greater ID can become a second leader.
         assert!(broken(vec![serves(0, A, 1, 1, 0), serves(1, A, 2, 1, 0)]).is_empty());
         let bad = broken(vec![serves(1, A, 2, 1, 0), serves(0, A, 1, 1, 0)]);
         assert_eq!(bad.len(), 1);
@@ -203,14 +212,14 @@ mod tests {
 
     #[test]
     fn a_slot_is_served_by_one_shard() {
-        // It moved between two looks.
+        // The slot moved between two samples.
         let moved = vec![
             serves(0, A, 10, 1, 0b110),
             serves(1, B, 10, 1, 0b010),
             serves(0, A, 12, 1, 0b100),
         ];
         assert!(broken(moved).is_empty());
-        // It may have moved and come back.
+        // The slot may have moved away and back.
         let back = vec![
             serves(0, A, 10, 1, 0b110),
             serves(1, B, 10, 1, 0b010),

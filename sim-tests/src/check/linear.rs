@@ -1,34 +1,35 @@
-//! Wing and Gong's linearizability checker with Lowe's memoization, for one object.
+//! The Wing and Gong linearizability checker with Lowe's memoization, for a single object.
 //!
-//! The search walks the history's calls and returns in order of time and tries to let each pending
-//! operation take effect at each point where it might have; a configuration (which operations have taken
-//! effect, what the object holds) is visited once. An operation without an answer has no return, so it can be left
-//! over at the end, which is the same as never. These rules keep those from doubling the search each:
+//! The search walks the history's calls and returns in time order and tries to linearize each
+//! pending operation at every possible point. Each configuration (the set of linearized operations
+//! plus the object's state) is visited once. An unanswered operation has no return event, so it may
+//! remain unlinearized, meaning that it never took effect. The following rules keep each unanswered
+//! operation from doubling the search space:
 //!
-//! - a read without an answer, and a write without one whose value nobody ever saw, are left out, where
-//!   nobody could have noticed them;
-//! - of several equal operations without an answer (lost `INCR`s) the earliest takes effect first: it can go
-//!   wherever the later could. Writes of values that no reply shows count as equal;
-//! - operations without an answer are tried last, and a configuration is skipped if the search has already
-//!   reached the same state and answered operations with only a subset of its unanswered ones;
-//! - an append-only list must agree with its longest read at every step.
+//! - Unanswered reads are dropped, as are unanswered writes whose values were never observed,
+//!   provided that no reply could depend on them.
+//! - Identical unanswered operations (such as lost `INCR`s) are linearized in call order, since the
+//!   earliest can go wherever a later one could. Writes of values that no reply shows count as
+//!   identical.
+//! - Unanswered operations are tried last. A configuration is skipped if the search has already
+//!   reached the same state and answered operations using a subset of its unanswered ones.
+//! - An append-only list must be consistent with its longest read at every step.
 
 use super::model::{Key, Op, Operation, Ret, State, Val};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Some order explains all answers.
+    /// Some order of the operations is consistent with all replies.
     Linearizable,
-    /// No order does. The operation (by id) whose answer fits none of the explanations that came furthest,
-    /// and the ids that the longest explanation ordered.
+    /// No order is consistent with all replies.
     Violation {
-        /// The operation that could not be explained.
+        /// The ID of the operation at which the longest partial linearization failed.
         stuck: u64,
-        /// The longest explanation's order.
+        /// The operation IDs of the longest partial linearization, in order.
         explained: Vec<u64>,
     },
-    /// The search was given up after its budget of configurations.
+    /// The search exhausted its budget of configurations.
     GaveUp,
 }
 
@@ -40,7 +41,8 @@ type Bits = Vec<u64>;
 /// The configurations that the search has reached.
 struct Visited {
     answered: Bits,
-    /// For each set of answered operations and state: the sets of all operations that led there.
+    /// For each set of answered operations and resulting state, the full operation sets that
+    /// reached it.
     paths: HashMap<(Bits, State), Vec<Bits>>,
     count: usize,
 }
@@ -77,12 +79,12 @@ impl Visited {
     }
 }
 
-/// Judges the operations of one object, visiting at most `budget` configurations.
+/// Checks the history of one object, visiting at most `budget` configurations.
 pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     let ops = relevant(operations);
     let n = ops.len();
     let known = ops.iter().filter(|o| o.ret_us.is_some()).count();
-    // Events in order of time; at equal times calls come before returns, which only allows more orders.
+    // Sort events by time. On ties, calls precede returns, which can only allow more orders.
     let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * n);
     for (i, o) in ops.iter().enumerate() {
         events.push((o.call_us, false, i));
@@ -91,8 +93,8 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
         }
     }
     events.sort();
-    // A doubly linked list over the events, with a head before them; operations are lifted out of it as
-    // they take effect and put back when the search returns.
+    // A doubly linked list of the events with a sentinel head. Operations are unlinked when they
+    // are linearized and relinked on backtracking.
     let m = events.len();
     let head = m;
     let mut next: Vec<usize> = (1..=m).map(|i| if i == m { NONE } else { i }).collect();
@@ -117,7 +119,7 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     let mut left = known;
     let mut best: (Vec<usize>, usize) = (Vec::new(), NONE);
     let mut entry = next[head];
-    // Each configuration takes two passes over the pending calls: answered ones, then the others.
+    // For each configuration, try the answered pending calls first and the unanswered ones second.
     let mut tries_answered = true;
     while left > 0 {
         let (_, is_ret, i) = events[entry];
@@ -155,7 +157,7 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
             (entry, tries_answered) = (next[head], false);
             continue;
         }
-        // A return of something that has not taken effect: this path explains no more.
+        // Reached the return of an operation that is not linearized: dead end, so backtrack.
         if best.1 == NONE || stack.len() > best.0.len() {
             best = (stack.iter().map(|(i, _)| *i).collect(), i);
         }
@@ -181,7 +183,7 @@ pub fn check(operations: &[Operation], budget: usize) -> Verdict {
     Verdict::Linearizable
 }
 
-/// The longest reply to `LRANGE` for each key. Empty unless all writes are appends.
+/// Returns the longest `LRANGE` reply for each key, or an empty map unless all writes are appends.
 fn longest_reads(ops: &[Operation]) -> BTreeMap<Key, &[u64]> {
     let mut longest = BTreeMap::<Key, &[u64]>::new();
     for o in ops {
@@ -200,8 +202,8 @@ fn longest_reads(ops: &[Operation]) -> BTreeMap<Key, &[u64]> {
     longest
 }
 
-/// Whether each list and its longest read are equal as far as both go. An append-only list that
-/// differs can never produce that read.
+/// Returns whether each list matches its longest read on their common length. An append-only list
+/// that differs can never produce that read.
 fn agrees(state: &State, longest: &BTreeMap<Key, &[u64]>) -> bool {
     state
         .entries()
@@ -211,7 +213,7 @@ fn agrees(state: &State, longest: &BTreeMap<Key, &[u64]>) -> bool {
         })
 }
 
-/// For each operation without an answer, the latest earlier one that equals it and has no answer either.
+/// For each unanswered operation, returns the latest earlier identical unanswered operation.
 fn earlier_twins(ops: &[Operation]) -> Vec<Option<usize>> {
     (0..ops.len())
         .map(|i| {
@@ -230,8 +232,8 @@ fn earlier_twins(ops: &[Operation]) -> Vec<Option<usize>> {
         .collect()
 }
 
-/// The operations less those without an answer that cannot matter. All `SET`s and `RPUSH`es of values that no reply
-/// shows get the same value.
+/// Drops unanswered operations that cannot affect the verdict, and normalizes all `SET` and `RPUSH`
+/// values that no reply shows to a single value.
 fn relevant(operations: &[Operation]) -> Vec<Operation> {
     let mut shown = BTreeSet::new();
     let (mut only_sets, mut only_lists) = (true, true);
@@ -268,8 +270,9 @@ fn relevant(operations: &[Operation]) -> Vec<Operation> {
             Op::Get(_) | Op::LRange(_) => {}
             Op::Del(_) | Op::Incr(_) | Op::Txn(_) => all_unseen = false,
         });
-        // Nobody saw its value, and nobody's answer depends on whether it was there: a SET is covered by
-        // the next one; an RPUSH would have shown in the last LRANGE, which comes after every counted length.
+        // The value was never observed, and no reply can depend on the write: a `SET` is
+        // overwritten by the next one, and an `RPUSH` would appear in the last `LRANGE`, which
+        // follows every reply that reports a length.
         all_unseen && (only_sets || (only_lists && last_range >= last_push))
     };
     let unseen = (0..).find(|v| !shown.contains(v)).expect("a free value");
@@ -288,7 +291,8 @@ fn relevant(operations: &[Operation]) -> Vec<Operation> {
         .collect()
 }
 
-/// Splits a history by object and judges each; the objects that are not linearizable or were given up on.
+/// Checks each object of a history separately. Returns the objects that are not linearizable or are
+/// undecided.
 pub fn check_all(operations: &[Operation], budget: usize) -> Vec<(u32, Verdict)> {
     let mut by_object: BTreeMap<u32, Vec<Operation>> = BTreeMap::new();
     for o in operations {
@@ -301,7 +305,8 @@ pub fn check_all(operations: &[Operation], budget: usize) -> Vec<(u32, Verdict)>
         .collect()
 }
 
-/// The lines of a violation that a person needs: the operations of the object around the one that is stuck.
+/// Formats a violation for debugging, listing the object's operations around the one that could not
+/// be linearized.
 pub fn explain(operations: &[Operation], object: u32, verdict: &Verdict) -> String {
     use std::fmt::Write as _;
     let mut out = String::new();

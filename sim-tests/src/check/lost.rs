@@ -1,64 +1,64 @@
-//! Which acknowledged writes may be missing in the end from a shard under `durability async`.
+//! Checks which acknowledged writes a shard may lose under `durability async`.
 //!
-//! Every write appends a number of its own to a list. A write that is missing was lost, and that is right only
-//! where the mode promises nothing:
+//! Every write appends a unique number to a list, so a number missing at the end is a lost write. A
+//! loss is an error if it breaks one of these guarantees:
 //!
-//! - If replicas take over only when they are told to, and append-only files are synced before replies leave,
-//!   nothing may be lost.
-//! - What all nodes had on their disks may never be lost.
-//! - If append-only files are synced before replies leave, a primary that starts again has what it
-//!   had acknowledged, unless another node took over meanwhile.
-//! - What a replica had may be lost only if a node without it took over, or if it was written to a primary that
-//!   had been replaced.
+//! - If all failovers are planned and append-only files are synced before replying, no write may be
+//!   lost.
+//! - A write that reached the disks of all nodes may never be lost.
+//! - If append-only files are synced before replying, a restarted primary still has every write
+//!   that it acknowledged, unless another node took over in the meantime.
+//! - A write that reached a replica may be lost only if a node without it took over, or if it was
+//!   sent to a primary that had already been replaced.
 //!
-//! Where replicas are elected, the last three do not hold for slots that move between shards.
-//! Either shard may have another primary before all have heard whose the slots are.
+//! With automatic failover, the last three do not apply to migrating slots, because either shard
+//! may change its primary before all nodes learn the new slot owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// What was appended. Nobody else appends it.
+    /// The appended value, which is unique to this write.
     pub value: u64,
     pub object: u32,
     pub shard: usize,
     pub machine: usize,
-    /// When it was sent, in µs.
+    /// When the write was sent, in µs.
     pub called_us: u64,
-    /// When its answer was there, in µs.
+    /// When the reply arrived, in µs.
     pub acked_us: u64,
-    /// So many replicas had it then (`WAIT`, `WAITAOF`).
+    /// Number of replicas that acknowledged the write (`WAIT`, `WAITAOF`).
     pub copies: u64,
-    /// All nodes of the shard had it on their disks then (`WAITAOF`).
+    /// Whether all nodes of the shard had synced the write to disk (`WAITAOF`).
     pub is_on_disks: bool,
-    /// The list's slot moves between shards in this run.
+    /// Whether the list's slot migrates between shards in this run.
     pub moves: bool,
 }
 
-/// From now on a node's data count as the shard's.
+/// A node becoming primary, which makes its data authoritative for the shard.
 #[derive(Clone, Debug)]
 pub struct Takeover {
     pub shard: usize,
     pub machine: usize,
-    /// When it was seen, in µs.
+    /// When the takeover was observed, in µs.
     pub at_us: u64,
-    /// What the node surely had.
+    /// The values that the node was known to have.
     pub held: BTreeSet<u64>,
 }
 
-/// What a run promises.
+/// The settings that determine a run's durability guarantees.
 #[derive(Clone, Copy, Debug)]
 pub struct Promise {
-    /// Replicas take over by themselves.
+    /// Whether automatic failover is enabled.
     pub elects: bool,
-    /// Replies wait for append-only files.
+    /// Whether replies wait for the append-only file to be synced.
     pub logs: bool,
 }
 
-/// Problems named for each list.
+/// Maximum number of problems reported per list.
 const NAMED: usize = 3;
 
-/// What is wrong with the lists that are there in the end.
+/// Checks the final lists and returns the violations.
 pub fn judge(
     promise: Promise,
     writes: &[Write],
@@ -96,14 +96,14 @@ pub fn judge(
     wrong
 }
 
-/// Primaries that have started again without what they had acknowledged. For runs in which replies
-/// wait for append-only files, and slots move only as [`Write::moves`] says.
+/// Reports primaries that restarted without writes that they had acknowledged. Only valid for runs
+/// in which replies wait for the append-only file and [`Write::moves`] marks all migrating slots.
 pub fn forgotten(writes: &[Write], takeovers: &[Takeover], returns: &[Takeover]) -> Vec<String> {
     let mut wrong = Vec::new();
     for back in returns {
         let is_before = |t: &&Takeover| t.shard == back.shard && t.at_us <= back.at_us;
         let last = takeovers.iter().rfind(is_before);
-        // Machine n leads shard n at first.
+        // Initially, machine n is the primary of shard n.
         let (leader, since_us) = last.map_or((back.shard, 0), |t| (t.machine, t.at_us));
         if leader != back.machine {
             continue;
@@ -125,11 +125,11 @@ pub fn forgotten(writes: &[Write], takeovers: &[Takeover], returns: &[Takeover])
     wrong
 }
 
-/// A value that was sent after another one was acknowledged stands behind it.
+/// Checks real-time order: a value sent after another was acknowledged must come later in the list.
 fn disorder(list: &[u64], own: &BTreeMap<u64, &Write>) -> Option<String> {
     let mut acked_first_us = u64::MAX;
     for value in list.iter().rev() {
-        // Nobody knows when one took effect that was not answered.
+        // An unanswered write may have taken effect at any time.
         let Some(write) = own.get(value) else {
             continue;
         };
@@ -144,7 +144,7 @@ fn disorder(list: &[u64], own: &BTreeMap<u64, &Write>) -> Option<String> {
     None
 }
 
-/// Why a write had to survive, if it had to.
+/// Returns the reason why a write was guaranteed to survive, if it was.
 fn promised(promise: Promise, write: &Write, takeovers: &[Takeover]) -> Option<&'static str> {
     if !promise.elects && promise.logs {
         return Some("all takeovers were planned");
@@ -218,7 +218,7 @@ mod tests {
         let writes = [write(1, 0), write(2, 0)];
         assert_eq!(wrong(planned, &writes, &[], &[1, 2]), Vec::<String>::new());
         assert_eq!(wrong(planned, &writes, &[], &[1]).len(), 1);
-        // Where replicas are elected, nobody had it but the primary.
+        // With automatic failover, a write that only the primary had may be lost.
         assert!(wrong(ELECTS, &writes, &[], &[1]).is_empty());
     }
 
@@ -230,7 +230,7 @@ mod tests {
             1
         );
         assert!(wrong(ELECTS, &writes, &[takeover(3, 50, &[])], &[]).is_empty());
-        // It went to a primary that had been replaced.
+        // The write went to a primary that had already been replaced.
         assert!(wrong(ELECTS, &writes, &[takeover(3, 5, &[])], &[]).is_empty());
         let safe = Write {
             is_on_disks: true,
@@ -253,9 +253,10 @@ mod tests {
         let back = |held: &[u64]| [takeover(0, 100, held)];
         assert!(forgotten(&writes, &[], &back(&[1, 2])).is_empty());
         assert_eq!(forgotten(&writes, &[], &back(&[1])).len(), 1);
-        // It was acknowledged behind the start.
+        // The write was acknowledged after the restart.
         assert!(forgotten(&[write(20, 0)], &[], &back(&[])).is_empty());
-        // Another node took over before it ended, or it did so itself, with other data.
+        // A takeover with different data happened before the restart, by another node or by the
+        // same one.
         assert!(forgotten(&writes, &[takeover(3, 50, &[])], &back(&[])).is_empty());
         assert!(forgotten(&writes, &[takeover(0, 50, &[])], &back(&[])).is_empty());
         assert_eq!(
@@ -269,7 +270,7 @@ mod tests {
         let writes = [write(1, 0), write(2, 0)];
         assert_eq!(wrong(ELECTS, &writes, &[], &[2, 1]).len(), 1);
         assert_eq!(wrong(ELECTS, &writes, &[], &[1, 2, 2]).len(), 1);
-        // Nobody knows when an unanswered one took effect.
+        // An unanswered write may have taken effect at any time.
         assert!(wrong(ELECTS, &writes, &[], &[7, 1, 9, 2]).is_empty());
     }
 }

@@ -1,4 +1,5 @@
-//! Judges of histories: a full search for short ones, linear-time oracles for long ones.
+//! History checkers: an exhaustive search for short histories, and linear-time oracles for long
+//! ones.
 
 pub mod invariants;
 pub mod linear;

@@ -1,8 +1,10 @@
-//! What a slot's worth of keys does, sequentially: the specification that histories are held against.
+//! A sequential model of the keys in one slot, which is the specification that histories are
+//! checked against.
 
 use std::sync::Arc;
 
-/// One key's number within its object; an object's keys share a slot, and operations never cross objects.
+/// The index of a key within its object. An object's keys share a slot, and no operation spans
+/// objects.
 pub type Key = u8;
 
 /// One command, or a transaction of several.
@@ -20,7 +22,7 @@ pub enum Op {
     RPush(Key, u64),
     /// `LRANGE key 0 -1`.
     LRange(Key),
-    /// `MULTI`, these, `EXEC`.
+    /// The given operations, wrapped in `MULTI` and `EXEC`.
     Txn(Vec<Op>),
 }
 
@@ -31,39 +33,40 @@ pub enum Ret {
     /// Null: no such key.
     Nil,
     Int(i64),
-    /// A value that was set.
+    /// A value written by `SET`.
     Value(u64),
     /// All elements of a list.
     List(Vec<u64>),
     Many(Vec<Ret>),
 }
 
-/// One operation of one client, with when it was asked and when it was answered.
+/// A client operation with its invocation and completion times.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Its number in the history.
+    /// The operation's ID in the history.
     pub id: u64,
-    /// Which object (slot's worth of keys) it is on.
+    /// The object (a group of keys in one slot) that the operation accesses.
     pub object: u32,
-    /// When it was sent, in µs.
+    /// When the request was sent, in µs.
     pub call_us: u64,
-    /// When its answer came; `None`: no answer, so it may take effect at any time after the call, or never.
+    /// When the reply arrived. `None` if there was no reply, in which case the operation may take
+    /// effect at any time after the call, or never.
     pub ret_us: Option<u64>,
     pub op: Op,
-    /// The answer, `None` exactly when `ret_us` is.
+    /// The reply. `None` if and only if `ret_us` is `None`.
     pub ret: Option<Ret>,
 }
 
-/// What a key holds.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Val {
-    /// A value that was set.
+    /// A value written by `SET`.
     Set(u64),
     Count(i64),
     List(Arc<Vec<u64>>),
 }
 
-/// What an object holds: key → value, sorted by key.
+/// The state of an object: its keys and values, sorted by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State(Vec<(Key, Val)>);
 
@@ -72,12 +75,12 @@ impl State {
         self.0.iter().find(|(k, _)| *k == key).map(|(_, v)| v)
     }
 
-    /// All keys with their values.
+    /// Iterates over all keys and their values.
     pub fn entries(&self) -> impl Iterator<Item = (Key, &Val)> {
         self.0.iter().map(|(k, v)| (*k, v))
     }
 
-    /// Sets a key, whatever it held.
+    /// Sets a key, replacing any existing value.
     pub fn insert(&mut self, key: Key, val: Val) {
         self.put(key, Some(val));
     }
@@ -90,7 +93,7 @@ impl State {
         }
     }
 
-    /// Does `op` and returns its answer.
+    /// Executes `op` and returns its reply.
     pub fn run(&mut self, op: &Op) -> Ret {
         match op {
             Op::Get(k) => match self.get(*k) {
@@ -136,7 +139,7 @@ impl State {
 }
 
 impl Op {
-    /// Whether it changes nothing.
+    /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
         match self {
             Op::Get(_) | Op::LRange(_) => true,
@@ -145,7 +148,7 @@ impl Op {
         }
     }
 
-    /// Calls `f` for this operation, or for each one of a transaction.
+    /// Calls `f` with this operation or, for a transaction, with each operation in it.
     pub fn each(&self, f: &mut impl FnMut(&Op)) {
         match self {
             Op::Txn(ops) => ops.iter().for_each(|op| op.each(f)),
@@ -155,7 +158,7 @@ impl Op {
 }
 
 impl Ret {
-    /// Calls `f` for every written value that this answer shows.
+    /// Calls `f` for every written value that appears in this reply.
     pub fn each_value(&self, f: &mut impl FnMut(u64)) {
         match self {
             Ret::Value(v) => f(*v),

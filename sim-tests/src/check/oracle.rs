@@ -1,17 +1,18 @@
-//! Linear-time oracles for long runs, where a full search would be too slow.
+//! Linear-time oracles for long runs, where an exhaustive search would be too slow.
 //!
-//! They look for what every explanation of a history must satisfy: acknowledged writes are floors that later reads may not
-//! fall below, nothing is seen before it was asked for, and reads do not go back in time. For append-only lists
-//! of unique values, where each read shows the whole order, this is complete; for counters and registers it is
-//! necessary, and the search in [`super::linear`] does the rest on shorter histories.
+//! They check conditions that every linearizable history satisfies: reads reflect all earlier
+//! acknowledged writes, no value is observed before it was written, and reads never go back in
+//! time. For append-only lists of unique values, where each read reveals the whole order, these
+//! checks are complete. For counters and registers they are only necessary conditions, and the
+//! search in [`super::linear`] covers the rest on shorter histories.
 
 use super::model::{Op, Operation, Ret};
 use std::collections::BTreeMap;
 
-/// A broken promise, in words, with the operations' ids.
+/// A description of a violation, including the IDs of the operations involved.
 pub type Broken = String;
 
-/// Judges one key's `RPUSH`es of unique values and its `LRANGE`s.
+/// Checks the history of one list key: `RPUSH`es of unique values and `LRANGE`s.
 pub fn append_only_list(ops: &[Operation]) -> Result<(), Broken> {
     let mut longest: &[u64] = &[];
     let reads = || {
@@ -50,7 +51,7 @@ pub fn append_only_list(ops: &[Operation]) -> Result<(), Broken> {
             return Err(format!("value {v} was never pushed"));
         }
     }
-    // Lower and upper bounds of the list's length over time: by every acknowledged push and every read.
+    // Lower bounds on the list's length over time, from every acknowledged push and every read.
     let mut floors: Vec<(u64, usize, u64)> = Vec::new();
     for o in ops {
         let (Some(at), Some(ret)) = (o.ret_us, &o.ret) else {
@@ -66,7 +67,7 @@ pub fn append_only_list(ops: &[Operation]) -> Result<(), Broken> {
                             o.id
                         ));
                     }
-                    // Acknowledged past the end of every read: judged below, against reads that came later.
+                    // No read includes this push. It is checked below against later reads.
                     None => {}
                 }
                 floors.push((at, usize::try_from(*len).unwrap_or(0), o.id));
@@ -85,7 +86,8 @@ pub fn append_only_list(ops: &[Operation]) -> Result<(), Broken> {
         0 => (0, 0),
         n => (floors[n - 1].1, floors[n - 1].2),
     };
-    // The earliest call of anything at or after a position bounds when a shorter list could last be seen.
+    // Each operation must observe at least the length established before its call, and no value
+    // that was pushed after its return.
     for o in ops {
         let Some(ret) = &o.ret else { continue };
         let len = match (&o.op, ret) {
@@ -110,7 +112,7 @@ pub fn append_only_list(ops: &[Operation]) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Judges one key's `INCR`s and `GET`s.
+/// Checks the history of one counter key: `INCR`s and `GET`s.
 pub fn counter(ops: &[Operation]) -> Result<(), Broken> {
     let mut acked: Vec<u64> = Vec::new();
     let mut called: Vec<u64> = Vec::new();
@@ -159,7 +161,8 @@ pub fn counter(ops: &[Operation]) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Judges one key's `SET`s of unique values and its `GET`s (histories with `DEL` are left to the search).
+/// Checks the history of one register key: `SET`s of unique values and `GET`s. Histories with `DEL`
+/// are left to the search.
 pub fn unique_register(ops: &[Operation]) -> Result<(), Broken> {
     let mut writes: BTreeMap<u64, &Operation> = BTreeMap::new();
     for o in ops {
@@ -171,8 +174,8 @@ pub fn unique_register(ops: &[Operation]) -> Result<(), Broken> {
             _ => return Ok(()),
         }
     }
-    // Of all acknowledged writes that were answered before t, the latest call: whatever was answered before that call
-    // has been overwritten by t.
+    // For each time t, find the latest call among the writes acknowledged before t. Any write
+    // acknowledged before that call has been overwritten by t.
     let mut acked: Vec<(u64, u64, u64)> = writes
         .values()
         .filter_map(|o| o.ret_us.map(|r| (r, o.call_us, o.id)))
@@ -220,18 +223,18 @@ pub fn unique_register(ops: &[Operation]) -> Result<(), Broken> {
     Ok(())
 }
 
-/// One expiring key's life, written once: `SET key value PX ttl`.
+/// The single write of an expiring key: `SET key value PX ttl`.
 #[derive(Clone, Copy, Debug)]
 pub struct Expiring {
-    /// When the write was asked for and, if it was, acknowledged, in µs.
+    /// When the write was sent, in µs.
     pub call_us: u64,
-    /// See `call_us`.
+    /// When the write was acknowledged, in µs, if it was.
     pub ret_us: Option<u64>,
-    /// Its time to live, in µs.
+    /// The time to live, in µs.
     pub ttl_us: u64,
 }
 
-/// Judges one read of an expiring key, where the nodes' clocks differ by at most `skew_us`.
+/// Checks one read of an expiring key, given that node clocks differ by at most `skew_us`.
 pub fn expiry(
     w: &Expiring,
     read_call_us: u64,
@@ -240,7 +243,7 @@ pub fn expiry(
     skew_us: u64,
 ) -> Result<(), Broken> {
     if present {
-        // At the latest it expires one time to live after it was executed, by the clock furthest behind.
+        // The key expires at most one TTL after the write executed, measured by the slowest clock.
         let last = w.ret_us.map(|r| r + w.ttl_us + skew_us);
         if last.is_some_and(|last| read_call_us > last) {
             return Err(format!(
@@ -259,7 +262,7 @@ pub fn expiry(
     Ok(())
 }
 
-/// Runs every oracle that fits over a whole history, object by object and key by key.
+/// Runs the applicable oracle on each key of each object in a history.
 pub fn check_all(operations: &[Operation]) -> Result<(), Broken> {
     let mut keys: BTreeMap<(u32, u8), Vec<Operation>> = BTreeMap::new();
     for o in operations {

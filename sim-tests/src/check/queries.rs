@@ -1,35 +1,35 @@
-//! The judge of queries: an answer must agree with some state of the documents between the call and
-//! the answer.
+//! Checks search queries: a result must be consistent with some state of the documents between the
+//! call and the reply.
 //!
-//! Each document has one writer, which leaves it alone after a write without an answer. So its
-//! states are in one order, and only the last one may never come about. What a query has shown has
-//! come about: no later query may show an earlier state.
+//! Each document has a single writer, which stops writing it after an unanswered write. Its states
+//! are therefore totally ordered, and only the last one may never take effect. Once a query has
+//! observed a state, no later query may observe an earlier one.
 
 use super::oracle::Broken;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// How many different tags there are.
+/// Number of distinct tags.
 pub const COLOURS: u64 = 3;
-/// Vectors are whole numbers below this one.
+/// Exclusive upper bound on the integer vector coordinates.
 pub const PLACES: u64 = 128;
 
-/// A version's tag.
+/// Returns the tag of a document version.
 pub fn colour_of(version: u64) -> u64 {
     version % COLOURS
 }
 
-/// A version's vector, which has one dimension.
+/// Returns the one-dimensional vector of a document version.
 pub fn place_of(version: u64) -> u64 {
     version * 37 % PLACES
 }
 
-/// Which documents are asked for.
+/// The selection criteria of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Query {
     All,
     Colour(u64),
-    /// From and to.
+    /// An inclusive range of versions.
     Versions(u64, u64),
     Nearest {
         count: usize,
@@ -54,7 +54,7 @@ impl Query {
     }
 }
 
-/// A document in an answer, with what the answer says of it.
+/// A document in a query result, with the attributes that the result reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hit {
     pub key: String,
@@ -68,21 +68,21 @@ pub enum Answer {
     Count(usize),
 }
 
-/// When a query was called and answered, in µs.
+/// The interval from a query's call to its reply, in µs.
 pub type Span = RangeInclusive<u64>;
 
 #[derive(Clone, Copy)]
 struct State {
-    /// `None`: there is no such key.
+    /// `None` if the key does not exist.
     version: Option<u64>,
-    /// It has come about between these times. The second one may be [`OPEN`].
+    /// Bounds on when the state took effect. The upper bound may be [`OPEN`].
     earliest_us: u64,
     latest_us: u64,
 }
 
 const OPEN: u64 = u64::MAX;
 
-/// A state, and when the document may have been in it.
+/// A state and the interval during which the document may have been in it.
 #[derive(Debug)]
 struct Possible {
     number: usize,
@@ -102,16 +102,17 @@ fn possible(states: &[State], span: &Span) -> Vec<Possible> {
     each.filter(|it| !it.during.is_empty()).collect()
 }
 
-/// All that is known of the documents. Writes and answers are reported when they happen.
+/// The known history of all documents. Writes and query results must be reported as they happen.
 #[derive(Default)]
 pub struct Documents {
     states: BTreeMap<String, Vec<State>>,
-    /// Nothing is promised of these any more.
+    /// Documents that are no longer checked.
     given_up: BTreeSet<String>,
 }
 
 impl Documents {
-    /// A write is sent. It takes effect no sooner than `earliest_us`, and perhaps never.
+    /// Records that a write was sent. It takes effect no earlier than `earliest_us`, and possibly
+    /// never.
     pub fn begin(&mut self, key: &str, version: Option<u64>, earliest_us: u64) {
         let absent = State {
             version: None,
@@ -126,17 +127,18 @@ impl Documents {
         });
     }
 
-    /// The last write is acknowledged. It takes effect no later than `latest_us`.
+    /// Records that the last write was acknowledged, and so took effect no later than `latest_us`.
     pub fn confirm(&mut self, key: &str, latest_us: u64) {
         if let Some(last) = self.states.get_mut(key).and_then(|it| it.last_mut()) {
             last.latest_us = last.latest_us.min(latest_us);
         }
     }
 
-    /// The last write is refused.
+    /// Records that the last write was rejected.
     ///
     /// # Errors
-    /// A query has shown it.
+    ///
+    /// Fails if a query has already observed the write.
     pub fn withdraw(&mut self, key: &str) -> Result<(), Broken> {
         match self.states.get_mut(key).and_then(Vec::pop) {
             Some(last) if last.latest_us != OPEN => {
@@ -146,16 +148,18 @@ impl Documents {
         }
     }
 
-    /// From now on answers may say anything of these documents.
+    /// Stops checking the documents that match `is_lost`.
     pub fn give_up(&mut self, is_lost: impl Fn(&str) -> bool) {
         let lost = self.states.extract_if(.., |key, _| is_lost(key));
         self.given_up.extend(lost.map(|(key, _)| key));
     }
 
-    /// Judges an answer that has just come. `is_atomic`: it must show all documents at one time.
+    /// Checks a query result that has just arrived. If `is_atomic` is set, it must reflect all
+    /// documents at a single instant.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Returns a description of the violation.
     pub fn judge(
         &mut self,
         query: Query,
@@ -199,7 +203,7 @@ impl Documents {
                 return Err(format!("it has {} twice", hit.key));
             }
         }
-        // Documents that are at least so far away may be left out.
+        // A full nearest-neighbor result may omit documents at this distance or farther.
         let farthest = match query {
             Query::Nearest { count, .. } if hits.len() > count => {
                 return Err(format!("it has {} neighbours", hits.len()));
@@ -230,7 +234,7 @@ impl Documents {
     }
 }
 
-/// Whether an answer is right about a document with this version.
+/// Returns whether `hit`, or its absence, is correct for a document at `version`.
 fn agrees(query: Query, version: Option<u64>, hit: Option<&Hit>, farthest: Option<u64>) -> bool {
     match (version.filter(|it| query.matches(*it)), hit) {
         (None, hit) => hit.is_none(),
@@ -241,7 +245,8 @@ fn agrees(query: Query, version: Option<u64>, hit: Option<&Hit>, farthest: Optio
     }
 }
 
-/// Whether all documents may have been in one of their states at the same time.
+/// Returns whether there is an instant at which every document may have been in one of its given
+/// states.
 fn have_common_time(documents: &[Vec<Possible>]) -> bool {
     let starts = documents.iter().flatten().map(|it| *it.during.start());
     let starts: BTreeSet<u64> = starts.collect();
@@ -256,7 +261,7 @@ fn have_common_time(documents: &[Vec<Possible>]) -> bool {
 mod tests {
     use super::*;
 
-    /// Acknowledged writes, each of which takes 10 µs from its time on.
+    /// Builds a history of acknowledged writes, each lasting 10 µs from its start time.
     fn written(writes: &[(&str, Option<u64>, u64)]) -> Documents {
         let mut documents = Documents::default();
         for (key, version, at_us) in writes {

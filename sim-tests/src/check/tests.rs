@@ -3,7 +3,7 @@ use super::model::{Op, Operation, Ret, State};
 use super::oracle;
 use crate::rng::Rng;
 
-/// `(call, return, op, answer)`; a return of 0 means that no answer came.
+/// Builds a history from `(call, return, op, reply)` tuples. A return time of 0 means no reply.
 fn history(lines: &[(u64, u64, Op, Ret)]) -> Vec<Operation> {
     lines
         .iter()
@@ -25,7 +25,7 @@ fn good(lines: &[(u64, u64, Op, Ret)]) {
     oracle::check_all(&h).unwrap();
 }
 
-/// Both judges must see it.
+/// Asserts that both the search and the oracle reject the history.
 fn bad(lines: &[(u64, u64, Op, Ret)]) {
     bad_for_search(lines);
     assert!(
@@ -47,7 +47,7 @@ use Ret::{Int, List, Many, Nil, Ok as Done, Value};
 #[test]
 fn registers() {
     good(&[(1, 2, Set(0, 7), Done), (3, 4, Get(0), Value(7))]);
-    // Overlapping: either order.
+    // Overlapping operations may take effect in either order.
     good(&[
         (1, 9, Set(0, 7), Done),
         (2, 3, Get(0), Nil),
@@ -58,7 +58,7 @@ fn registers() {
         (2, 3, Get(0), Value(7)),
         (4, 5, Get(0), Nil),
     ]);
-    // A lost write, a stale read, a value from nowhere.
+    // A lost write, a stale read, and a value that was never written.
     bad(&[(1, 2, Set(0, 7), Done), (3, 4, Get(0), Nil)]);
     bad(&[
         (1, 2, Set(0, 7), Done),
@@ -86,15 +86,16 @@ fn unknown_outcomes_take_effect_late_or_never() {
         (2, 3, Get(0), Nil),
         (100, 101, Get(0), Nil),
     ]);
-    // Once seen, it does not go away again.
+    // Once observed, an unanswered write cannot disappear.
     bad_for_search(&[
         (1, 0, Set(0, 7), Done),
         (2, 3, Get(0), Value(7)),
         (4, 5, Get(0), Nil),
     ]);
-    // Nor is it seen before it was asked for.
+    // A write cannot be observed before it was sent.
     bad(&[(2, 3, Get(0), Value(7)), (4, 0, Set(0, 7), Done)]);
-    // It may come between two later writes, but then not after both.
+    // An unanswered write may take effect between two later writes, but not a second time after
+    // both.
     good(&[
         (1, 0, Set(0, 7), Done),
         (2, 3, Set(0, 8), Done),
@@ -145,7 +146,7 @@ fn lists() {
         (4, 5, RPush(0, 3), Int(3)),
         (6, 7, LRange(0), List(vec![1, 2, 3])),
     ]);
-    // Lost, stale, twice, diverged, dirty.
+    // Lost write, stale read, duplicate apply, divergence, dirty read, and a read from the future.
     bad(&[(1, 2, RPush(0, 1), Int(1)), (3, 4, LRange(0), List(vec![]))]);
     bad(&[
         (1, 2, RPush(0, 1), Int(1)),
@@ -209,7 +210,8 @@ fn expiries() {
     assert!(oracle::expiry(&w, 1200, 1210, false, 50).is_ok());
 }
 
-/// Random histories of a correct object: clients overlap, answers get lost, effects of lost ones come late or never.
+/// Generates a random linearizable history in which clients overlap, replies get lost, and
+/// unanswered operations take effect late or never.
 fn correct_history(rng: &mut Rng, kind: u64, len: usize) -> Vec<Operation> {
     let mut state = State::default();
     let mut pending: Vec<(u64, Op)> = Vec::new();
@@ -258,7 +260,8 @@ fn correct_history(rng: &mut Rng, kind: u64, len: usize) -> Vec<Operation> {
             }
         }
         let ret = state.run(&op);
-        // It took effect at `call_us` plus a little; widen the answer past that, overlapping the next ones.
+        // The operation took effect just after `call_us`. Delay its reply so that it overlaps later
+        // operations.
         let ret_us = call_us + 1 + rng.below(12);
         clients[c] = ret_us;
         now = now.max(call_us);
@@ -284,7 +287,7 @@ fn correct_histories_pass_and_spoiled_ones_do_not() {
         let h = correct_history(&mut rng, kind, 60);
         assert_eq!(check(&h, 2_000_000), Verdict::Linearizable, "seed {seed}");
         oracle::check_all(&h).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-        // Give one read the answer of an earlier one: a stale read, when the answers differ.
+        // Inject a stale read by giving the last read the reply of the first.
         let reads: Vec<usize> = (0..h.len())
             .filter(|i| h[*i].op.is_read() && h[*i].ret.is_some())
             .collect();
@@ -320,7 +323,7 @@ fn long_histories_are_judged_in_time() {
     }
 }
 
-/// The definition of linearizability: tries every order, without any shortcut.
+/// Brute-force reference checker that tries every order without pruning.
 fn has_an_order(left: &[&Operation], state: &State) -> bool {
     let Some(deadline) = left.iter().filter_map(|o| o.ret_us).min() else {
         return true;

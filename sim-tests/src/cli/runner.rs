@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Wall time after which a run is killed.
+/// Wall-clock time after which a run is killed.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// One simulation.
@@ -27,7 +27,7 @@ impl Run<'_> {
         args.into_iter().map(str::to_owned).collect()
     }
 
-    /// The command that repeats this run.
+    /// Returns the command line that reproduces this run.
     pub fn replay(&self) -> String {
         format!("cargo sim {}", self.args().join(" "))
     }
@@ -114,8 +114,8 @@ impl<'a> Running<'a> {
     }
 }
 
-/// Executes `runs`, `jobs` at a time, and passes each result to `on_finished`. If that breaks, the
-/// remaining processes are killed.
+/// Executes `runs`, `jobs` at a time, and passes each result to `on_finished`. If the callback
+/// returns `Break`, the remaining processes are killed.
 pub fn execute<'a, B>(
     mut runs: impl Iterator<Item = Run<'a>>,
     jobs: usize,

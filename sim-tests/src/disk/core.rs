@@ -1,9 +1,10 @@
-//! A disk in memory that forgets what was not synced.
+//! An in-memory disk that can lose unsynced data.
 //!
-//! # What is modelled
+//! # Model
 //!
-//! A file is an inode with two contents: `current`, which every read shows (the page cache), and
-//! `durable`, which is what a crash leaves. Between them stand the writes since the last successful sync.
+//! A file is an inode with two versions of its content: `current`, which reads return (the page
+//! cache), and `durable`, which survives a crash. The writes since the last successful sync are
+//! `pending`.
 //!
 //! ```text
 //!   write ──► current            sync ──► pending writes are applied to durable
@@ -11,67 +12,68 @@
 //!                                         or leave holes of zeros), then current = durable
 //! ```
 //!
-//! Names are separate from contents, as on a real file system: creating, renaming and removing change
-//! the directory as reads show it, and are durable only after [`DiskCore::sync_dir`] of that directory; a
-//! crash keeps a prefix of what was not synced (journals keep metadata in order). So a file that was
-//! synced and whose directory was not may be gone, and a rename may be there whose content is not.
+//! As on a real file system, directory entries are separate from file contents. Creating, renaming
+//! and removing are visible immediately but durable only after [`DiskCore::sync_dir`]. A crash
+//! keeps a prefix of the unsynced directory changes, because file system journals order metadata. A
+//! synced file in an unsynced directory may therefore vanish, and a rename may survive without the
+//! file's content.
 //!
-//! A failed sync behaves as Linux does: some of the pages reached the medium, the others are marked clean
-//! without having been written, reads still show them, and the *next* sync succeeds. Who trusts that
-//! second sync loses data at the next crash.
+//! A failed sync behaves as on Linux: some pages reach the medium, the rest are marked clean
+//! without being written, reads still return them, and the *next* sync succeeds. Code that trusts
+//! that second sync loses data in the next crash.
 
 use crate::rng::Rng;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The unit that a medium writes whole or not at all, in bytes.
+/// The atomic write unit of the medium, in bytes.
 pub const SECTOR: u64 = 512;
 
-/// What goes wrong with a disk. All off by default.
+/// Disk fault settings. All faults are disabled by default.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Faults {
-    /// Probability that one sync fails, see the module's page.
+    /// Probability that a sync fails; see the module documentation.
     pub fsync_error: f64,
-    /// Bytes that fit; a write past it stores what fits and then fails with `StorageFull`.
+    /// Disk capacity. A write that exceeds it stores what fits and then fails with `StorageFull`.
     pub capacity_bytes: Option<u64>,
-    /// Every change fails with `ReadOnlyFilesystem`.
+    /// Whether every modification fails with `ReadOnlyFilesystem`.
     pub read_only: bool,
-    /// Microseconds that a sync takes, from and to (drawn evenly).
+    /// Minimum and maximum sync latency in µs, sampled uniformly.
     pub sync_us: (u64, u64),
-    /// Probability that an operation takes `stall_us` more.
+    /// Probability that an operation stalls for an additional `stall_us`.
     pub stall: f64,
-    /// Microseconds of one stall.
+    /// Duration of a stall in µs.
     pub stall_us: u64,
 }
 
-/// What a crash did to the disk, for the history.
+/// The effects of a crash on the disk, for the history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CrashReport {
-    /// Unsynced writes that reached the medium whole.
+    /// Unsynced writes that fully reached the medium.
     pub kept: u64,
-    /// Unsynced writes of which nothing is left.
+    /// Unsynced writes that were lost entirely.
     pub lost: u64,
-    /// Unsynced writes of which some sectors are left.
+    /// Unsynced writes of which only some sectors survived.
     pub torn: u64,
     pub names_undone: u64,
 }
 
-/// Counters of one disk, since it was made.
+/// Cumulative counters of one disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
     pub written_bytes: u64,
-    /// Syncs of files that succeeded.
+    /// Successful file syncs.
     pub syncs: u64,
-    /// Syncs that were made to fail.
+    /// Syncs that failed because of an injected fault.
     pub failed_syncs: u64,
 }
 
-/// Identifies an open file's content, whatever its name is by now.
+/// Identifies a file's content independently of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Inode(u64);
 
-/// All files of a disk, as they were at one moment.
+/// A point-in-time copy of all files on a disk.
 pub struct Copy {
     dirs: Vec<PathBuf>,
     files: Vec<(PathBuf, Vec<u8>)>,
@@ -87,7 +89,8 @@ struct Content {
     current: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Change>,
-    /// Changes that were pending once and no longer are: the number of the first of `pending`.
+    /// Number of changes that are no longer pending, which is also the sequence number of the first
+    /// pending change.
     settled: u64,
 }
 
@@ -97,7 +100,8 @@ enum NameChange {
     Rename(PathBuf, PathBuf),
 }
 
-/// See the module's page. All methods take effect at once; who wants time to pass sleeps outside.
+/// The disk model; see the module documentation. All methods complete instantly, and callers
+/// simulate latency by sleeping.
 pub struct DiskCore {
     rng: Rng,
     next_inode: u64,
@@ -106,7 +110,7 @@ pub struct DiskCore {
     durable_names: BTreeMap<PathBuf, Inode>,
     dirs: BTreeMap<PathBuf, Vec<NameChange>>,
     locks: BTreeMap<PathBuf, u64>,
-    /// Counts crashes: handles of an earlier life are refused.
+    /// Incremented on every crash or kill. Handles from an earlier generation are rejected.
     generation: u64,
     fuse: Option<u64>,
     dead: bool,
@@ -131,7 +135,7 @@ fn apply(content: &mut Vec<u8>, offset: u64, data: &[u8]) {
 }
 
 impl DiskCore {
-    /// An empty disk whose bad luck is drawn from `rng`.
+    /// Creates an empty disk that uses `rng` to decide faults.
     pub fn new(rng: Rng) -> DiskCore {
         DiskCore {
             rng,
@@ -150,18 +154,18 @@ impl DiskCore {
         }
     }
 
-    /// The faults in force.
+    /// Returns the current fault settings.
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// Sets the faults from now on.
+    /// Replaces the fault settings.
     pub fn set_faults(&mut self, faults: Faults) {
         self.faults = faults;
     }
 
-    /// From now on a crash leaves of a file's unsynced writes what came first, without holes: as ext4 does
-    /// with `data=ordered` for files that only grow. Valkey's append-only file counts on that.
+    /// Makes crashes preserve a prefix of each file's unsynced writes, without holes, as ext4 does
+    /// for append-only files with `data=ordered`. Valkey's append-only file relies on this.
     pub fn keep_order(&mut self) {
         self.keeps_order = true;
     }
@@ -170,12 +174,12 @@ impl DiskCore {
         self.stats
     }
 
-    /// The number of crashes so far; a handle remembers it from when it was made.
+    /// Returns the current generation, which a handle records when it is opened.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Bytes of all files that have a name.
+    /// Returns the total size of all linked files.
     pub fn used_bytes(&self) -> u64 {
         self.names
             .values()
@@ -214,7 +218,7 @@ impl DiskCore {
             .ok_or_else(|| io::Error::other("stale handle"))
     }
 
-    /// Makes a directory and its parents. Directories are durable at once.
+    /// Creates a directory and its parents. Directory creation is durable immediately.
     pub fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         if self.dirs.contains_key(path) {
             return Ok(());
@@ -226,17 +230,17 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Whether a file or directory has this name.
+    /// Returns whether a file or directory exists at `path`.
     pub fn exists(&self, path: &Path) -> bool {
         self.names.contains_key(path) || self.dirs.contains_key(path)
     }
 
-    /// Opens a file that exists.
+    /// Opens an existing file.
     pub fn open(&self, path: &Path) -> io::Result<Inode> {
         self.names.get(path).copied().ok_or_else(|| not_found(path))
     }
 
-    /// Makes a file; with `fresh` it must not exist yet, otherwise an existing one is emptied.
+    /// Creates a file. If it already exists, fails if `fresh` is set and truncates it otherwise.
     pub fn create(&mut self, path: &Path, fresh: bool) -> io::Result<Inode> {
         self.writable()?;
         if let Some(&inode) = self.names.get(path) {
@@ -265,7 +269,7 @@ impl DiskCore {
         Ok(self.content(inode)?.current.len() as u64)
     }
 
-    /// Up to `len` bytes from `offset`; fewer at the end of the file.
+    /// Reads up to `len` bytes at `offset`, fewer at the end of the file.
     pub fn read_at(&self, inode: Inode, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let current = &self.content(inode)?.current;
         let start = (offset as usize).min(current.len());
@@ -273,7 +277,7 @@ impl DiskCore {
         Ok(current[start..end].to_vec())
     }
 
-    /// Writes at `offset`, growing the file with zeros when that lies past its end.
+    /// Writes at `offset`, zero-filling any gap after the end of the file.
     pub fn write_at(&mut self, inode: Inode, offset: u64, data: &[u8]) -> io::Result<()> {
         self.writable()?;
         let mut fits = data.len();
@@ -303,14 +307,14 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Writes at the end and returns the offset it went to.
+    /// Appends `data` and returns the offset at which it was written.
     pub fn append(&mut self, inode: Inode, data: &[u8]) -> io::Result<u64> {
         let at = self.len(inode)?;
         self.write_at(inode, at, data)?;
         Ok(at)
     }
 
-    /// Sets the length; grows with zeros.
+    /// Sets the file length, zero-filling if the file grows.
     pub fn truncate(&mut self, inode: Inode, len: u64) -> io::Result<()> {
         self.writable()?;
         let content = self.content_mut(inode)?;
@@ -319,7 +323,7 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Makes the file as long as `end` with zeros, unless it is longer.
+    /// Extends the file with zeros to length `end`. Does nothing if it is already that long.
     pub fn extend(&mut self, inode: Inode, end: u64) -> io::Result<()> {
         let growth = end.saturating_sub(self.len(inode)?);
         let full = |capacity: u64| growth > capacity.saturating_sub(self.used_bytes());
@@ -335,19 +339,21 @@ impl DiskCore {
         }
     }
 
-    /// Makes the content durable, or fails, see the module's page.
+    /// Makes the file's content durable, unless a sync failure is injected; see the module
+    /// documentation.
     pub fn sync(&mut self, inode: Inode) -> io::Result<()> {
         let mark = self.mark(inode)?;
         self.sync_to(inode, mark)
     }
 
-    /// The number of changes made to this content so far: what a sync that begins now has to cover.
+    /// Returns the number of changes made to the file so far. A sync that starts now covers exactly
+    /// these.
     pub fn mark(&self, inode: Inode) -> io::Result<u64> {
         let content = self.content(inode)?;
         Ok(content.settled + content.pending.len() as u64)
     }
 
-    /// Ends a sync that began at `mark`. What was written while it ran is not covered.
+    /// Completes a sync that started at `mark`. Writes made during the sync are not covered.
     pub fn sync_to(&mut self, inode: Inode, mark: u64) -> io::Result<()> {
         self.writable()?;
         let failed = self.faults.fsync_error > 0.0 && self.rng.chance(self.faults.fsync_error);
@@ -369,7 +375,7 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     pub fn sync_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.writable()?;
         let Some(changes) = self.dirs.get_mut(dir) else {
@@ -381,7 +387,7 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Renames within one directory or between two, replacing what is there.
+    /// Renames a file, within or across directories, replacing any existing file at `to`.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         self.writable()?;
         let inode = self.names.remove(from).ok_or_else(|| not_found(from))?;
@@ -400,7 +406,7 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Removes a directory with all that is in it, durably.
+    /// Recursively removes a directory. The removal is durable immediately.
     pub fn remove_dir_all(&mut self, dir: &Path) -> io::Result<()> {
         self.writable()?;
         self.names.retain(|p, _| !p.starts_with(dir));
@@ -409,7 +415,7 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Whether the name is a directory's, and the file's length; `None` when there is no such name.
+    /// Returns whether `path` is a directory and the file's length, or `None` if it does not exist.
     pub fn stat(&self, path: &Path) -> Option<(bool, u64)> {
         if self.dirs.contains_key(path) {
             return Some((true, 0));
@@ -423,24 +429,24 @@ impl DiskCore {
         ))
     }
 
-    /// Arms a crash: the `n`-th change from now on (writes, syncs, names; 0 is the next one) does not happen,
-    /// and nothing after it does.
+    /// Arms a crash that triggers after `n` more changes (writes, syncs or directory changes). No
+    /// later change is performed.
     pub fn crash_after(&mut self, n: u64) {
         self.fuse = Some(n);
     }
 
-    /// Takes an armed crash back.
+    /// Cancels an armed crash.
     pub fn disarm(&mut self) {
         self.fuse = None;
         self.dead = false;
     }
 
-    /// Whether an armed crash has come due.
+    /// Returns whether an armed crash has triggered.
     pub fn is_dead(&self) -> bool {
         self.dead
     }
 
-    /// Counts one change towards an armed crash; true once the machine is dead.
+    /// Counts one change toward an armed crash. Returns `true` once the crash has triggered.
     pub fn burn(&mut self) -> bool {
         match &mut self.fuse {
             Some(0) => {
@@ -455,7 +461,7 @@ impl DiskCore {
         }
     }
 
-    /// Names of the files and directories directly under `dir`, sorted.
+    /// Returns the sorted names of the files and directories directly in `dir`.
     pub fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         if !self.dirs.contains_key(dir) {
             return Err(not_found(dir));
@@ -472,7 +478,7 @@ impl DiskCore {
         Ok(out)
     }
 
-    /// Takes the lock of that name for the current life, or fails when it is taken.
+    /// Acquires the lock at `path` for the current generation. Fails if it is already held.
     pub fn lock(&mut self, path: &Path) -> io::Result<()> {
         if self.locks.get(path) == Some(&self.generation) {
             return Err(io::Error::new(
@@ -484,14 +490,14 @@ impl DiskCore {
         Ok(())
     }
 
-    /// Releases a lock that was taken in life `generation`.
+    /// Releases a lock that was acquired in `generation`.
     pub fn unlock(&mut self, path: &Path, generation: u64) {
         if self.locks.get(path) == Some(&generation) {
             self.locks.remove(path);
         }
     }
 
-    /// Microseconds that the next operation takes.
+    /// Samples the latency of the next operation in µs.
     pub fn latency_us(&mut self, sync: bool) -> u64 {
         let (lo, hi) = self.faults.sync_us;
         let mut us = if sync && hi > 0 {
@@ -505,7 +511,8 @@ impl DiskCore {
         us
     }
 
-    /// The power fails: what was not synced is kept, lost or torn at random, and locks fall.
+    /// Simulates a power failure: unsynced data is randomly kept, lost or torn, and locks are
+    /// released.
     pub fn crash(&mut self) -> CrashReport {
         let mut report = CrashReport::default();
         let inodes: Vec<Inode> = self.contents.keys().copied().collect();
@@ -535,13 +542,13 @@ impl DiskCore {
         report
     }
 
-    /// The process ends but the machine does not: the page cache survives, locks fall.
+    /// Simulates a process kill: the page cache survives, and locks are released.
     pub fn kill(&mut self) {
         self.generation += 1;
         self.disarm();
     }
 
-    /// The disk is replaced by an empty one.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
         self.contents.clear();
         self.names.clear();
@@ -550,7 +557,8 @@ impl DiskCore {
         self.generation += 1;
     }
 
-    /// A copy of all files as they read now, made while the process may run.
+    /// Copies the current contents of all files, including unsynced data. The process may still be
+    /// running.
     pub fn copy(&self) -> Copy {
         let read = |(path, inode): (&PathBuf, &Inode)| {
             let content = self.contents.get(inode)?;
@@ -562,7 +570,7 @@ impl DiskCore {
         }
     }
 
-    /// The disk holds what was copied, durably, and nothing else.
+    /// Durably replaces the disk's contents with `copy`.
     pub fn restore(&mut self, copy: Copy) {
         self.wipe();
         let names = copy.dirs.into_iter().map(|dir| (dir, Vec::new()));
@@ -581,7 +589,8 @@ impl DiskCore {
         }
     }
 
-    /// Flips the bits of `mask` in one byte, on the medium and in the cache. False when there is no such byte.
+    /// Flips the bits in `mask` of one byte, both on the medium and in the page cache. Returns
+    /// `false` if the byte does not exist.
     pub fn corrupt(&mut self, path: &Path, offset: u64, mask: u8) -> bool {
         let Some(c) = self.names.get(path).and_then(|i| self.contents.get_mut(i)) else {
             return false;
@@ -596,7 +605,7 @@ impl DiskCore {
         hit
     }
 
-    /// All files with their lengths, sorted by name.
+    /// Returns all files and their lengths, sorted by path.
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
         let len = |i: &Inode| self.contents.get(i).map_or(0, |c| c.current.len() as u64);
         self.names
@@ -605,14 +614,14 @@ impl DiskCore {
             .collect()
     }
 
-    /// Applies a random subset of the sectors of the pending writes to the medium and forgets the rest.
+    /// Writes a random subset of the pending sectors to the medium and discards the rest.
     fn drop_pending(&mut self, inode: Inode, report: &mut CrashReport) {
         let keeps_order = self.keeps_order;
         let Some(content) = self.contents.get_mut(&inode) else {
             return;
         };
         let rng = &mut self.rng;
-        // Each file of each crash has its own mood: nothing written back, everything, or a mixture.
+        // Choose a survival rate per file and crash: no sectors, all sectors, or a random fraction.
         let keep = match rng.below(4) {
             0 => 0.0,
             1 => 1.0,
@@ -628,8 +637,8 @@ impl DiskCore {
         content.settled += content.pending.len() as u64;
         for change in content.pending.drain(..) {
             match change {
-                // A journal keeps the order of a file's sizes; losing a truncation alone would only bring
-                // back bytes that a checksum has to cope with anyway, so draw for it as well.
+                // A file system journal orders size changes, but losing a truncation only restores
+                // bytes that checksums must handle anyway. So truncations can be lost too.
                 Change::Truncate(len) => {
                     if survives(rng) {
                         durable.resize(len as usize, 0);
@@ -658,7 +667,8 @@ impl DiskCore {
         }
     }
 
-    /// Frees contents that no name leads to. Only after a crash: an open handle keeps a removed file alive.
+    /// Frees unlinked inodes. Only called after a crash, because an open handle keeps a removed
+    /// file alive.
     fn collect(&mut self) {
         let live: std::collections::BTreeSet<Inode> = self.names.values().copied().collect();
         self.contents.retain(|i, _| live.contains(i));

@@ -1,4 +1,4 @@
-//! The simulated disk: what a node's storage sees in the simulator, in place of the operating system.
+//! The simulated disk, which replaces the operating system's file system in the simulator.
 
 mod core;
 mod sim;

@@ -1,4 +1,4 @@
-//! [`DiskCore`] behind the trait that the program knows, with time passing.
+//! Implements the server's `Disk` trait on top of [`DiskCore`], adding simulated latency.
 
 use super::core::{CrashReport, DiskCore, Inode};
 use crate::rng::Rng;
@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// One node's disk; clones are the same disk. It outlives the node's processes.
+/// One node's disk, which outlives the node's processes. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     shared: Arc<Shared>,
@@ -17,12 +17,12 @@ pub struct SimDisk {
 
 struct Shared {
     core: Mutex<DiskCore>,
-    /// Told when an armed crash is due.
+    /// Notified when an armed crash triggers.
     dead: tokio::sync::Notify,
 }
 
 impl SimDisk {
-    /// An empty disk whose bad luck is drawn from `rng`.
+    /// Creates an empty disk that uses `rng` to decide faults.
     pub fn new(rng: Rng) -> SimDisk {
         let shared = Shared {
             core: Mutex::new(DiskCore::new(rng)),
@@ -33,17 +33,19 @@ impl SimDisk {
         }
     }
 
-    /// The disk itself, to set faults, crash or inspect it. Do not hold it over an await.
+    /// Locks the underlying disk, to set faults, crash it or inspect it. Do not hold the guard
+    /// across an await.
     pub fn core(&self) -> MutexGuard<'_, DiskCore> {
         self.shared.core.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// The power fails. The caller has ended the node's tasks.
+    /// Simulates a power failure. The caller must already have stopped the node's tasks.
     pub fn crash(&self) -> CrashReport {
         self.core().crash()
     }
 
-    /// Waits until an armed crash ([`DiskCore::crash_after`]) is due; from then on the disk answers nothing.
+    /// Waits until an armed crash ([`DiskCore::crash_after`]) triggers. From then on, writes and
+    /// syncs never complete.
     pub async fn died(&self) {
         loop {
             self.shared.dead.notified().await;
@@ -53,10 +55,12 @@ impl SimDisk {
         }
     }
 
-    /// One operation that takes no time, for those who do not wait. `changes`: it counts towards an armed crash.
+    /// Performs an operation without latency, for synchronous callers. If `changes` is set, it
+    /// counts toward an armed crash.
     ///
     /// # Errors
-    /// Those of the operation; or the machine is dead.
+    ///
+    /// Fails if the operation fails or the crash has triggered.
     pub fn at_once<T>(
         &self,
         changes: bool,
@@ -71,14 +75,14 @@ impl SimDisk {
         f(&mut core)
     }
 
-    /// Makes durable what a file has now, which takes the disk's time.
+    /// Syncs the file's current content, with simulated latency.
     pub fn sync(&self, inode: Inode) -> DiskFuture<'_, ()> {
         let mark = self.core().mark(inode);
         self.op(Kind::Sync, move |core| core.sync_to(inode, mark?))
     }
 
-    /// One operation: some time passes (`sync` ones take longer), then it happens. One that is a change
-    /// counts towards an armed crash, and a dead machine's operations never end.
+    /// Performs an operation after its simulated latency, which is longer for syncs. Changes and
+    /// syncs count toward an armed crash, and never complete once it has triggered.
     fn op<'a, T: Send + 'a>(
         &self,
         kind: Kind,
@@ -92,7 +96,7 @@ impl SimDisk {
         })
     }
 
-    /// How long the operation takes; `None` when the machine is dead.
+    /// Returns the operation's latency in µs, or `None` if the armed crash has triggered.
     fn begin(&self, kind: Kind) -> Option<u64> {
         let mut core = self.core();
         if kind != Kind::Read && core.burn() {
@@ -120,7 +124,8 @@ enum Kind {
     Sync,
 }
 
-/// Lets simulated time pass; on the host, where only this crate's own tests come, none does.
+/// Sleeps in simulated time. Returns immediately in host builds, which only run this crate's unit
+/// tests.
 fn pass(us: u64) -> impl Future<Output = ()> + Send {
     #[cfg(madsim)]
     return madsim::time::sleep(std::time::Duration::from_micros(us));
@@ -192,7 +197,7 @@ impl DiskFile for SimFile {
     }
 
     fn sync(&self) -> DiskFuture<'_, ()> {
-        // What it covers is decided when it begins, and that it is durable when it ends.
+        // A sync covers the writes made before it starts, and makes them durable when it completes.
         let mark = self.disk.core().mark(self.inode);
         self.op(Kind::Sync, move |core| core.sync_to(self.inode, mark?))
     }

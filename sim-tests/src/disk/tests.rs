@@ -112,7 +112,8 @@ fn a_failed_sync_is_followed_by_one_that_lies() {
         assert!(d.sync(f).is_err());
         d.set_faults(Faults::default());
         assert_eq!(text(&d, "/d/a").unwrap(), b"payload");
-        // Nothing is pending any more, so the retried sync must not bring the page back.
+        // The failed sync discarded the pending write, so a crash can lose it even though reads
+        // returned it.
         let before = d.stats().syncs;
         d.crash();
         assert_eq!(d.stats().syncs, before);

@@ -2,31 +2,33 @@
 
 use std::fmt;
 
-/// A change of the members that an operator makes in mid-run. Each is complete before the next one begins.
+/// A membership change that an operator makes during a run. Each change completes before the next
+/// one starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A data node's disk is lost, and an empty one takes its place.
+    /// A data node loses its disk and is replaced by an empty node.
     Replace,
-    /// A replica is reset, which has it leave its shard, and joins again.
+    /// A replica is reset, which removes it from its shard, and then rejoins.
     Reset,
-    /// A replica is forgotten while it starts again, and joins as a new member.
+    /// A replica is forgotten while it restarts, and rejoins as a new member.
     Forget,
-    /// A data node comes back with an old copy of its disk.
+    /// A data node restarts from an old copy of its disk.
     OldCopy,
-    /// A copy of a data node's disk is started on another machine, while the node runs.
+    /// A second machine is started from a copy of a running data node's disk.
     Twice,
-    /// A data node comes back at another address.
+    /// A data node restarts at a different address.
     Move,
-    /// All nodes come back at other addresses.
+    /// All nodes restart at different addresses.
     MoveAll,
-    /// All data nodes of a shard are given up, and its slots given to another one. Then they come back.
+    /// All data nodes of a shard are declared lost and its slots are reassigned to another shard.
+    /// The nodes then return.
     GiveUp,
-    /// A shard loses all voters but one data node for good, and is rebuilt from that.
+    /// A shard permanently loses all voters except one data node, and is rebuilt from that node.
     Rebuild,
 }
 
 impl Change {
-    /// All that are drawn alike.
+    /// The changes that are selected uniformly. `Rebuild` is scheduled separately.
     pub const ALL: [Change; 8] = [
         Change::Replace,
         Change::Reset,
@@ -55,12 +57,12 @@ impl fmt::Display for Change {
     }
 }
 
-/// A change with its time and its drawn number.
+/// A scheduled membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedChange {
-    /// So long after the one before is complete, in µs.
+    /// Delay after the previous change completes, in µs.
     pub after_us: u64,
     pub change: Change,
-    /// Chooses the shard, the node, and times.
+    /// Random number that selects the shard, the node and the timing.
     pub which: u64,
 }

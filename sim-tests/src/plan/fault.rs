@@ -4,141 +4,146 @@ use super::Rot;
 use crate::disk::Faults;
 use std::fmt;
 
-/// One thing that goes wrong, or that an operator does. Nodes are named by their index.
+/// A fault or an operator action. Nodes are identified by index.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
-    /// The machine loses power and is back after `down_us`.
+    /// The machine loses power and restarts after `down_us`.
     Crash {
         node: usize,
-        /// How long it stays away, in µs.
+        /// Downtime in µs.
         down_us: u64,
     },
-    /// As `Crash`, but at the `changes`-th change of its disk from now on: between a write and its sync.
+    /// Like `Crash`, but triggered by a disk change, so that it can hit between a write and its
+    /// sync.
     CrashAtDisk {
         node: usize,
-        /// Changes that still happen.
+        /// Number of disk changes that complete before the crash.
         changes: u64,
-        /// How long it stays away, in µs.
+        /// Downtime in µs.
         down_us: u64,
     },
-    /// The machine and its disk are gone for good. Only one of a run, and never a witness's.
+    /// The machine and its disk are lost permanently. Happens at most once per run, and never to a
+    /// witness.
     Lose { node: usize },
-    /// The machine loses its disk, and comes back with an empty one. Only one of a run.
+    /// The machine loses its disk and restarts with an empty one. Happens at most once per run.
     Replace {
         node: usize,
-        /// How long it stays away, in µs.
+        /// Downtime in µs.
         down_us: u64,
     },
-    /// The process is killed and started again; the page cache survives.
+    /// The process is killed and restarted. The page cache survives.
     Kill {
         node: usize,
-        /// How long it stays away, in µs.
+        /// Downtime in µs.
         down_us: u64,
     },
-    /// An operator stops the process (`SIGTERM`) and starts it again. It ends in order.
+    /// An operator shuts the process down gracefully (`SIGTERM`) and restarts it.
     Terminate {
         node: usize,
-        /// How long it stays away once it has ended, in µs.
+        /// Downtime after the process has exited, in µs.
         down_us: u64,
     },
-    /// As `Kill`, at the `changes`-th change of the disk from now on. The power fails `then_us`
-    /// after the next start. What that has gone on from must be on the disk by then.
+    /// Like `Kill`, but triggered by a disk change and followed by a power failure `then_us` after
+    /// the restart. By then, any state that the restart recovered from the page cache must be
+    /// durable.
     KillAtDisk {
         node: usize,
-        /// Changes that still happen.
+        /// Number of disk changes that complete before the kill.
         changes: u64,
-        /// How long it stays away, each time, in µs.
+        /// Downtime after each of the two failures, in µs.
         down_us: u64,
-        /// How long it runs in between, in µs.
+        /// Uptime between the two failures, in µs.
         then_us: u64,
     },
-    /// The process is stopped (`SIGSTOP`) and continued.
+    /// The process is suspended (`SIGSTOP`) and later resumed.
     Pause {
         node: usize,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
-    /// One node hears nobody and is heard by nobody.
+    /// One node is partitioned from all others, in both directions.
     Isolate {
         node: usize,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
-    /// What `from` sends does not reach `to`; the other direction works.
+    /// Packets from `from` to `to` are dropped; the other direction works.
     OneWay {
         from: usize,
         to: usize,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
-    /// The nodes of `side` and the others do not reach each other.
+    /// The nodes in `side` are partitioned from the rest.
     Partition {
         side: Vec<usize>,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
-    /// A node's connections to others break, while it stays up and can make new ones.
+    /// A node's connections to other nodes break, but it stays up and can reconnect.
     Break {
-        /// Which node. Without one all of them: a firewall between them has started anew.
+        /// The affected node. `None` means all nodes, as if a firewall between them had restarted.
         node: Option<usize>,
-        /// Without any sign of it at either end.
+        /// Whether the connections break without either end being notified.
         silent: bool,
     },
-    /// Packets take longer and get lost, everywhere.
+    /// Increased latency and packet loss across the whole network.
     BadNetwork {
-        /// Probability of a loss.
+        /// Packet loss probability.
         loss: f64,
-        /// Longest time of one packet, in µs.
+        /// Maximum packet latency in µs.
         latency_us: u64,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
     Disk {
         node: usize,
         faults: Faults,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
-    /// A file is damaged. A node that is stopped for it starts again at once.
+    /// A file is corrupted. If the node is stopped for this, it restarts immediately.
     Rot(Rot),
     /// A node's wall clock jumps.
     ClockJump {
         node: usize,
-        /// By how much, in ms.
+        /// The offset in ms.
         ms: i64,
     },
-    /// A node's clocks run faster than they should, or more slowly, from now on.
+    /// A node's clocks run fast or slow from now on.
     ClockDrift {
         node: usize,
-        /// By how many millionths.
+        /// The drift in parts per million.
         ppm: i32,
     },
-    /// An operator asks for a failover of a shard.
+    /// An operator requests a failover of a shard.
     Failover {
-        /// Drawn number that chooses the shard.
+        /// Random number that selects the shard.
         which: u64,
     },
-    /// Whoever leads a shard hears no other node and is heard by none; clients still reach it, or some of them.
+    /// A shard's current leader is partitioned from all other nodes. Some or all clients can still
+    /// reach it.
     IsolateLeader {
-        /// Drawn number that chooses the shard.
+        /// Random number that selects the shard.
         which: u64,
-        /// How long, in µs.
+        /// Duration in µs.
         us: u64,
     },
-    /// Whoever leads a shard loses power, under `durability async` while its disk is slow and clients
-    /// write to the shard.
+    /// A shard's current leader loses power. Under `durability async`, this happens while its disk
+    /// is slow and clients are writing to the shard.
     CrashLeader {
-        /// Drawn number that chooses the shard.
+        /// Random number that selects the shard.
         which: u64,
-        /// How long it stays away, in µs.
+        /// Downtime in µs.
         down_us: u64,
     },
-    /// An operator moves slots; in half of the cases the source or the target fails a moment later.
+    /// An operator migrates slots. In half of the cases, the source or the target fails shortly
+    /// afterwards.
     Migrate {
-        /// Drawn number that chooses source, target, slots, and what fails.
+        /// Random number that selects the source, the target, the slots and the failure.
         which: u64,
     },
-    /// An operator cancels what moves.
+    /// An operator cancels all running migrations.
     CancelMigrations,
 }
 

@@ -1,16 +1,17 @@
-//! Bit rot in a plan. One disk per run is damaged, and only in runs that lose no other disk.
+//! Schedules bit rot. At most one disk per run is corrupted, and only in runs that lose no other
+//! disk.
 
 use super::{Fault, Plan, Subject};
 use crate::rng::Rng;
 use std::fmt;
 
-/// No rot comes earlier, in µs. A member that has no peers yet cannot repair itself.
+/// Earliest time for bit rot, in µs. A member cannot repair itself before it has peers.
 const FIRST_US: u64 = 3_000_000;
 
-/// Where the damage is.
+/// The file or region to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The last records of a log, which no later record vouches for.
+    /// The last records of a log, which no later record confirms.
     Tail,
     Segment,
     Snapshot,
@@ -18,24 +19,24 @@ pub enum Target {
     SmallFile,
 }
 
-/// What the node does when the damage occurs.
+/// The state of the node when the corruption occurs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
     Running,
     Killed,
-    /// It has lost power.
+    /// Down after a power failure.
     Crashed,
 }
 
-/// Damage to one file.
+/// Corruption of one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rot {
     pub node: usize,
     pub target: Target,
     pub when: When,
-    /// The whole sector reads as zeros. Otherwise one bit flips.
+    /// Whether a whole sector is zeroed. Otherwise a single bit is flipped.
     pub zeroes_sector: bool,
-    /// Chooses the file, the offset and the bit.
+    /// Random number that selects the file, the offset and the bit.
     pub which: u64,
 }
 
@@ -52,7 +53,7 @@ impl Plan {
         let loses_disk =
             |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. } | Fault::Replace { .. });
         let has_log = !matches!(self.subject, Subject::Plain | Subject::Members);
-        // The restarts of an upgrade must all take place.
+        // Upgrade runs are exempt because all of their restarts must happen.
         let is_exempt = !has_log || self.is_upgraded || self.faults.iter().any(loses_disk);
         if is_exempt || !rng.chance(0.8) {
             return;
@@ -72,7 +73,8 @@ impl Plan {
                 node: voters[0],
                 target,
                 when,
-                // After a power failure, zeros at the end of a log cannot be told from a torn write.
+                // After a power failure, zeros at the end of a log are indistinguishable from a
+                // torn write.
                 zeroes_sector: when == When::Killed && rng.chance(0.5),
                 which: rng.u64(),
             };
@@ -84,7 +86,7 @@ impl Plan {
         self.faults.sort_by_key(|(at, _)| *at);
     }
 
-    /// The three voters of one shard.
+    /// Returns the three voters of a random shard, shuffled.
     fn voters_in_random_order(&self, rng: &mut Rng) -> [usize; 3] {
         let shard = rng.index(self.shards);
         let third = match self.witness {
@@ -97,13 +99,14 @@ impl Plan {
         voters
     }
 
-    /// Two voters acknowledge writes without the third. Both stop, and the last write is damaged on
-    /// one of them. That one and the third are a majority for a while before the intact copy returns.
+    /// Schedules this scenario: two voters acknowledge writes without the third, both stop, and the
+    /// last write is corrupted on one of them. The corrupted voter and the third then form a
+    /// majority for a while before the intact voter returns.
     fn rot_one_of_two_copies(&mut self, rng: &mut Rng, [damaged, intact, absent]: [usize; 3]) {
         let us = 2_000_000;
         let at_us = rng.range(FIRST_US, self.chaos_us - us);
         let down_us = 3_000_000;
-        // Other faults would stop the writes, or the election.
+        // Other faults would stop the writes or the election.
         let quiet = at_us - 2_000_000..at_us + us + down_us;
         let stays = |fault: &Fault| matches!(fault, Fault::Migrate { .. } | Fault::Break { .. });
         self.faults

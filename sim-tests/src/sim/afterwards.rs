@@ -1,6 +1,9 @@
-//! What must hold when everything has healed and nobody writes any more: the copies of a shard are
-//! equal, every slot has exactly one owner that everybody names, and all moves of slots are over. All
-//! nodes of a durable server name its primary. Each node's search index agrees with its keys.
+//! Convergence checks that run after all faults have healed and writes have stopped:
+//!
+//! - The replicas of each shard are identical.
+//! - Every slot has exactly one owner, on which all nodes agree, and all migrations have finished.
+//! - All nodes of a durable server agree on the primary.
+//! - Each node's search index matches its keys.
 
 use super::cluster_client::{Clients, key};
 use super::copies;
@@ -17,10 +20,10 @@ use madsim::time::sleep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long it may take until it holds, in µs.
+/// Time allowed for convergence, in µs.
 const SETTLE_US: u64 = 30_000_000;
 
-/// Waits until all of it holds; a problem in the record if it does not in time.
+/// Waits until all checks pass, and records a problem on timeout.
 pub async fn check(world: &World, clients: &Clients, layout: &Layout) {
     let deadline = world.now_us() + SETTLE_US;
     let mut wrong = Vec::new();
@@ -71,7 +74,7 @@ async fn owners(world: &World, clients: &Clients, layout: &Layout, wrong: &mut V
             wrong.push(format!("n{machine} does not answer"));
             continue;
         };
-        // What every node says of itself.
+        // Use only each node's view of its own slots.
         for line in nodes.lines().filter(|l| l.contains("myself")) {
             for slot in slots(line) {
                 let known = &mut owner[usize::from(slot)];
@@ -90,7 +93,7 @@ async fn owners(world: &World, clients: &Clients, layout: &Layout, wrong: &mut V
     }
 }
 
-/// All nodes say the same of who is a primary, who follows whom, and who owns what.
+/// Checks that all nodes agree on roles, replication topology and slot ownership.
 async fn views(world: &World, clients: &Clients, layout: &Layout, wrong: &mut Vec<String>) {
     let mut first: Option<(usize, BTreeSet<String>)> = None;
     for machine in 0..world.plan.nodes() {
@@ -115,13 +118,13 @@ async fn views(world: &World, clients: &Clients, layout: &Layout, wrong: &mut Ve
     }
 }
 
-/// What a line of `CLUSTER NODES` says that all nodes are to agree about.
+/// Extracts the fields of a `CLUSTER NODES` line on which all nodes must agree.
 fn standing(line: &str) -> String {
     let words: Vec<&str> = line.split_whitespace().collect();
     let word = |at: usize| words.get(at).copied().unwrap_or_default();
     let flags = word(2).trim_start_matches("myself,");
     let slots = words.get(8..).unwrap_or_default();
-    // Only a node itself says which of its slots are open.
+    // A node reports open slots only for itself, so ignore them.
     let slots: Vec<&str> = slots
         .iter()
         .copied()
@@ -130,7 +133,8 @@ fn standing(line: &str) -> String {
     format!("{} {flags} {} {}", word(0), word(3), slots.join(" "))
 }
 
-/// Without a log: no migration is under way, and the keys of each object are with one shard.
+/// For plain shards: checks that no migration is running and that each object's keys are on a
+/// single shard.
 async fn remains(world: &World, clients: &Clients, layout: &Layout, wrong: &mut Vec<String>) {
     let mut asked = vec![argv(&["CLUSTER", "GETSLOTMIGRATIONS"])];
     for object in 0..OBJECTS {
@@ -161,7 +165,7 @@ async fn remains(world: &World, clients: &Clients, layout: &Layout, wrong: &mut 
     }
 }
 
-/// The states in an answer to `CLUSTER GETSLOTMIGRATIONS`.
+/// Extracts the job states from a `CLUSTER GETSLOTMIGRATIONS` reply.
 fn states(jobs: &Reply) -> Vec<String> {
     let items = |reply: &Reply| match reply {
         Reply::Array(items) => items.clone(),
@@ -178,7 +182,7 @@ fn is_over(state: &str) -> bool {
     ["success", "failed", "cancelled"].contains(&state)
 }
 
-/// The slots of a line of `CLUSTER NODES`.
+/// Parses the slots of a `CLUSTER NODES` line.
 pub fn slots(line: &str) -> Vec<u16> {
     let mut out = Vec::new();
     for word in line

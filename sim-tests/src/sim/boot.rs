@@ -1,4 +1,4 @@
-//! What runs on a machine whose subject is the server: the server itself.
+//! Starts the real server on a simulated machine.
 
 use super::cluster_client::PORT;
 use super::files::{Files, SlowRdb};
@@ -27,11 +27,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
-/// What the simulator does for an executor.
+/// The simulator's implementation of the executor's `Host` interface.
 struct SimHost {
-    /// Under `durability async`.
+    /// File access, only available under `durability async`.
     files: Option<Files>,
-    /// So long it takes to load one of them.
+    /// Simulated time to load an RDB file.
     load: Duration,
 }
 
@@ -112,7 +112,7 @@ impl Host for SimHost {
     }
 }
 
-/// An executor as a process of the simulator has it.
+/// Creates the executor of a simulated process.
 fn executor(
     config: Config,
     control: ControlOut,
@@ -142,10 +142,11 @@ async fn serve(
     }
 }
 
-/// A server by itself: no log, no cluster.
+/// Runs a standalone server without a log or cluster.
 ///
 /// # Errors
-/// What has ended it.
+///
+/// Returns the error that stopped the server.
 pub async fn standalone(machine: Machine) -> io::Result<()> {
     let config = config::from_args(&["--port", "7000", "--dir", "/data", "--protected-mode", "no"])
         .map_err(io::Error::other)?;
@@ -166,7 +167,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
     let segment_bytes = rng.range(4, 32) * 1024;
     let log_bytes = segment_bytes * rng.range(4, 10);
     let repl_timeout = match plan.subject {
-        // A connection to the server that is copied can be dead without a sign of it.
+        // The connection to the external server can die silently.
         Subject::Following => "3",
         _ => "60",
     };
@@ -189,7 +190,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
         ("durable-nodes", &places.join(" ")),
         ("sentinel-port", &sentinel_port),
         ("cluster-node-timeout", "2000"),
-        // Members are forgotten and join again within seconds.
+        // Members are forgotten and rejoin within seconds.
         ("cluster-blacklist-ttl", "5"),
         ("durability", "quorum"),
         ("durability-timeout", "2000"),
@@ -197,7 +198,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
         ("enable-debug-command", "yes"),
         ("debug-format-level", if is_older { "1" } else { "0" }),
         ("witness", if witness { "yes" } else { "no" }),
-        // Small, so that snapshots are taken and the log is cut many times in a run.
+        // Small limits, so that snapshots and log compaction happen many times per run.
         ("raft-segment-bytes", &segment_bytes.to_string()),
         ("raft-log-max-bytes", &log_bytes.to_string()),
         ("repl-timeout", repl_timeout),
@@ -207,12 +208,12 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
     .collect()
 }
 
-/// The arguments of a node under `durability async`.
+/// Returns the command-line arguments of a node under `durability async`.
 fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     let ip = machine.ip().to_string();
     let mut rng = Rng::new(plan.seed).derive("sizes", 2);
     let load = *rng.pick(&["disabled", "disabled", "swapdb", "flush-before-load"]);
-    // Some replicas that were away are sent what they have missed, others everything.
+    // Vary the backlog size to cover both partial and full resynchronization.
     let backlog = *rng.pick(&["16384", "10485760"]);
     let has_two_channels = *rng.pick(&["no", "yes"]);
     let yes_if = |condition| if condition { "yes" } else { "no" };
@@ -223,22 +224,23 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
         ("protected-mode", "no"),
         ("cluster-enabled", "yes"),
         ("cluster-node-timeout", "1000"),
-        // Nodes are forgotten and met again within seconds.
+        // Nodes are forgotten and re-added within seconds.
         ("cluster-blacklist-ttl", "2"),
         ("cluster-replica-no-failover", yes_if(!plan.elects)),
-        // A machine's number says which shard it belongs to.
+        // The simulator derives a machine's shard from its index, so replicas must not change
+        // shards.
         ("cluster-allow-replica-migration", "no"),
         ("durability", "async"),
         ("enable-debug-command", "yes"),
         ("appendonly", yes_if(plan.logs)),
         ("appendfsync", "always"),
-        // Small, so that the log is rewritten in a run.
+        // A small limit, so that the append-only file is rewritten during a run.
         ("auto-aof-rewrite-min-size", "8192"),
         ("save", if plan.logs { "" } else { "1 1" }),
         ("repl-diskless-load", load),
         ("repl-backlog-size", backlog),
         ("dual-channel-replication-enabled", has_two_channels),
-        // A connection can be dead without a sign of it.
+        // Connections can die silently.
         ("repl-timeout", "3"),
         ("repl-ping-replica-period", "1"),
     ]
@@ -247,11 +249,11 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     .collect()
 }
 
-/// The arguments of a server that is in no cluster, and that a durable shard copies.
+/// Returns the command-line arguments of the external server that a durable shard replicates.
 fn outside_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     let ip = machine.ip().to_string();
     let mut rng = Rng::new(plan.seed).derive("sizes", 3);
-    // With little of the stream kept, most leaders of the shard are sent everything.
+    // With a small backlog, most new leaders of the shard need a full resynchronization.
     let backlog = *rng.pick(&["16384", "10485760", "10485760"]);
     [
         ("port", "7000"),
@@ -268,7 +270,7 @@ fn outside_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     .collect()
 }
 
-/// One process, from start to exit; `since` is when the run began.
+/// Runs one server process from start to exit. `since` is the start time of the run.
 pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Instant, watch: Watch) {
     let is_older = plan.is_upgraded && machine.disk.core().files().is_empty();
     let index = machine.index;
@@ -278,7 +280,7 @@ pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Inst
     note_end(ended, &record, &machine, since, may_end(&plan));
 }
 
-/// The same under `durability async`.
+/// Like `process`, for a node under `durability async`.
 pub async fn plain_process(
     plan: Plan,
     record: Recorder,
@@ -293,7 +295,7 @@ pub async fn plain_process(
     note_end(ended, &record, &machine, since, true);
 }
 
-/// The same for a server outside of the cluster.
+/// Like `process`, for the external server.
 pub async fn outside_process(plan: Plan, record: Recorder, machine: Machine, since: Instant) {
     let words = outside_arguments(&plan, &machine);
     let load = Duration::ZERO;
@@ -301,7 +303,8 @@ pub async fn outside_process(plan: Plan, record: Recorder, machine: Machine, sin
     note_end(ended, &record, &machine, since, true);
 }
 
-/// Whether a node may end by itself: where disks fail, or a node may be no member any more.
+/// Returns whether a node is allowed to exit with an error, because its disk may fail or it may be
+/// removed from its shard.
 fn may_end(plan: &Plan) -> bool {
     let fails = |(_, fault): &(u64, Fault)| match fault {
         Fault::Disk { faults, .. } => faults.fsync_error > 0.0 || faults.capacity_bytes.is_some(),
@@ -322,7 +325,7 @@ fn note_end(
     let Err(error) = ended else { return };
     let (name, text) = (format!("n{}", machine.index), error.to_string());
     let now_us = since.elapsed().as_micros() as u64;
-    // A node repairs the damage that a plan causes, so these errors are bugs.
+    // A node must repair any damage that a plan causes, so these errors always indicate bugs.
     let own = [
         "corrupt",
         "log entry",
@@ -330,7 +333,8 @@ fn note_end(
         "is gone",
         "Fatal error loading",
     ];
-    // A disk without power refuses what takes no time, and the process may end before the machine does.
+    // After a simulated power failure, synchronous disk operations fail, so the process may exit
+    // before the machine is stopped.
     let has_power = !machine.disk.core().is_dead();
     if has_power && (!may_end || own.iter().any(|words| text.contains(words))) {
         record.problem(now_us, format!("{name} stops: {text}"));
@@ -338,9 +342,10 @@ fn note_end(
     record.note_of(now_us, &name, format_args!("stops: {text}"));
 }
 
-/// A node, which takes so long to load its file, or one of a durable shard, which takes so long for
-/// each piece of the file of a server that it copies. `watch` makes what looks at its executor for
-/// as long as that lives.
+/// Runs a node until it stops.
+///
+/// `load` is the time to load its RDB file or, for a durable shard, each chunk of an external
+/// server's file. `watch` creates a future that monitors the executor for as long as it runs.
 async fn run<W: Future<Output = ()>>(
     machine: &Machine,
     arguments: &[String],
@@ -384,7 +389,7 @@ async fn run<W: Future<Output = ()>>(
     tokio::select! {
         biased;
         ended = controls => match ended {
-            // The executor was told to end, and has a last turn.
+            // The executor was asked to stop. Let it run its final turn.
             Ok(()) => serving.await,
             Err(error) => Err(io::Error::other(error.to_string())),
         },

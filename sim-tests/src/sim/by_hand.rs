@@ -1,12 +1,12 @@
-//! What an operator does by hand while clients write.
+//! Simulates manual operator actions while clients are writing.
 //!
-//! To nodes without a log: moves slots key by key, gives one up and adds it again, has a replica
-//! forgotten and meets it again.
+//! On plain shards, the operator moves slots key by key, deletes and re-adds slots, and forgets and
+//! re-adds replicas.
 //!
-//! Between durable shards: slots move while anything may fail, and many moves stop half way. Some
-//! are repeated. The others are fixed as `valkey-cli --cluster fix` does it.
+//! Between durable shards, slots are moved during arbitrary faults, and many moves stop halfway.
+//! Some are retried, and the rest are repaired as `valkey-cli --cluster fix` would.
 //!
-//! From a server outside of the cluster: clients move to a durable shard ([`move_in`]).
+//! [`move_in`] migrates clients from an external server to a durable shard.
 
 pub mod move_in;
 
@@ -25,22 +25,24 @@ use madsim::time::sleep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Between two attempts at the same step.
+/// Delay between retries of a step.
 const AGAIN: Duration = Duration::from_millis(200);
-/// After healing, or after its beginning if that is later, a thing must be complete in so many µs.
+/// Time limit for an action in µs, measured from healing or from the action's start, whichever is
+/// later.
 const COMPLETE_US: u64 = 30_000_000;
-/// How long `MIGRATE` waits for the other side, in ms.
+/// The `MIGRATE` timeout, in ms.
 const MIGRATE_MS: &str = "1000";
-/// A slot that was given up is nobody's for so long.
+/// How long a deleted slot stays unowned.
 const UNOWNED: Duration = Duration::from_millis(500);
-/// After so long nobody remembers that a node was forgotten: see `cluster-blacklist-ttl`.
+/// Time after which a forgotten node has expired from all blacklists; see `cluster-blacklist-ttl`.
 const FORGOTTEN: Duration = Duration::from_secs(3);
-/// The same for nodes of durable shards.
+/// Like `FORGOTTEN`, for nodes of durable shards.
 const SHARD_FORGOTTEN: Duration = Duration::from_secs(6);
-/// Commands that move a slot between durable shards.
+/// Number of commands needed to move a slot between durable shards.
 const STEPS: usize = 6;
 
-/// Does one thing after the other until the chaos is over. What has begun is completed.
+/// Performs random actions one at a time until the fault phase ends. A started action is always
+/// completed.
 pub async fn run(world: World, clients: Clients, layout: Layout, mut rng: Rng) {
     let it = Operator {
         world,
@@ -59,8 +61,8 @@ pub async fn run(world: World, clients: Clients, layout: Layout, mut rng: Rng) {
     }
 }
 
-/// Moves slots between durable shards until the chaos is over. What is left half way then is for
-/// [`fix_all`].
+/// Moves slots between durable shards until the fault phase ends. [`fix_all`] repairs any
+/// unfinished moves afterwards.
 pub async fn run_durable(world: World, clients: Clients, layout: Layout, mut rng: Rng) {
     let it = Operator {
         world,
@@ -70,7 +72,7 @@ pub async fn run_durable(world: World, clients: Clients, layout: Layout, mut rng
     while !it.world.chaos_over() {
         sleep(Duration::from_millis(rng.range(100, 1_500))).await;
         if it.world.is_calm() {
-            // A change of the members needs quiet.
+            // Do not interfere with a membership change.
             continue;
         }
         if rng.chance(0.3) {
@@ -81,8 +83,8 @@ pub async fn run_durable(world: World, clients: Clients, layout: Layout, mut rng
     }
 }
 
-/// Has `valkey-cli --cluster fix` run until no slot is open. A problem in the record if that takes
-/// too long.
+/// Repeats the equivalent of `valkey-cli --cluster fix` until no slot is open. Records a problem on
+/// timeout.
 pub async fn fix_all(world: World, clients: Clients, layout: Layout) {
     let it = Operator {
         world,
@@ -93,8 +95,9 @@ pub async fn fix_all(world: World, clients: Clients, layout: Layout) {
         .await;
 }
 
-/// The objects whose slots move between durable shards. In other slots keys are deleted, or expire.
-/// A copy that a failed `MIGRATE` has left could be seen again then, as with Valkey.
+/// Returns the objects whose slots may move between durable shards. Objects whose keys are deleted
+/// or expire are excluded, because a stale copy left by a failed `MIGRATE` could reappear, as in
+/// Valkey.
 fn lasting() -> Vec<u32> {
     let lasts = |object: &u32| Kind::of(*object) != Kind::Deletable;
     (expiries::OBJECTS..OBJECTS).filter(lasts).collect()
@@ -104,12 +107,12 @@ fn slot_of(object: u32) -> u16 {
     key_slot(key(object, 0).as_bytes())
 }
 
-/// Whether a command of a move was done.
+/// Returns whether the reply to a slot move command indicates success.
 fn is_done(said: &str) -> bool {
     matches!(said, "OK" | "NOKEY")
 }
 
-/// The open slots in a line of `CLUSTER NODES`: `<` for those that come, `>` for those that leave.
+/// Parses the open slots of a `CLUSTER NODES` line: `<` for importing and `>` for migrating.
 fn open_slots(line: &str) -> BTreeMap<u16, char> {
     let marks = line.split_whitespace().filter_map(|w| w.strip_prefix('['));
     let open = marks.filter_map(|mark| {
@@ -126,7 +129,7 @@ struct Operator {
     layout: Layout,
 }
 
-/// A primary, by its own word.
+/// A node that reports itself as a primary.
 #[derive(PartialEq)]
 struct Primary {
     machine: usize,
@@ -135,13 +138,12 @@ struct Primary {
 }
 
 impl Operator {
-    /// Says a command to a node.
+    /// Sends a command to a node and returns the reply as text.
     async fn tell(&self, machine: usize, words: &[&str]) -> Option<String> {
         self.clients.tell(self.layout.addr(machine), words).await
     }
 
-    /// Repeats a step until it says that all is done. `false`, and a problem in the record: that
-    /// took too long.
+    /// Repeats `step` until it returns `true`. On timeout, records a problem and returns `false`.
     async fn complete(&self, what: &str, mut step: impl AsyncFnMut() -> bool) -> bool {
         self.world.note(format_args!("by hand: {what}"));
         let begun_us = self.world.now_us();
@@ -183,7 +185,8 @@ impl Operator {
         self.complete(&what, step).await
     }
 
-    /// One attempt to bring an object's slot to a shard. Returns whether it is there.
+    /// Makes one attempt to move an object's slot to `shard`. Returns whether the shard already
+    /// owns it.
     async fn bring(&self, object: u32, shard: usize) -> bool {
         let key = key(object, 0);
         let slot = key_slot(key.as_bytes());
@@ -192,7 +195,7 @@ impl Operator {
         let is_wanted = |it: &&Primary| self.layout.shard_of(it.machine) == shard;
         let sources: Vec<&Primary> = primaries.iter().filter(has_slot).collect();
         let targets: Vec<&Primary> = primaries.iter().filter(is_wanted).collect();
-        // Nobody moves slots while nodes disagree about them.
+        // Do not move slots while nodes disagree about ownership.
         let ([source], [target]) = (&sources[..], &targets[..]) else {
             return false;
         };
@@ -211,7 +214,7 @@ impl Operator {
         }
         let to = self.layout.addr(target);
         let (host, port) = (to.ip().to_string(), to.port().to_string());
-        // An earlier attempt may have left a copy there. This one is newer.
+        // An earlier attempt may have left a stale copy on the target, so replace it.
         let words = ["MIGRATE", &host, &port, &key, "0", MIGRATE_MS, "REPLACE"];
         let said = self.tell(source, &words).await;
         if !matches!(said.as_deref(), Some("OK" | "NOKEY")) || !set(target, "NODE", target).await {
@@ -220,15 +223,15 @@ impl Operator {
         for other in primaries.iter().filter(|it| it.machine != target) {
             set(other.machine, "NODE", target).await;
         }
-        // It is there once its old owner says so as well.
+        // The move is complete only once the old owner agrees, which the next attempt checks.
         false
     }
 
-    /// An object's slot is nobody's for a moment. Then its shard gets it again, whoever leads that
-    /// by now.
+    /// Briefly deletes an object's slot, then re-adds it on whichever node is the shard's primary
+    /// by then.
     async fn add_again(&self, object: u32) -> bool {
         if movable(&self.world.plan).contains(&object) {
-            // It may have just been granted to another shard.
+            // The slot may have just been granted to another shard.
             return true;
         }
         let slot = slot_of(object);
@@ -250,7 +253,7 @@ impl Operator {
             let is_of_shard = |it: &&Primary| self.layout.shard_of(it.machine) == shard;
             let leaders: Vec<&Primary> = primaries.iter().filter(is_of_shard).collect();
             if let [leader] = &leaders[..] {
-                // A successor may have the slot down for the old primary.
+                // A new primary may still attribute the slot to the old one, so delete it first.
                 for action in ["DELSLOTS", "ADDSLOTS"] {
                     self.tell(leader.machine, &["CLUSTER", action, &word]).await;
                 }
@@ -260,7 +263,7 @@ impl Operator {
         self.complete(&what, step).await
     }
 
-    /// All others forget a replica, and meet it again.
+    /// Makes all other nodes forget a replica and then meet it again.
     async fn meet_again(&self, machine: usize) -> bool {
         let nodes = self.tell(machine, &["CLUSTER", "NODES"]).await;
         if !nodes.is_some_and(|nodes| nodes.contains("myself,slave")) {
@@ -271,7 +274,7 @@ impl Operator {
         self.forget(&others, &[machine], FORGOTTEN).await
     }
 
-    /// Some nodes forget others, and meet them again when so much time has passed.
+    /// Makes the nodes in `by` forget those in `forgotten`, and meet them again after `time`.
     async fn forget(&self, by: &[usize], forgotten: &[usize], time: Duration) -> bool {
         for machine in forgotten {
             let id = self.layout.id(*machine);
@@ -305,8 +308,9 @@ impl Operator {
         self.complete(&what, step).await
     }
 
-    /// Whether a durable shard may let a node go because another node is told to forget it: the manual
-    /// says so of nodes that are shown as failed. All nodes here return.
+    /// Returns whether sending `FORGET` to node `told` could remove node `id` from its durable
+    /// shard, which is the documented behavior for nodes marked as failed. That must be avoided,
+    /// because all nodes here come back.
     async fn would_be_removed(&self, told: usize, id: &str) -> bool {
         if self.world.plan.subject == Subject::Plain {
             return false;
@@ -316,7 +320,7 @@ impl Operator {
         nodes.is_none_or(|nodes| nodes.lines().any(is_failed))
     }
 
-    /// As [`Operator::tell`], with a line in the history.
+    /// Like [`Operator::tell`], but also records the exchange in the history.
     async fn say(&self, machine: usize, words: &[&str]) -> String {
         let said = self.tell(machine, words).await.unwrap_or_default();
         let words = words.join(" ");
@@ -325,8 +329,9 @@ impl Operator {
         said
     }
 
-    /// The primary of each shard. `None`: one does not answer, two nodes take themselves for it, or
-    /// a new node is taken for it. A slot that is open towards its shard would seem to be empty there.
+    /// Returns the primary of each shard, or `None` if one is unreachable, a shard has two, or a
+    /// freshly started node is mistaken for one. On such a node, a slot being imported would appear
+    /// empty.
     async fn all_primaries(&self) -> Option<Vec<Primary>> {
         let primaries = self.primaries().await;
         let shards = primaries.iter().map(|it| self.layout.shard_of(it.machine));
@@ -336,8 +341,8 @@ impl Operator {
         (are_all && covered == 16384).then_some(primaries)
     }
 
-    /// Begins to move an object's slot to another shard. One end may fail meanwhile, and the
-    /// operator may stop behind any command.
+    /// Starts moving an object's slot to another shard. Either end may fail during the move, and
+    /// the operator may stop after any command.
     async fn begin_move(&self, object: u32, rng: &mut Rng) {
         let Some(primaries) = self.all_primaries().await else {
             return;
@@ -375,8 +380,8 @@ impl Operator {
         }
     }
 
-    /// The first `steps` commands with which `valkey-cli` moves a slot from one primary to another.
-    /// Stops at the first one that fails.
+    /// Runs the first `steps` commands of `valkey-cli`'s procedure for moving a slot between
+    /// primaries. Stops at the first failure.
     async fn move_slot(&self, object: u32, [source, target]: [usize; 2], steps: usize) {
         let slot = slot_of(object).to_string();
         let [from, to] = [source, target].map(|machine| self.layout.id(machine));
@@ -394,10 +399,11 @@ impl Operator {
         for (machine, words) in commands.into_iter().take(steps) {
             let mut said = self.say(machine, words).await;
             if said.contains("BUSYKEY") {
-                // An earlier attempt has left a copy there. The slot's owner has the newer one.
+                // An earlier attempt left a copy on the target. The slot owner's copy is newer.
                 said = self.say(machine, &[words, &["REPLACE"]].concat()).await;
                 if !is_done(&said) {
-                    // It may be under way still, and would replace what clients write there now.
+                    // The `MIGRATE` may still be in flight and could overwrite later client writes,
+                    // so wait it out.
                     sleep(LONGEST_FAULT * 2).await;
                 }
             }
@@ -407,7 +413,7 @@ impl Operator {
         }
     }
 
-    /// `valkey-cli --cluster fix`, for one slot at a time. Returns whether none was open.
+    /// Emulates `valkey-cli --cluster fix`, one slot per call. Returns `true` if no slot was open.
     async fn fix(&self) -> bool {
         let before = self.all_primaries().await;
         sleep(AGAIN).await;
@@ -415,7 +421,8 @@ impl Operator {
             return false;
         };
         if before.as_ref() != Some(&primaries) {
-            // One may have told of a change before it, and another one behind it.
+            // The view is not stable: some nodes may have replied before a change and others after
+            // it.
             return false;
         }
         let is_open = |object: &u32| {
@@ -432,7 +439,7 @@ impl Operator {
     async fn fix_slot(&self, object: u32, primaries: &[Primary]) {
         let slot = slot_of(object);
         let word = slot.to_string();
-        // For the tool, whoever counts keys of the slot is an owner, too.
+        // `valkey-cli` also treats any node with keys in the slot as an owner.
         let mut owners: Vec<(u64, usize)> = Vec::new();
         for it in primaries {
             let asked = ["CLUSTER", "COUNTKEYSINSLOT", &word];
@@ -448,7 +455,7 @@ impl Operator {
             return;
         };
         if owners.len() > 1 {
-            // It has the slot end where most of the keys are.
+            // `valkey-cli` assigns the slot to the node with the most keys.
             for words in [
                 &["CLUSTER", "SETSLOT", &word, "STABLE"][..],
                 &["CLUSTER", "DELSLOTS", &word],
@@ -458,8 +465,8 @@ impl Operator {
             }
             return;
         }
-        // The tool goes on with a move that is open at both ends. If only the target has the slot
-        // open, it closes that. No key has come then, and the move may go on as well.
+        // `valkey-cli` resumes a move that is open at both ends, and closes one that is open only
+        // on the target. In the latter case no key has moved yet, so resuming is equally valid.
         let comes = |it: &&Primary| it.open.get(&slot) == Some(&'<');
         match primaries.iter().find(comes) {
             Some(target) => {

@@ -1,4 +1,5 @@
-//! Clients that follow redirections, as every cluster client does. In some runs the nodes pass their commands on instead.
+//! Simulated cluster clients that follow redirections. In some runs, the nodes forward their
+//! commands instead.
 
 use super::resp::{Conn, NoReply, argv, text};
 use super::workload::{Kind, Service};
@@ -13,13 +14,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// The port that clients use, on every node.
+/// The client port of every node.
 pub const PORT: u16 = 7000;
 
-/// How long a client waits for an answer; longer than `durability-timeout`, so that `-UNCERTAIN` is seen as well.
+/// Client reply timeout. Longer than `durability-timeout`, so that clients also see `-UNCERTAIN`.
 pub const PATIENCE: Duration = Duration::from_millis(4_000);
 
-/// All clients of a run; clones share the connections.
+/// All clients of a run. Clones share the connections.
 #[derive(Clone)]
 pub struct Clients {
     world: World,
@@ -30,28 +31,28 @@ struct Inner {
     rng: Rng,
     outside: Option<SocketAddr>,
     conns: BTreeMap<(usize, SocketAddr), Conn>,
-    /// Which node each client takes for an object's owner.
+    /// Each client's cached owner of each object.
     owner: BTreeMap<(usize, u32), SocketAddr>,
-    /// Where to ask once, with `ASKING`.
+    /// Pending `ASK` redirections: the node to try once with `ASKING`.
     ask: BTreeMap<(usize, u32), SocketAddr>,
 }
 
-/// What a reply means for the attempt.
+/// The classification of a reply.
 pub enum Meaning {
     Answer,
     /// Another node owns the slot.
     Moved(SocketAddr),
-    /// Another node may have it already.
+    /// The slot is migrating, and the key may already be on this other node.
     Ask(SocketAddr),
-    /// It was not done, and may be tried again.
+    /// The command was not executed and may be retried.
     NotNow,
-    /// It may take effect, or not.
+    /// The command may or may not take effect.
     Open,
     Strange,
 }
 
 impl Clients {
-    /// Clients of `world`.
+    /// Creates the clients for `world`.
     pub fn new(world: World, rng: Rng) -> Clients {
         let inner = Inner {
             rng,
@@ -70,8 +71,7 @@ impl Clients {
         self.inner.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// From now on clients use this server outside of the cluster, and no node. `None`: they use
-    /// the cluster.
+    /// Directs all clients to an external server, or back to the cluster if `server` is `None`.
     pub fn use_outside(&self, server: Option<SocketAddr>) {
         let mut inner = self.lock();
         inner.outside = server;
@@ -84,7 +84,7 @@ impl Clients {
         }
         let plan = &self.world.plan;
         let nodes = match plan.subject {
-            // Its witness answers all clients, too.
+            // A durable server's witness also accepts clients.
             Subject::Server => plan.nodes(),
             _ if plan.passes_on() => plan.nodes(),
             _ => plan.shards * plan.data_nodes,
@@ -92,15 +92,16 @@ impl Clients {
         SocketAddr::new(self.world.machine(inner.rng.index(nodes)).ip(), PORT)
     }
 
-    /// Some node that clients may ask, or what they use instead.
+    /// Returns a random node that accepts clients, or the external server if one is in use.
     pub fn any(&self) -> SocketAddr {
         self.any_node(&mut self.lock())
     }
 
-    /// Sends commands to one node over the client's connection to it, which is made if need be.
+    /// Sends commands to a node over the client's connection, connecting first if necessary.
     ///
     /// # Errors
-    /// [`NoReply`].
+    ///
+    /// See [`NoReply`].
     pub async fn send(
         &self,
         client: usize,
@@ -113,7 +114,7 @@ impl Clients {
             None => Conn::open(to, Duration::from_millis(800)).await?,
         };
         if self.lock().rng.chance(0.003) {
-            // A connection that is reset under way: what was sent may still arrive.
+            // Simulate a connection reset mid-request. The commands may still arrive.
             conn.abandon(commands).await;
             return Err(NoReply::Sent);
         }
@@ -122,17 +123,17 @@ impl Clients {
         Ok(replies)
     }
 
-    /// One command to one node, for operators; the reply as text.
+    /// Sends one operator command to a node and returns the reply as text.
     pub async fn tell(&self, to: SocketAddr, words: &[&str]) -> Option<String> {
         let replies = self.send(usize::MAX, to, &[argv(words)]).await.ok()?;
         replies.first().map(text)
     }
 
-    /// Which node owns the object, as far as the redirections tell.
+    /// Finds the node that owns the object by following redirections.
     pub async fn owner_of(&self, object: u32) -> Option<SocketAddr> {
         let mut at = self.any_node(&mut self.lock());
         for _ in 0..4 {
-            // Nodes pass nothing on for who has asked for the slots.
+            // Nodes do not forward the commands of a client that has requested the slot map.
             let asked = [
                 argv(&["CLUSTER", "SLOTS"]),
                 argv(&["TYPE", &key(object, 0)]),
@@ -148,14 +149,14 @@ impl Clients {
     }
 }
 
-/// A key's name; the hash tag puts all keys of an object into one slot.
+/// Returns a key's name. The hash tag puts all keys of an object in the same slot.
 pub fn key(object: u32, key: u8) -> String {
     let object = object % SUCCESSORS;
     format!("{{o{object}}}:{key}")
 }
 
-/// The command of an operation on keys with these names. Some writes come from a script, which does
-/// and answers the same.
+/// Builds the command for an operation, using `name` to name its keys. Some writes are wrapped in a
+/// script with the same effect and reply.
 pub fn words(op: &Op, name: impl Fn(u8) -> String) -> Vec<String> {
     let own = |k: &u8| name(*k);
     let eval = |script: &str, k: &u8, value: &str| argv(&["EVAL", script, "1", &own(k), value]);
@@ -164,7 +165,7 @@ pub fn words(op: &Op, name: impl Fn(u8) -> String) -> Vec<String> {
             let script = "return server.call('set', KEYS[1], ARGV[1])";
             eval(script, k, &digits(*v))
         }
-        // What the script has changed before it writes once more must not be seen by itself.
+        // The script's intermediate writes must never be visible.
         Op::RPush(k, v) if v % 4 == 1 => {
             let script = "server.call('rpush', KEYS[1], 'x') server.call('rpop', KEYS[1]) \
                           return server.call('rpush', KEYS[1], ARGV[1])";
@@ -180,7 +181,8 @@ pub fn words(op: &Op, name: impl Fn(u8) -> String) -> Vec<String> {
     }
 }
 
-/// A value as text. Some have so many zeros in front that the server logs them in parts, alone or as a transaction.
+/// Formats a value. Some values are zero-padded so that the server has to log them in parts, either
+/// alone or within a transaction.
 fn digits(value: u64) -> String {
     let width = match value % 12 {
         3 => 700,
@@ -191,12 +193,12 @@ fn digits(value: u64) -> String {
     format!("{value:0>width$}")
 }
 
-/// A number as the reply has it.
+/// Parses a string reply as a number.
 pub fn number(reply: &Reply) -> Option<u64> {
     std::str::from_utf8(reply.as_bytes()?).ok()?.parse().ok()
 }
 
-/// The reply as the model has it.
+/// Converts a reply to the model's representation.
 pub fn ret(object: u32, op: &Op, reply: &Reply) -> Option<Ret> {
     Some(match (op, reply) {
         (Op::Get(_), Reply::Null) => Ret::Nil,
@@ -220,11 +222,11 @@ pub fn ret(object: u32, op: &Op, reply: &Reply) -> Option<Ret> {
     })
 }
 
-/// What a reply means.
+/// Classifies a reply.
 pub fn meaning(reply: &Reply) -> Meaning {
     let error = match reply {
         Reply::Error(error) => error,
-        // Scripts in a transaction are refused one by one (`READONLY`).
+        // Scripts in a transaction are rejected individually (`READONLY`).
         Reply::Array(items) if items.iter().all(|item| matches!(item, Reply::Error(_))) => {
             return items.first().map_or(Meaning::Answer, meaning);
         }
@@ -258,7 +260,8 @@ impl Service for Clients {
                 Some(to) => (to, true),
                 None => {
                     let any = self.any_node(&mut inner);
-                    // Now and then a client has an old map, or none, and asks whomever it finds.
+                    // Occasionally drop the cached owner, as if the client's slot map were stale or
+                    // missing.
                     if inner.rng.chance(0.02) {
                         inner.owner.remove(&(client, object));
                     }
@@ -293,14 +296,15 @@ impl Service for Clients {
                 };
             }
         };
-        // In a transaction the redirection answers a queued command, and EXEC only says that it was aborted.
+        // In a transaction, the redirection is the reply to a queued command, and `EXEC` only
+        // reports the abort.
         let telling = replies
             .iter()
             .find(|r| matches!(meaning(r), Meaning::Moved(_) | Meaning::Ask(_)));
         let Some(last) = replies.last() else {
             return Outcome::Unknown;
         };
-        // What a run that makes no progress is told: RUST_LOG=replies=debug.
+        // To debug a run that makes no progress, log the replies with `RUST_LOG=replies=debug`.
         let answer = telling.unwrap_or(last);
         tracing::debug!(target: "replies", "c{client} o{object} at {to}: {:.200}", text(answer));
         let mut inner = self.lock();

@@ -1,4 +1,4 @@
-//! Whether the copies of a shard are equal, and where they are not, in which keys.
+//! Checks that the replicas of each shard are identical, and reports the keys that differ.
 
 use super::cluster_client::Clients;
 use super::formation::Layout;
@@ -12,24 +12,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::SocketAddr;
 
-/// Keys that are named when copies differ.
+/// Maximum number of differing keys to report.
 const KEYS_NAMED: usize = 4;
-/// Keys of one slot that are looked at.
+/// Maximum number of keys examined per slot.
 const KEYS_OF_SLOT: &str = "1000";
-/// Commands sent in one packet.
+/// Maximum number of commands per pipeline.
 const COMMANDS_AT_ONCE: usize = 2048;
-/// Of a value or a list of elements, so much is shown.
+/// Maximum number of characters shown of a value or element list.
 const VALUE_SHOWN: usize = 60;
-/// Of a reason, so much is shown.
+/// Maximum number of characters shown of an `INFO` field.
 const REASON_SHOWN: usize = 240;
-/// The client's number; its connections have said `READONLY`.
+/// The ID of the inspecting client, whose connections use `READONLY`.
 const READER: usize = usize::MAX - 1;
 
-/// A copy: its machine, and the digest of each of its keys, or nothing if it does not answer.
+/// A replica's machine index and the digest of each of its keys.
 type Copy = (usize, BTreeMap<String, String>);
 
-/// Adds a line to `wrong` for each shard whose data nodes do not all have the same digest; with `explain`, the line
-/// says how far each node has come and which keys differ.
+/// Adds a line to `wrong` for each shard whose data nodes have different digests. With `explain`,
+/// the line includes each node's log progress and the differing keys.
 pub async fn check(
     world: &World,
     clients: &Clients,
@@ -62,7 +62,7 @@ pub async fn check(
         let mut line = format!("shard {shard} has copies that differ: {digests:?}");
         if explain {
             for what in differences(clients, layout, &machines).await {
-                // Writing to a string does not fail.
+                // Writing to a `String` cannot fail.
                 let _ = write!(line, "; {what}");
             }
         }
@@ -70,8 +70,8 @@ pub async fn check(
     }
 }
 
-/// Where copies with one digest differ all the same: in a consumer group, in when a field of a hash
-/// expires, or in their functions. Only unchecked clients make any of these.
+/// Finds differences that digests do not cover: consumer groups, hash field expiries and functions.
+/// Only unchecked clients create these.
 async fn beside_digests(world: &World, machines: &[usize]) -> Option<String> {
     if world.plan.unchecked == 0 {
         return None;
@@ -96,7 +96,7 @@ async fn beside_digests(world: &World, machines: &[usize]) -> Option<String> {
     None
 }
 
-/// All that a node holds: keys with their values, and the texts of definitions.
+/// Returns all of a node's data: keys with their values, and the texts of definitions.
 fn all_held(executor: &mut Executor) -> BTreeMap<String, Option<Held>> {
     let engine = &executor.core.engine;
     let definitions = engine.catalog.iter();
@@ -106,10 +106,11 @@ fn all_held(executor: &mut Executor) -> BTreeMap<String, Option<Held>> {
     definitions.chain(values).collect()
 }
 
-/// Whether copies differ only since two nodes of a shard lead slots, each with all copies of them.
+/// Returns whether the digests differ only because the shard has split into two primaries, each
+/// consistent with its own replicas.
 ///
-/// Without a log a slot may come to a primary just when a replica takes all others from it. It goes on
-/// with that slot alone, as in Valkey. Nobody else has the slot's keys.
+/// In a plain shard, a primary may receive a slot just as a replica takes over all its other slots.
+/// As in Valkey, it then remains the primary of that one slot, whose keys no other node has.
 async fn has_two_leaders(
     world: &World,
     clients: &Clients,
@@ -131,7 +132,7 @@ async fn has_two_leaders(
         let own = nodes.lines().find(|line| line.contains("myself"));
         let words: Vec<&str> = own.unwrap_or_default().split_whitespace().collect();
         let leader = match words[..] {
-            // Words from the ninth on are slots.
+            // Fields from the ninth on are slots.
             [id, _, _, "-", _, _, _, _, _, ..] => {
                 leaders.insert(id.to_string());
                 id
@@ -146,7 +147,7 @@ async fn has_two_leaders(
         .all(|(leader, digests)| leaders.contains(leader) && digests.len() == 1)
 }
 
-/// Where the copies on `machines` differ; what is equal in all copies is left out.
+/// Describes the differences between the replicas on `machines`.
 async fn differences(clients: &Clients, layout: &Layout, machines: &[usize]) -> Vec<String> {
     let mut out = Vec::new();
     let mut copies: Vec<Copy> = Vec::new();
@@ -182,7 +183,7 @@ async fn differences(clients: &Clients, layout: &Layout, machines: &[usize]) -> 
     out
 }
 
-/// How far a node's log has come.
+/// Describes a node's log progress.
 async fn progress(clients: &Clients, to: SocketAddr) -> String {
     let Some(replies) = ask(clients, to, &[argv(&["INFO", "durability"])]).await else {
         return "does not answer".into();
@@ -201,11 +202,11 @@ async fn progress(clients: &Clients, to: SocketAddr) -> String {
     out.trim_end().to_string()
 }
 
-/// Sends commands to one node, some at a time; `None` if it did not answer all of them, twice.
+/// Sends commands to a node in batches. Returns `None` if a batch fails twice.
 async fn ask(clients: &Clients, to: SocketAddr, commands: &[Vec<String>]) -> Option<Vec<Reply>> {
     let mut replies = Vec::new();
     for some in commands.chunks(COMMANDS_AT_ONCE) {
-        // Connections break, also without a fault of the plan.
+        // Connections can break even without a planned fault, so retry once.
         let answer = match clients.send(READER, to, some).await {
             Ok(answer) => answer,
             Err(_) => clients.send(READER, to, some).await.ok()?,
@@ -215,7 +216,7 @@ async fn ask(clients: &Clients, to: SocketAddr, commands: &[Vec<String>]) -> Opt
     Some(replies)
 }
 
-/// Every key that a node holds, hidden and expired ones too, with the digest of its value.
+/// Returns every key on a node, including hidden and expired ones, with the digest of its value.
 async fn keys_of(clients: &Clients, to: SocketAddr) -> Option<BTreeMap<String, String>> {
     let every: Vec<_> = (0..16384)
         .map(|slot: u16| {
@@ -241,7 +242,7 @@ async fn keys_of(clients: &Clients, to: SocketAddr) -> Option<BTreeMap<String, S
     )
 }
 
-/// What a node says of a key: when it expires, and its value.
+/// Describes a key's value and expiry on one node.
 async fn describe(clients: &Clients, to: SocketAddr, key: &str) -> String {
     let commands = [
         argv(&["READONLY"]),

@@ -1,4 +1,4 @@
-//! Keys that expire: written once each with a time to live, looked at until they are gone.
+//! A client that tests expiry: it writes each key once with a TTL and then reads it repeatedly.
 
 use super::cluster_client::Clients;
 use super::resp::{NoReply, argv};
@@ -9,16 +9,16 @@ use holdfast_resp::reply::Reply;
 use madsim::time::sleep;
 use std::time::Duration;
 
-/// Farthest that two nodes' clocks are apart: skew of the plan and some jumps, in µs.
+/// Maximum clock difference between two nodes in µs: the plan's skew plus a few jumps.
 pub const SKEW_US: u64 = 1_500_000;
 
-/// So many objects, the first ones, have such keys in their slots.
+/// Number of objects, starting from the first, whose slots hold expiring keys.
 pub const OBJECTS: u32 = 6;
 
-/// The client's number in the history.
+/// This client's ID in the history.
 pub const CLIENT: usize = 90;
 
-/// Writes and reads expiring keys until the chaos is over.
+/// Writes and reads expiring keys until the fault phase ends.
 pub async fn client(world: World, clients: Clients, mut rng: Rng) {
     let mut n = 0;
     while !world.chaos_over() {
@@ -73,7 +73,8 @@ pub async fn client(world: World, clients: Clients, mut rng: Rng) {
     }
 }
 
-/// Follows redirections for a while; a write is sent again only where it was refused.
+/// Sends a command, following a limited number of redirections. A write is retried only if it was
+/// definitely not executed.
 async fn routed(clients: &Clients, rng: &mut Rng, words: &[String], read: bool) -> Option<Reply> {
     let mut to = clients.any();
     for _ in 0..20 {

@@ -1,7 +1,7 @@
-//! The files of a process under `durability async`, on its machine's simulated disk.
+//! Persistence files of a process under `durability async`, stored on the machine's simulated disk.
 //!
-//! In production threads work on them, and the executor asks how far they are. Here there are no threads:
-//! what a thread would write is written at once, and only a sync takes time.
+//! In production, background threads do this I/O and the executor polls their progress. The
+//! simulator has no threads, so writes complete immediately and only syncs take time.
 
 use crate::disk::{Inode, SimDisk};
 use holdfast_control::rdb_reader::read_at_once;
@@ -21,19 +21,19 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// Bytes that are read, or sent, in one piece.
+/// Chunk size for reading and sending files, in bytes.
 const PIECE_BYTES: usize = 16 << 10;
-/// Pieces of a primary's file that may wait.
+/// Maximum number of queued chunks of a primary's file.
 const PIECES: usize = 8;
 
-/// What a process has of its disk; clones are the same.
+/// A process's handle to its disk. Clones share the same state.
 #[derive(Clone)]
 pub struct Files {
     disk: SimDisk,
     executor: ExecutorHandle,
-    /// So long it takes to read a piece of what a primary has sent.
+    /// Time to read one chunk of a file received from a primary.
     piece: Duration,
-    /// Told when the process has to end, since its append-only file cannot be written.
+    /// Notified when the process must exit because its append-only file cannot be written.
     broken: Arc<Notify>,
 }
 
@@ -42,7 +42,7 @@ fn dir_of(path: &Path) -> &Path {
 }
 
 impl Files {
-    /// The files on a disk. `executor` is woken when something was synced.
+    /// Creates a handle to `disk`. `executor` is woken when a sync completes.
     pub fn new(disk: SimDisk, executor: ExecutorHandle) -> Files {
         Files {
             disk,
@@ -52,17 +52,17 @@ impl Files {
         }
     }
 
-    /// The same, where it takes so long to read a piece of what a primary has sent.
+    /// Sets the time to read one chunk of a file received from a primary.
     pub fn reading_slowly(self, piece: Duration) -> Files {
         Files { piece, ..self }
     }
 
-    /// Waits until the process has to end.
+    /// Waits until a write or sync of the append-only file fails, which ends the process.
     pub async fn broken(&self) {
         self.broken.notified().await;
     }
 
-    /// The content of a file.
+    /// Reads an entire file.
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.disk.at_once(false, |core| {
             let inode = core.open(path)?;
@@ -70,7 +70,7 @@ impl Files {
         })
     }
 
-    /// How long a file is, and its first bytes.
+    /// Returns a file's length and its first bytes.
     pub fn head(&self, path: &Path) -> io::Result<(u64, Vec<u8>)> {
         self.disk.at_once(false, |core| {
             let inode = core.open(path)?;
@@ -78,12 +78,12 @@ impl Files {
         })
     }
 
-    /// Makes a directory, unless it is there.
+    /// Creates a directory if it does not exist.
     pub fn make_dir(&self, path: &Path) -> io::Result<()> {
         self.disk.at_once(true, |core| core.create_dir_all(path))
     }
 
-    /// Takes what is behind the first `len` bytes off a file, durably.
+    /// Durably truncates a file to `len` bytes.
     pub fn cut(&self, path: &Path, len: u64) -> io::Result<()> {
         let inode = self.disk.at_once(true, |core| {
             let inode = core.open(path)?;
@@ -93,7 +93,7 @@ impl Files {
         self.disk.at_once(true, |core| core.sync(inode))
     }
 
-    /// Writes what a file has from this byte on once more, and syncs it.
+    /// Rewrites a file's content from offset `from` and syncs it.
     pub fn write_back(&self, path: &Path, from: u64) -> io::Result<()> {
         let inode = self.disk.at_once(true, |core| {
             let inode = core.open(path)?;
@@ -104,16 +104,17 @@ impl Files {
         self.disk.at_once(true, |core| core.sync(inode))
     }
 
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     pub fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.disk.at_once(true, |core| core.sync_dir(path))
     }
 
-    /// Gives a file another name, durably.
+    /// Durably renames a file.
     pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let (old, new) = (dir_of(from), dir_of(to));
         if old != new {
-            // A file system has one journal for both: the old name is durable before the new one.
+            // Both directories share one file system journal, so the old name is durable before the
+            // new one.
             self.disk.at_once(false, |core| core.sync_dir(old))?;
         }
         self.disk.at_once(true, |core| core.rename(from, to))?;
@@ -124,7 +125,7 @@ impl Files {
         self.disk.at_once(true, |core| core.remove(path))
     }
 
-    /// Puts a file into the place of another, durably.
+    /// Atomically and durably replaces a file's content.
     pub fn replace(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".tmp");
@@ -138,10 +139,10 @@ impl Files {
         self.rename(&temporary, path)
     }
 
-    /// Begins an RDB file.
+    /// Starts writing an RDB file.
     pub fn create_rdb(&self, request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
         if request.as_commands {
-            // `aof-use-rdb-preamble no`, which no plan has.
+            // This needs `aof-use-rdb-preamble no`, which no plan uses.
             return Err(io::ErrorKind::Unsupported.into());
         }
         let inode = match request.send {
@@ -167,13 +168,13 @@ impl Files {
         Ok(Box::new(file))
     }
 
-    /// Begins to read an RDB file.
+    /// Starts reading an RDB file.
     pub fn open_rdb(&self, request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
         let bytes = self.read(&request.path)?;
         Ok(read_at_once(request, &bytes))
     }
 
-    /// Opens a file that effects are appended to.
+    /// Opens an append-only file for writing.
     pub fn open_log_out(&self, path: &Path, policy: SyncPolicy) -> io::Result<Box<dyn LogOut>> {
         let written = Written {
             inode: self.open_or_create(path)?,
@@ -193,7 +194,7 @@ impl Files {
         }))
     }
 
-    /// Begins to read a file of commands, from this byte on.
+    /// Starts reading an append-only file at offset `from`.
     pub fn open_log_in(&self, path: &Path, from: u64) -> io::Result<Box<dyn LogIn>> {
         let bytes = self.read(path)?;
         let from = usize::try_from(from).unwrap_or(usize::MAX).min(bytes.len());
@@ -209,17 +210,17 @@ impl Files {
     }
 }
 
-/// A file that is large, or on a slow disk.
+/// An RDB reader with added delays, simulating a large file or a slow disk.
 pub struct SlowRdb {
     file: Box<dyn RdbIn>,
-    /// When the next piece has been read.
+    /// When the next chunk becomes available.
     due: Instant,
-    /// So long each further one takes.
+    /// Delay for each subsequent chunk.
     piece: Duration,
 }
 
 impl SlowRdb {
-    /// A file whose first piece takes so long, and each further one.
+    /// Wraps `file` so that its first chunk takes `first` and each later chunk takes `piece`.
     pub fn new(file: Box<dyn RdbIn>, first: Duration, piece: Duration) -> SlowRdb {
         let due = Instant::now() + first;
         SlowRdb { file, due, piece }
@@ -245,15 +246,15 @@ impl RdbIn for SlowRdb {
     }
 }
 
-/// An RDB file being written, or made for followers.
+/// An RDB file being written to disk or streamed to replicas.
 struct RdbFile {
     files: Files,
     request: SaveRequest,
     packer: Packer,
     inode: Option<Inode>,
-    /// What followers are to be sent.
+    /// Chunks waiting to be sent to replicas.
     bytes: VecDeque<Vec<u8>>,
-    /// All is given: the disk has it then.
+    /// Set once all data has been written: the time at which the sync completes.
     due: Option<Instant>,
     failure: Option<String>,
 }
@@ -269,7 +270,7 @@ impl RdbFile {
         }
     }
 
-    /// Syncs it and gives it its name.
+    /// Syncs the file and renames it to its final name.
     fn complete(&mut self) -> Result<(), String> {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
@@ -320,7 +321,7 @@ impl RdbOut for RdbFile {
     }
 
     fn take_bytes(&mut self) -> Option<Vec<u8>> {
-        // Its length comes first.
+        // With length framing, nothing can be sent until the total length is known.
         if self.due.is_none() && matches!(self.request.send, Some(Framing::Length)) {
             return None;
         }
@@ -333,7 +334,7 @@ impl RdbOut for RdbFile {
     }
 }
 
-/// How far an append-only file is. Counts are over all of its files.
+/// Write and sync progress of the append-only file. Counts accumulate across file switches.
 struct Written {
     inode: Inode,
     given: u64,
@@ -353,7 +354,7 @@ struct LogFile {
     wake: Arc<Notify>,
 }
 
-/// Syncs a log as far as it is told to.
+/// Background task that syncs the append-only file up to the requested offset.
 async fn sync_log(files: Files, written: Arc<Mutex<Written>>, wake: Arc<Notify>) {
     loop {
         wake.notified().await;
@@ -375,14 +376,14 @@ async fn sync_log(files: Files, written: Arc<Mutex<Written>>, wake: Arc<Notify>)
                 let mut written = lock(&written);
                 written.synced = written.synced.max(upto);
             }
-            // If its queue is full, there is a next turn anyhow.
+            // If the executor's queue is full, the executor will run another turn anyway.
             let _ = files.executor.try_send(ToExecutor::Wake);
         }
     }
 }
 
 impl LogFile {
-    /// Has all synced that was appended.
+    /// Requests a sync of everything appended so far.
     fn sync(&self) {
         let mut written = lock(&self.written);
         written.syncing = written.given;
@@ -466,7 +467,7 @@ struct LogPieces(VecDeque<Vec<u8>>);
 
 impl LogIn for LogPieces {
     fn poll(&mut self) -> Option<io::Result<Vec<u8>>> {
-        // An empty one says that it was the last.
+        // An empty chunk signals the end of the file.
         Some(Ok(self.0.pop_front().unwrap_or_default()))
     }
 }
@@ -479,7 +480,7 @@ impl SyncFiles for Files {
         let disk = self.disk.clone();
         spawn(async move {
             let kept = keep_pieces(&disk, from, &names).await;
-            // Whoever wanted it may have gone.
+            // The receiver may have been dropped.
             let _ = tell.send(kept.err().map(|e| e.to_string()));
         });
         Ok(Kept { to, whole })
@@ -523,7 +524,7 @@ async fn keep_pieces(
     let mut len = 0;
     loop {
         match from.recv().await {
-            // It was given up.
+            // The transfer was aborted.
             None => return disk.remove(temporary).await,
             Some(piece) if piece.is_empty() => break,
             Some(piece) => {
@@ -538,7 +539,7 @@ async fn keep_pieces(
     disk.sync_dir(dir_of(path)).await
 }
 
-/// An RDB file that is read once all of it has come.
+/// An incoming RDB file that is buffered until it is complete and then parsed.
 struct Coming {
     request: LoadRequest,
     from: mpsc::Receiver<Vec<u8>>,
@@ -562,7 +563,7 @@ impl RdbIn for Coming {
     }
 
     fn wait(&mut self) -> Loaded {
-        // Only what is on the disk is loaded at once.
+        // Blocking loads are only used for files on disk.
         self.poll().unwrap_or(Loaded::End)
     }
 

@@ -1,4 +1,4 @@
-//! Forming a cluster in the simulator, with the commands that an operator would type.
+//! Forms a simulated cluster using the commands that an operator would run.
 
 use super::cluster_client::{Clients, PORT};
 use super::operator::{field, leader};
@@ -10,16 +10,17 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// Simulated time that forming may take, in µs.
+/// Limit on the simulated time for each formation step, in µs.
 const FORMING_US: u64 = 60_000_000;
 
-/// Where everybody is, once the cluster stands.
+/// The mapping between machines, node IDs and shards in a formed cluster.
 #[derive(Clone)]
 pub struct Layout {
     world: World,
-    /// Node ids, by machine.
+    /// Node IDs by machine index.
     ids: Arc<Mutex<Vec<String>>>,
-    /// Machines whose nodes are on their way into a shard, and lead one of their own until then.
+    /// Machines whose nodes have not joined their shard yet, and lead a shard of their own until
+    /// then.
     joining: Arc<Mutex<BTreeSet<usize>>>,
     shards: usize,
     data_nodes: usize,
@@ -30,12 +31,12 @@ impl Layout {
         self.ids.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// The id of the node on a machine.
+    /// Returns the ID of the node on a machine.
     pub fn id(&self, machine: usize) -> String {
         self.ids()[machine].clone()
     }
 
-    /// Another node has begun on the machine.
+    /// Records that a new node has started on the machine.
     pub fn rename(&self, machine: usize, id: String) {
         self.ids()[machine] = id;
     }
@@ -44,7 +45,7 @@ impl Layout {
         self.joining.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Notes whether the node on a machine has yet to join its shard.
+    /// Records whether the node on a machine has yet to join its shard.
     pub fn set_joining(&self, machine: usize, joins: bool) {
         match joins {
             true => self.joining().insert(machine),
@@ -52,38 +53,39 @@ impl Layout {
         };
     }
 
-    /// Whether the node on a machine has yet to join its shard.
+    /// Returns whether the node on a machine has yet to join its shard.
     pub fn is_joining(&self, machine: usize) -> bool {
         self.joining().contains(&machine)
     }
 
-    /// The machine of the node with this id.
+    /// Returns the machine of the node with this ID.
     pub fn machine_of(&self, id: &str) -> Option<usize> {
         self.ids().iter().position(|known| known == id)
     }
 
-    /// Where clients find a machine now.
+    /// Returns a machine's current client address.
     pub fn addr(&self, machine: usize) -> SocketAddr {
         SocketAddr::new(self.world.machine(machine).ip(), PORT)
     }
 
-    /// The machines of a shard's data nodes. Machine n leads shard n at first; replicas follow, shard by shard.
+    /// Returns the machines of a shard's data nodes. Machine n is the initial primary of shard n,
+    /// and replicas are assigned to shards round-robin.
     pub fn data_nodes(&self, shard: usize) -> impl Iterator<Item = usize> + '_ {
         (0..self.data_nodes).map(move |r| r * self.shards + shard)
     }
 
-    /// The shard of a data node.
+    /// Returns the shard of a data node.
     pub fn shard_of(&self, machine: usize) -> usize {
         machine % self.shards
     }
 
-    /// The machine with this client address.
+    /// Returns the machine with this client address.
     pub fn machine_at(&self, addr: SocketAddr) -> Option<usize> {
         (0..self.world.plan.nodes()).find(|machine| self.addr(*machine) == addr)
     }
 }
 
-/// Forms the cluster; `None` (and a problem in the record) when that does not succeed in time.
+/// Forms the cluster. On timeout, records a problem and returns `None`.
 pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
     let plan = &world.plan;
     let addrs: Vec<SocketAddr> = (0..plan.nodes())
@@ -107,7 +109,8 @@ pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
             16384 * (shard + 1) / plan.shards - 1,
         );
         let (first, last, epoch) = (first.to_string(), last.to_string(), (shard + 1).to_string());
-        // A shard that has elected its leader already has an epoch, and says so; tools go on then.
+        // This fails if the shard has already elected a leader and has an epoch. Ignore the error,
+        // as cluster tools do.
         clients
             .tell(*addr, &["CLUSTER", "SET-CONFIG-EPOCH", &epoch])
             .await;
@@ -126,7 +129,7 @@ pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
     for addr in &addrs {
         until(world, "every node to know every other", async || {
             let nodes = clients.tell(*addr, &["CLUSTER", "NODES"]).await?;
-            // That a replica does not take over by itself is no failure.
+            // Do not mistake the `nofailover` flag for `fail`.
             let nodes = nodes.replace("nofailover", "");
             let well = nodes.lines().filter(|l| {
                 l.contains("connected") && !l.contains("handshake") && !l.contains("fail")
@@ -175,7 +178,7 @@ pub async fn form(world: &World, clients: &Clients) -> Option<Layout> {
     })
 }
 
-/// Waits until a durable server is complete, and all its nodes answer clients. It forms by itself.
+/// Waits until a durable server has formed automatically and all its nodes serve clients.
 pub async fn form_server(world: &World, clients: &Clients) -> Option<Layout> {
     let plan = &world.plan;
     let layout = Layout {
@@ -203,7 +206,7 @@ pub async fn form_server(world: &World, clients: &Clients) -> Option<Layout> {
     Some(layout)
 }
 
-/// Waits until the shards have their voters.
+/// Waits until every shard has all its voters.
 async fn voting(world: &World, clients: &Clients, primaries: &[SocketAddr]) -> Option<()> {
     let plan = &world.plan;
     let voters = format!(
@@ -220,7 +223,7 @@ async fn voting(world: &World, clients: &Clients, primaries: &[SocketAddr]) -> O
     Some(())
 }
 
-/// Waits until replicas have their primaries' data.
+/// Waits until every replica has synchronized with its primary.
 async fn linked(world: &World, clients: &Clients, replicas: &[SocketAddr]) -> Option<()> {
     for addr in replicas {
         until(
@@ -236,7 +239,8 @@ async fn linked(world: &World, clients: &Clients, replicas: &[SocketAddr]) -> Op
     Some(())
 }
 
-/// Waits until no two primaries have the same config epoch. A new cluster sorts that out by itself.
+/// Waits until all primaries have distinct config epochs. A new cluster resolves collisions
+/// automatically.
 async fn own_epochs(world: &World, clients: &Clients, primaries: &[SocketAddr]) -> Option<()> {
     until(world, "every primary to have its own epoch", async || {
         let mut epochs = BTreeSet::new();
@@ -255,7 +259,8 @@ async fn said(world: &World, clients: &Clients, addr: SocketAddr, words: &[&str]
     let what = words.join(" ");
     until(world, &what, async || {
         let reply = clients.tell(addr, words).await?;
-        // Nobody else gives slots away here: they are taken by the same command, whose answer was lost.
+        // Nothing else assigns slots here, so "already busy" means that an earlier attempt
+        // succeeded and its reply was lost.
         if reply == "OK" || reply.ends_with("is already busy") {
             return Some(());
         }

@@ -1,8 +1,9 @@
-//! A small write-behind store on one replicated log: what the node does, without all that is around it.
+//! A minimal write-behind store on one replicated log, which mirrors the real node's execution
+//! model.
 //!
-//! It executes at once on `speculative`, proposes what it did, and answers when that is committed. What it serves
-//! from when it takes leadership is `committed`, which only [`App::apply`] changes; so what was executed and never
-//! committed is forgotten with the leadership.
+//! It executes requests immediately on `speculative`, proposes the writes, and replies once they
+//! are committed. A new leader starts from the applied state, which only [`App::apply`] changes, so
+//! uncommitted writes are discarded when leadership changes.
 
 use super::world::{Machine, World};
 use crate::check::model::{Op, Ret, State};
@@ -23,45 +24,46 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};
 
-/// Objects and what they hold.
+/// The state of each object.
 pub type States = BTreeMap<u32, State>;
 
-/// What a client sends.
+/// A client request.
 pub struct Request {
     pub object: u32,
     pub op: Op,
-    /// For the answer; dropped without one when the outcome is open.
+    /// The reply channel. Dropping it signals an unknown outcome.
     pub reply: oneshot::Sender<Outcome>,
 }
 
-/// What a replica has applied; the part that [`App`] and the server share.
+/// A replica's applied state, which is exchanged between [`App`] and the server.
 #[derive(Clone, Default)]
 struct Applied {
     states: States,
     /// The last entry applied.
     last: Option<EntryId>,
-    /// Digest over all entries applied, in order.
+    /// Chained digest of all applied entries.
     chain: u64,
 }
 
-/// From the log to the server.
+/// A request from the log to the server.
 enum Event {
     Apply(Vec<Committed>, oneshot::Sender<()>),
     Install(Box<Applied>, oneshot::Sender<()>),
     Snapshot(oneshot::Sender<Applied>),
 }
 
-/// What the group calls.
+/// The state machine interface that the Raft group calls.
 pub struct LogApp {
     to_server: mpsc::UnboundedSender<Event>,
     disk: Arc<dyn Disk>,
 }
 
-/// The server's side of a [`LogApp`].
+/// The server's end of a [`LogApp`]'s event channel.
 pub struct Events(mpsc::UnboundedReceiver<Event>);
 
 impl LogApp {
-    /// An application that hands everything to the server that holds the other end.
+    /// Creates an application that forwards all calls to the server that holds the returned
+    /// `Events`.
     pub fn new(disk: Arc<dyn Disk>) -> (LogApp, Events) {
         let (tx, rx) = mpsc::unbounded_channel();
         (
@@ -118,12 +120,13 @@ impl App for LogApp {
     }
 }
 
-/// What every replica was seen to hold at every index: two that differ are a broken promise.
+/// The digest observed at each log index. Two replicas with different digests at one index are a
+/// violation.
 #[derive(Clone, Default)]
 pub struct Ledger(Arc<Mutex<BTreeMap<u64, (u64, usize)>>>);
 
 impl Ledger {
-    /// Notes the digest of a replica at an index.
+    /// Records a replica's digest at an index and checks it against earlier observations.
     fn seen(&self, world: &World, node: usize, index: u64, chain: u64) {
         let mut ledger = self.0.lock().unwrap_or_else(|e| e.into_inner());
         let (known, by) = *ledger.entry(index).or_insert((chain, node));
@@ -137,7 +140,7 @@ impl Ledger {
         }
     }
 
-    /// The highest index anybody applied.
+    /// Returns the highest index that any replica has applied.
     pub fn highest(&self) -> u64 {
         self.0
             .lock()
@@ -150,13 +153,13 @@ impl Ledger {
 }
 
 struct Waiting {
-    /// The proposal that has to commit first.
+    /// The proposal that must commit before the reply is sent.
     proposal: u64,
     ret: Ret,
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The one owner of a node's state.
+/// The task that exclusively owns a node's state.
 pub struct Server {
     world: World,
     machine: Machine,
@@ -166,19 +169,20 @@ pub struct Server {
     applied: Applied,
     speculative: States,
     leadership: Option<LeadershipId>,
-    /// Proposals of this leadership: made, and committed.
+    /// Numbers of entries proposed and committed during the current leadership.
     proposed: u64,
     committed: u64,
-    /// The last proposal that touched an object.
+    /// The last proposal that modified each object.
     touched: BTreeMap<u32, u64>,
     waiting: VecDeque<Waiting>,
 }
 
-/// Requests that one turn takes.
+/// Maximum number of requests per turn.
 const TURN: usize = 32;
 
 impl Server {
-    /// Applies what the log replays while the group starts, then serves until the group ends.
+    /// Applies the entries that the log replays during startup, then serves requests until the
+    /// group stops.
     pub async fn run(
         world: World,
         machine: Machine,
@@ -243,7 +247,8 @@ impl Server {
     }
 
     fn on_leadership(&mut self, leadership: Leadership) {
-        // Answers that still wait are open now: dropping them says so.
+        // The outcome of waiting requests is now unknown. Dropping their reply channels signals
+        // that.
         self.waiting.clear();
         (self.proposed, self.committed) = (0, 0);
         self.touched.clear();
@@ -288,7 +293,8 @@ impl Server {
                 .propose(leadership, Bytes::from(payload))
                 .is_err()
             {
-                // Nothing of this turn has an effect; the memory is wrong now, and the leadership is over.
+                // Nothing in this turn takes effect. The speculative state is now invalid, and the
+                // leadership has ended.
                 self.leadership = None;
                 answers
                     .into_iter()

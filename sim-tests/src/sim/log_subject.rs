@@ -1,4 +1,5 @@
-//! The first subject: one replicated log, two data nodes and a witness or three data nodes.
+//! The `log` subject: one replicated log with either two data nodes and a witness, or three data
+//! nodes.
 
 use super::log_app::{Ledger, LogApp, Request, Server};
 use super::workload::{self, Service};
@@ -24,27 +25,27 @@ use tokio::sync::{mpsc, oneshot};
 
 const PORT: u16 = 7001;
 const OBJECTS: u32 = 8;
-/// With slow disks a leader is replaced within this time. That takes the time-outs and some five
-/// syncs, and as many more for each log that just then begins its next file.
+/// Time limit for replacing a leader when disks are slow. An election takes the timeouts plus about
+/// five syncs, and as many again for each log that happens to start a new segment.
 const REPLACED_US: u64 = 15_000_000;
 
-/// What the outside sees of a node's process.
+/// A handle to a node's process.
 #[derive(Clone)]
 struct Door {
     requests: mpsc::UnboundedSender<Request>,
     group: Option<Group>,
 }
 
-/// The processes that run, by index.
+/// Handles to the running processes, by node index.
 #[derive(Clone, Default)]
 struct Doors(Arc<Mutex<BTreeMap<usize, Door>>>, Arc<Mutex<Cut>>);
 
-/// Some clients are on the other side of a partition than the leader that it has cut off.
+/// A partition that also separates some clients from the isolated leader.
 #[derive(Clone, Copy, Default)]
 struct Cut {
     node: usize,
     until_us: u64,
-    /// One bit for each client.
+    /// Bitmask of the clients that cannot reach the node.
     clients: u64,
 }
 
@@ -82,7 +83,7 @@ impl Doors {
             .collect()
     }
 
-    /// A node that leads, by its own word.
+    /// Returns a running node that reports itself as leader.
     fn leader(&self, world: &World) -> Option<(usize, Group)> {
         let leads = |(index, group): &(usize, Group)| {
             world.is_up(*index) && matches!(group.leadership().get(), Leadership::Leader(_))
@@ -99,7 +100,7 @@ fn name(index: usize) -> NodeId {
     NodeId([100 + index as u8; 20])
 }
 
-/// Machines are where their numbers say.
+/// Derives each node's address from its index.
 struct Addresses;
 
 impl Links for Addresses {
@@ -139,7 +140,8 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
         role,
         dir,
     );
-    // Small, so that segments close, snapshots are taken and the log is cut many times in a run.
+    // Small limits, so that segment rollover, snapshots and log compaction happen many times per
+    // run.
     let mut rng = Rng::new(plan.seed).derive("sizes", 0);
     c.segment_bytes = rng.range(2, 10) * 1024;
     c.log_bytes_max = c.segment_bytes * rng.range(3, 8);
@@ -149,7 +151,7 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
     c
 }
 
-/// One process, from start to exit.
+/// Runs one process from start to exit.
 async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
     let config = config(&world.plan, &machine);
     let (me, role) = (config.me, config.role);
@@ -163,7 +165,8 @@ async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
     let started = |result: Result<Group, StartError>| match result {
         Ok(group) => Some(group),
         Err(e) => {
-            // A node repairs the damage that a plan causes, so these errors are bugs.
+            // A node must repair any damage that a plan causes, so these errors always indicate
+            // bugs.
             if matches!(e, StartError::Corrupt { .. } | StartError::Identity { .. }) {
                 world.record.problem(
                     world.now_us(),
@@ -204,7 +207,7 @@ async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
         };
         let mut failed = group.failed();
         join(group);
-        // Then the process ends, as the server does, and is started again.
+        // When the group fails, the process exits and is restarted, like the real server.
         let _ = failed.wait_for(Option::is_some).await;
     } else {
         let (app, events) = LogApp::new(disk.clone());
@@ -227,13 +230,14 @@ async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
     server.stop().await;
 }
 
-/// Clients reach the processes through queues of their own, with some delay; a process that dies drops its queue.
+/// Delivers client requests to the processes over in-memory queues, with some delay. A process that
+/// dies drops its queue.
 #[derive(Clone)]
 struct Doorbell {
     world: World,
     doors: Doors,
     rng: Arc<Mutex<Rng>>,
-    /// Where each client found the leader last.
+    /// The node at which each client last found the leader.
     last: Arc<Mutex<BTreeMap<usize, usize>>>,
 }
 
@@ -293,7 +297,7 @@ impl Service for Doorbell {
     }
 }
 
-/// At most one node may hold a lease, at any moment. Looked at every simulated millisecond.
+/// Checks every simulated millisecond that at most one node holds a lease.
 async fn watch_leases(world: World, doors: Doors) {
     loop {
         sleep(Duration::from_millis(1)).await;
@@ -323,7 +327,8 @@ async fn operate(world: &World, doors: &Doors, fault: Fault) {
         Fault::Failover { which } => which,
         Fault::IsolateLeader { us, which } => {
             if let Some((node, _)) = doors.leader(world) {
-                // Or it stops: it cannot know then how long it was away but by its clock.
+                // Either isolate or pause the leader. A paused leader can only detect the gap from
+                // its clock.
                 let fault = match us / 1000 % 4 {
                     0 | 1 => {
                         let until_us = world.now_us() + us;
@@ -354,13 +359,13 @@ async fn operate(world: &World, doors: &Doors, fault: Fault) {
     }
 }
 
-/// The leader dies while all disks are slow. The others elect one of them.
+/// Stops the leader while all disks are slow, and checks that a new one is elected in time.
 async fn replace_on_slow_disks(world: &World, doors: &Doors) {
     let Some((old, group)) = doors.leader(world) else {
         return;
     };
     if group.status().spare_voters() == 0 {
-        // The plan has cost the shard a disk.
+        // The shard has already lost a disk and cannot spare another voter.
         return;
     }
     for node in 0..world.plan.nodes() {
@@ -381,11 +386,11 @@ async fn replace_on_slow_disks(world: &World, doors: &Doors) {
     }
 }
 
-/// Runs the whole plan.
+/// Executes the plan.
 pub async fn run(plan: Plan, record: Recorder) {
     let (doors, ledger) = (Doors::default(), Ledger::default());
     let root = Rng::new(plan.seed);
-    // The processes need the world and the world makes the processes.
+    // Break a cycle: the processes need the `World`, which creates them.
     let cell: Arc<OnceLock<World>> = Arc::default();
     let world = {
         let (cell, doors, ledger) = (cell.clone(), doors.clone(), ledger.clone());
@@ -430,7 +435,7 @@ pub async fn run(plan: Plan, record: Recorder) {
         let _ = client.await;
     }
     workload::finish(world.clone(), service, OBJECTS, root.derive("finish", 0)).await;
-    // Followers level out: every data node ends at the same place, with the same digest.
+    // Wait for convergence: every data node must reach the same index with the same digest.
     let goal = ledger.highest();
     let level = |doors: &Doors| {
         let applied = |g: &Group| g.applied().get().unwrap_or(0) >= goal;

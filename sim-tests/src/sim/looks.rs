@@ -1,4 +1,5 @@
-//! Looks into the executors of nodes under `durability async`, again and again: who takes over, and with which data.
+//! Periodically samples the executors of nodes under `durability async`, to record which nodes take
+//! over and with what data.
 
 use super::cluster_client::key;
 use super::node_subject::OBJECTS;
@@ -19,13 +20,13 @@ use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(20);
 
-/// What was seen of all nodes; clones are the same.
+/// The observations of all nodes. Clones share the same state.
 #[derive(Clone)]
 pub struct Looks {
     record: Recorder,
     since: Instant,
     shards: usize,
-    /// A primary that starts again may have older data: there are only RDB files.
+    /// Whether a restarted primary may have older data, because only RDB files are kept.
     forgets: bool,
     seen: Arc<Mutex<Seen>>,
 }
@@ -34,27 +35,27 @@ pub struct Looks {
 struct Seen {
     has_begun: bool,
     takeovers: Vec<Takeover>,
-    /// Primaries that have started again, with what was on their disks.
+    /// Primaries that restarted, with the data that they recovered from disk.
     returns: Vec<Takeover>,
-    /// Whose nodes have owned slots under a config epoch.
+    /// For each config epoch, the machines that have owned slots under it.
     epochs: BTreeMap<u64, BTreeSet<usize>>,
-    /// For each shard the machine that took over last, and its epoch.
+    /// For each shard, the machine that took over last and its epoch.
     leaders: BTreeMap<usize, (usize, u64)>,
 }
 
-/// What the last look at a process has shown.
+/// The previous sample of a process.
 #[derive(Clone, Default)]
 struct Known {
-    /// It has its data, and this is what it is.
+    /// The node's role, or `None` until it has loaded its data.
     role: Option<ShardRole>,
-    /// As a replica: the lists, as replies.
+    /// For a replica, the lists as encoded replies.
     lists: Vec<u8>,
-    /// How often it could not execute what another node of its shard had sent.
+    /// Number of replicated commands that the node failed to execute.
     refused: u64,
 }
 
 impl Looks {
-    /// Nothing was seen yet. The run began at `since`.
+    /// Creates an empty set of observations for a run that started at `since`.
     pub fn new(record: Recorder, since: Instant, shards: usize, forgets: bool) -> Looks {
         Looks {
             record,
@@ -69,22 +70,23 @@ impl Looks {
         self.seen.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// The cluster stands: from now on only elections make config epochs.
+    /// Enables the epoch uniqueness check. Call this once the cluster has formed and only elections
+    /// create config epochs.
     pub fn begin(&self) {
         self.lock().has_begun = true;
     }
 
-    /// All takeovers so far.
+    /// Returns all takeovers so far.
     pub fn takeovers(&self) -> Vec<Takeover> {
         self.lock().takeovers.clone()
     }
 
-    /// All primaries that have started again so far, and were not replaced as far as they know.
+    /// Returns all restarts so far of primaries that still considered themselves primaries.
     pub fn returns(&self) -> Vec<Takeover> {
         self.lock().returns.clone()
     }
 
-    /// Looks at one process for as long as its executor lives.
+    /// Samples one process for as long as its executor runs.
     pub async fn over(self, machine: Machine, executor: ExecutorHandle) {
         let mut known = Known::default();
         loop {
@@ -108,7 +110,7 @@ impl Looks {
             self.note_refused(machine.index);
         }
         if executor.is_loading() {
-            // What is there is no whole data, and nobody may elect it.
+            // The data is incomplete during loading, and the node must not be elected.
             return Known {
                 role: known.role,
                 lists: Vec::new(),
@@ -138,21 +140,23 @@ impl Looks {
         }
     }
 
-    /// The network damages nothing. So a stream has gone on at a place where the data of the two
-    /// nodes were not the same. The replica asks for the whole file then, which would hide it.
+    /// Reports a failed replicated command. The network never corrupts data, so replication must
+    /// have resumed at an offset where the two nodes' data differed. The replica's subsequent full
+    /// resync would hide that.
     fn note_refused(&self, machine: usize) {
         let now_us = self.since.elapsed().as_micros() as u64;
         let text = format!("n{machine} cannot execute what another node of its shard has sent");
         self.record.problem(now_us, text);
     }
 
-    /// Whether the data that a process has loaded count as its shard's from now on, and did not before.
+    /// Returns whether the data that a restarted process loaded becomes the shard's authoritative
+    /// data, which counts as a takeover.
     fn begins_anew(&self, machine: usize, epoch: Option<u64>) -> bool {
         let shard = machine % self.shards;
-        // Machine n leads shard n at first.
+        // Initially, machine n is the primary of shard n.
         let (leader, newest) = *self.lock().leaders.get(&shard).unwrap_or(&(shard, 0));
-        // One that was replaced while it was away does not know that yet. One that took over just before it ended
-        // may not have been seen.
+        // A primary that was replaced while down does not know that yet, but has an older epoch. A
+        // takeover just before a crash may not have been sampled.
         epoch.is_some_and(|epoch| epoch >= newest) && (self.forgets || leader != machine)
     }
 
@@ -185,7 +189,7 @@ impl Looks {
         self.lock().returns.push(returned);
     }
 
-    /// Elections are to give each epoch to one node.
+    /// Checks that elections assign each epoch to only one node.
     fn note_epoch(&self, epoch: u64, machine: usize) {
         let mut seen = self.lock();
         if !seen.has_begun {
@@ -201,7 +205,7 @@ impl Looks {
     }
 }
 
-/// The config epoch under which a node owns slots, as it has written it down.
+/// Returns the config epoch under which a node owns slots, according to its `nodes.conf`.
 fn served_under(machine: &Machine) -> Option<u64> {
     let core = machine.disk.core();
     let inode = core.open(Path::new("/data/nodes.conf")).ok()?;
@@ -209,17 +213,17 @@ fn served_under(machine: &Machine) -> Option<u64> {
     let text = String::from_utf8_lossy(&bytes);
     let own = text.lines().find(|line| line.contains("myself,master"))?;
     let words: Vec<&str> = own.split_whitespace().collect();
-    // What is behind the state of the link are slots.
+    // The fields after the link state are slots.
     (words.len() > 8).then(|| words[6].parse().ok())?
 }
 
-/// The lists of all objects, one reply behind the other. Those of other shards are empty.
+/// Returns the concatenated `LRANGE` replies for all objects. The lists of other shards are empty.
 fn lists(executor: &mut Executor) -> Vec<u8> {
     let mut out = Vec::new();
     let Some(command) = Engine::command(b"lrange") else {
         return out;
     };
-    // Reading has no effects and draws nothing.
+    // Reads generate no effects and use no randomness.
     let (mut rng, mut fx) = (Rng::new(0), Effects::new());
     let now_ms = executor.core.now.unix_ms();
     for object in 0..OBJECTS {
@@ -243,7 +247,7 @@ fn lists(executor: &mut Executor) -> Vec<u8> {
     out
 }
 
-/// All numbers in such replies.
+/// Returns all numbers in the replies that `lists` produced.
 fn values(mut lists: &[u8]) -> BTreeSet<u64> {
     let mut all = BTreeSet::new();
     while let Ok(Some((reply, used))) = reply::parse(lists) {
@@ -253,7 +257,7 @@ fn values(mut lists: &[u8]) -> BTreeSet<u64> {
     all
 }
 
-/// The elements of a list of numbers.
+/// Parses an array reply as a list of numbers.
 pub fn numbers(list: &Reply) -> Vec<u64> {
     let Reply::Array(items) = list else {
         return Vec::new();

@@ -1,6 +1,7 @@
-//! What an operator does to the members of the shards in mid-run: replaces them, resets them, forgets them, moves them
-//! to other addresses, and brings back old copies of them. One change is complete before the next begins, while
-//! everything else goes wrong as the plan says.
+//! Simulates an operator who changes shard membership during a run: replacing, resetting,
+//! forgetting and relocating members, and restoring old copies of their disks.
+//!
+//! Changes run one at a time, concurrently with the plan's faults.
 
 use super::afterwards::slots;
 use super::cluster_client::{Clients, PATIENCE, key};
@@ -16,33 +17,35 @@ use std::time::Duration;
 
 mod rebuild;
 
-/// After healing, or after its beginning if that is later, a change must be complete within so many µs.
+/// Time limit for a change in µs, measured from healing or from the change's start, whichever is
+/// later.
 const CHANGE_US: u64 = 90_000_000;
-/// Between two attempts at the same step.
+/// Delay between retries of a step.
 const AGAIN: Duration = Duration::from_millis(200);
-/// Two processes with copies of one directory are not both members for longer, in µs.
+/// Maximum time for which two processes started from copies of one directory may both act as the
+/// member, in µs.
 const ONE_US: u64 = 5_000_000;
-/// A member is taken to be back for good when it has been well for so long, in µs.
+/// How long a member must stay healthy to count as recovered, in µs.
 const WELL_US: u64 = 3_000_000;
-/// Whoever is no member again so long after it came back is replaced, in µs.
+/// A restarted node that has not become a member again within this time is replaced, in µs.
 const RECOVERY_US: u64 = 8_000_000;
 
-/// A primary takes a node in within so many µs, or does not die for it.
+/// How long to wait for a primary to add a learner before giving up on killing it mid-join, in µs.
 const JOINING_US: u64 = 3_000_000;
 
-/// An operator at work. Every step is repeated until it has worked.
+/// Performs one membership change, retrying each step until it succeeds.
 struct Operator<'a> {
     world: &'a World,
     clients: &'a Clients,
     layout: &'a Layout,
-    /// When the present change began.
+    /// When the current change started.
     begun_us: u64,
 }
 
-/// The change is not complete in time. A problem is in the record.
+/// The change timed out. A problem has been recorded.
 struct Late;
 
-/// Does all changes of the plan, until the chaos is over.
+/// Performs the plan's membership changes until the fault phase ends.
 pub async fn change(world: World, clients: Clients, layout: Layout) {
     for planned in world.plan.changes.clone() {
         sleep(Duration::from_micros(planned.after_us)).await;
@@ -84,7 +87,7 @@ impl Operator<'_> {
                 if said == "OK" {
                     self.join(replica, shard).await?;
                 }
-                // Or it leads the shard by now.
+                // If the reset was rejected, the node has become the shard's leader.
                 self.layout.set_joining(replica, false);
             }
             Change::Forget => {
@@ -94,7 +97,7 @@ impl Operator<'_> {
                 self.forget(replica, &id).await?;
                 sleep(Duration::from_micros(down_us)).await;
                 self.world.revive(&[replica]);
-                // It has old data, and must find that out by itself.
+                // The node still has its old data and must discover its removal without help.
                 self.until("a node to notice that it is no member", async || {
                     let info = self.tell(replica, &["INFO", "durability"]).await?;
                     info.contains("durability_member:removed").then_some(())
@@ -103,7 +106,7 @@ impl Operator<'_> {
                 self.join(replica, shard).await?;
             }
             Change::OldCopy => {
-                // Without other faults it is certain what must come of it.
+                // The expected outcome is only certain when there are no other faults.
                 let is_calm = which >> 40 & 1 == 1;
                 if is_calm {
                     self.world.keep_calm(true);
@@ -113,8 +116,8 @@ impl Operator<'_> {
                 let copied = self.index(any, "log_flushed").await;
                 sleep(Duration::from_micros(1_000_000 + (which >> 24) % 4_000_000)).await;
                 let committed = self.index(any, "log_committed").await;
-                // Members tell each other every second how far their logs reach. Once the member
-                // has ended, nobody can tell a younger copy.
+                // Members exchange their log extents every second, so wait for that. Once the
+                // member has stopped, a copy that is newer than its last report cannot be detected.
                 sleep(Duration::from_secs(2)).await;
                 self.world
                     .bounce(any, true, Medium::Restored(copy), down_us)
@@ -127,7 +130,8 @@ impl Operator<'_> {
                 }
             }
             Change::Twice => {
-                // Where a partition lies between a member and a copy of it, nothing can tell them apart.
+                // A member and its copy are indistinguishable across a partition, so suspend other
+                // faults.
                 self.world.keep_calm(true);
                 sleep(LONGEST_FAULT).await;
                 let was_well = self.is_well(any).await;
@@ -175,7 +179,7 @@ impl Operator<'_> {
         self.whole(shard).await
     }
 
-    /// An empty machine takes the place of one whose disk is lost.
+    /// Replaces a node that lost its disk with an empty node.
     async fn replace(&self, machine: usize, down_us: u64) -> Result<(), Late> {
         let lost = self.layout.id(machine);
         self.world
@@ -186,7 +190,7 @@ impl Operator<'_> {
         self.forget(machine, &lost).await
     }
 
-    /// Learns the name of the node that has begun on an empty disk.
+    /// Records the ID of the new node that started on an empty disk.
     async fn name_anew(&self, machine: usize) -> Result<(), Late> {
         let id = self
             .until("a new node to have a name", async || {
@@ -199,9 +203,11 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// A shard is taken to be lost for good. Another one gets its slots, and its data is given up. Then it comes back.
+    /// Declares a shard permanently lost, reassigns its slots to another shard and abandons its
+    /// data. Then brings the shard back.
     async fn give_up(&self, shard: usize, down_us: u64) -> Result<(), Late> {
-        // One that was given up before may have no slots.
+        // Select the shard by object, since a shard that was declared lost earlier may own no
+        // slots.
         let object = shard as u32;
         let shard = self
             .until("an owner of some slots", async || {
@@ -219,7 +225,7 @@ impl Operator<'_> {
                     .await?;
             }
         }
-        // Clients are given the time to hear of what they have asked before.
+        // Find the abandoned objects, then give clients time to receive their outstanding replies.
         let objects: Vec<u32> = (0..OBJECTS).collect();
         let free = self
             .until("the slots that nobody owns", async || {
@@ -243,7 +249,8 @@ impl Operator<'_> {
         self.until("a shard to take the slots of a lost one", async || {
             let successor = self.primary(successors, usize::MAX).await?;
             for gone in &lost {
-                // Others may have told of it since. While it may have the slots, they are not added.
+                // Gossip may have reintroduced the node. The slots cannot be added while it might
+                // own them.
                 self.tell(successor, &["CLUSTER", "FORGET", &self.layout.id(*gone)])
                     .await?;
             }
@@ -257,7 +264,8 @@ impl Operator<'_> {
         })
         .await?;
         self.world.begin_anew(&theirs);
-        // While it is cut off from those who know better, it goes on with what it had. That is a known limit.
+        // Known limitation: a returning shard keeps serving its old slots while it is partitioned
+        // from the nodes that know of the reassignment.
         self.world.keep_calm(true);
         sleep(LONGEST_FAULT).await;
         sleep(Duration::from_micros(down_us)).await;
@@ -270,7 +278,8 @@ impl Operator<'_> {
             self.drop_held(primary).await;
             let successor = self.primary(successors, usize::MAX).await?;
             let id = self.layout.id(primary);
-            // Planned moves may have given it others meanwhile.
+            // Compare both views, since planned migrations may have given the shard other slots in
+            // the meantime.
             let mut owned = Vec::new();
             for asked in [primary, successor] {
                 let nodes = self.tell(asked, &["CLUSTER", "NODES"]).await?;
@@ -280,14 +289,14 @@ impl Operator<'_> {
         })
         .await?;
         self.world.keep_calm(false);
-        // A witness may have begun to have the shard forget them while nobody knew yet that it was lost.
+        // The witness may have started to remove these nodes before the shard was known to be lost.
         for machine in &lost {
             self.recover(*machine).await?;
         }
         Ok(())
     }
 
-    /// Deletes what a shard holds of slots that are not its own.
+    /// Drops the held keys of slots that the shard does not own.
     async fn drop_held(&self, machine: usize) {
         let asked = [argv(&["CLUSTER", "GETHELDSLOTS"])];
         let addr = self.layout.addr(machine);
@@ -307,7 +316,7 @@ impl Operator<'_> {
         self.world.record.problem(self.world.now_us(), what);
     }
 
-    /// An index of the log, as a node tells it.
+    /// Reads a log index from a node's `INFO durability`.
     async fn index(&self, machine: usize, name: &str) -> Option<u64> {
         let info = self.tell(machine, &["INFO", "durability"]).await?;
         let mut fields = info.lines().filter_map(|line| line.split_once(':'));
@@ -316,7 +325,7 @@ impl Operator<'_> {
         value.trim().parse().ok()
     }
 
-    /// Whether a node says that it is a member of its shard, and hears a leader.
+    /// Returns whether a node reports that it is a member of its shard and knows a leader.
     async fn is_well(&self, machine: usize) -> bool {
         let info = self.tell(machine, &["INFO", "durability"]).await;
         let info = info.unwrap_or_default();
@@ -324,8 +333,8 @@ impl Operator<'_> {
         well.iter().all(|line| info.contains(line)) && !info.contains("leader:-")
     }
 
-    /// Waits until a machine that came back is a member as before. One that is not taken back is replaced. Returns whether
-    /// it was taken back.
+    /// Waits until a restarted node is a healthy member again, and replaces it if it is not
+    /// readmitted. Returns whether it was readmitted.
     async fn recover(&self, machine: usize) -> Result<bool, Late> {
         let since = self.world.now_us();
         let mut well_since = None;
@@ -333,7 +342,8 @@ impl Operator<'_> {
             let well = self.is_well(machine).await;
             let now_us = self.world.now_us();
             if well {
-                // The others may have taken a copy of it for its next start, and not told it yet.
+                // The other members may have accepted a copy as its next incarnation without having
+                // notified it yet.
                 if now_us > *well_since.get_or_insert(now_us) + WELL_US {
                     return Ok(true);
                 }
@@ -350,14 +360,15 @@ impl Operator<'_> {
         }
     }
 
-    /// Has a node that is in no shard of others join this one. In half of the changes the shard's
-    /// primary dies meanwhile, and another one has to complete what it began.
+    /// Joins an unattached node to `shard`. In half of the changes, the shard's primary is killed
+    /// during the join, and its successor must complete it.
     async fn join(&self, machine: usize, shard: usize) -> Result<(), Late> {
         self.meet(machine).await?;
         let mut dies = self.begun_us & 1 == 1 && !self.world.chaos_over();
         self.until("a node to join its shard", async || {
-            // The answer may have been lost, and the node lead the shard since. Others may also take
-            // it for their leader since before it left.
+            // An earlier attempt may have succeeded without a reply, and the node may have become
+            // leader since. Also check its health, because others may still list it as their leader
+            // from before it left.
             if self.follow(shard, machine).await && self.is_well(machine).await {
                 return Some(());
             }
@@ -380,7 +391,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Ends a primary that has taken a node in, before that has a vote.
+    /// Restarts a primary after it has added a learner but before the learner becomes a voter.
     async fn interrupt(&self, primary: usize) {
         let began_us = self.world.now_us();
         while self.world.now_us() < began_us + JOINING_US {
@@ -392,7 +403,7 @@ impl Operator<'_> {
         }
     }
 
-    /// Makes a node known to the others, and these to it.
+    /// Introduces a node to all other nodes until they know each other.
     async fn meet(&self, machine: usize) -> Result<(), Late> {
         let count = self.world.plan.nodes();
         self.until("a node to know the others", async || {
@@ -405,7 +416,8 @@ impl Operator<'_> {
                     .any(|line| line.starts_with(&id) && line.contains(&at))
             };
             let mut strangers: Vec<usize> = others.clone().filter(|other| !known(other)).collect();
-            // Whoever was told to forget the node takes no notice of it.
+            // Check the other direction too: a node that received `FORGET` for this node ignores
+            // it.
             let (id, at) = (
                 self.layout.id(machine),
                 self.layout.addr(machine).to_string(),
@@ -429,7 +441,7 @@ impl Operator<'_> {
         .await
     }
 
-    /// Says `CLUSTER FORGET` on every node but `except`.
+    /// Sends `CLUSTER FORGET` to every node but `except`.
     async fn forget(&self, except: usize, id: &str) -> Result<(), Late> {
         for machine in (0..self.world.plan.nodes()).filter(|machine| *machine != except) {
             self.insist(machine, &["CLUSTER", "FORGET", id], &["Unknown node"])
@@ -438,7 +450,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Waits until the shard has all its voters, and none that is gone.
+    /// Waits until the shard has exactly the expected number of voters and no learners.
     async fn whole(&self, shard: usize) -> Result<(), Late> {
         let plan = &self.world.plan;
         let voters = plan.data_nodes + usize::from(plan.witness);
@@ -457,9 +469,11 @@ impl Operator<'_> {
         .await
     }
 
-    /// A data node of a shard that leads one of its own, while another one leads this shard. It was
-    /// told to leave, and nobody waited for the answer: it may take as long as its shard has no
-    /// quorum. By then the operator had heard that it leads, and may not leave.
+    /// Finds a data node that has left its shard and now leads an empty shard of its own.
+    ///
+    /// This happens when a request to leave times out, which it can while the shard has no quorum,
+    /// and completes later. By then, a retry had told the operator that the node was the leader and
+    /// could not leave.
     async fn alone(&self, shard: usize) -> Option<usize> {
         let mut leaders = Vec::new();
         for machine in self.layout.data_nodes(shard) {
@@ -475,7 +489,7 @@ impl Operator<'_> {
         is_one_of_several.then_some(alone)
     }
 
-    /// The machine that leads a shard, if one says so that is not `except`.
+    /// Returns a machine other than `except` that reports itself as the shard's leader.
     async fn primary(&self, shard: usize, except: usize) -> Option<usize> {
         let machines: Vec<usize> = self.layout.data_nodes(shard).collect();
         for machine in machines.into_iter().filter(|machine| *machine != except) {
@@ -487,7 +501,7 @@ impl Operator<'_> {
         None
     }
 
-    /// Whether other data nodes of the shard follow this machine.
+    /// Returns whether any other data node of the shard lists this machine as its primary.
     async fn follow(&self, shard: usize, machine: usize) -> bool {
         let id = self.layout.id(machine);
         for other in self.layout.data_nodes(shard).filter(|n| *n != machine) {
@@ -501,7 +515,7 @@ impl Operator<'_> {
         false
     }
 
-    /// A data node of the shard that does not lead it.
+    /// Returns a data node of the shard that is not its leader.
     async fn replica(&self, shard: usize, which: u64) -> Result<usize, Late> {
         self.until("a shard to have a replica", async || {
             let primary = self.primary(shard, usize::MAX).await?;
@@ -519,7 +533,7 @@ impl Operator<'_> {
         self.clients.tell(self.layout.addr(machine), words).await
     }
 
-    /// Repeats a command until it is answered with OK, or with one of `done`. Returns the answer.
+    /// Repeats a command until the reply is `OK` or contains one of `done`, and returns that reply.
     async fn insist(&self, machine: usize, words: &[&str], done: &[&str]) -> Result<String, Late> {
         let what = words.join(" ");
         let mut last = String::new();
@@ -556,8 +570,8 @@ impl Operator<'_> {
     }
 }
 
-/// The names of what a node holds, as `CLUSTER GETHELDSLOTS` lists it. But not of keys whose slots
-/// are nobody's for a moment: they are to come back with the slots.
+/// Extracts the names from a `CLUSTER GETHELDSLOTS` reply. Skips entries for temporarily unowned
+/// slots, whose keys must be restored along with the slots.
 fn names(held: &Reply) -> Vec<String> {
     let Reply::Array(entries) = held else {
         return Vec::new();
@@ -567,7 +581,7 @@ fn names(held: &Reply) -> Vec<String> {
     given_up.filter_map(|entry| value(entry, "name")).collect()
 }
 
-/// A field of an entry in such an answer.
+/// Returns a field of one entry in a `CLUSTER GETHELDSLOTS` reply.
 fn value(entry: &Reply, name: &str) -> Option<String> {
     match entry {
         Reply::Map(pairs) => pairs

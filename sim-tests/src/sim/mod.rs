@@ -1,4 +1,4 @@
-//! The runs themselves: only built with `--cfg madsim`.
+//! The simulation runs, which are only built with `--cfg madsim`.
 
 mod afterwards;
 mod boot;

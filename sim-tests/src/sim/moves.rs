@@ -1,4 +1,4 @@
-//! Slots that migrate between shards without a log, and what goes wrong meanwhile.
+//! Slot migrations between plain shards, and the faults injected during them.
 
 use super::cluster_client::Clients;
 use super::formation::Layout;
@@ -13,26 +13,28 @@ use madsim::time::sleep;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// So many migrations begin at once at most. They may go both ways between two shards.
+/// Maximum number of migrations started together. They may run in both directions between two
+/// shards.
 const AT_ONCE: u64 = 3;
-/// One end fails so soon after they have begun, in µs: while they go on, or just after that.
+/// Maximum delay before one end fails, in µs. This falls during the migration or just after it.
 const SOON_US: u64 = 150_000;
-/// For so long the network may be slow while slots move, in µs.
+/// Duration of a network slowdown during a migration, in µs.
 const SLOW_US: u64 = 1_000_000;
-/// Longest time of one packet then, in µs.
+/// Maximum packet latency during that slowdown, in µs.
 const SLOW_LATENCY_US: u64 = 40_000;
-/// For so long the disk of a node that takes slots may be slow, in µs.
+/// Duration of a disk slowdown on the migration target, in µs.
 const SLOW_DISK_US: u64 = 300_000;
-/// Each of its operations takes so much longer then, in µs. A claim takes ten of them.
+/// Extra latency of each disk operation during that slowdown, in µs. Persisting a claim takes ten
+/// operations.
 const STALL_US: u64 = 10_000;
-/// After an outage all nodes hear of each other again in this time.
+/// Time for all nodes to reconnect and exchange gossip after an outage.
 const HEARD: Duration = Duration::from_secs(2);
-/// A primary is away for so long that a replica is elected and can give slots away, in µs.
+/// Downtime of a primary in µs, long enough for a replica to be elected and migrate slots away.
 const ABSENCE_US: u64 = 4_000_000;
-/// How often it is looked whether one was elected.
+/// Polling interval while waiting for that election.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The objects whose slots begin to migrate together.
+/// Returns the objects whose slots start migrating together.
 fn drawn(which: u64) -> Vec<u32> {
     let mut rng = Rng::new(which);
     let count = rng.range(1, AT_ONCE);
@@ -41,7 +43,7 @@ fn drawn(which: u64) -> Vec<u32> {
         .collect()
 }
 
-/// The objects whose slots may migrate in a run.
+/// Returns the objects whose slots may migrate in a run.
 pub fn movable(plan: &Plan) -> BTreeSet<u32> {
     let faults = plan.faults.iter().map(|(_, fault)| fault);
     let objects = faults.filter_map(|fault| match fault {
@@ -51,10 +53,10 @@ pub fn movable(plan: &Plan) -> BTreeSet<u32> {
     objects.flatten().collect()
 }
 
-/// Slots begin to migrate. Often something goes wrong for one of them.
+/// Starts slot migrations, and often injects a fault into one of them.
 pub async fn migrate(world: &World, clients: &Clients, layout: &Layout, which: u64) {
     if world.chaos_over() {
-        // An outage has put this off for too long.
+        // An earlier outage delayed this migration past the fault phase.
         return;
     }
     let mut rng = Rng::new(which).derive("ends", 0);
@@ -63,9 +65,9 @@ pub async fn migrate(world: &World, clients: &Clients, layout: &Layout, which: u
         let object = *rng.pick(&drawn(which));
         return outlast(world, clients, layout, object, rng.u64()).await;
     }
-    // The network is slow, or the target's disk. So more is written between a source's last word
-    // and the claim of its target. After an outage in that time a claim may come too late, and what
-    // was written since is lost.
+    // Slow down the network or the target's disk, so that more writes fall between the source's
+    // last message and the target's claim. Not combined with outages: an outage in that window can
+    // delay the claim and lose later writes.
     let may_be_late = !world.plan.elects && !world.plan.has_outages;
     let has_slow_network = may_be_late && rng.chance(0.5);
     if has_slow_network {
@@ -100,15 +102,15 @@ pub async fn migrate(world: &World, clients: &Clients, layout: &Layout, which: u
     if world.plan.elects {
         return world.suffer_later(after_us, fault);
     }
-    // Nothing else fails meanwhile. A source that starts again, and cannot hear of the target's
-    // claim, serves the slots. Its writes are lost then, as with Valkey.
+    // Block other faults meanwhile. A restarted source that cannot learn of the target's claim
+    // keeps serving the slots, and its writes are lost, as in Valkey.
     sleep(Duration::from_micros(after_us)).await;
     world.note(format_args!("fault {fault}"));
     world.suffer(fault).await;
     sleep(HEARD).await;
 }
 
-/// A node takes longer to write a claim down, of which others hear behind that.
+/// Returns a fault that delays persisting a slot claim, which other nodes learn of only afterwards.
 fn slow_disk(plan: &Plan, node: usize) -> Fault {
     let faults = Faults {
         sync_us: plan.sync_us,
@@ -120,8 +122,8 @@ fn slow_disk(plan: &Plan, node: usize) -> Fault {
     Fault::Disk { node, faults, us }
 }
 
-/// The owner of a slot is away until its successor has given that to another shard. When it is
-/// back it hears of both, in any order, and maybe while it loads its file.
+/// Keeps a slot's owner down until its successor has migrated the slot to another shard. The old
+/// owner then learns of both changes in either order, possibly while loading its file.
 async fn outlast(world: &World, clients: &Clients, layout: &Layout, object: u32, which: u64) {
     let owner = async || {
         let at = clients.owner_of(object).await;
@@ -143,7 +145,7 @@ async fn outlast(world: &World, clients: &Clients, layout: &Layout, object: u32,
     }
 }
 
-/// One end of a migration starts again, or a replica takes its place as planned.
+/// Restarts one end of a migration, or replaces it by a planned failover.
 async fn disturb(
     world: &World,
     clients: &Clients,

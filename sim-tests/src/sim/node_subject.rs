@@ -1,4 +1,4 @@
-//! The second subject: the whole server, several shards of it with their witness.
+//! Runs the subjects that simulate the whole server with durable shards and their witness.
 
 use super::afterwards;
 use super::boot;
@@ -19,10 +19,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Objects, each in a slot of its own.
+/// Number of objects, each in its own slot.
 pub const OBJECTS: u32 = 12;
 
-/// Runs the whole plan.
+/// Executes the plan.
 pub async fn run(plan: Plan, record: Recorder) {
     let root = Rng::new(plan.seed);
     let booting = plan.clone();
@@ -37,7 +37,7 @@ pub async fn run(plan: Plan, record: Recorder) {
             if spare && plan.subject == Subject::Following {
                 return boot::outside_process(plan, log, machine, since).await;
             }
-            // The spare machine has nothing to run until it is given a copy of a node.
+            // The spare machine stays idle until it receives a copy of a node's disk.
             if spare && machine.disk.core().files().is_empty() {
                 return std::future::pending().await;
             }
@@ -51,7 +51,7 @@ pub async fn run(plan: Plan, record: Recorder) {
     world.note(format_args!("end, copies compared {compared} times"));
 }
 
-/// Runs clients and operators on a machine of their own, which no fault of the plan touches.
+/// Runs clients and operators on a separate machine that the plan's faults do not affect.
 pub async fn apart<F: Future<Output = ()> + 'static>(play: impl Fn() -> F + Send + Sync + 'static) {
     let over = Arc::new(AtomicBool::new(false));
     let told = over.clone();
@@ -123,7 +123,7 @@ async fn play(world: World, root: Rng) {
     for task in running {
         let _ = task.await;
     }
-    // A change that has begun is completed.
+    // Let a membership change in progress complete.
     let _ = changing.await;
     if let Some(moving) = moving {
         let _ = moving.await;

@@ -1,4 +1,4 @@
-//! What an operator does while everything fails: failovers, moving slots, cancelling that.
+//! Operator actions during the fault phase: failovers, slot migrations and canceling migrations.
 
 use super::cluster_client::{Clients, key};
 use super::formation::Layout;
@@ -7,7 +7,7 @@ use crate::plan::Fault;
 use crate::rng::Rng;
 use holdfast_engine::key_slot;
 
-/// Does one thing of the plan. Whether it succeeds is nobody's promise; what it must not do is lose anything.
+/// Performs one operator action from the plan. The action may fail, but must not lose data.
 pub async fn operate(
     world: &World,
     clients: &Clients,
@@ -49,14 +49,14 @@ pub async fn operate(
     }
 }
 
-/// The value of a field of `INFO`.
+/// Returns the value of an `INFO` field.
 pub fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     let mut fields = info.lines().filter_map(|line| line.split_once(':'));
     fields.find_map(|(field, value)| (field == name).then_some(value))
 }
 
-/// The data node that leads the first shard. One that has lost its shard says the same for a while,
-/// with an older term.
+/// Returns the data node that leads the first shard. A deposed leader still claims leadership for a
+/// while, so the highest term wins.
 pub async fn leader(clients: &Clients, layout: &Layout) -> Option<usize> {
     let mut newest: Option<(u64, usize)> = None;
     for machine in layout.data_nodes(0) {
@@ -72,11 +72,11 @@ pub async fn leader(clients: &Clients, layout: &Layout) -> Option<usize> {
     newest.map(|(_, machine)| machine)
 }
 
-/// Asks the replicas of a shard to take its primary's place. `which` chooses the shard.
+/// Asks a replica of a shard to take over from its primary. `which` selects the shard.
 pub async fn failover(world: &World, clients: &Clients, layout: &Layout, which: u64) {
     let shard = which as usize % world.plan.shards;
     for machine in layout.data_nodes(shard) {
-        // The primary refuses, the replica does it.
+        // The primary rejects the command, and a replica accepts it.
         let said = clients
             .tell(layout.addr(machine), &["CLUSTER", "FAILOVER"])
             .await;
@@ -87,8 +87,8 @@ pub async fn failover(world: &World, clients: &Clients, layout: &Layout, which: 
     }
 }
 
-/// Moves a few slots, among them that of an object, from its shard to another one's primary. Returns
-/// the machines at both ends if that has begun.
+/// Migrates a few slots, including the object's, to another shard's primary. Returns the source and
+/// target machines if the migration started.
 pub async fn migrate(
     world: &World,
     clients: &Clients,
@@ -141,9 +141,9 @@ pub async fn migrate(
     (said.as_deref() == Some("OK")).then_some([from, to])
 }
 
-/// In half of the cases something fails that a migration which has just begun depends on, sooner or
-/// later within the time that it takes: one of its ends, or the source loses its own shard while it
-/// still reaches the target's. Returns in how many µs, and what.
+/// In half of the cases, returns a fault to inject into a migration that has just started, and its
+/// delay in µs. Either one end fails, or the source is partitioned from its own shard while still
+/// reaching the target's.
 pub fn strike(
     layout: &Layout,
     [source, target]: [usize; 2],
@@ -167,9 +167,9 @@ pub fn strike(
     struck.then_some((after_us, fault))
 }
 
-/// In half of the cases the source of a migration between durable shards loses its own shard soon
-/// after the beginning, for longer than an election takes. So it cannot hand the slots off, though
-/// the target has all data.
+/// In half of the cases, returns a fault that partitions a durable migration's source from its own
+/// shard shortly after the start, for longer than an election. The source then cannot commit the
+/// handoff, even though the target has all the data.
 fn leave_undecided(layout: &Layout, ends: [usize; 2], which: u64) -> Option<(u64, Fault)> {
     let mut rng = Rng::new(which).derive("undecided", 0);
     let after_us = rng.range(5_000, 15_000);
@@ -178,7 +178,7 @@ fn leave_undecided(layout: &Layout, ends: [usize; 2], which: u64) -> Option<(u64
     rng.chance(0.5).then_some((after_us, fault))
 }
 
-/// The source of a migration still reaches the target's shard, but not its own.
+/// Returns a partition in which a migration's source reaches the target's shard but not its own.
 fn cut_from_shard(layout: &Layout, [source, target]: [usize; 2], us: u64) -> Fault {
     let mut side: Vec<usize> = layout.data_nodes(layout.shard_of(target)).collect();
     side.push(source);

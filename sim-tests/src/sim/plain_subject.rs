@@ -1,7 +1,7 @@
-//! The third subject: clusters under `durability async`, whose replicas are elected or take over as planned.
+//! The `plain` subject: clusters under `durability async`, with automatic or planned failovers.
 //!
-//! Clients append numbers to lists, some of them with `WAIT` or `WAITAOF` behind. What may be missing in the end is
-//! judged by [`crate::check::lost`].
+//! Clients append numbers to lists, sometimes followed by `WAIT` or `WAITAOF`.
+//! [`crate::check::lost`] checks which writes may be missing at the end.
 
 use super::afterwards::{self, slots};
 use super::boot;
@@ -29,29 +29,30 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How often a refused write is tried again, with pauses of 5–100 ms.
+/// Maximum number of attempts for a rejected write, with backoff capped at 5–100 ms.
 const TRIES: u32 = 60;
-/// How long after healing every list must take a write, in µs.
+/// Time after healing within which every list must accept a write, in µs.
 const PROGRESS_US: u64 = 30_000_000;
-/// How long copies are waited for, in ms.
+/// Timeout for `WAIT` and `WAITAOF`, in ms.
 const COPIES_MS: &str = "400";
-/// How often clients write to objects to which something is about to happen.
+/// Probability that a client writes to an object that the next fault targets.
 const FAVOURED: f64 = 0.7;
-/// A primary is hard to reach for so long while a replica takes over as planned, in µs. No node
-/// suspects it for that.
+/// How long a primary is partitioned during a planned failover, in µs. Too short for any node to
+/// suspect a failure.
 const CUT_US: u64 = 250_000;
-/// A replica is behind by so much when it is asked to take over.
+/// Replication lag of a replica when it is asked to take over.
 const BEHIND: Duration = Duration::from_millis(50);
-/// By then a primary that hands over has said where its stream ends, unless the network is slow.
+/// Time by which a primary in a planned failover has announced its final offset, unless the network
+/// is slow.
 const END_SAID: Duration = Duration::from_micros(1_600);
-/// Two replicas do not hear of each other's elections for so long, in µs.
+/// How long two competing replicas are partitioned from each other, in µs.
 const APART_US: u64 = 60_000;
-/// The disk of a primary that is about to lose power is slow for so long, in µs.
+/// Duration of the disk slowdown on a primary that is about to lose power, in µs.
 const SLOW_DISK_US: u64 = 300_000;
-/// Whatever it does takes so much longer, in µs.
+/// Extra latency of each disk operation during that slowdown, in µs.
 const STALL_US: u64 = 30_000;
 
-/// Runs the whole plan.
+/// Executes the plan.
 pub async fn run(plan: Plan, record: Recorder) {
     let root = Rng::new(plan.seed);
     let since = Instant::now();
@@ -65,7 +66,7 @@ pub async fn run(plan: Plan, record: Recorder) {
     apart(move || play(world.clone(), looks.clone(), root.clone())).await;
 }
 
-/// Those who write, and what was acknowledged to them; clones are the same.
+/// The writing clients and their acknowledged writes. Clones share the same state.
 #[derive(Clone)]
 struct Writers {
     world: World,
@@ -76,13 +77,13 @@ struct Writers {
     writes: Arc<Mutex<Vec<Write>>>,
 }
 
-/// What a client asks for behind a write.
+/// The acknowledgment that a client requests after a write.
 #[derive(Clone, Copy, Debug)]
 enum Wish {
     Nothing,
-    /// So many replicas have it.
+    /// `WAIT` for this many replicas.
     Copies(usize),
-    /// This node and so many replicas have it on their disks.
+    /// `WAITAOF` for the local node and this many replicas.
     OnDisk(usize),
 }
 
@@ -117,8 +118,8 @@ async fn play(world: World, looks: Looks, root: Rng) {
         has_takeovers,
         ..
     } = *world.plan;
-    // Slots that move make epochs, too, as do replicas that ask nobody. Two nodes may take the
-    // same one for a moment.
+    // Slot moves and `TAKEOVER` also create epochs, and two nodes may then briefly share one. Only
+    // check epoch uniqueness without them.
     if movable.is_empty() && !moves_by_hand && !has_takeovers {
         looks.begin();
     }
@@ -155,7 +156,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
         })
         .await;
     for task in running {
-        // One that has panicked ends the run by itself.
+        // A panicking task aborts the run anyway.
         let _ = task.await;
     }
     if let Some(moving) = moving {
@@ -184,7 +185,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
         takeovers.len()
     ));
     let mut broken = lost::judge(promise, &writes, &takeovers, &found);
-    // Where all takeovers are planned, the lists show it in the end.
+    // If all failovers are planned, the final lists already reveal such losses.
     if promise.elects && promise.logs {
         broken.extend(lost::forgotten(&writes, &takeovers, &looks.returns()));
     }
@@ -193,7 +194,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
     }
 }
 
-/// The node that leads a shard, by its own word, and the objects that it serves.
+/// Returns the node that reports itself as the shard's primary, and the objects that it serves.
 async fn leader_of(clients: &Clients, layout: &Layout, shard: usize) -> Option<(usize, Vec<u32>)> {
     for machine in layout.data_nodes(shard) {
         let asked = ["CLUSTER", "NODES"];
@@ -209,8 +210,8 @@ async fn leader_of(clients: &Clients, layout: &Layout, shard: usize) -> Option<(
     None
 }
 
-/// The replicas of a shard that have their primary's stream. Any other one may have no data at all,
-/// and would take over with that.
+/// Returns the replicas of a shard whose replication link is up. Any other replica might take over
+/// with no data at all.
 async fn linked_replicas(clients: &Clients, layout: &Layout, shard: usize) -> Vec<usize> {
     let mut linked = Vec::new();
     for machine in layout.data_nodes(shard) {
@@ -223,9 +224,9 @@ async fn linked_replicas(clients: &Clients, layout: &Layout, shard: usize) -> Ve
     linked
 }
 
-/// A failover while clients write to that shard most. Where all of them are planned, the primary is
-/// often hard to reach meanwhile. Either the replicas lack what was written last, or it hears late
-/// who has taken over.
+/// Triggers a failover while clients mostly write to that shard. If all failovers are planned, the
+/// primary is often briefly partitioned, so that either the replicas lack the latest writes or the
+/// primary learns of the takeover late.
 async fn hand_over(world: &World, clients: &Clients, layout: &Layout, which: u64) {
     let shard = which as usize % world.plan.shards;
     let Some((leader, objects)) = leader_of(clients, layout, shard).await else {
@@ -250,13 +251,14 @@ async fn hand_over(world: &World, clients: &Clients, layout: &Layout, which: u64
         world.suffer_later(0, Fault::Isolate { node, us });
     }
     if how < 4 {
-        // What was held up arrives before the next such fault. Together they could last too long.
+        // Let delayed packets arrive before the next such fault, since consecutive partitions could
+        // last too long.
         sleep(Duration::from_micros(CUT_US * 2)).await;
     }
 }
 
-/// Whoever leads a shard is cut off from all nodes, while clients reach it. Often a replica takes
-/// over at once, before the others have noticed. Then the shard has two primaries.
+/// Partitions a shard's primary from all nodes, but not from clients. Often forces an immediate
+/// failover before the other nodes notice, which leaves the shard with two primaries.
 async fn depose(world: &World, clients: &Clients, layout: &Layout, which: u64, us: u64) {
     let shard = which as usize % world.plan.shards;
     let Some((node, objects)) = leader_of(clients, layout, shard).await else {
@@ -274,7 +276,7 @@ async fn depose(world: &World, clients: &Clients, layout: &Layout, which: u64, u
     }
 }
 
-/// Whoever leads a shard loses power while its disk is behind and clients write to the shard.
+/// Cuts the power of a shard's primary while its disk is slow and clients are writing to the shard.
 async fn crash_leader(world: &World, clients: &Clients, layout: &Layout, which: u64, down_us: u64) {
     let shard = which as usize % world.plan.shards;
     let Some((node, objects)) = leader_of(clients, layout, shard).await else {
@@ -292,9 +294,8 @@ async fn crash_leader(world: &World, clients: &Clients, layout: &Layout, which: 
     world.suffer_later(us / 2, Fault::Crash { node, down_us });
 }
 
-/// An operator asks a replica of a shard to take over, in agreement with its primary. Where
-/// replicas are elected anyhow, he often asks all of them at once to do so without it, or one of
-/// them to do so without anybody's vote.
+/// Asks a replica of a shard to take over in coordination with its primary. With automatic failover
+/// enabled, often sends `FORCE` to all replicas at once, or `TAKEOVER` to one, instead.
 pub(super) async fn fail_over(
     world: &World,
     clients: &Clients,
@@ -302,7 +303,7 @@ pub(super) async fn fail_over(
     shard: usize,
     which: u64,
 ) {
-    // Votes are asked for more often than not. Takeovers without them are rarer.
+    // Use `FORCE` in two thirds of the cases or, in runs with takeovers, `TAKEOVER` in one third.
     let is_forced = (which >> 8).is_multiple_of(3) == world.plan.has_takeovers;
     if world.plan.elects && is_forced {
         let mut linked = linked_replicas(clients, layout, shard).await;
@@ -314,7 +315,7 @@ pub(super) async fn fail_over(
             linked.truncate(1);
         }
         if let [a, b] = linked[..] {
-            // Both ask for votes in the same epoch.
+            // Make both replicas request votes in the same epoch.
             for (from, to) in [(a, b), (b, a)] {
                 let us = APART_US;
                 world.suffer_later(0, Fault::OneWay { from, to, us });
@@ -339,7 +340,7 @@ pub(super) async fn fail_over(
     let first = (which >> 16) as usize % machines.len();
     for at in 0..machines.len() {
         let machine = machines[(first + at) % machines.len()];
-        // The primary refuses.
+        // The primary rejects the command, so try each node in turn.
         let asked = ["CLUSTER", "FAILOVER"];
         let said = clients.tell(layout.addr(machine), &asked).await;
         world.note(format_args!("failover at n{machine}: {said:?}"));
@@ -350,7 +351,7 @@ pub(super) async fn fail_over(
 }
 
 impl Writers {
-    /// One client, until the chaos is over.
+    /// Runs one client until the fault phase ends.
     async fn client(self, client: usize, mut rng: Rng) {
         let think_us = *rng.pick(&[4_000, 10_000, 30_000]);
         let mut owners = BTreeMap::new();
@@ -370,7 +371,7 @@ impl Writers {
         }
     }
 
-    /// Appends a value, again while it is refused. Returns whether it was acknowledged.
+    /// Appends a value, retrying while the write is rejected. Returns whether it was acknowledged.
     async fn append(
         &self,
         client: usize,
@@ -392,7 +393,7 @@ impl Writers {
             }
             let called_us = self.world.now_us();
             let answer = self.clients.send(client, to, &sent).await;
-            // What `ASKING` is answered says nothing.
+            // Drop the reply to `ASKING`.
             let answer = answer.map(|replies| replies[sent.len() - commands.len()..].to_vec());
             match answer {
                 Ok(replies) => match replies.first().map(meaning) {
@@ -436,7 +437,7 @@ impl Writers {
         false
     }
 
-    /// Notes what was acknowledged by `to`.
+    /// Records a write that node `to` acknowledged.
     fn note(
         &self,
         client: usize,
@@ -480,7 +481,7 @@ impl Writers {
         });
     }
 
-    /// After healing every list takes one more write. `false`: one did not in time.
+    /// After healing, appends one more value to every list. Returns `false` on timeout.
     async fn finish(&self, mut rng: Rng) -> bool {
         let deadline = self.world.now_us() + PROGRESS_US;
         let mut owners = BTreeMap::new();
@@ -496,7 +497,7 @@ impl Writers {
                 )
                 .await
             {
-                // One that was not answered may have been done.
+                // An unanswered write may have taken effect, so retry with a new value.
                 value += 1;
                 if self.world.now_us() > deadline {
                     let late = format!(
@@ -511,7 +512,7 @@ impl Writers {
         true
     }
 
-    /// All lists as they are now.
+    /// Reads the current contents of all lists.
     async fn found(&self) -> Option<BTreeMap<u32, Vec<u64>>> {
         let mut found = BTreeMap::new();
         for object in 0..OBJECTS {

@@ -1,4 +1,4 @@
-//! A client's connection to a node, over the simulated network.
+//! A RESP client connection over the simulated network.
 
 use holdfast_resp::reply::{self, Reply};
 use holdfast_resp::write;
@@ -9,26 +9,27 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// One connection; replies come in the order of the commands.
+/// A connection to a node. Replies arrive in command order.
 pub struct Conn {
     stream: TcpStream,
     received: Vec<u8>,
 }
 
-/// Why there is no reply.
+/// The reason why no reply was received.
 #[derive(Debug)]
 pub enum NoReply {
-    /// Nothing was sent: the connection could not be made.
+    /// The connection could not be established, so nothing was sent.
     Unsent,
-    /// It was sent, and the connection broke or the time was over.
+    /// The request was sent, but the connection broke or timed out.
     Sent,
 }
 
 impl Conn {
-    /// Connects, waiting at most `patience`.
+    /// Connects to `addr`, with `patience` as the timeout.
     ///
     /// # Errors
-    /// [`NoReply::Unsent`].
+    ///
+    /// Returns [`NoReply::Unsent`] on failure.
     pub async fn open(addr: SocketAddr, patience: Duration) -> Result<Conn, NoReply> {
         match timeout(patience, TcpStream::connect(addr)).await {
             Ok(Ok(stream)) => Ok(Conn {
@@ -39,10 +40,11 @@ impl Conn {
         }
     }
 
-    /// Sends commands in one packet and waits for all replies.
+    /// Sends commands as one pipeline and waits for all replies.
     ///
     /// # Errors
-    /// [`NoReply::Sent`]; the connection is of no more use then.
+    ///
+    /// Returns [`NoReply::Sent`] on failure. The connection is then unusable.
     pub async fn call(
         &mut self,
         commands: &[Vec<String>],
@@ -62,15 +64,16 @@ impl Conn {
         }
     }
 
-    /// Sends commands and goes away without waiting.
+    /// Sends commands and closes the connection without waiting for replies.
     pub async fn abandon(mut self, commands: &[Vec<String>]) {
         let _ = self.send(commands).await;
     }
 
-    /// Sends commands in one packet.
+    /// Sends commands in a single write.
     ///
     /// # Errors
-    /// The connection is over.
+    ///
+    /// Fails if the connection is closed.
     pub async fn send<W: AsRef<[u8]>>(&mut self, commands: &[Vec<W>]) -> io::Result<()> {
         let mut request = Vec::new();
         commands
@@ -80,10 +83,11 @@ impl Conn {
         self.stream.flush().await
     }
 
-    /// Waits for the next reply. Whoever stops waiting may ask again, and misses nothing.
+    /// Waits for the next reply. This method is cancel safe.
     ///
     /// # Errors
-    /// The connection is over, or what has come is no reply
+    ///
+    /// Fails if the connection is closed or the data is not a valid reply
     /// ([`InvalidReply`](reply::InvalidReply)).
     pub async fn reply(&mut self) -> io::Result<Reply> {
         loop {
@@ -101,12 +105,12 @@ impl Conn {
     }
 }
 
-/// A command from words.
+/// Builds an owned argument vector.
 pub fn argv(words: &[&str]) -> Vec<String> {
     words.iter().map(|w| (*w).to_string()).collect()
 }
 
-/// A reply as text, for history lines and for parsing `CLUSTER NODES`.
+/// Formats a reply as text, for the history and for parsing `CLUSTER NODES`.
 pub fn text(reply: &Reply) -> String {
     match reply {
         Reply::Error(e) => format!("-{}", String::from_utf8_lossy(e)),

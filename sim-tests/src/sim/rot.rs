@@ -1,4 +1,4 @@
-//! Damages a file on a simulated disk.
+//! Injects bit rot into a file on a simulated disk.
 
 use crate::disk::{DiskCore, SECTOR};
 use crate::plan::{Rot, Target};
@@ -10,7 +10,7 @@ const TAIL_BYTES: u64 = 160;
 /// Files without a checksum. A node cannot repair them, and may refuse to start.
 const UNCHECKED: [&str; 4] = ["node", "shard", "entering", "nodes.conf"];
 
-/// A file before and after its damage.
+/// A corrupted file, with its contents before and after.
 pub struct Damaged {
     pub path: PathBuf,
     pub offset: u64,
@@ -30,7 +30,7 @@ fn content(disk: &DiskCore, path: &Path) -> Option<Vec<u8>> {
     disk.read_at(disk.open(path).ok()?, 0, usize::MAX).ok()
 }
 
-/// Changes a file from one content to another of the same length.
+/// Patches a file from the content `from` to `to`, which must have the same length.
 fn change(disk: &mut DiskCore, path: &Path, from: &[u8], to: &[u8]) {
     for (offset, (from, to)) in (0..).zip(from.iter().zip(to)) {
         if from != to {
@@ -39,7 +39,7 @@ fn change(disk: &mut DiskCore, path: &Path, from: &[u8], to: &[u8]) {
     }
 }
 
-/// Returns `None` if the disk has no such file.
+/// Corrupts a file as `rot` specifies. Returns `None` if the disk has no matching file.
 pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
     let mut rng = Rng::new(rot.which);
     let is_tail = rot.target == Target::Tail;
@@ -78,7 +78,7 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
 }
 
 impl Damaged {
-    /// Whether only an operator can repair the file.
+    /// Returns whether only an operator can repair the file.
     pub fn needs_operator(&self) -> bool {
         let name = self.path.file_name().unwrap_or_default();
         UNCHECKED.iter().any(|it| name == *it)

@@ -1,31 +1,33 @@
-//! One seed, in this process.
+//! Runs one seed in the current process.
 
 use super::{log_subject, node_subject, plain_subject};
 use crate::plan::{Plan, Subject};
 use crate::record::Recorder;
 use std::time::{Duration, Instant};
 
-/// What came of a run.
+/// The result of a run.
 pub struct Report {
     pub record: Recorder,
-    /// What is wrong; empty for a good run.
+    /// The violations found; empty if the run passed.
     pub problems: Vec<String>,
-    /// Objects for which the linearizability search gave up; empty for a good run.
+    /// Objects for which the linearizability search gave up; empty if the run passed.
     pub undecided: Vec<String>,
     pub simulated: Duration,
-    /// Time of this machine.
+    /// Elapsed wall-clock time.
     pub wall: Duration,
 }
 
-/// Simulated time after which a run is taken to hang.
+/// Simulated time after which a run is considered hung.
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Runs one seed. A process may do this once: a second run in it would differ from the first in a fresh one.
+/// Runs one seed. Call this only once per process: a second run would differ from the same seed in
+/// a fresh process.
 pub fn run(plan: Plan) -> Report {
     let wall = Instant::now();
     let record = Recorder::new();
     let (recorder, seed) = (record.clone(), plan.seed);
-    // A thread of its own: what a thread draws once, such as a hash map's keys, is then drawn inside the simulation.
+    // Use a fresh thread so that per-thread random state, such as `HashMap` keys, is seeded inside
+    // the simulation.
     let run = std::thread::Builder::new()
         .stack_size(16 << 20)
         .spawn(move || {

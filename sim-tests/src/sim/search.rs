@@ -1,5 +1,5 @@
-//! A search index. Some clients write, delete and expire its documents, and others query it. Each
-//! answer is judged at once ([`crate::check::queries`]).
+//! The search workload. Some clients write, delete and expire the documents of an index while
+//! others query it. Each result is checked immediately ([`crate::check::queries`]).
 
 mod commands;
 pub mod indexes;
@@ -21,23 +21,23 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The first client's number in the history.
+/// The history ID of the first search client.
 const FIRST: usize = 70;
 const WRITERS: usize = 3;
 const READERS: usize = 3;
-/// Each writer works on so many documents.
+/// Number of documents that each writer updates at a time.
 const DOCUMENTS: usize = 5;
-/// So long after healing a query is answered, in µs.
+/// Time after healing within which a query must succeed, in µs.
 const ANSWERED_US: u64 = 30_000_000;
 
-/// How clients reach the nodes.
+/// How clients connect to the nodes.
 #[derive(Clone)]
 pub enum Access {
     Server(server_subject::Clients),
     Cluster(cluster_client::Clients),
 }
 
-/// Clones are the same.
+/// The search workload of a run. Clones share the same state.
 #[derive(Clone)]
 pub struct Search {
     world: World,
@@ -49,12 +49,12 @@ pub struct Search {
 struct Known {
     is_created: bool,
     documents: Documents,
-    /// The last version that was written.
+    /// The latest document version written.
     newest: u64,
     answers: usize,
 }
 
-/// The key of a new document, in the slot of an object.
+/// Returns the key for a new document in an object's slot.
 fn key_of(object: u32, number: u64) -> String {
     format!("{PREFIX}{{o{}}}:{number}:{object}", object % SUCCESSORS)
 }
@@ -72,7 +72,7 @@ impl Search {
         }
     }
 
-    /// Starts the clients, if the plan has them, until the chaos is over.
+    /// Spawns the search clients, if the plan includes them. They run until the fault phase ends.
     pub fn start(&self, root: &Rng) -> Vec<JoinHandle<()>> {
         if !self.world.plan.searches() {
             return Vec::new();
@@ -87,7 +87,7 @@ impl Search {
         (0..WRITERS + READERS).map(start).collect()
     }
 
-    /// When all is healed, a query must be answered.
+    /// Checks that a query succeeds after healing.
     pub async fn finish(&self) {
         if !self.world.plan.searches() {
             return;
@@ -116,7 +116,7 @@ impl Search {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How far two clocks can be apart, in µs.
+    /// Returns the maximum difference between two nodes' clocks, in µs.
     fn skew_us(&self) -> u64 {
         let jumps = self.world.plan.faults.iter().map(|(_, fault)| match fault {
             Fault::ClockJump { ms, .. } => ms.unsigned_abs() * 1000,
@@ -125,7 +125,8 @@ impl Search {
         expiries::SKEW_US + jumps.sum::<u64>()
     }
 
-    /// An operator who moves a slot by hand would leave documents behind.
+    /// Returns the number of objects whose slots may hold documents. Manually moved slots are
+    /// excluded because the operator would leave documents behind.
     fn objects(&self) -> u32 {
         match self.world.plan.moves_by_hand {
             true => expiries::OBJECTS,
@@ -134,7 +135,7 @@ impl Search {
     }
 
     async fn think(&self, rng: &mut Rng) {
-        // These runs are five times as long.
+        // `Members` runs are five times as long, so send fewer requests.
         let most_ms = match self.world.plan.subject {
             Subject::Members => 1_000,
             _ => 250,
@@ -146,11 +147,11 @@ impl Search {
 struct Client {
     search: Search,
     number: usize,
-    /// In a cluster it stays with a node while that answers.
+    /// In a cluster, the node that this client keeps using for as long as it responds.
     node: Option<SocketAddr>,
 }
 
-/// What has become of a command.
+/// The outcome of a command.
 enum Told {
     Reply(Reply),
     Refused,
@@ -182,7 +183,7 @@ impl Client {
         }
     }
 
-    /// Sends a command, and follows a few redirections.
+    /// Sends a command, following a few redirections.
     async fn call(&mut self, words: &Words) -> Told {
         for _ in 0..3 {
             let sent = self.send(words).await.map(|mut replies| replies.pop());
@@ -211,7 +212,8 @@ impl Client {
     async fn keep_writing(mut self, mut rng: Rng) {
         let (search, world) = (self.search.clone(), self.search.world.clone());
         let mut keys: [Option<String>; DOCUMENTS] = Default::default();
-        // These stay as they are, so an index that has missed one never makes up for it.
+        // Write some documents that never change, so that no later write can mask a missed index
+        // update.
         for object in (0..search.objects())
             .skip(self.number - FIRST)
             .step_by(WRITERS)
@@ -241,7 +243,8 @@ impl Client {
                 (Told::Refused, _) => old,
                 (Told::Reply(_), Write::Set { .. }) => Some(key),
                 (Told::Reply(_), Write::Delete) if rng.chance(0.5) => Some(key),
-                // Something may still happen to it.
+                // An unanswered write or an expiry may still change the document, so stop writing
+                // it.
                 _ => None,
             };
             search.think(&mut rng).await;
@@ -249,7 +252,7 @@ impl Client {
     }
 
     async fn write(&mut self, key: &str, write: Write) -> Told {
-        // When it takes effect: so long after the call at least, and after the reply at most.
+        // The write takes effect between `least_us` after the call and `most_us` after the reply.
         let (version, least_us, most_us) = match write {
             Write::Set { version } => (Some(version), 0, 0),
             Write::Delete => (None, 0, 0),
@@ -279,7 +282,7 @@ impl Client {
     }
 
     async fn keep_asking(mut self, mut rng: Rng) {
-        // The index finds some documents there.
+        // Let some documents exist before the index is created, so that it has to backfill.
         sleep(Duration::from_millis(500)).await;
         while !self.search.world.chaos_over() {
             let request = Request::draw(&mut rng, self.search.known().newest);
@@ -291,7 +294,7 @@ impl Client {
         }
     }
 
-    /// Creates the index, unless that is done. Returns whether it is.
+    /// Creates the index if necessary. Returns whether it exists.
     async fn create(&mut self) -> bool {
         let is_created = self.search.known().is_created;
         if !is_created && let Told::Reply(reply) = self.call(&commands::create()).await {
@@ -303,7 +306,7 @@ impl Client {
         self.search.known().is_created
     }
 
-    /// Returns whether the query was answered.
+    /// Runs a query and checks its result. Returns whether the query was answered.
     async fn ask(&mut self, request: Request) -> bool {
         if !self.create().await {
             return false;

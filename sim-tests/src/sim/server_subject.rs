@@ -1,5 +1,5 @@
-//! A durable server: nodes with the same `durable-nodes`, and clients that take them for one
-//! ordinary server, whichever of them they speak with.
+//! The `server` subject: a durable server, whose nodes share one `durable-nodes` list. Clients
+//! treat it as a single standalone server, whichever node they connect to.
 
 mod clients;
 mod jobs;
@@ -18,10 +18,10 @@ use holdfast_resp::reply::Reply;
 use jobs::Jobs;
 use madsim::task::spawn;
 
-/// Objects, each with keys in several databases.
+/// Number of objects, whose keys are spread over several databases.
 const OBJECTS: u32 = 12;
 
-/// Plays a run of [`Subject::Server`](crate::plan::Subject::Server).
+/// Runs the [`Subject::Server`](crate::plan::Subject::Server) scenario.
 pub async fn play(world: World, operators: Operators, root: Rng) {
     let Some(layout) = formation::form_server(&world, &operators).await else {
         return;
@@ -53,7 +53,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
         .play(async |fault| operate(&world, &operators, &layout, fault).await)
         .await;
     for task in running {
-        // One that has panicked ends the run by itself.
+        // A panicking task aborts the run anyway.
         let _ = task.await;
     }
     let rng = root.derive("finish", 0);
@@ -63,7 +63,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     afterwards::check(&world, &operators, &layout).await;
 }
 
-/// What happens to the primary, or is asked of it.
+/// Applies a fault or operator action that targets the current primary.
 async fn operate(world: &World, operators: &Operators, layout: &Layout, fault: Fault) {
     let Some(node) = leader(operators, layout).await else {
         return;
@@ -85,7 +85,8 @@ async fn operate(world: &World, operators: &Operators, layout: &Layout, fault: F
     }
 }
 
-/// Whether the server is complete, and all nodes name the same primary, also at `sentinel-port`.
+/// Checks that the server has all its voters and that all nodes report the same primary, including
+/// on `sentinel-port`.
 pub async fn agree(world: &World, operators: &Operators, layout: &Layout, wrong: &mut Vec<String>) {
     let Some(primary) = leader(operators, layout).await else {
         wrong.push("no node is the primary".into());

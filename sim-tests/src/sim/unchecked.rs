@@ -1,8 +1,10 @@
-//! Clients of every kind, beside those whose history is checked. They call commands of all types on
-//! keys of their own, write much at once, wait for keys and for each other, and hang up.
+//! Fuzzing clients that run in addition to those whose history is checked. They send commands of
+//! all types on separate keys, make large writes, block on keys that other such clients write, and
+//! disconnect.
 //!
-//! Nobody knows what they should be told. But no command ends a node, no client is told of a
-//! mistake that it has not made, and in the end all copies are equal (see `copies`).
+//! Their replies are not checked against a model. However, no command may crash a node, no client
+//! may receive an error that it did not cause, and all replicas must be identical at the end (see
+//! `copies`).
 
 use super::cluster_client::{Clients, Meaning, meaning};
 use super::expiries;
@@ -16,15 +18,17 @@ use madsim::time::{sleep, timeout};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The first one's number in the history.
+/// The history ID of the first unchecked client.
 const FIRST: usize = 80;
-/// All of them use keys of one slot for so long, in µs. So they meet each other.
+/// How long all unchecked clients use keys of the same slot, in µs. Sharing a slot makes them
+/// interact.
 const SLOT_US: u64 = 4_000_000;
-/// How often a client that waits looks at the time.
+/// How often a waiting client checks its deadline.
 const LOOK: Duration = Duration::from_millis(50);
-/// Who waits for no key is answered so long after healing at the latest, in µs.
+/// Time after healing within which a non-blocking command must be answered, in µs.
 const ANSWERED_US: u64 = 30_000_000;
-/// The last two take long and change nothing. The others take the keys or indexes of all clients away.
+/// Excluded commands. The last two are slow and change nothing; the others would delete the keys or
+/// indexes of other clients.
 const LEFT_OUT: [&[u8]; 10] = [
     b"flushall",
     b"flushdb",
@@ -37,11 +41,12 @@ const LEFT_OUT: [&[u8]; 10] = [
     b"lcs",
     b"pfselftest",
 ];
-/// Some commands repeat what they draw, as often as a negative number says. None is below this one.
+/// Lower bound for numeric arguments, because commands such as `SRANDMEMBER` return that many
+/// elements for a negative count.
 const LOWEST: i64 = -5;
 
-/// How errors begin that show a mistake of the server's. These clients send whole commands, which
-/// there are. They end the transactions that they have begun. They need no password.
+/// Error prefixes that indicate a server bug. These clients only send well-formed, existing
+/// commands, keep transactions balanced, and need no authentication.
 const MISTAKES: [&str; 8] = [
     "ERR Protocol error",
     "ERR unknown command",
@@ -53,7 +58,7 @@ const MISTAKES: [&str; 8] = [
     "WRONGPASS",
 ];
 
-/// Calls commands. Each has its number of words in front of it.
+/// A script that executes a sequence of commands, each preceded by its argument count.
 const SCRIPT: &str = "local at = 1 \
     while ARGV[at] do \
         local last = at + tonumber(ARGV[at]) \
@@ -66,15 +71,15 @@ const LIBRARY: &str = "#!lua name=l\n\
 
 type Words = Vec<Vec<u8>>;
 
-/// Commands that are sent together.
+/// A pipeline of commands.
 #[derive(Default)]
 struct Packet {
     commands: Vec<Words>,
-    /// So many replies come.
+    /// Number of expected replies.
     replies: usize,
-    /// The last one is this word, unless the packet ends amid a transaction.
+    /// The expected last reply, unless the pipeline ends inside a transaction.
     echo: Option<Vec<u8>>,
-    /// One of them may wait for a key. Then the client hangs up after this time, in µs.
+    /// Set if a command may block: the time after which the client disconnects, in µs.
     patience_us: Option<u64>,
 }
 
@@ -91,11 +96,11 @@ struct Client {
     rng: Rng,
     calls: Calls,
     in_multi: bool,
-    /// Words that were sent to be repeated.
+    /// Counter for generating unique echo tokens.
     echoes: u64,
 }
 
-/// One client, until the chaos is over.
+/// Runs one client until the fault phase ends.
 pub async fn client(world: World, clients: Clients, number: usize, mut rng: rng::Rng) {
     let mut client = Client {
         world,
@@ -117,7 +122,8 @@ pub async fn client(world: World, clients: Clients, number: usize, mut rng: rng:
 }
 
 impl Client {
-    /// Speaks with a node until one of them hangs up. Returns where the node has sent the client.
+    /// Sends pipelines to a node until either side disconnects. Returns the redirection target, if
+    /// there was one.
     async fn talk(&mut self, conn: &mut Conn) -> Option<SocketAddr> {
         self.in_multi = false;
         let mut packet = self.greeting();
@@ -134,11 +140,11 @@ impl Client {
             for reply in &replies {
                 match meaning(reply) {
                     Meaning::Moved(to) => return Some(to),
-                    // It may be so for long.
+                    // The node may stay unavailable for a long time, so sometimes try another.
                     Meaning::NotNow if self.rng.below(4) == 0 => return None,
                     _ => {}
                 }
-                // Commands that name entries of streams are to find some.
+                // Remember stream IDs so that later commands can refer to existing entries.
                 if let Reply::Bulk(id) = reply
                     && id.contains(&b'-')
                     && id.iter().all(|c| c.is_ascii_digit() || *c == b'-')
@@ -156,13 +162,14 @@ impl Client {
         sleep(Duration::from_millis(50 + self.rng.below(200))).await;
     }
 
-    /// Waits for the replies to a packet. `None`: the connection is over, or the client hangs up.
+    /// Waits for the replies to a pipeline. Returns `None` if the connection closes or the client
+    /// gives up.
     async fn replies(&self, conn: &mut Conn, packet: &Packet) -> Option<Vec<Reply>> {
         let since_us = self.world.now_us();
         let mut replies = Vec::new();
         while replies.len() < packet.replies {
             match timeout(LOOK, conn.reply()).await {
-                // A message.
+                // Ignore push messages.
                 Ok(Ok(Reply::Push(_))) => {}
                 Ok(Ok(reply)) => replies.push(reply),
                 Ok(Err(error)) => {
@@ -207,7 +214,7 @@ impl Client {
         self.world.record.problem(self.world.now_us(), what);
     }
 
-    /// What a client sends first.
+    /// Returns the first pipeline to send on a new connection.
     fn greeting(&mut self) -> Packet {
         let mut packet = Packet::default();
         match self.rng.below(4) {
@@ -215,7 +222,7 @@ impl Client {
             1 => {
                 packet.add(words("HELLO 3"), true);
                 packet.add(words("CLIENT TRACKING ON"), true);
-                // The answer is a message.
+                // `SUBSCRIBE` is confirmed by a push message, not a reply.
                 packet.add(words("SUBSCRIBE c"), false);
             }
             _ => {}
@@ -227,7 +234,8 @@ impl Client {
     fn packet(&mut self) -> Packet {
         let mut packet = Packet::default();
         if self.rng.below(20) == 0 {
-            // Each has commands of one type for a while, and so finds what it has left.
+            // Focus on one data type for a while, so that commands find the keys that earlier ones
+            // created.
             let commands = Engine::commands();
             let command = commands[self.rng.index(commands.len())];
             self.calls.turn_to(&command.spec);
@@ -269,8 +277,7 @@ impl Client {
         words(transaction)
     }
 
-    /// Ends a packet with a word that nobody else is told. So replies are seen that are missing, or
-    /// that are another client's.
+    /// Ends a pipeline with a unique echo token, which exposes missing or misrouted replies.
     fn end(&mut self, packet: &mut Packet) {
         if !self.in_multi {
             self.echoes += 1;
@@ -291,7 +298,7 @@ impl Client {
         script
     }
 
-    /// A command on keys that no other client uses.
+    /// Generates a command on keys that the checked clients do not use.
     fn command(&mut self) -> Words {
         let tag = self.tag();
         let mut command = match self.rng.below(4) {
@@ -313,7 +320,7 @@ impl Client {
         let row = Engine::command(argv[0]).map(|row| &row.resolve(&argv).spec);
         let mut keys = Vec::new();
         if let Some(row) = row.filter(|row| row.arity_ok(argv.len())) {
-            // The server refuses what fits no rule.
+            // The server rejects arguments that do not match the key specs.
             let _ = row.each_key(&argv, &mut |at, _| keys.push(at));
         }
         for at in keys {
@@ -326,24 +333,26 @@ impl Client {
         command
     }
 
-    /// How the keys begin: with the tag of an object whose keys may come and go. Its slot may move.
+    /// Returns the current key prefix: the hash tag of an object whose slot tolerates extra keys.
+    /// That slot may migrate.
     fn tag(&self) -> String {
         let root = rng::Rng::new(self.world.plan.seed);
         let mut rng = root.derive("unchecked keys", self.world.plan_us() / SLOT_US);
         format!("{{o{}}}", rng.below(u64::from(expiries::OBJECTS)))
     }
 
-    /// Random words rarely have clients wait for each other, or change much at once.
+    /// Generates a handwritten command, since random ones rarely block clients on each other or
+    /// make large changes.
     fn sensible_command(&mut self) -> Words {
         let rng = &mut self.rng;
-        // Mostly the first one of its type.
+        // Prefer the first key of each type.
         let mut key = |group: Group| format!("{{t}}{}{}", group as u8, rng.below(4) / 3);
         let (l, m) = (key(Group::List), key(Group::List));
         let (s, z, h) = (key(Group::Stream), key(Group::SortedSet), key(Group::Hash));
         let n = rng.below(3);
         let ms = n * 100;
         let line = match rng.below(50) {
-            // With 0 they wait for ever.
+            // A timeout of 0 blocks forever.
             0..7 => format!("XREADGROUP GROUP g c{n} BLOCK {ms} STREAMS {s} >"),
             7 => format!("XREADGROUP GROUP h c{n} NOACK BLOCK 0 STREAMS {s} >"),
             8 => format!("XREAD BLOCK 0 STREAMS {s} $"),
@@ -362,7 +371,7 @@ impl Client {
             34 => format!("PEXPIRE {l} 50"),
             35 => "SET {t}a WORD PX 50".into(),
             36 => format!("COPY {l} {m} REPLACE"),
-            // Else there would be more and more.
+            // Keep the data from growing without bound.
             37 => format!("DEL {l} {s} {z} {h}"),
             38 | 39 => format!("LTRIM {l} 0 5"),
             40 => format!("WATCH {l} {s}"),
@@ -383,8 +392,8 @@ impl Client {
         command.collect()
     }
 
-    /// A word that may be too long to be copied into effects, or for one entry of the log. For that
-    /// a KiB is enough here. The longest ones come into memory of their own.
+    /// Generates an argument that may be too long to be copied into effects or to fit in one log
+    /// entry, which takes only 1 KiB here. The longest ones get their own allocation.
     fn word(&mut self) -> Vec<u8> {
         const LENGTHS: [usize; 8] = [1, 31, 32, 100, 1100, 1100, 1100, 2500];
         let len = match self.rng.below(200) {
@@ -399,7 +408,7 @@ fn words(line: &str) -> Words {
     line.split(' ').map(Into::into).collect()
 }
 
-/// An error that shows a mistake, in a reply or in that to a transaction.
+/// Returns any error that indicates a server bug, including inside a transaction's reply.
 fn mistake(reply: &Reply) -> Option<String> {
     match reply {
         Reply::Error(_) => {
@@ -412,7 +421,7 @@ fn mistake(reply: &Reply) -> Option<String> {
     }
 }
 
-/// Commands as text, with the lengths of long words.
+/// Formats commands as text, replacing long arguments with their lengths.
 fn shown(commands: &[Words]) -> String {
     let mut text = String::new();
     for words in commands {

@@ -1,4 +1,4 @@
-//! Looks into every executor, again and again, while everything else goes on.
+//! Periodically samples every executor during a run and checks the invariants.
 
 use crate::check::invariants::{Invariants, Judgement, Sighting};
 use crate::history::Fnv;
@@ -11,30 +11,31 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const LOOK: Duration = Duration::from_millis(20);
-/// Between two looks when the first has left a question.
+/// Sampling interval after an inconclusive sample.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
-/// Looks between two digests of a copy that has not moved.
+/// Number of samples after which a replica is digested again even if its index has not changed.
 const DIGEST_EVERY: u64 = 256;
-/// A copy on the move is digested at log entries whose index this divides, so that others are seen there too.
+/// A replica that is advancing is only digested at multiples of this index, so that different
+/// replicas are sampled at the same entries.
 const MOVING: u64 = 8;
 
-/// What the last looks at a node have shown.
+/// The results of a node's previous samples.
 #[derive(Clone, Copy, Default)]
 struct Known {
     index: Option<u64>,
-    /// Where a digest was taken.
+    /// The log index of the last digest.
     digested: Option<u64>,
 }
 
 impl Known {
-    /// A digest costs more than all else.
+    /// Returns whether to compute a digest, which is the most expensive part of a sample.
     fn wants_digest(self, index: u64) -> bool {
         let stays = self.index == Some(index);
         self.digested != Some(index) && (stays || index.is_multiple_of(MOVING))
     }
 }
 
-/// What all nodes were seen to hold; clones are the same.
+/// The observations of all nodes. Clones share the same state.
 #[derive(Clone)]
 pub struct Watch {
     record: Recorder,
@@ -43,7 +44,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// A watch over a run that began at `since`.
+    /// Creates a monitor for a run that started at `since`.
     pub fn new(record: Recorder, since: Instant) -> Watch {
         Watch {
             record,
@@ -52,7 +53,7 @@ impl Watch {
         }
     }
 
-    /// Looks at one node for as long as its executor lives.
+    /// Samples one node for as long as its executor runs.
     pub async fn over(self, machine: usize, executor: ExecutorHandle) {
         let mut known = Known::default();
         for n in 0u64.. {
@@ -60,7 +61,8 @@ impl Watch {
             if n % DIGEST_EVERY == 0 {
                 known.digested = None;
             }
-            // Judged on the spot, so that the order of judging is the order of what was seen.
+            // Check inside the executor, so that samples are checked in the order in which they
+            // were taken.
             let look = move |executor: &mut Executor| watch.look(machine, executor, known);
             let Ok((seen, again)) = executor.visit(look).await else {
                 return;
@@ -70,13 +72,13 @@ impl Watch {
         }
     }
 
-    /// How often two copies were compared.
+    /// Returns the number of digest comparisons between different machines.
     pub fn compared(&self) -> u64 {
         let inner = self.inner.lock().unwrap_or_else(|e| e.into_inner());
         inner.0.compared()
     }
 
-    /// Returns what is known now, and whether to look again soon.
+    /// Takes and checks one sample. Returns the updated state and whether to sample again soon.
     fn look(&self, machine: usize, executor: &mut Executor, known: Known) -> (Known, bool) {
         let Some(sighting) = sighting(machine, executor, known) else {
             return (Known::default(), false);
@@ -88,7 +90,7 @@ impl Watch {
         let mut inner = self.inner.lock().unwrap_or_else(|e| e.into_inner());
         let Judgement { broken, look_again } = inner.0.saw(sighting);
         for what in broken {
-            // What is wrong once is wrong a hundred times.
+            // A violation recurs in many samples, so report each kind only once.
             let kind: String = what.chars().filter(|c| !c.is_ascii_digit()).collect();
             if inner.1.insert(kind) {
                 let now_us = self.since.elapsed().as_micros() as u64;

@@ -1,4 +1,5 @@
-//! What the clients do: registers, counters, append-only lists and transactions, each object in a slot of its own.
+//! The checked workload: registers, counters, append-only lists and transactions, with each object
+//! in its own slot.
 
 use super::world::World;
 use crate::check::model::Op;
@@ -7,13 +8,13 @@ use crate::rng::Rng;
 use madsim::time::sleep;
 use std::time::Duration;
 
-/// Something that can be asked to do operations.
+/// A system under test that executes operations.
 pub trait Service: Clone + Send + Sync + 'static {
-    /// One attempt of one client at one operation.
+    /// Makes one attempt at an operation on behalf of a client.
     fn attempt(&self, client: usize, object: u32, op: &Op) -> impl Future<Output = Outcome> + Send;
 }
 
-/// What kind of object a number stands for.
+/// The type of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `SET`, `GET`.
@@ -24,12 +25,12 @@ pub enum Kind {
     Counter,
     /// `RPUSH`, `LRANGE`.
     List,
-    /// `MULTI` of two `SET`s or two `GET`s, `EXEC`.
+    /// A `MULTI`/`EXEC` transaction of two `SET`s or two `GET`s.
     Pair,
 }
 
 impl Kind {
-    /// The kind of an object.
+    /// Returns the kind of an object, which follows from its number.
     pub fn of(object: u32) -> Kind {
         match object % 6 {
             0 => Kind::Register,
@@ -40,7 +41,7 @@ impl Kind {
         }
     }
 
-    /// The operation that shows everything.
+    /// Returns the operation that reads the whole object.
     pub fn read(self) -> Op {
         match self {
             Kind::Register | Kind::Deletable | Kind::Counter => Op::Get(0),
@@ -49,7 +50,7 @@ impl Kind {
         }
     }
 
-    /// A change; `value` is written by nobody else.
+    /// Returns a write operation. `value` must be unique in the history.
     pub fn write(self, value: u64) -> Op {
         match self {
             Kind::Register | Kind::Deletable => Op::Set(0, value),
@@ -69,12 +70,12 @@ impl Kind {
     }
 }
 
-/// What a client is after for a while. One that only reads stays with a node for as long as that answers, also with one
-/// that has lost its leadership; one that writes now and then would wait there, and go elsewhere.
+/// A client's current access pattern. A read-only client stays with a node for as long as it
+/// responds, even a deposed leader. A client that also writes would time out there and move on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mood {
     Mixed,
-    /// Reads one object, over and over.
+    /// Repeatedly reads one object.
     Watches(u32),
 }
 
@@ -87,16 +88,16 @@ impl Mood {
     }
 }
 
-/// One of the objects; squaring favours the first ones, so that some are contended.
+/// Picks a random object, skewed toward low numbers so that some objects are contended.
 fn favoured(rng: &mut Rng, objects: u32) -> u32 {
     let objects = u64::from(objects);
     (rng.below(objects) * rng.below(objects) / objects) as u32
 }
 
-/// How often a refused operation is tried again, with pauses of 5–100 ms.
+/// Maximum number of attempts for a rejected operation, with backoff capped at 5–100 ms.
 const TRIES: u32 = 60;
 
-/// Does `op`, again while it is refused, and records it as one operation.
+/// Performs `op`, retrying while it is rejected, and records it as a single operation.
 pub async fn perform(
     world: &World,
     service: &impl Service,
@@ -123,7 +124,7 @@ pub async fn perform(
     outcome
 }
 
-/// One client, until the chaos is over.
+/// Runs one client until the fault phase ends.
 pub async fn client(
     world: World,
     service: impl Service,
@@ -150,13 +151,13 @@ pub async fn client(
     }
 }
 
-/// The number of the client that looks at everything when all is healed.
+/// The ID of the client that runs the final checks after healing.
 pub const FINISHER: usize = 99;
 
-/// How long after healing every object must be writable and readable again.
+/// Time after healing within which every object must be writable and readable, in µs.
 const PROGRESS_US: u64 = 30_000_000;
 
-/// After healing: every object takes one more write and is read; who cannot in time has lost its liveness.
+/// Checks liveness after healing by writing and reading every object once more.
 pub async fn finish(world: World, service: impl Service, objects: u32, mut rng: Rng) {
     let deadline = world.now_us() + PROGRESS_US;
     for object in 0..objects {
@@ -169,7 +170,7 @@ pub async fn finish(world: World, service: impl Service, objects: u32, mut rng: 
         {
             loop {
                 let outcome = perform(&world, &service, &mut rng, FINISHER, object, op).await;
-                // A write without an answer may have happened: it is not tried again.
+                // An unanswered write may have taken effect, so it is not retried.
                 if matches!(outcome, Outcome::Done(_)) || (i == 0 && outcome == Outcome::Unknown) {
                     break;
                 }

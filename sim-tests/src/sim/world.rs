@@ -1,4 +1,4 @@
-//! The machines of a simulated cluster, and what a plan's faults do to them.
+//! The machines of a simulated cluster, and the injection of a plan's faults into them.
 
 use super::rot;
 use crate::disk::{Copy as DiskCopy, Faults, SimDisk};
@@ -18,33 +18,34 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What one machine lends to the process on it.
+/// The resources that a machine provides to its process.
 #[derive(Clone)]
 pub struct Machine {
-    /// Its index in the plan.
+    /// The machine's index in the plan.
     pub index: usize,
-    /// Its address, as a number. It changes when the machine moves.
+    /// The IPv4 address, which changes when the machine is relocated.
     address: &'static AtomicU32,
     pub disk: SimDisk,
-    /// How far its wall clock is off, in ms.
+    /// The wall clock offset in ms.
     pub skew_ms: &'static AtomicI64,
-    /// The executor of the last server that was started on it.
+    /// The executor of the most recently started server.
     executor: Arc<Mutex<Option<ExecutorHandle>>>,
 }
 
 impl Machine {
-    /// Where it is now.
+    /// Returns the machine's current IP address.
     pub fn ip(&self) -> IpAddr {
         IpAddr::V4(Ipv4Addr::from(self.address.load(Ordering::Relaxed)))
     }
 
-    /// A server is started on it, and can be told to end.
+    /// Registers the executor of a newly started server, so that it can be inspected and shut down.
     pub fn serves(&self, executor: ExecutorHandle) {
         let mut last = self.executor.lock().unwrap_or_else(PoisonError::into_inner);
         *last = Some(executor);
     }
 
-    /// Looks into the executor of the last server that was started on it. `None`: it has ended.
+    /// Runs `look` inside the executor of the most recently started server. Returns `None` if that
+    /// server has stopped.
     pub async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&mut Executor) -> T + Send + 'static,
@@ -54,7 +55,7 @@ impl Machine {
         executor.visit(look).await.ok()
     }
 
-    /// Tells the server on it to end, as a process does that has got SIGTERM. `false`: none runs.
+    /// Requests a graceful shutdown, as `SIGTERM` does. Returns `false` if no server is running.
     async fn terminate(&self) -> bool {
         let last = self.executor.lock();
         let last = last.unwrap_or_else(PoisonError::into_inner).clone();
@@ -66,72 +67,74 @@ impl Machine {
     }
 }
 
-/// What a machine finds on its disk when it comes back.
+/// The contents of a machine's disk after a restart.
 pub enum Medium {
     Same,
-    /// Nothing: it is a new disk.
+    /// A new, empty disk.
     Empty,
-    /// What was there when the copy was made.
+    /// The contents of an earlier copy.
     Restored(DiskCopy),
 }
 
-/// A process: runs until it exits or is ended.
+/// A simulated process, which runs until it exits or is killed.
 pub type Process = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Node {
     machine: Machine,
     handle: NodeHandle,
-    /// What holds it down at the moment.
+    /// Nonzero while the node is being kept down.
     down: u32,
-    /// Since when its process stands still.
+    /// When the process was paused, if it is paused.
     paused: Option<Instant>,
-    /// It never comes back.
+    /// Whether the machine is permanently lost.
     lost: bool,
 }
 
-/// The cluster as the simulator sees it; clones are the same one.
+/// The simulated cluster. Clones share the same state.
 #[derive(Clone)]
 pub struct World {
     pub plan: Arc<Plan>,
     pub record: Recorder,
     start: Instant,
-    /// When the chaos began, in µs.
+    /// When the fault phase began, in µs.
     begun_us: Arc<AtomicU64>,
-    /// When all faults were over, in µs; 0 before.
+    /// When all faults had healed, in µs; 0 until then.
     healed_us: Arc<AtomicU64>,
-    /// The plan's faults are left out for now.
+    /// Whether the plan's faults are currently being skipped.
     is_calm: Arc<AtomicBool>,
     inner: Arc<Mutex<Inner>>,
 }
 
 struct Inner {
     nodes: Vec<Node>,
-    /// How many faults cut a link at the moment.
+    /// For each directed link, the number of faults that currently block it.
     cuts: BTreeMap<(usize, usize), u32>,
-    /// How often a machine has moved.
+    /// Number of relocations so far, used to assign new addresses.
     moves: u8,
-    /// Objects whose data an operator has given up: how often, and whether clients wait just now.
+    /// Objects whose data an operator has abandoned: how many times, and whether clients are
+    /// currently waiting.
     given_up: BTreeMap<u32, (u32, bool)>,
     favoured: Vec<u32>,
 }
 
-/// No fault of a plan lasts longer.
+/// Upper bound on the duration of any planned fault.
 pub const LONGEST_FAULT: Duration = Duration::from_millis(4500);
 
-/// When an object is given up, its successor has a number that is higher by this. All of them are of one kind and have
-/// the same keys.
+/// Offset between the number of an abandoned object and that of its successor. Successors have the
+/// same kind and the same keys.
 pub const SUCCESSORS: u32 = 600;
 
-/// An operator repairs a damaged file after this time, if the node cannot.
+/// Delay after which an operator repairs a corrupted file that the node cannot repair.
 const OPERATOR_DELAY: Duration = Duration::from_secs(2);
 
 const LATENCY: (u64, u64) = (100, 1_500);
 
-/// A server that is told to end does so within this time, whatever its disk and the network do.
+/// Time limit for a graceful shutdown, regardless of disk and network faults.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Makes the machines of `plan`; `process` makes what runs on one, at every start of it.
+    /// Creates the machines of `plan`. `process` is called to create a machine's process each time
+    /// it starts.
     pub fn new(
         plan: Plan,
         record: Recorder,
@@ -146,7 +149,7 @@ impl World {
                 sync_us: plan.sync_us,
                 ..Faults::default()
             });
-            // A process of the simulator runs one seed, so what it leaks is bounded.
+            // A simulator process runs a single seed, so these leaks are bounded.
             let skew_ms: &'static AtomicI64 = Box::leak(Box::new(AtomicI64::new(
                 plan.skew_ms.get(index).copied().unwrap_or(0),
             )));
@@ -197,39 +200,40 @@ impl World {
         self.inner.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Microseconds since the run began.
+    /// Returns the microseconds since the run started.
     pub fn now_us(&self) -> u64 {
         self.start.elapsed().as_micros() as u64
     }
 
-    /// The cluster stands: the plan's times count from now.
+    /// Starts the fault phase once the cluster has formed. The plan's times are relative to this
+    /// moment.
     pub fn begin(&self) {
         self.begun_us.store(self.now_us(), Ordering::Relaxed);
         self.note(format_args!("begin"));
     }
 
-    /// Microseconds since [`World::begin`].
+    /// Returns the microseconds since [`World::begin`].
     pub fn plan_us(&self) -> u64 {
         self.now_us()
             .saturating_sub(self.begun_us.load(Ordering::Relaxed))
     }
 
-    /// Whether faults and workload are over.
+    /// Returns whether the fault phase, and with it the workload, has ended.
     pub fn chaos_over(&self) -> bool {
         self.plan_us() >= self.plan.chaos_us
     }
 
-    /// When the last fault was over, once it is.
+    /// Returns when the last fault healed, or `None` if that has not happened yet.
     pub fn healed_us(&self) -> Option<u64> {
         Some(self.healed_us.load(Ordering::Relaxed)).filter(|at| *at > 0)
     }
 
-    /// A line in the history.
+    /// Records a simulator event in the history.
     pub fn note(&self, what: std::fmt::Arguments<'_>) {
         self.record.note(self.now_us(), what);
     }
 
-    /// A line of one client that is no checked operation.
+    /// Records a client event that is not a checked operation.
     pub fn note_of(&self, client: usize, what: std::fmt::Arguments<'_>) {
         self.record
             .note_of(self.now_us(), &format!("c{client}"), what);
@@ -239,12 +243,12 @@ impl World {
         self.lock().nodes[index].machine.clone()
     }
 
-    /// Whether the machine has its process running (paused counts).
+    /// Returns whether the machine's process is running. A paused process counts as running.
     pub fn is_up(&self, index: usize) -> bool {
         self.lock().nodes[index].down == 0
     }
 
-    /// Clients begin nothing with these objects, until [`World::begin_anew`].
+    /// Stops clients from starting operations on these objects until [`World::begin_anew`].
     pub fn give_up(&self, objects: &[u32]) {
         let mut inner = self.lock();
         for object in objects {
@@ -252,7 +256,7 @@ impl World {
         }
     }
 
-    /// From now on there is nothing of these objects: they are others, in the same slots.
+    /// Replaces abandoned objects with empty successors in the same slots.
     pub fn begin_anew(&self, objects: &[u32]) {
         let mut inner = self.lock();
         for object in objects {
@@ -261,7 +265,8 @@ impl World {
         }
     }
 
-    /// The number under which an object is known now. Waits while it is being given up.
+    /// Returns the number of an object's current successor. Waits while the object is being
+    /// abandoned.
     pub async fn present(&self, object: u32) -> u32 {
         loop {
             let (times, waits) = self
@@ -277,7 +282,8 @@ impl World {
         }
     }
 
-    /// Whether nothing may be asked of the object any more: it was given up, or is about to be.
+    /// Returns whether the object has been or is being abandoned, and so must no longer be
+    /// accessed.
     pub fn is_past(&self, object: u32) -> bool {
         let (times, waits) = {
             let inner = self.lock();
@@ -287,17 +293,17 @@ impl World {
         waits || object / SUCCESSORS != times
     }
 
-    /// Something is about to happen to these objects: from now on clients write to them most.
+    /// Directs most client writes to these objects, which an upcoming fault targets.
     pub fn favour(&self, objects: Vec<u32>) {
         self.lock().favoured = objects;
     }
 
-    /// The objects that clients write to most.
+    /// Returns the objects that clients currently write to most.
     pub fn favoured(&self) -> Vec<u32> {
         self.lock().favoured.clone()
     }
 
-    /// Ends the processes of machines, which stay off until [`World::revive`].
+    /// Kills the processes on these machines and keeps them down until [`World::revive`].
     pub async fn halt(&self, nodes: &[usize]) {
         for node in nodes {
             while !self.stop(*node, false) {
@@ -306,12 +312,12 @@ impl World {
         }
     }
 
-    /// Starts machines that were halted.
+    /// Restarts machines that were halted.
     pub fn revive(&self, nodes: &[usize]) {
         nodes.iter().for_each(|node| self.start(*node));
     }
 
-    /// Whether the machine is gone for good.
+    /// Returns whether the machine is permanently lost.
     pub fn is_lost(&self, index: usize) -> bool {
         self.lock().nodes[index].lost
     }
@@ -336,7 +342,7 @@ impl World {
         }
     }
 
-    /// Ends the process and keeps it down; false when it is down already.
+    /// Kills the process and keeps it down. Returns `false` if it is already down.
     fn stop(&self, node: usize, power: bool) -> bool {
         let (id, disk) = {
             let mut inner = self.lock();
@@ -362,8 +368,8 @@ impl World {
         true
     }
 
-    /// Has a server end in order. It stays down then. `false`: none runs, or something else has
-    /// ended it.
+    /// Shuts a server down gracefully and keeps it down. Returns `false` if it was not running,
+    /// another fault stopped it first, or it did not exit in time.
     async fn end(&self, node: usize) -> bool {
         let id = self.lock().nodes[node].handle.id();
         if !self.machine(node).terminate().await {
@@ -381,7 +387,7 @@ impl World {
         self.stop(node, false)
     }
 
-    /// Starts the process again.
+    /// Restarts the process.
     fn start(&self, node: usize) {
         let id = {
             let mut inner = self.lock();
@@ -396,8 +402,9 @@ impl World {
         Handle::current().restart(id);
     }
 
-    /// Ends the process of a machine as soon as no other fault keeps it down, and has it come back `down_us` later
-    /// with this medium. `power`: what was not synced may be lost.
+    /// Kills a machine's process once no other fault is keeping it down, and restarts it `down_us`
+    /// later with the given disk contents. If `power` is set, this is a power failure that may lose
+    /// unsynced data.
     pub async fn bounce(&self, node: usize, power: bool, medium: Medium, down_us: u64) {
         while !self.stop(node, power) {
             sleep(Duration::from_millis(20)).await;
@@ -411,7 +418,7 @@ impl World {
         self.start(node);
     }
 
-    /// Gives machines other addresses, while all of them are off for `down_us`.
+    /// Stops the machines for `down_us` and restarts them with new addresses.
     pub async fn relocate(&self, nodes: &[usize], down_us: u64) {
         self.halt(nodes).await;
         sleep(Duration::from_micros(down_us)).await;
@@ -430,8 +437,8 @@ impl World {
         self.revive(nodes);
     }
 
-    /// Starts processes that ended by themselves (a failed disk ends one) again after a while, as an init
-    /// system does. Never returns.
+    /// Restarts processes that have exited, for example after a disk failure, as an init system
+    /// would. Never returns.
     pub async fn supervise(self) {
         loop {
             sleep(Duration::from_millis(250)).await;
@@ -461,8 +468,8 @@ impl World {
         }
     }
 
-    /// Waits until a node's disk has made so many more changes, and answers nothing from then on.
-    /// `false`: the node writes so little that it is left alone.
+    /// Arms a crash after `changes` more disk changes and waits for it to trigger. If the node
+    /// writes too little, disarms the crash and returns `false`.
     async fn dies_at_disk(&self, node: usize, changes: u64) -> bool {
         let disk = self.machine(node).disk;
         disk.core().crash_after(changes);
@@ -473,8 +480,8 @@ impl World {
         died.is_ok()
     }
 
-    /// Does to the machines what the fault says, and undoes it when its time is over. Faults of the
-    /// subject's own (failovers, migrations) are not the world's; for those it returns false.
+    /// Injects a fault and heals it when its duration has elapsed. Returns `false` for faults that
+    /// the subject handles, such as failovers and migrations.
     pub async fn suffer(&self, fault: Fault) -> bool {
         // One exhaustive match on purpose: the arms are short and independent, one per fault.
         match fault {
@@ -548,7 +555,8 @@ impl World {
                 };
                 Handle::current().pause(id);
                 sleep(Duration::from_micros(us)).await;
-                // Most pauses are the machine's, not only the process's: one of its clocks has stood still.
+                // Most pauses suspend the whole machine, not just the process, which also stops one
+                // of its clocks.
                 self.resume(node, us / 1000 % 4 != 1);
             }
             Fault::Isolate { node, us } => self.cut_off(&[node], us).await,
@@ -584,7 +592,7 @@ impl World {
                 us,
             } => {
                 let disk = self.machine(node).disk;
-                // "This much is left", rather than an absolute size.
+                // The plan specifies the remaining free space. Convert it to an absolute capacity.
                 faults.capacity_bytes = faults
                     .capacity_bytes
                     .map(|left| disk.core().used_bytes() + left);
@@ -602,7 +610,8 @@ impl World {
                     let n = &inner.nodes[node];
                     (n.handle.id(), n.paused.is_some())
                 };
-                // How long a suspension was is reckoned by one rate: a clock has one as long as it stands still.
+                // A suspension's length is computed with a single clock rate, so the rate must not
+                // change during a pause.
                 if !paused {
                     holdfast_raft_log::clock::faults::of(id).drift(ppm);
                 }
@@ -642,7 +651,7 @@ impl World {
         }
     }
 
-    /// Does it, some time from now, while other things go on.
+    /// Injects a fault in the background after `after_us`.
     pub fn suffer_later(&self, after_us: u64, fault: Fault) {
         let world = self.clone();
         madsim::task::spawn(async move {
@@ -652,7 +661,8 @@ impl World {
         });
     }
 
-    /// Lets a process go on, unless it has died meanwhile. `suspended`: the machine stood still as well.
+    /// Resumes a paused process unless it was killed in the meantime. `suspended` means that the
+    /// whole machine was suspended.
     fn resume(&self, node: usize, suspended: bool) {
         let (id, since) = {
             let mut inner = self.lock();
@@ -680,17 +690,19 @@ impl World {
         links.iter().for_each(|(a, b)| self.cut(*a, *b, false));
     }
 
-    /// Leaves the plan's faults out from now on, or no longer. Those in force last for [`LONGEST_FAULT`] at most.
+    /// Starts or stops skipping the plan's faults. Active faults still last for up to
+    /// [`LONGEST_FAULT`].
     pub fn keep_calm(&self, calm: bool) {
         self.is_calm.store(calm, Ordering::Relaxed);
     }
 
-    /// Whether the plan's faults are left out just now.
+    /// Returns whether the plan's faults are currently being skipped.
     pub fn is_calm(&self) -> bool {
         self.is_calm.load(Ordering::Relaxed)
     }
 
-    /// Plays the plan's faults; the subject's own go to `operator`. Returns when all are over.
+    /// Injects the plan's faults on schedule, passing subject-specific ones to `operator`. Returns
+    /// when all have healed.
     pub async fn play(&self, operator: impl AsyncFn(Fault)) {
         let mut running = Vec::new();
         for (at_us, fault) in self.plan.faults.clone() {

@@ -1,5 +1,5 @@
-//! The simulator as a program: a seed gives the same history in every process, and the exit status
-//! reports the verdict. Run by `cargo sim-test`, in simulator builds only.
+//! End-to-end tests of the simulator binary: a seed produces the same history in every process, and
+//! the exit status reports the verdict. Run by `cargo sim-test`, in simulator builds only.
 
 use std::process::Command;
 use std::thread;
@@ -23,7 +23,7 @@ fn sim(args: &str, expected_status: i32) -> String {
     text
 }
 
-/// The history of a seed, which must pass.
+/// Returns the history of a seed, which must pass.
 fn history(seed: u64, subject: &str) -> String {
     let text = sim(&format!("--seed {seed} --subject {subject} --history"), 0);
     // The output ends with the wall time, which differs between runs.
@@ -32,7 +32,8 @@ fn history(seed: u64, subject: &str) -> String {
         .expect("a run that ends with a summary")
 }
 
-/// The history of a seed, after it was found to be the same in two processes that run side by side.
+/// Runs a seed in two concurrent processes, asserts that the histories are identical, and returns
+/// the history.
 fn replayed(seed: u64, subject: &'static str) -> String {
     let other = thread::spawn(move || history(seed, subject));
     let (a, b) = (history(seed, subject), other.join().expect("a history"));

@@ -1,10 +1,10 @@
-//! Clients move from a server outside of the cluster to a durable shard, by the commands that
-//! `holdfast migrate` gives.
+//! Migrates clients from an external server to a durable shard, using the same commands as
+//! `holdfast migrate`.
 //!
-//! They write to the old server, and the shard copies it, while its members and the link fail.
-//! Then writes wait. Once the shard has committed all before them, it follows nobody, and the
-//! clients go on there. One history has what they did at either place. So the usual judges see
-//! whether a write is missing, or was done twice.
+//! Clients write to the old server while the shard replicates it and the shard's members and the
+//! link suffer faults. Writes are then paused. Once the shard has committed all earlier writes, it
+//! stops replicating and the clients switch to it. A single history covers both servers, so the
+//! usual checkers detect lost or duplicated writes.
 
 use super::Operator;
 use crate::plan::Fault;
@@ -19,15 +19,15 @@ use madsim::task::{spawn, spawn_local};
 use madsim::time::sleep;
 use std::time::Duration;
 
-/// Writes wait at the old server for so long, in ms. It is stopped before that.
+/// The `CLIENT PAUSE` duration on the old server, in ms. The server is stopped before it elapses.
 const PAUSE_MS: &str = "600000";
-/// So long before that the shard's leader may lose its shard. It soon copies nothing more then,
-/// since the log has no room for it.
+/// How long before the pause the leader may be partitioned from its shard. This is short because
+/// the leader stops replicating once its log has no capacity for more uncommitted data.
 const UNCOMMITTED: Duration = Duration::from_millis(40);
-/// How often the copy is compared in quick succession.
+/// Number of rapid consecutive checks of the replication offset.
 const LOOKS: usize = 20;
 
-/// Plays a run of [`Subject::Following`](crate::plan::Subject::Following).
+/// Runs the [`Subject::Following`](crate::plan::Subject::Following) scenario.
 pub async fn play(world: World, clients: Clients, layout: Layout, root: Rng) {
     let it = Operator {
         world: world.clone(),
@@ -53,10 +53,10 @@ pub async fn play(world: World, clients: Clients, layout: Layout, root: Rng) {
         })
         .await;
     for task in running {
-        // One that has panicked ends the run by itself.
+        // A panicking task aborts the run anyway.
         let _ = task.await;
     }
-    // If it is not complete, the record has the problem.
+    // If the migration did not complete, the problem has already been recorded.
     if matches!(moving.await, Ok(true)) {
         let rng = root.derive("finish", 0);
         workload::finish(world.clone(), clients.clone(), OBJECTS, rng).await;
@@ -65,15 +65,15 @@ pub async fn play(world: World, clients: Clients, layout: Layout, root: Rng) {
 }
 
 impl Operator {
-    /// The machine of the old server.
+    /// Returns the machine index of the old server.
     fn old(&self) -> usize {
         self.world.plan.nodes()
     }
 
-    /// Has the shard copy the old server and take its place. `false`, and a problem in the record:
-    /// that took too long.
+    /// Makes the shard replicate the old server and then replace it. On timeout, records a problem
+    /// and returns `false`.
     async fn move_in(self, mut rng: Rng) -> bool {
-        // There is something to copy by then.
+        // Let the clients write some data first.
         sleep(Duration::from_millis(rng.range(500, 2_500))).await;
         let at = self.layout.addr(self.old());
         let (host, port) = (at.ip().to_string(), at.port().to_string());
@@ -96,8 +96,8 @@ impl Operator {
         if !self.complete("writes wait", pause).await {
             return false;
         }
-        // A script looks again at once. The shard's leader may soon be replaced by one that lacks the
-        // rest.
+        // Poll rapidly, as a script would. The leader may soon be replaced by one that lacks the
+        // tail of the stream.
         let compare = async || {
             for _ in 0..LOOKS {
                 if self.has_copied(end).await {
@@ -110,7 +110,7 @@ impl Operator {
         if !self.complete("the shard has the rest", compare).await {
             return false;
         }
-        // From here on nobody needs the old server. If it fails now, nothing is lost.
+        // The old server is no longer needed, so its failure must not lose any data.
         let has_failed = rng.chance(0.5);
         if has_failed {
             self.world.halt(&[self.old()]).await;
@@ -119,7 +119,7 @@ impl Operator {
         if !self.complete("the shard follows nobody", switch).await {
             return false;
         }
-        // Nobody may read there any more. Writes that wait are never done.
+        // Stop the old server to prevent stale reads. Its paused writes never execute.
         if !has_failed {
             self.world.halt(&[self.old()]).await;
         }
@@ -127,7 +127,7 @@ impl Operator {
         true
     }
 
-    /// Says a command to the shard's leader. Returns whether that has done it.
+    /// Sends a command to the shard's leader. Returns whether it succeeded.
     async fn tell_leader(&self, words: &[&str]) -> bool {
         match leader(&self.clients, &self.layout).await {
             Some(leader) => self.say(leader, words).await.starts_with("OK"),
@@ -135,8 +135,8 @@ impl Operator {
         }
     }
 
-    /// The shard's leader loses its shard, and still reaches the old server. What it copies from
-    /// now on is not committed.
+    /// Partitions the leader from its shard but not from the old server, so that whatever it
+    /// replicates from now on stays uncommitted.
     async fn cut_off_leader(&self, us: u64) {
         if let Some(leader) = leader(&self.clients, &self.layout).await {
             let side = vec![leader, self.old()];
@@ -145,7 +145,7 @@ impl Operator {
         }
     }
 
-    /// Has writes wait at the old server. Returns where its stream ends then.
+    /// Pauses writes on the old server and returns its final replication offset.
     async fn pause(&self) -> Option<u64> {
         let words = ["CLIENT", "PAUSE", PAUSE_MS, "WRITE"];
         if self.say(self.old(), &words).await != "OK" {
@@ -155,7 +155,8 @@ impl Operator {
         field(&info, "master_repl_offset")?.parse().ok()
     }
 
-    /// Whether the shard has the old server's stream up to there, by its leader's word.
+    /// Returns whether the shard's leader reports having replicated the old server up to offset
+    /// `end`.
     async fn has_copied(&self, end: u64) -> bool {
         let Some(leader) = leader(&self.clients, &self.layout).await else {
             return false;
@@ -163,7 +164,7 @@ impl Operator {
         let info = self.tell(leader, &["INFO", "replication"]).await;
         let info = info.unwrap_or_default();
         let offset = field(&info, "slave_repl_offset").map(str::parse::<u64>);
-        // A node that leads no more names the shard's leader here.
+        // A deposed leader reports the new leader as its `master_host`, so check the host too.
         let old = self.layout.addr(self.old()).ip().to_string();
         field(&info, "master_host") == Some(old.as_str())
             && field(&info, "master_link_status") == Some("up")

@@ -1,8 +1,9 @@
-//! A shard loses a majority of its voters for good, disks included, and is rebuilt from a data node.
+//! Simulates a shard that permanently loses a majority of its voters, including their disks, and is
+//! rebuilt from one data node.
 //!
-//! The operator looks at the disks of all its data nodes first, and keeps the one that
-//! `rebuild-shard` tells him to. With one node of three lost, that one has all that was acknowledged.
-//! So nothing may be missing afterwards.
+//! The operator first inspects the disks of all data nodes and keeps the one that `rebuild-shard`
+//! recommends. With one of the three voters missing, that node still has every acknowledged write,
+//! so no data may be lost.
 
 use super::{Late, Operator, value};
 use crate::disk::SimDisk;
@@ -15,11 +16,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Slots that nobody has for so long are nobody's, in µs.
+/// How long slots must stay unowned before the operator adopts them, in µs.
 const NOBODYS_US: u64 = 10_000_000;
 
-/// How far a shard's log on a stopped node's disk reaches, in the order in which `rebuild-shard` has
-/// them compared.
+/// Returns the ID of the last log entry on a stopped node's disk, which `rebuild-shard` uses to
+/// rank the nodes.
 async fn end_of(disk: &SimDisk, group: &Path) -> Option<EntryId> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let found = holdfast_raft_log::inspect(&disk, group).await.ok()?;
@@ -27,7 +28,7 @@ async fn end_of(disk: &SimDisk, group: &Path) -> Option<EntryId> {
 }
 
 impl Operator<'_> {
-    /// Only one data node of a shard is left, without any other voter.
+    /// Destroys all voters of a shard except one data node, and rebuilds the shard from that node.
     pub(super) async fn rebuild(&self, shard: usize, which: u64) -> Result<(), Late> {
         let machines: Vec<usize> = self.layout.data_nodes(shard).collect();
         let plan = &self.world.plan;
@@ -41,7 +42,8 @@ impl Operator<'_> {
                 let info = self.tell(primary, &["INFO", "durability"]).await?;
                 let mut fields = info.lines().filter_map(|line| line.split_once(':'));
                 let (_, name) = fields.find(|(field, _)| *field == "durability_shard")?;
-                // A node that has joined may still have the log of a shard of its own.
+                // Select the log by shard name: a node that joined may still have the log of its
+                // own former shard.
                 Some(Path::new("/data/raft").join(name.trim()))
             })
             .await?;
@@ -88,15 +90,15 @@ impl Operator<'_> {
         self.settle().await
     }
 
-    /// Runs `rebuild-shard` on a machine that is off. It may lose power meanwhile, and is told so
-    /// again then.
+    /// Runs `rebuild-shard` on a stopped machine. The machine may lose power during the rebuild,
+    /// which is then repeated.
     async fn work_on(&self, machine: usize, group: &Path, which: u64) -> Result<(), Late> {
         let disk = self.world.machine(machine).disk;
         let changes = which >> 24 & 0x3f;
         if changes < 0x20 {
             disk.core().crash_after(changes);
             let on: Arc<dyn Disk> = Arc::new(disk.clone());
-            // A machine without power answers nothing.
+            // Disk operations never complete after the power failure, so use a timeout.
             let done = timeout(Duration::from_secs(2), survivor::rebuild(&on, group)).await;
             self.world.note(format_args!(
                 "power fails after {changes} changes, rebuilt: {}",
@@ -112,8 +114,8 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Waits until no keys are held any more that the shards put aside, or that were on their way.
-    /// Those of slots that nobody has are adopted, as the answer to `GETHELDSLOTS` says.
+    /// Waits until no shard holds quarantined keys or keys of an interrupted migration. Keys of
+    /// unowned slots are adopted, as the `GETHELDSLOTS` reply recommends.
     async fn settle(&self) -> Result<(), Late> {
         let mut nobodys_since = None;
         self.until(
@@ -152,12 +154,13 @@ impl Operator<'_> {
             },
         )
         .await?;
-        // Who was just told of a slot's owner may still hear of another one.
+        // A node that has just learned a slot's owner may still receive a different claim.
         sleep(Duration::from_millis(500)).await;
         Ok(())
     }
 
-    /// What a node holds: names, reasons, and whether all slots of it have an owner.
+    /// Returns a node's held slot entries: name, reason, and whether all of the entry's slots have
+    /// an owner.
     async fn held(&self, machine: usize) -> Option<Vec<(String, String, bool)>> {
         let addr = self.layout.addr(machine);
         let asked = [super::argv(&["CLUSTER", "GETHELDSLOTS"])];

@@ -1,4 +1,4 @@
-//! The index, its documents and its queries as commands, and what the replies say.
+//! Builds the commands of the search workload and parses their replies.
 
 use crate::check::queries::{Answer, COLOURS, Hit, PLACES, Query, colour_of, place_of};
 use crate::rng::Rng;
@@ -6,9 +6,9 @@ use crate::sim::cluster_client::number;
 use crate::sim::resp::text;
 use holdfast_resp::reply::Reply;
 
-/// How the keys of documents begin.
+/// The key prefix of documents.
 pub const PREFIX: &str = "doc:";
-/// More than there are documents.
+/// A result limit that exceeds the number of documents.
 pub const ALL: usize = 10_000;
 
 pub type Words = Vec<String>;
@@ -24,12 +24,12 @@ pub fn create() -> Words {
     ))
 }
 
-/// The bytes of 2²³ + `place` as a float, which are all ASCII.
+/// Encodes 2²³ + `place` as a little-endian `f32`. The offset makes all four bytes ASCII.
 fn vector(place: u64) -> String {
     format!("{}\0\0K", char::from(place as u8))
 }
 
-/// A write of a document.
+/// A write to a document.
 #[derive(Clone, Copy, Debug)]
 pub enum Write {
     Set { version: u64 },
@@ -55,13 +55,13 @@ impl Write {
     }
 }
 
-/// What a query is to return. Only with `Content` does it have to look at the keys.
+/// The result format of a query. Only `Content` requires reading the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     Keys,
     Content,
     Total,
-    /// Of `FT.AGGREGATE`, as is the next one.
+    /// `Rows` and `Groups` use `FT.AGGREGATE`.
     Rows,
     Groups,
 }
@@ -70,7 +70,7 @@ pub enum Form {
 pub struct Request(pub Query, pub Form);
 
 impl Request {
-    /// `newest` is the last version that was written.
+    /// Generates a random request. `newest` is the latest version written.
     pub fn draw(rng: &mut Rng, newest: u64) -> Request {
         use Form::{Content, Groups, Keys, Rows, Total};
         let query = match rng.below(5) {
@@ -121,7 +121,7 @@ impl Request {
         all
     }
 
-    /// What a reply says. `None`: it is no answer to this request, or contradicts itself.
+    /// Parses a reply. Returns `None` if it does not fit this request or is inconsistent.
     pub fn answer(self, reply: &Reply) -> Option<Answer> {
         let (total, rows) = self.rows(reply)?;
         match self.1 {
@@ -150,7 +150,7 @@ impl Request {
         })
     }
 
-    /// The total and the rows of a reply in either protocol.
+    /// Extracts the total count and the rows from a RESP2 or RESP3 reply.
     fn rows(self, reply: &Reply) -> Option<(usize, Vec<Row<'_>>)> {
         const NONE: &Reply = &Reply::Null;
         let (total, rows) = match reply {
@@ -188,7 +188,7 @@ impl Request {
     }
 }
 
-/// A reply on one line.
+/// Formats a reply on one line.
 pub fn shown(reply: &Reply) -> String {
     let items: Vec<String> = match reply {
         Reply::Array(items) => items.iter().map(shown).collect(),
@@ -198,10 +198,10 @@ pub fn shown(reply: &Reply) -> String {
     format!("[{}]", items.join(" "))
 }
 
-/// A key, if it is named apart, and fields.
+/// A result row: the key, if it is reported separately, and the fields.
 type Row<'a> = (Option<&'a Reply>, &'a Reply);
 
-/// A value in a map, or in an array of names and values.
+/// Looks up a value in a map or in a flat array of name-value pairs.
 fn field<'a>(reply: &'a Reply, name: &str) -> Option<&'a Reply> {
     let is_named = |it: &Reply| it.as_bytes() == Some(name.as_bytes());
     match reply {

@@ -1,4 +1,4 @@
-//! Whether the index of each data node, also of a replica, agrees with that node's keys.
+//! Checks that the search index of every data node, including replicas, matches that node's keys.
 
 use super::commands::{ALL, Form, PREFIX, Request, Words, shown};
 use crate::check::oracle::Broken;
@@ -11,7 +11,7 @@ use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
 use holdfast_resp::Proto;
 use holdfast_resp::reply::{self, Reply};
 
-/// Adds a line to `wrong` for each node where it does not.
+/// Adds a line to `wrong` for each node whose index does not match its keys.
 pub async fn compare(world: &World, wrong: &mut Vec<String>) {
     let machines = 0..world.plan.shards * world.plan.data_nodes;
     for machine in machines.filter(|machine| !world.is_lost(*machine)) {
@@ -25,7 +25,7 @@ pub async fn compare(world: &World, wrong: &mut Vec<String>) {
 }
 
 fn judge(engine: &mut Engine) -> Result<(), Broken> {
-    // What the last query was allowed to see is of no concern here.
+    // Clear the key restrictions left by the previous query.
     engine.finding = Finding::default();
     engine.show_only(None);
     let (count, to) = (ALL, 0);
@@ -49,7 +49,7 @@ fn judge(engine: &mut Engine) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Those of documents, unless their slots are hidden.
+/// Returns the keys of all documents outside hidden slots.
 fn keys(engine: &Engine) -> Vec<String> {
     let (mut keys, mut next) = (Vec::new(), Some(WalkCursor::default()));
     while let Some(from) = next {
@@ -62,7 +62,7 @@ fn keys(engine: &Engine) -> Vec<String> {
     keys
 }
 
-/// Executes a command that reads. No other node is asked, and nothing expires.
+/// Executes a read command directly on the engine, without fan-out and ignoring expiry.
 fn execute(engine: &mut Engine, words: &Words) -> Reply {
     let argv: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
     let mut bytes = Vec::new();

@@ -1,7 +1,7 @@
-//! Ordinary clients of a durable server, which know nothing of clusters.
+//! Standalone (not cluster-aware) clients of a durable server.
 //!
-//! Some have the address of one node, which may be the witness. Some have all addresses, as by a
-//! list or a load balancer. Some ask at the nodes' `sentinel-port` where the primary is.
+//! Some use the address of one node, which may be the witness. Some use all addresses, as with an
+//! address list or a load balancer. Others discover the primary through a node's `sentinel-port`.
 
 use crate::check::model::{Op, Ret};
 use crate::record::Outcome;
@@ -17,16 +17,16 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Where each node answers what clients ask a Sentinel.
+/// The port on which each node serves the Sentinel protocol.
 pub const SENTINEL_PORT: u16 = 26379;
-/// How long a client waits for a connection.
+/// Connection timeout.
 const CONNECTING: Duration = Duration::from_millis(800);
-/// The databases that most keys are in.
+/// Number of databases that hold most keys.
 const DATABASES: u32 = 4;
-/// These two are swapped now and then. Both have the same.
+/// Two databases with identical contents, which are occasionally swapped.
 const SWAPPED: [&str; 2] = ["4", "5"];
 
-/// Calls commands one after the other. Each has its number of words in front of it.
+/// A script that executes a sequence of commands, each preceded by its argument count.
 const SCRIPT: &str = "local all, at = {}, 1 \
     while ARGV[at] do \
         local last = at + tonumber(ARGV[at]) \
@@ -37,7 +37,7 @@ const SCRIPT: &str = "local all, at = {}, 1 \
 
 type Words = Vec<String>;
 
-/// How a client finds the server.
+/// How a client discovers the server.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
     One(usize),
@@ -45,7 +45,7 @@ enum Way {
     Sentinel,
 }
 
-/// The clients of a run. Clones are the same.
+/// The clients of a run. Clones share the same state.
 #[derive(Clone)]
 pub struct Clients {
     world: World,
@@ -59,12 +59,12 @@ struct Client {
     rng: Rng,
     way: Way,
     conn: Option<Conn>,
-    /// Words that were sent to be repeated.
+    /// Counter for generating unique echo tokens.
     echoes: u64,
 }
 
-/// The database and the name of an object's key. A transaction's keys are in several databases, and
-/// would be in several slots of a cluster.
+/// Returns the database and name of an object's key. A transaction's keys span several databases,
+/// and would span several slots in a cluster.
 fn place(object: u32, key: u8) -> (String, String) {
     if is_swapped(object) {
         return (SWAPPED[usize::from(key)].into(), format!("o{object}"));
@@ -73,7 +73,8 @@ fn place(object: u32, key: u8) -> (String, String) {
     (db.to_string(), format!("o{object}:{key}"))
 }
 
-/// Whether an object has the same in two databases, which can be swapped at any time.
+/// Returns whether the object stores the same value in both `SWAPPED` databases, so that a swap
+/// does not affect it.
 fn is_swapped(object: u32) -> bool {
     Kind::of(object) == Kind::Pair && object % 12 == 3
 }
@@ -87,7 +88,7 @@ fn key_of(op: &Op) -> u8 {
     }
 }
 
-/// The commands of an operation: the first one selects the database.
+/// Returns the commands for an operation: a `SELECT`, then the operation itself.
 fn commands(object: u32, op: &Op) -> [Words; 2] {
     let (db, _) = place(object, key_of(op));
     let select = argv(&["SELECT", &db]);
@@ -119,10 +120,11 @@ impl Clients {
         })
     }
 
-    /// Sends commands for a client over its connection, and waits for so long for all replies.
+    /// Sends commands over a client's connection and waits up to `patience` for all replies.
     ///
     /// # Errors
-    /// [`NoReply`].
+    ///
+    /// See [`NoReply`].
     pub async fn call(
         &self,
         number: usize,
@@ -140,7 +142,8 @@ impl Service for Clients {
     async fn attempt(&self, number: usize, object: u32, op: &Op) -> Outcome {
         let mut client = self.take(number);
         if number == FINISHER {
-            // All nodes have to answer in the end.
+            // Spread the final operations over all nodes, since each must serve clients after
+            // healing.
             let way = Way::One(object as usize % self.world.plan.nodes());
             if client.way != way {
                 (client.way, client.conn) = (way, None);
@@ -156,7 +159,7 @@ impl Service for Clients {
 }
 
 impl Client {
-    /// Where to connect to.
+    /// Chooses the address to connect to.
     async fn find(&mut self) -> Result<SocketAddr, NoReply> {
         let nodes = self.world.plan.nodes();
         if self.number != FINISHER && self.rng.chance(0.3) {
@@ -193,15 +196,15 @@ impl Client {
             greeting.push(argv(&["HELLO", "3"]));
         }
         if self.rng.chance(0.3) {
-            // It is told of lost writes in words.
+            // This client receives an explicit error when a write's outcome is uncertain.
             greeting.push(argv(&["CLIENT", "DURABILITY", "quorum"]));
         }
         let greeted = conn.call(&greeting, CONNECTING).await;
         greeted.map(|_| conn).map_err(|_| NoReply::Unsent)
     }
 
-    /// Sends commands, sometimes with words around them that nobody else is told. So answers are seen
-    /// that are another client's, or come in the wrong order.
+    /// Sends commands, sometimes surrounded by unique echo tokens that expose misrouted or
+    /// reordered replies.
     async fn call(
         &mut self,
         commands: &[Words],
@@ -216,7 +219,7 @@ impl Client {
             .cloned()
             .collect();
         if self.rng.chance(0.02) {
-            // It hangs up while its answer may be on the way.
+            // Disconnect while the reply may be in flight.
             let _ = conn.send(&all).await;
             sleep(Duration::from_micros(self.rng.range(0, 8_000))).await;
             return Err(NoReply::Sent);
@@ -232,7 +235,8 @@ impl Client {
         Ok(replies)
     }
 
-    /// A command whose answer is its last word: by the client's own node, or by the primary.
+    /// Randomly returns a command that echoes a unique token, executed either by the client's node
+    /// or by the primary.
     fn echo(&mut self) -> Option<Words> {
         self.echoes += 1;
         let word = format!("c{}:{}", self.number, self.echoes);
@@ -267,7 +271,7 @@ impl Client {
         match op {
             Op::Txn(ops) => {
                 let each: Vec<Words> = ops.iter().flat_map(|op| commands(object, op)).collect();
-                // No script calls another one.
+                // Scripts cannot be nested.
                 let may_be_called = each.iter().all(|words| words[0] != "EVAL");
                 if may_be_called && self.rng.chance(0.4) {
                     let mut script = argv(&["EVAL", SCRIPT, "0"]);
@@ -291,7 +295,7 @@ impl Client {
         };
         let reply = match (op, reply) {
             (_, None) => return Outcome::Unknown,
-            // Every second one answers `SELECT`.
+            // Drop the replies to the interleaved `SELECT` commands.
             (Op::Txn(_), Some(Reply::Array(items))) if meaning_of_all(&items) => {
                 Reply::Array(items.into_iter().skip(1).step_by(2).collect())
             }
@@ -300,7 +304,7 @@ impl Client {
         self.outcome(op, &reply, ret(object, op, &reply))
     }
 
-    /// What an answer means, which says this of the operation.
+    /// Classifies a reply. `ret` is its translation to the model, if it has one.
     fn outcome(&self, op: &Op, reply: &Reply, ret: Option<Ret>) -> Outcome {
         match (meaning(reply), ret) {
             (Meaning::Answer, Some(ret)) => Outcome::Done(ret),
@@ -314,7 +318,7 @@ impl Client {
         }
     }
 
-    /// `INCR` by a transaction, which is executed only if nobody has changed the counter meanwhile.
+    /// Performs `INCR` as an optimistic transaction with `WATCH`.
     async fn increment(&mut self, object: u32, key: u8) -> Outcome {
         let (db, name) = place(object, key);
         let look = [
@@ -328,7 +332,7 @@ impl Client {
             _ => None,
         };
         let Some(value) = value else {
-            // Else the key could stay watched.
+            // Drop the connection, since the key might otherwise stay watched.
             self.conn = None;
             return Outcome::Refused;
         };
@@ -351,7 +355,7 @@ impl Client {
     }
 }
 
-/// Whether these are answers, and not the errors of a transaction that was refused.
+/// Returns whether a transaction's replies contain no errors.
 fn meaning_of_all(items: &[Reply]) -> bool {
     !items.iter().any(|item| matches!(item, Reply::Error(_)))
 }

@@ -1,7 +1,7 @@
-//! Two queues. Some clients put jobs in, others wait for them.
+//! A job queue workload with two queues, producers and blocking consumers.
 //!
-//! No job is given to two of them. From one queue they pop jobs, which can get lost with an answer.
-//! From the other one they move them to a list, where each job has to be in the end.
+//! No job may be delivered to two consumers. Jobs in the first queue are popped and can be lost if
+//! the reply is lost. Jobs in the second queue are moved to another list, so none may be lost.
 
 use super::clients::Clients;
 use crate::check::model::Ret;
@@ -17,18 +17,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The first one's number in the history.
+/// The history ID of the first job client.
 const FIRST: usize = 60;
-/// Clients that put jobs in, and others that take them.
+/// Numbers of producers and consumers.
 const MAKERS: usize = 2;
 const WORKERS: usize = 4;
 const POPPED: &str = "jobs:popped";
 const MOVED: &str = "jobs:moved";
 const TAKEN: &str = "jobs:taken";
-/// So long after healing the queues can be read, in µs.
+/// Time after healing within which the queues must be readable, in µs.
 const READ_US: u64 = 30_000_000;
 
-/// Clones are the same.
+/// The job workload of a run. Clones share the same state.
 #[derive(Clone)]
 pub struct Jobs {
     world: World,
@@ -38,11 +38,11 @@ pub struct Jobs {
 
 #[derive(Default)]
 struct Known {
-    /// By their numbers, which say what queue they are in.
+    /// The outcome of each enqueue, by job number. The number determines the queue.
     made: BTreeMap<u64, Outcome>,
-    /// To whom they were given.
+    /// The client to which each job was delivered.
     given: BTreeMap<u64, usize>,
-    /// Pops without an answer.
+    /// Number of pops with an unknown outcome.
     unanswered: usize,
 }
 
@@ -50,7 +50,7 @@ fn queue_of(job: u64) -> &'static str {
     if job.is_multiple_of(2) { POPPED } else { MOVED }
 }
 
-/// All numbers in an answer.
+/// Returns all numbers in a reply.
 fn numbers(reply: &Reply) -> Vec<u64> {
     match reply {
         Reply::Array(items) => items.iter().flat_map(numbers).collect(),
@@ -67,7 +67,7 @@ impl Jobs {
         }
     }
 
-    /// Starts all clients, until the chaos is over.
+    /// Spawns the producers and consumers, which run until the fault phase ends.
     pub fn start(&self, root: &Rng) -> Vec<JoinHandle<()>> {
         let start = |n: usize| {
             let (it, rng) = (self.clone(), root.derive("jobs", n as u64));
@@ -132,7 +132,7 @@ impl Jobs {
                     )
                 }
             };
-            // Some have no patience, and hang up.
+            // Occasionally use a short timeout, so that the client disconnects while blocked.
             let patience = match rng.below(20) {
                 0 => Duration::from_millis(100),
                 _ => PATIENCE,
@@ -174,7 +174,7 @@ impl Jobs {
         }
     }
 
-    /// When all is healed: where is each job?
+    /// After healing, checks that no job was lost or duplicated.
     pub async fn judge(&self) {
         let lists = [POPPED, MOVED, TAKEN].map(|list| argv(&["LRANGE", list, "0", "-1"]));
         let deadline = self.world.now_us() + READ_US;
@@ -191,7 +191,7 @@ impl Jobs {
             sleep(Duration::from_millis(50)).await;
         };
         let known = self.known();
-        // Those that were popped are in no list.
+        // Popped jobs are no longer in any list, so count their deliveries instead.
         let given = known.given.keys().copied();
         let given = given.filter(|job| queue_of(*job) == POPPED);
         let mut places: BTreeMap<u64, usize> = BTreeMap::new();

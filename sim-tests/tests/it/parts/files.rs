@@ -1,4 +1,4 @@
-//! The files of a process, through crashes and broken copies.
+//! Tests of the simulated persistence files under crashes and interrupted transfers.
 
 use holdfast_control::sync_files::{Kept, SyncFiles};
 use holdfast_executor::persist::SyncPolicy;
@@ -11,7 +11,7 @@ use madsim::time::sleep;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Runs a test on a disk, in a simulation of its own.
+/// Runs a test with a fresh disk in its own simulation.
 fn simulate<F: Future<Output = ()>>(
     seed: u64,
     test: impl FnOnce(SimDisk, Files) -> F + Send + 'static,
@@ -52,7 +52,8 @@ fn what_a_log_has_synced_survives_a_crash() {
     }
 }
 
-/// Reads show what the disk does not have, and the next sync succeeds.
+/// After a failed sync, reads return data that is not on disk and the next sync succeeds, so the
+/// data must be rewritten.
 #[test]
 fn what_is_written_back_survives_a_crash() {
     for seed in 0..20 {

@@ -1,6 +1,7 @@
-//! Parts of the simulator by themselves. Run by `cargo sim-test`, in simulator builds only.
+//! Tests of individual simulator components. Run by `cargo sim-test`, in simulator builds only.
 //!
-//! They are no unit tests, since these would have the whole node compiled once more.
+//! They are integration tests because unit tests would require compiling the whole node a second
+//! time.
 
 mod files;
 mod stores;

@@ -1,4 +1,5 @@
-//! The clients and the judges against a store that is right by construction, and against ones that are not.
+//! Tests the workload and checkers against a store that is correct by construction, and against
+//! stores with injected bugs.
 
 use holdfast_sim_tests::check::model::{Op, State};
 use holdfast_sim_tests::plan::{Plan, Subject};
@@ -16,17 +17,17 @@ use std::time::Duration;
 #[derive(Clone, Copy, PartialEq)]
 enum Mistake {
     None,
-    /// Sometimes an acknowledged write is not done.
+    /// Occasionally drops an acknowledged write.
     Loses,
-    /// Sometimes a read shows what was there a while ago.
+    /// Occasionally serves a stale read.
     Stale,
-    /// Sometimes a write is done twice.
+    /// Occasionally applies a write twice.
     Twice,
-    /// Sometimes a read shows a write that is then undone.
+    /// Occasionally rolls back writes that a read has observed.
     Dirty,
 }
 
-/// What is there now, and what was there a while ago.
+/// The random generator, the current states, and an earlier snapshot of the states.
 type Inner = (Rng, BTreeMap<u32, State>, BTreeMap<u32, State>);
 
 #[derive(Clone)]
@@ -142,8 +143,8 @@ fn wrong_stores_are_caught() {
     }
 }
 
-/// The real executor, driver and commands, one process and no log: what clients see must be linearizable, and two
-/// runs must be equal.
+/// Runs the real executor, driver and commands in one process without a log. The clients' history
+/// must be linearizable.
 #[test]
 fn one_server_by_itself() {
     let run = |seed: u64| {
