@@ -1,9 +1,11 @@
-//! When each member was last heard to follow this term: what the leader's leases are made of.
+//! Tracks when each member last acknowledged the leader's term. Leader leases are derived from
+//! these times.
 //!
-//! openraft's own `last_quorum_acked` will not do. In a stream of appends it credits an answer to every request
-//! under way that ends at or before the same entry, also to one that was sent after the answered one; a leader
-//! that was stopped for seconds and finds an old answer waiting would take itself for confirmed just now.
-//! Here each answer counts for the very request that it answers, from the moment before that was sent.
+//! openraft's `last_quorum_acked` is not safe for leases. On an append stream, it credits a
+//! response to every in-flight request that ends at or before the same entry, including requests
+//! sent after the one being answered. A leader that was paused for seconds and then reads an old
+//! response would consider itself freshly confirmed. This module credits each response only to the
+//! request it answers, using a timestamp taken before that request was sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,33 +21,34 @@ use crate::log::READ_BYTES;
 use crate::raft::LeaderId;
 use crate::ticks::{self, TICK};
 
-/// As long as the longest packets between machines usually are.
+/// Size in bytes of a padded heartbeat: the largest MTU in common use (jumbo frames).
 pub const LONG: u64 = 9000;
 
-/// What a member has answered.
+/// A member's latest acknowledgement.
 #[derive(Clone, Copy, Debug)]
 struct Ack {
     leader_term: LeaderId,
     sent: Moment,
-    /// The shortest that it has given in this term.
+    /// The shortest promise that the member has made in this term (see [`Acks::note`]).
     promise: Duration,
 }
 
-/// The answers of all members. Shared by the connections to them.
+/// The acknowledgements from all members, shared by the connections to them.
 #[derive(Debug, Default)]
 pub struct Acks {
     known: Mutex<BTreeMap<MemberId, Ack>>,
-    /// Members whose disks are full, by their last answers to heartbeats.
+    /// Members whose latest heartbeat response reported a full disk.
     full: Mutex<BTreeSet<MemberId>>,
-    /// Members that may get short messages only: see [`Acks::doubt`].
+    /// Members that may be reachable by small packets only. See [`Acks::doubt`].
     doubted: Mutex<BTreeSet<MemberId>>,
-    /// Answers to what was sent after this moment are waited for ([`Moment::nanos`]); 0: none are.
+    /// A waiter needs responses to requests sent after this time ([`Moment::nanos`]). 0 if there is
+    /// no waiter.
     wanted: AtomicU64,
-    /// Somebody has begun to wait.
+    /// Notified when a caller starts waiting for responses.
     asked: Notify,
-    /// One of the answers that are waited for has come.
+    /// Notified when an awaited response arrives.
     news: Notify,
-    /// An answer to a heartbeat has come.
+    /// Notified when a heartbeat response arrives.
     followed: Notify,
 }
 
@@ -56,8 +59,9 @@ impl Acks {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// `member` has answered, as a follower, a request of `leader_term` that was sent at `sent`. It elects nobody
-    /// else for as long as its `promise`: members may be configured differently.
+    /// Records that `member`, as a follower, acknowledged a request of `leader_term` that was sent
+    /// at `sent`. `promise` is how long the member will not vote for another leader. It is reported
+    /// per member because members may be configured differently.
     pub fn note(&self, member: MemberId, leader_term: LeaderId, sent: Moment, promise: Duration) {
         {
             let ack = Ack {
@@ -71,7 +75,8 @@ impl Acks {
                 known.sent = known.sent.max(sent);
                 known.promise = known.promise.min(promise);
             } else if known.leader_term < leader_term {
-                // Otherwise it is an answer to an earlier term that has come late.
+                // Only a newer term replaces the record. Late responses from earlier terms are
+                // ignored.
                 *known = ack;
             }
         }
@@ -86,7 +91,7 @@ impl Acks {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// `member` has said whether its disk is full.
+    /// Records whether `member` reported a full disk.
     pub fn note_full(&self, member: MemberId, is_full: bool) {
         match is_full {
             true => self.full().insert(member),
@@ -94,7 +99,7 @@ impl Acks {
         };
     }
 
-    /// Whether `member` takes no entry, as it said last, since its disk is full.
+    /// Returns whether `member` last reported that its disk is full, and so cannot accept entries.
     pub fn is_full(&self, member: &MemberId) -> bool {
         self.full().contains(member)
     }
@@ -105,35 +110,36 @@ impl Acks {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// `member` has not answered entries in time. From now on heartbeats to it are [`LONG`], until
-    /// it answers a message of that length.
+    /// Records that an append to `member` timed out. Heartbeats to that member are padded to
+    /// [`LONG`] bytes until it responds to a message of at least that size.
     ///
-    /// A network may lose long packets only, and tell nobody: where one of its links takes no
-    /// packets of that length. A leader behind it would be followed for ever, and commit nothing.
-    /// If its heartbeats get lost as well, the others elect another one as soon as they can.
+    /// A network path with too small an MTU may silently drop only large packets. A leader on such
+    /// a path would keep its followers indefinitely but commit nothing. With padding, its
+    /// heartbeats are dropped too, so the other members promptly elect a new leader.
     pub fn doubt(&self, member: MemberId) {
         self.doubted().insert(member);
     }
 
-    /// Whether heartbeats to `member` have to be long.
+    /// Returns whether heartbeats to `member` must be padded.
     pub fn is_doubted(&self, member: &MemberId) -> bool {
         self.doubted().contains(member)
     }
 
-    /// `member` has answered a message of so many bytes.
+    /// Records that `member` responded to a message of size `bytes`.
     pub fn note_length(&self, member: &MemberId, bytes: u64) {
         if bytes >= LONG {
             self.doubted().remove(member);
         }
     }
 
-    /// Answers to what is sent after `moment` are waited for.
+    /// Registers interest in responses to requests sent after `moment`.
     pub fn want(&self, moment: Moment) {
         self.wanted.fetch_max(moment.nanos(), Ordering::SeqCst);
         self.asked.notify_one();
     }
 
-    /// The moment after which something must have been sent whose answers are waited for.
+    /// Returns the time after which a request must have been sent for its response to be awaited,
+    /// or `None` if there is no waiter.
     pub fn wanted(&self) -> Option<Moment> {
         match self.wanted.load(Ordering::SeqCst) {
             0 => None,
@@ -141,40 +147,40 @@ impl Acks {
         }
     }
 
-    /// Nobody waits any more, unless somebody has begun to since `wanted`.
+    /// Clears the registered interest, unless a later time than `wanted` has been registered since.
     pub fn done(&self, wanted: Moment) {
         let _ = self
             .wanted
             .compare_exchange(wanted.nanos(), 0, Ordering::SeqCst, Ordering::SeqCst);
     }
 
-    /// Has whoever waits in [`Acks::asked`] look whether there is still a group.
+    /// Wakes the task waiting in [`Acks::asked`], so that it checks whether the group still exists.
     pub fn end(&self) {
         self.asked.notify_one();
     }
 
-    /// Returns when somebody has begun to wait.
+    /// Waits until a caller registers interest in responses.
     pub async fn asked(&self) {
         self.asked.notified().await;
     }
 
-    /// Returns when an answer has come that is waited for.
+    /// Waits until an awaited response arrives.
     pub async fn news(&self) {
         self.news.notified().await;
     }
 
-    /// Has whoever waits in [`Acks::followed`] look at what answers to heartbeats have brought. Those to entries bring the
-    /// same, but there may be many.
+    /// Wakes the task waiting in [`Acks::followed`] to process heartbeat responses. Append
+    /// responses carry the same information, but may be too frequent to wake the task for each.
     pub fn tell_followed(&self) {
         self.followed.notify_one();
     }
 
-    /// Returns when a member has answered a heartbeat.
+    /// Waits until a member responds to a heartbeat.
     pub async fn followed(&self) {
         self.followed.notified().await;
     }
 
-    /// When `member` was last known to follow `leader_term`.
+    /// Returns the latest time at which `member` is known to have followed `leader_term`.
     pub fn heard(&self, member: &MemberId, leader_term: LeaderId) -> Option<Moment> {
         let acks = self.lock();
         acks.get(member)
@@ -182,15 +188,17 @@ impl Acks {
             .map(|ack| ack.sent)
     }
 
-    /// The shortest promise of those who have ever followed `leader_term`. It counts for all that [`Acks::quorum`] has said before.
+    /// Returns the shortest promise among the members that have acknowledged `leader_term`. The
+    /// value is valid for every result that [`Acks::quorum`] returned before this call.
     pub fn promise(&self, leader_term: LeaderId) -> Option<Duration> {
         let acks = self.lock();
         let following = acks.values().filter(|ack| ack.leader_term == leader_term);
         following.map(|ack| ack.promise).min()
     }
 
-    /// Since when nobody else can lead: in each of `configs` (two while the membership changes) a majority has
-    /// followed `leader_term` at that moment or later. `me` follows itself at `now`.
+    /// Returns the latest time at or after which a majority of every config in `configs`
+    /// acknowledged `leader_term`. No other member can have become leader by then. There are two
+    /// configs during a membership change. `me` counts as having acknowledged at `now`.
     pub fn quorum(
         &self,
         leader_term: LeaderId,
@@ -215,27 +223,28 @@ impl Acks {
     }
 }
 
-/// A request under way.
+/// An in-flight request.
 #[derive(Debug)]
 pub struct Asked {
     pub leader_term: LeaderId,
-    /// When it was about to be sent.
+    /// The time just before the request was sent.
     pub at: Moment,
-    /// About how long it is.
+    /// Approximate size of the request.
     pub bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct Flight {
-    /// Oldest first.
+    /// Unanswered requests, oldest first.
     requests: VecDeque<Asked>,
-    /// There are no more since then. The end of the answers is an answer, too.
+    /// When the request stream ended. The end of the response stream is then awaited like a
+    /// response.
     ended: Option<Moment>,
-    /// When the last answer came.
+    /// When the last response arrived.
     answered: Moment,
 }
 
-/// Requests under way on one stream.
+/// The in-flight requests of one stream.
 #[derive(Debug, Default)]
 pub struct UnderWay(Mutex<Flight>);
 
@@ -246,7 +255,7 @@ impl UnderWay {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// A request of about so many bytes is about to be sent, at `now`.
+    /// Records a request of approximately `bytes` bytes. Must be called before the request is sent.
     pub fn sent(&self, leader_term: LeaderId, now: Moment, bytes: u64) {
         let at = now;
         self.lock().requests.push_back(Asked {
@@ -256,20 +265,20 @@ impl UnderWay {
         });
     }
 
-    /// There are no further requests.
+    /// Records the end of the request stream.
     pub fn ended(&self, now: Moment) {
         self.lock().ended = Some(now);
     }
 
-    /// The next answer has come: which request it answers.
+    /// Records a response and returns the request that it answers.
     pub fn answered(&self, now: Moment) -> Option<Asked> {
         let mut flight = self.lock();
         flight.answered = now;
         flight.requests.pop_front()
     }
 
-    /// Since when the next answer has been waited for, if one is due, and about how long the request
-    /// is that it answers.
+    /// If a response is outstanding, returns when the wait for it began and the approximate size of
+    /// its request.
     fn awaited(&self) -> Option<(Moment, u64)> {
         let flight = self.lock();
         let oldest = flight.requests.front().map(|sent| (sent.at, sent.bytes));
@@ -277,15 +286,17 @@ impl UnderWay {
         Some((at.max(flight.answered), bytes))
     }
 
-    /// Returns when an answer takes longer than `patience`, and says how long that was.
+    /// Waits until a response is overdue, and returns the timeout that was exceeded: `patience`,
+    /// scaled by the request size.
     pub async fn silence(&self, clock: Clock, patience: Duration) -> Duration {
         loop {
             let Some((since, bytes)) = self.awaited() else {
-                // Nothing that is asked from now on is overdue before that.
+                // A request sent from now on cannot time out before this sleep ends.
                 ticks::doze(patience.saturating_sub(TICK)).await;
                 continue;
             };
-            // One long entry is a request, too, and takes a slow network as much longer.
+            // A request may consist of one large entry. Scale the timeout by its size to allow for
+            // slow networks.
             let longer = bytes.div_ceil(READ_BYTES).max(1);
             let limit = patience * u32::try_from(longer).unwrap_or(u32::MAX);
             let left = limit.saturating_sub(clock.now().since(since));
@@ -325,7 +336,7 @@ mod tests {
         );
         acks.note(id(2), leader_term(5), at(60), PROMISE);
         acks.note(id(2), leader_term(5), at(55), PROMISE);
-        // It has come late.
+        // A late response from an earlier term.
         acks.note(id(2), leader_term(4), at(50), PROMISE);
         assert_eq!(quorum(&acks, std::slice::from_ref(&three)), Some(at(60)));
         let other = BTreeSet::from([id(1), id(3)]);
@@ -358,7 +369,7 @@ mod tests {
         assert!(tokio::time::timeout(soon, acks.news()).await.is_err());
         acks.note(id(2), leader_term, at(11), PROMISE);
         acks.news().await;
-        // Somebody else has begun to wait meanwhile.
+        // A second waiter registers before the first one is done.
         acks.want(at(20));
         acks.done(at(10));
         assert_eq!(acks.wanted(), Some(at(20)));
@@ -387,7 +398,7 @@ mod tests {
         assert!(is_silent().await);
     }
 
-    /// Otherwise a leader whose entries all get lost would be followed for ever.
+    /// Otherwise a leader whose appends are all dropped would stay leader indefinitely.
     #[test]
     fn a_member_that_is_doubted_has_to_answer_something_long() {
         let (acks, member) = (Acks::default(), MemberId([2; 20]));

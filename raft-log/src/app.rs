@@ -1,4 +1,4 @@
-//! The state that a group replicates, as the group sees it.
+//! The interface between a Raft group and the application state that it replicates.
 
 use std::future::Future;
 use std::io;
@@ -10,18 +10,21 @@ use bytes::Bytes;
 use crate::disk::{Disk, DiskFile, OpenMode, Taken};
 use crate::types::{Committed, EntryId, SnapshotInfo};
 
-/// Writes a snapshot beside everything else that goes on, with a [`SnapshotWriter`].
+/// A background task that writes a snapshot using a [`SnapshotWriter`].
 pub type SnapshotTask = Pin<Box<dyn Future<Output = io::Result<Written>> + Send>>;
 
-/// A snapshot's file that is durable.
+/// Describes a snapshot file that has been written and synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
     pub(crate) last: EntryId,
     pub(crate) checksum: u32,
 }
 
-/// Writes a snapshot's file. Remembers its checksum, so that a file that the disk damages later is not
-/// given to other members. The log is mostly on the same disk, and must not wait for gigabytes.
+/// Writes a snapshot file and computes its checksum, so that a file that is later corrupted on disk
+/// is not sent to other members.
+///
+/// Data is written back incrementally, because the log usually shares the disk and its syncs must
+/// not wait for gigabytes of snapshot data.
 pub struct SnapshotWriter {
     file: Box<dyn DiskFile>,
     taken: Taken,
@@ -30,10 +33,10 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Creates the file.
+    /// Creates the snapshot file.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     pub async fn create(disk: &dyn Disk, path: &Path) -> io::Result<SnapshotWriter> {
         let file = disk.open(path, OpenMode::CreateNew).await?;
         let (len, checksum) = (0, 0);
@@ -45,10 +48,10 @@ impl SnapshotWriter {
         })
     }
 
-    /// Writes more of it.
+    /// Appends `bytes` to the file.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     pub async fn append(&mut self, bytes: Bytes) -> io::Result<()> {
         self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
         let (at, more) = (self.len, bytes.len());
@@ -60,8 +63,9 @@ impl SnapshotWriter {
         }
     }
 
-    /// Fails if the disk has no room for so many bytes. To be asked before the first of them comes:
-    /// others write there, too, and would wait each time until the file is gone again.
+    /// Fails if the disk has less than `bytes` of free space. Call this before writing any data.
+    /// Otherwise each attempt would fill the disk and block its other writers until the file is
+    /// removed.
     pub(crate) async fn check_room(&self, bytes: u64) -> io::Result<()> {
         check_room(&*self.file, bytes).await
     }
@@ -70,10 +74,10 @@ impl SnapshotWriter {
         self.file.sync().await
     }
 
-    /// Makes it durable. `last` is the last entry that it covers.
+    /// Syncs the file. `last` is the last entry that the snapshot covers.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     pub async fn finish(self, last: EntryId) -> io::Result<Written> {
         self.sync().await?;
         let checksum = self.checksum;
@@ -81,47 +85,49 @@ impl SnapshotWriter {
     }
 }
 
-/// Fails if the disk that a file is on has no room for so many bytes.
+/// Fails if the disk that holds `file` has less than `bytes` of free space.
 pub(crate) async fn check_room(file: &dyn DiskFile, bytes: u64) -> io::Result<()> {
     match file.room().await {
         Ok(Some(room)) if room < bytes => {
             let what = format!("{bytes} bytes are needed on the disk, which has room for {room}");
             Err(io::Error::new(io::ErrorKind::StorageFull, what))
         }
-        // Whatever is wrong, it shows when something is written.
+        // If the query failed, any real problem will surface on the next write.
         _ => Ok(()),
     }
 }
 
-/// The replicated state. Its methods are called one at a time, in order, each after the last one's
-/// future has resolved. An error that they return stops the group, as a failed disk does.
+/// The replicated state machine. Methods are called sequentially, each after the previous call's
+/// future has resolved. A returned error stops the group, like a disk failure.
 pub trait App: Send + 'static {
-    /// Committed entries, consecutive and in order; the first follows the last one of the previous
-    /// call or the last snapshot installed. Resolves when they are part of the state. If each of
-    /// them has a payload, it may resolve earlier, as long as they are part of the state before
-    /// whatever the App is told next.
+    /// Applies consecutive committed entries in order. The first entry follows the last entry of
+    /// the previous call or of the last installed snapshot.
+    ///
+    /// Resolves once the entries are applied. If every entry has a payload, the future may resolve
+    /// earlier, provided that the entries are applied before the next call to the `App` takes
+    /// effect.
     fn apply(&mut self, entries: Vec<Committed>) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Begins a snapshot; the task returned writes it to `path` (a new file), while further entries
+    /// Starts a snapshot. The returned task writes it to a new file at `path` while further entries
     /// are applied.
     ///
-    /// The snapshot is of one instant. If the state is ahead of what is committed then, the task
-    /// waits until that is committed. The last entry contained must have been given to [`App::apply`]
-    /// by then.
+    /// The snapshot captures a single point in time. If the state includes uncommitted entries at
+    /// that point, the task waits until they are committed. The last included entry must have been
+    /// passed to [`App::apply`] before the task completes.
     fn begin_snapshot(
         &mut self,
         path: PathBuf,
     ) -> impl Future<Output = io::Result<SnapshotTask>> + Send;
 
-    /// Replaces the whole state by the snapshot's. Called at start with the newest snapshot of this
-    /// node, and when a leader sends one because its log was cut.
+    /// Replaces the entire state with the snapshot. Called at startup with this node's newest
+    /// snapshot, and when a leader sends a snapshot because its log has been compacted.
     fn install_snapshot(
         &mut self,
         snapshot: SnapshotInfo,
     ) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// No state: for a witness.
+/// A stateless [`App`] for witnesses, which vote but hold no data.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoApp;
 
@@ -144,7 +150,7 @@ impl App for NoApp {
 
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
-/// [`App`] without its type.
+/// A dyn-compatible version of [`App`].
 pub(crate) trait DynApp: Send + 'static {
     fn apply(&mut self, entries: Vec<Committed>) -> BoxFuture<'_, ()>;
     fn begin_snapshot<'a>(&'a mut self, path: &'a Path) -> BoxFuture<'a, SnapshotTask>;
@@ -171,7 +177,8 @@ mod tests {
     use crate::disk::{Crash, MemDisk};
     use holdfast_ids::MemberId;
 
-    /// Its last sync would take minutes otherwise, and so would those of the log.
+    /// Without incremental writeback, the snapshot's final sync would take minutes, and so would
+    /// the log's syncs.
     #[tokio::test]
     async fn the_disk_takes_a_snapshot_while_it_grows() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));
@@ -186,7 +193,7 @@ mod tests {
         assert_eq!(disk.changes() - before, 3 + 1, "one part is complete");
     }
 
-    /// The log is cut behind it.
+    /// The log is compacted up to the snapshot, so the snapshot must be durable.
     #[tokio::test]
     async fn a_finished_snapshot_outlives_a_power_failure() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));

@@ -1,4 +1,5 @@
-//! Heartbeats to one member: a connection of their own, in frames, so that no answer waits behind entries.
+//! Sends heartbeats to one member. They use a dedicated framed connection, so that they are never
+//! queued behind log entries.
 
 use std::future::poll_fn;
 use std::io;
@@ -22,40 +23,41 @@ use crate::links::Speech;
 use crate::net::{Answer, Callee, Context, append_reply, promise_of, unreachable};
 use crate::raft::LeaderId;
 
-/// Heartbeats that wait to be sent, and answers that wait to be handed on.
+/// Capacity of the queue of outgoing heartbeats and of the queue of their responses.
 pub const HEARTBEATS_MAX: usize = 16;
-/// A connection over which no answer has come for so many election time-outs is made anew.
+/// Number of election timeouts without a response after which the connection is reopened.
 const PATIENCE: u32 = 4;
 
-/// What makes a heartbeat [`LONG`].
+/// Padding that extends a heartbeat to [`LONG`] bytes.
 static PADDING: [u8; LONG as usize] = [0; LONG as usize];
 
-/// A heartbeat that is to be sent.
+/// A queued heartbeat.
 struct Beat {
     leader_term: LeaderId,
     request: wire::AppendRequest,
 }
 
 impl Beat {
-    /// About how long it is. The little that each one has does not count.
+    /// Returns the approximate size, ignoring the small fixed overhead.
     fn bytes(&self) -> u64 {
         self.request.padding.len() as u64
     }
 }
 
-/// Heartbeats under way to one member.
+/// The in-flight heartbeats to one member.
 ///
-/// openraft waits for an answer no longer than until the next heartbeat. Where a machine is busy the answer often
-/// takes longer, and says as much: it counts for the lease whenever it comes, and is handed to openraft with the next
-/// heartbeat. Otherwise a leader whom everybody follows would think that nobody does.
+/// openraft waits for a response only until the next heartbeat is due. On a busy machine the
+/// response often takes longer, but is still valid. It counts towards the lease whenever it
+/// arrives, and is returned to openraft as the result of the next heartbeat. Otherwise a leader
+/// with healthy followers would conclude that it had lost them.
 pub struct Heartbeats {
     context: Arc<Context>,
     callee: Callee,
     target: MemberId,
-    /// To the task that has the connection.
+    /// Sender to the task that owns the connection.
     line: Option<mpsc::Sender<Beat>>,
     lines: u64,
-    /// With the number of the connection that they came over.
+    /// Responses, each tagged with the number of the connection that delivered it.
     answers: mpsc::Receiver<(u64, Answer)>,
     answered: mpsc::Sender<(u64, Answer)>,
 }
@@ -74,7 +76,8 @@ impl Heartbeats {
         }
     }
 
-    /// Sends one, and returns the first answer that tells something.
+    /// Sends a heartbeat and returns the first relevant response, which may belong to an earlier
+    /// heartbeat.
     pub async fn beat(
         &mut self,
         leader_term: LeaderId,
@@ -90,13 +93,14 @@ impl Heartbeats {
         });
         loop {
             match self.answers.recv().await {
-                // To an earlier one. openraft knows by now that the member lacks entries, and ends the process if a
-                // heartbeat that asks for none is answered so.
+                // This conflict answers an earlier heartbeat. openraft already knows that the
+                // member is missing entries, and would terminate the process on a conflict for a
+                // heartbeat without `prev`.
                 Some((_, Ok(Err(StreamAppendError::Conflict(_))))) if !asks => return Ok(Ok(None)),
-                // That an earlier connection has failed says nothing about this one.
+                // Ignore failures of earlier connections.
                 Some((line, Err(_))) if line != self.lines => {}
                 Some((_, answer)) => return answer,
-                // It holds a sender itself.
+                // Unreachable: `self` holds a sender.
                 None => return std::future::pending().await,
             }
         }
@@ -106,13 +110,13 @@ impl Heartbeats {
         let beat = match &self.line {
             Some(line) => match line.try_send(beat) {
                 Err(mpsc::error::TrySendError::Closed(beat)) => beat,
-                // Full: so many wait that one more would tell the member nothing.
+                // If the queue is full, one more heartbeat would add nothing, so drop it.
                 Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
             },
             None => beat,
         };
         let (line, beats) = mpsc::channel(HEARTBEATS_MAX);
-        // There is room.
+        // Cannot fail: the channel is empty.
         let _ = line.try_send(beat);
         self.line = Some(line);
         self.lines += 1;
@@ -127,7 +131,7 @@ impl Heartbeats {
     }
 }
 
-/// What has one connection.
+/// The task that owns one heartbeat connection.
 #[derive(Clone)]
 struct Carrier {
     context: Arc<Context>,
@@ -138,7 +142,7 @@ struct Carrier {
 }
 
 impl Carrier {
-    /// Sends heartbeats until the connection fails, or nobody has any to send.
+    /// Sends heartbeats until the connection fails or the sender is dropped.
     async fn run(self, mut beats: mpsc::Receiver<Beat>) {
         let connected = self.context.line(self.callee, Speech::Heartbeats).await;
         let ended = match connected {
@@ -146,7 +150,8 @@ impl Carrier {
             Err(e) if e.kind() == io::ErrorKind::Unsupported => self.call(&mut beats).await,
             Err(e) => Err(e.to_string()),
         };
-        // Whoever hears of the failure must find that the next one needs another connection.
+        // Close the channel before reporting the failure, so that the next heartbeat opens a new
+        // connection.
         drop(beats);
         if let Err(why) = ended {
             self.tell(Err(RPCError::Unreachable(unreachable(why))));
@@ -154,7 +159,7 @@ impl Carrier {
     }
 
     fn tell(&self, answer: Answer) {
-        // Full: there is news enough.
+        // If the queue is full, the receiver already has enough responses.
         let _ = self.answered.try_send((self.number, answer));
     }
 
@@ -204,8 +209,8 @@ impl Carrier {
         }
     }
 
-    /// The member is of an earlier version, and takes heartbeats as calls. Ends with the first that fails: the next one
-    /// may find it upgraded.
+    /// Sends heartbeats as unary RPCs to a member that runs an older version. Returns on the first
+    /// failure, because the member may have been upgraded by the next connection attempt.
     async fn call(&self, beats: &mut mpsc::Receiver<Beat>) -> Result<(), String> {
         let client = self.context.client(self.callee)?;
         let (failed, mut failures) = mpsc::channel(1);

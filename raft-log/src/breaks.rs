@@ -1,8 +1,8 @@
-//! How the simulator breaks connections between nodes that stay up.
+//! Simulated connection failures between nodes that keep running.
 //!
-//! Madsim loses and delays packets, and ends connections with their processes. What it does not know:
-//! a connection that is reset under way, and one that is dead without any sign of it, since a firewall
-//! between the nodes has forgotten it. New connections work all the time.
+//! Madsim drops and delays packets, and closes connections when their process ends. This module
+//! adds two faults that it does not model: a connection reset, and a connection that dies silently
+//! because a firewall has dropped its state. New connections are not affected.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -15,18 +15,18 @@ use madsim::task::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// What becomes of connections.
+/// The way in which a connection fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Break {
-    /// Reading and writing fail at once.
+    /// Reads and writes fail immediately.
     Reset,
-    /// Nothing comes any more, and what is written is lost, without an error at either end.
+    /// Reads never complete and writes are discarded. Neither end sees an error.
     Silent,
 }
 
 #[derive(Default)]
 struct Lines {
-    /// What has happened to the node's connections so far.
+    /// All faults injected into the node's connections so far.
     breaks: Vec<Break>,
     opened: u64,
     waiting: BTreeMap<u64, Waker>,
@@ -38,7 +38,7 @@ fn lock() -> MutexGuard<'static, BTreeMap<NodeId, Lines>> {
     LINES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Breaks every connection that the node has to others at this moment.
+/// Breaks all currently open connections of `node`.
 pub fn break_all(node: NodeId, how: Break) {
     let mut all = lock();
     let lines = all.entry(node).or_default();
@@ -48,17 +48,17 @@ pub fn break_all(node: NodeId, how: Break) {
     waiting.into_values().for_each(Waker::wake);
 }
 
-/// What becomes of one connection of this node's.
+/// The fault state of one of this node's connections.
 #[derive(Debug)]
 pub struct Fate {
     node: NodeId,
     number: u64,
-    /// Breaks before it was opened.
+    /// Number of faults injected before this connection was opened.
     before: usize,
 }
 
 impl Fate {
-    /// Of a connection that is opened now.
+    /// Creates the state for a newly opened connection.
     pub fn new() -> Fate {
         let node = madsim::plugin::node();
         let mut all = lock();
@@ -75,7 +75,7 @@ impl Fate {
         lock().get(&self.node)?.breaks.get(self.before).copied()
     }
 
-    /// Ready once it is broken.
+    /// Returns `Ready` once the connection is broken.
     fn poll(&self, cx: &Context<'_>) -> Poll<Break> {
         let mut all = lock();
         let lines = all.entry(self.node).or_default();
@@ -88,10 +88,10 @@ impl Fate {
         }
     }
 
-    /// A call on this connection, as [`call`].
+    /// Runs an RPC on this connection. See [`call`].
     ///
     /// # Errors
-    /// The call's, or that the connection was reset.
+    /// Returns the RPC's error, or an error if the connection was reset.
     pub async fn carry<T>(
         &self,
         call: impl Future<Output = Result<T, tonic::Status>>,
@@ -106,7 +106,7 @@ impl Fate {
         }
     }
 
-    /// The connection's error, if it is reset. Never returns otherwise.
+    /// Waits until the connection is reset and returns the error. Never completes otherwise.
     pub async fn reset(&self) -> io::Error {
         match poll_fn(|cx| self.poll(cx)).await {
             Break::Reset => io::ErrorKind::ConnectionReset.into(),
@@ -129,10 +129,10 @@ impl Drop for Fate {
     }
 }
 
-/// A TCP connection that may break.
+/// A TCP stream that is subject to injected faults.
 #[derive(Debug)]
 pub struct Frail {
-    /// Always there, but while it is dropped.
+    /// `None` only during `drop`.
     stream: Option<TcpStream>,
     fate: Fate,
 }
@@ -148,7 +148,7 @@ impl From<TcpStream> for Frail {
 
 impl Drop for Frail {
     fn drop(&mut self) {
-        // The other end does not learn that this one is gone.
+        // Leak the stream, so that the peer does not see the connection close.
         if self.fate.now() == Some(Break::Silent) {
             std::mem::forget(self.stream.take());
         }
@@ -206,11 +206,11 @@ impl AsyncWrite for Frail {
     }
 }
 
-/// A call whose answer is lost if the connection breaks meanwhile; the other side has done what was
-/// asked all the same.
+/// Runs an RPC whose response is lost if the connection breaks while it is in flight. The peer
+/// still executes the request.
 ///
 /// # Errors
-/// The call's, or that the connection was reset.
+/// Returns the RPC's error, or an error if the connection was reset.
 pub async fn call<T>(
     call: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T, tonic::Status> {

@@ -1,23 +1,24 @@
-//! What follows the handshake: records that only the two ends of the connection can read and make.
-//! They are used inside TLS too, because a certificate does not prove membership of a shard.
+//! The record layer that encrypts and authenticates a connection after the handshake. It is also
+//! used inside TLS, because a certificate does not prove membership of a shard.
 //!
 //! ```text
 //! record    length of the content 4, little-endian | content | tag 16
 //! ```
 //!
-//! Nobody vouches for a member's address. So an attacker may stand between two members and pass
-//! their handshake on. It learns no key by that. It can only pass the records on as they are, or
-//! end the connection.
+//! Member addresses are not authenticated, so a man-in-the-middle can relay the handshake between
+//! two members. The attacker learns no key, and can only forward the records unchanged or close the
+//! connection.
 //!
-//! The content is encrypted by AES-256-GCM, under a key for each direction. The nonce is the
-//! record's number: none can be left out, repeated or moved. The length is authenticated, too. A
-//! connection may end between two records. Frames and HTTP/2 say themselves where a message ends.
+//! The content is encrypted with AES-256-GCM, with one key per direction. The nonce is the record's
+//! sequence number, so records cannot be dropped, replayed or reordered. The length is also
+//! authenticated. A connection may end at any record boundary, because frames and HTTP/2 delimit
+//! their own messages.
 //!
-//! Both ends count how much each key has processed, and replace it after the same record
+//! Both ends count the blocks processed with each key, and rotate it after the same record
 //! ([`KeyPolicy`]). The next key is `HMAC-SHA256(key, "next key")`, and its nonces start at zero.
 //!
-//! What is written is gathered until somebody flushes, or a record is full. So a small message is
-//! one record, in however many pieces it is written.
+//! Writes are buffered until a flush or until the record is full, so a small message becomes one
+//! record regardless of the number of writes.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -32,20 +33,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::links::{Carried, Duplex};
 
-/// A member that knows this format level ([`crate::types::Member::level`]) seals its connections.
+/// The format level ([`crate::types::Member::level`]) from which members encrypt their connections.
 pub const SEALED: u32 = 5;
 
-/// No record is longer than this, and neither of a connection's two buffers.
+/// Maximum size of a record, and of each of a connection's two buffers.
 const RECORD_MAX: usize = 64 << 10;
 const HEAD: usize = 4;
 const TAG: usize = MAX_TAG_LEN;
 const CONTENT_MAX: usize = RECORD_MAX - HEAD - TAG;
-/// There is room to read so much at once.
+/// Minimum size of the read buffer.
 const READ_MIN: usize = 4 << 10;
 const _: () = assert!(RECORD_MAX.is_power_of_two() && READ_MIN.is_power_of_two());
 
-/// What happens before a key reaches the usage limit of AES-GCM, which is 2^34.5 blocks for a
-/// safety margin of 2^-57 (RFC 8446, section 5.5). The handshake negotiates it.
+/// What to do before a key reaches the usage limit of AES-GCM, which is 2^34.5 blocks for a safety
+/// margin of 2^-57 (RFC 8446, section 5.5). Negotiated in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPolicy {
     /// The key is replaced after 16 GiB.
@@ -67,12 +68,12 @@ impl KeyPolicy {
 /// The key for one direction.
 struct Key {
     key: LessSafeKey,
-    /// The key that follows this one.
+    /// The key to use after the next rotation.
     next: [u8; 32],
     policy: KeyPolicy,
-    /// Records that were sealed or opened with it.
+    /// Number of records encrypted or decrypted with this key.
     count: u64,
-    /// AES blocks that these records have used.
+    /// Number of AES blocks used by those records.
     blocks: u64,
 }
 
@@ -88,7 +89,8 @@ impl Key {
         })
     }
 
-    /// The nonce for the next record. Applies the policy first if the key is used up.
+    /// Returns the nonce for the next record, after applying the policy if the key has reached its
+    /// usage limit.
     fn next_nonce(&mut self) -> io::Result<Nonce> {
         if self.blocks >= self.policy.blocks_max() {
             let next = match self.policy {
@@ -105,7 +107,7 @@ impl Key {
 
     fn on_record(&mut self, content_len: usize) {
         self.count += 1;
-        // The tag takes one more block.
+        // The tag uses one additional block.
         self.blocks += content_len.div_ceil(16) as u64 + 1;
     }
 
@@ -116,7 +118,8 @@ impl Key {
         tag.map_err(|_| io::Error::other("a record cannot be sealed"))
     }
 
-    /// Opens content with its tag behind it. A record that is refused is refused again.
+    /// Decrypts `sealed` (the content followed by its tag) in place. A failure does not advance the
+    /// nonce, so a rejected record stays rejected.
     fn open(&mut self, head: &[u8], sealed: &mut [u8]) -> io::Result<()> {
         let nonce = self.next_nonce()?;
         let opened = (self.key).open_in_place(nonce, Aad::from(head), sealed);
@@ -133,25 +136,25 @@ fn forged() -> io::Error {
 struct Incoming {
     key: Key,
     bytes: Vec<u8>,
-    /// Of `bytes`: what of the last opened record nobody has read yet.
+    /// Range of `bytes` that holds the unread plaintext of the last decrypted record.
     content: Range<usize>,
-    /// Of `bytes`: what has come in behind that record.
+    /// Range of `bytes` that holds the ciphertext received after that record.
     sealed: Range<usize>,
 }
 
 impl Incoming {
-    /// Length of the next record, once its head is there.
+    /// Returns the length of the next record, or `None` if its header is incomplete.
     fn next_len(&self) -> Option<usize> {
         let head = self.bytes[self.sealed.clone()].first_chunk::<HEAD>()?;
         Some(HEAD + u32::from_le_bytes(*head) as usize + TAG)
     }
 
-    /// Opens the next record. False: it is not there as a whole.
+    /// Decrypts the next record. Returns `false` if it has not been fully received.
     fn open_next(&mut self) -> io::Result<bool> {
         let Some(len) = self.next_len() else {
             return Ok(false);
         };
-        // None is empty.
+        // Empty records are never sent.
         if len <= HEAD + TAG || len > RECORD_MAX {
             return Err(forged());
         }
@@ -166,7 +169,8 @@ impl Incoming {
         Ok(true)
     }
 
-    /// Reads on, while there is no content. False: the connection has ended between two records.
+    /// Reads more ciphertext. Must only be called when no plaintext is pending. Returns `false` on
+    /// EOF at a record boundary.
     fn poll_more(&mut self, stream: &mut Carried, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let len = self.sealed.len();
         if self.sealed.start > 0 {
@@ -196,20 +200,21 @@ impl Incoming {
 
 struct Outgoing {
     key: Key,
-    /// Room for the length, the content so far, and once it is sealed the tag.
+    /// The record being built: the length header, the content so far and, once encrypted, the tag.
     record: Vec<u8>,
     is_sealed: bool,
-    /// Bytes of the sealed record that the connection has taken.
+    /// Number of bytes of the encrypted record already written to the stream.
     sent: usize,
 }
 
 impl Outgoing {
-    /// Whether the record takes nothing more.
+    /// Returns whether the record is full or already encrypted.
     fn is_closed(&self) -> bool {
         self.is_sealed || self.record.len() == HEAD + CONTENT_MAX
     }
 
-    /// Puts as much into the record, which is not sealed, as there is room for.
+    /// Appends as much of `bytes` as fits and returns the number of bytes copied. The record must
+    /// not be encrypted yet.
     fn put(&mut self, bytes: &[u8]) -> usize {
         let len = self.record.len();
         let taken = bytes.len().min(HEAD + CONTENT_MAX - len);
@@ -231,7 +236,7 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Ready when the connection has taken everything.
+    /// Encrypts and sends the buffered record. Returns `Ready` once all of it is written.
     fn poll_send(&mut self, stream: &mut Carried, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.is_sealed {
             if self.record.len() == HEAD {
@@ -260,11 +265,11 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Seals what follows on a connection. The other end has the same two keys the other way
-    /// round. They are used for nothing else.
+    /// Wraps `stream` to encrypt all further traffic. The peer uses the same two keys, swapped. The
+    /// keys must not be used for anything else.
     ///
     /// # Errors
-    /// None that a key of this length can lead to.
+    /// Never fails with 32-byte keys.
     pub fn new(
         stream: Carried,
         reads: &[u8; 32],
@@ -358,19 +363,19 @@ impl AsyncWrite for Channel {
     }
 }
 
-/// Says whether only sealed connections of a shard are taken by now.
+/// Callback that returns whether the shard now accepts only encrypted connections.
 pub type AllSeal = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// A connection that is not sealed, since one end says that it is of an earlier
-/// version. An attacker may have said so. So the connection ends soon after the last member of such
-/// a version was upgraded or removed.
+/// An unencrypted connection, used because one end claims to run an older version. That claim could
+/// be a downgrade attack, so the connection is closed soon after the last member of an older
+/// version is upgraded or removed.
 pub struct Unsealed {
     stream: Carried,
     all_seal: AllSeal,
 }
 
 impl Unsealed {
-    /// Such a connection, as others are carried.
+    /// Wraps `stream` in an [`Unsealed`] and returns it as a [`Carried`].
     pub fn carried(stream: Carried, all_seal: AllSeal) -> Carried {
         Carried::Other(Box::new(Unsealed { stream, all_seal }))
     }
@@ -444,7 +449,7 @@ mod tests {
         Channel::new(stream, &KEYS[0], &KEYS[1], KeyPolicy::Rotate).expect("keys")
     }
 
-    /// The records that carry these texts, one each.
+    /// Encrypts each text into a separate record.
     async fn records(texts: &[&str]) -> Vec<Vec<u8>> {
         let (a, mut wire) = tokio::io::duplex(1 << 10);
         let mut a = writer(a);
@@ -459,7 +464,7 @@ mod tests {
         records
     }
 
-    /// What the other end makes of bytes, and the error with which it stops.
+    /// Feeds `bytes` to a receiver, and returns the decrypted text and the final error, if any.
     async fn read(bytes: &[u8]) -> (String, Option<io::ErrorKind>) {
         let (mut wire, b) = tokio::io::duplex(1 << 10);
         wire.write_all(bytes).await.expect("room");
@@ -468,7 +473,7 @@ mod tests {
         loop {
             match b.read_u8().await {
                 Ok(byte) => text.push(byte.into()),
-                // Its own word for an end where it wants a byte.
+                // `read_u8` also reports a clean EOF as an error.
                 Err(_) if b.incoming.sealed.is_empty() => return (text, None),
                 Err(error) => return (text, Some(error.kind())),
             }
@@ -521,7 +526,8 @@ mod tests {
         });
     }
 
-    /// Both ends of one direction, two short records before the limit of their key.
+    /// Returns the sender's and receiver's keys for one direction, two short records away from the
+    /// usage limit.
     fn nearly_used_up(policy: KeyPolicy) -> [Key; 2] {
         [(); 2].map(|()| Key {
             blocks: policy.blocks_max() - 3,
@@ -585,7 +591,7 @@ mod tests {
         });
     }
 
-    /// HTTP/2 writes the head of a frame and its content in two pieces.
+    /// HTTP/2 writes a frame's header and payload separately.
     #[test]
     fn pieces_that_are_flushed_together_are_one_record() {
         run(async {
@@ -606,7 +612,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
-        /// In whatever pieces it is written, carried and read.
+        /// Data round-trips for any write, transport and read chunk sizes.
         #[test]
         fn what_is_written_is_read(
             room in 50_usize..200_000,
@@ -646,7 +652,7 @@ mod tests {
             });
         }
 
-        /// No bytes bring the receiver down.
+        /// Arbitrary input never panics the receiver.
         #[test]
         fn anything_may_come_in(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
             let (text, end) = run(read(&bytes));
@@ -654,8 +660,7 @@ mod tests {
         }
     }
 
-    /// An attacker may have had it made, who says during an upgrade that a member is of an earlier
-    /// version.
+    /// The connection could stem from a downgrade attack during the upgrade.
     #[test]
     fn an_unsealed_connection_ends_with_the_upgrade() {
         run(async {

@@ -1,20 +1,22 @@
-//! The clock that leases are measured by.
+//! The clock used to measure leases.
 //!
-//! A [`Moment`] counts the time during which the machine was suspended, where the system has a clock that does.
-//! `std::time::Instant` does not on Linux, so that a leader which measured its lease by it would read stale data after
-//! the machine wakes up. Nothing but a [`Clock`] makes a `Moment`, and nothing makes one of an `Instant`.
+//! A [`Moment`] includes the time that the machine spent suspended, if the system has such a clock.
+//! On Linux, `std::time::Instant` does not, so a leader that measured its lease with it would serve
+//! stale reads after the machine resumes. Only a [`Clock`] produces a `Moment`, and there is no
+//! conversion from `Instant`.
 //!
-//! Promises to a leader are measured by the clock of openraft's runtime ([`Promised`]), which does not count
-//! suspension: see "Why a lease is safe" in the crate's description.
+//! A follower's promise not to vote for another leader is measured with the clock of openraft's
+//! runtime ([`Promised`]), which excludes suspension. See "Why a lease is safe" in the crate
+//! documentation.
 
 use std::time::Duration;
 
-/// A moment of a [`Clock`]. Moments of different machines, or of different starts, say nothing about each other.
+/// A reading of a [`Clock`]. Readings from different machines or process runs are not comparable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Moment(Duration);
 
 impl Moment {
-    /// How long `earlier` was before this; zero if it was not.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Moment) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -27,26 +29,27 @@ impl Moment {
         Moment(self.0.saturating_sub(time))
     }
 
-    /// Nanoseconds since the clock's beginning, for an atomic.
+    /// Returns the nanoseconds since the clock's epoch, for storage in an atomic.
     pub(crate) fn nanos(self) -> u64 {
         u64::try_from(self.0.as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The moment of [`Moment::nanos`].
+    /// The inverse of [`Moment::nanos`].
     pub(crate) fn of_nanos(nanos: u64) -> Moment {
         Moment(Duration::from_nanos(nanos))
     }
 }
 
-/// A moment of the clock that promises to a leader are measured by: openraft's.
+/// An instant of openraft's clock, which measures a follower's promise to its leader.
 pub type Promised = openraft::type_config::alias::InstantOf<crate::raft::Types>;
 
-/// What the clock of promises shows now.
+/// Returns the current time of openraft's clock.
 pub fn promised_now() -> Promised {
     openraft_rt::Instant::now()
 }
 
-/// Reads this machine's clock. In the simulator each node has one of its own, which can go wrong: see [`faults`].
+/// A handle to this machine's clock. In the simulator, each node has its own clock, which is
+/// subject to [`faults`].
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     #[cfg(madsim)]
@@ -54,7 +57,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// The clock of the machine that this runs on.
+    /// Returns the clock of the current machine.
     pub fn here() -> Clock {
         Clock {
             #[cfg(madsim)]
@@ -62,16 +65,16 @@ impl Clock {
         }
     }
 
-    /// What it shows now.
+    /// Returns the current time.
     #[cfg(all(not(madsim), any(target_os = "linux", target_os = "android")))]
     pub fn now(self) -> Moment {
         use rustix::time::{ClockId, clock_gettime};
         let now = clock_gettime(ClockId::Boottime);
-        // The clock begins with the machine: neither part is ever negative.
+        // The clock starts at boot, so neither field is negative.
         Moment(Duration::new(now.tv_sec as u64, now.tv_nsec as u32))
     }
 
-    /// What it shows now.
+    /// Returns the current time.
     #[cfg(all(not(madsim), not(any(target_os = "linux", target_os = "android"))))]
     pub fn now(self) -> Moment {
         use std::sync::OnceLock;
@@ -80,7 +83,7 @@ impl Clock {
         Moment(BEGIN.get_or_init(Instant::now).elapsed())
     }
 
-    /// What it shows now.
+    /// Returns the current time.
     #[cfg(madsim)]
     pub fn now(self) -> Moment {
         Moment(match crate::planted::planted("lease_clock_stands_still") {
@@ -90,8 +93,8 @@ impl Clock {
     }
 }
 
-/// How the clocks of the simulator's nodes go wrong. Each node has two, as a machine has: one counts the time of a
-/// suspension, the other does not. Both may run too fast or too slowly.
+/// Clock faults for simulated nodes. Like a real machine, each node has two clocks: one includes
+/// time spent suspended and the other does not. Both can drift.
 #[cfg(madsim)]
 pub mod faults {
     use madsim::task::NodeId;
@@ -102,7 +105,7 @@ pub mod faults {
 
     static CLOCKS: Mutex<BTreeMap<NodeId, &'static NodeClock>> = Mutex::new(BTreeMap::new());
 
-    /// The clocks of a node, for the rest of the process's life.
+    /// Returns the clocks of `node`, which live until the process exits.
     pub fn of(node: NodeId) -> &'static NodeClock {
         let mut clocks = CLOCKS.lock().unwrap_or_else(PoisonError::into_inner);
         clocks
@@ -112,15 +115,15 @@ pub mod faults {
 
     #[derive(Debug)]
     struct Faults {
-        /// Since when the rate has been what it is.
+        /// When the rate last changed.
         since: Instant,
-        /// What the clock showed then.
+        /// The clock's reading at `since`.
         shown: Duration,
         rate_ppm: i32,
         suspended: Duration,
     }
 
-    /// See the module's description.
+    /// The two clocks of a simulated node. See the module documentation.
     #[derive(Debug)]
     pub struct NodeClock(Mutex<Faults>);
 
@@ -128,7 +131,7 @@ pub mod faults {
         fn new() -> NodeClock {
             NodeClock(Mutex::new(Faults {
                 since: Instant::now(),
-                // Above zero, so that something can be subtracted.
+                // Start above zero, so that durations can be subtracted.
                 shown: Duration::from_secs(1000),
                 rate_ppm: 0,
                 suspended: Duration::ZERO,
@@ -139,25 +142,27 @@ pub mod faults {
             self.0.lock().unwrap_or_else(PoisonError::into_inner)
         }
 
-        /// What the clock shows that counts everything.
+        /// Reads the clock that includes suspension.
         pub fn elapsed(&self) -> Duration {
             self.lock().elapsed()
         }
 
-        /// What the clock shows that stands still while the machine is suspended.
+        /// Reads the clock that stops while the machine is suspended.
         pub fn awake(&self) -> Duration {
             let faults = self.lock();
             faults.elapsed().saturating_sub(faults.suspended)
         }
 
-        /// The node was suspended for so long, until now. To be called before it goes on.
+        /// Records that the node has just been suspended for `time`. Must be called before the node
+        /// resumes.
         pub fn was_suspended(&self, time: Duration) {
             let mut faults = self.lock();
             let rate = faults.rate();
             faults.suspended += time.mul_f64(rate);
         }
 
-        /// From now on both clocks run faster than they should by so many millionths; below zero: more slowly.
+        /// Sets the drift of both clocks, in parts per million. Positive values make them run fast,
+        /// negative values slow.
         pub fn drift(&self, rate_ppm: i32) {
             let mut faults = self.lock();
             faults.shown = faults.elapsed();
@@ -181,7 +186,8 @@ pub mod faults {
         }
     }
 
-    /// openraft's clock in the simulator: the one that stands still while the machine is suspended.
+    /// An instant of openraft's clock in the simulator. This clock stops while the machine is
+    /// suspended.
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
     pub struct AwakeInstant(Duration);
 
@@ -241,7 +247,7 @@ mod tests {
         assert_eq!(Moment::of_nanos(first.nanos()), first);
     }
 
-    /// On Linux the clock is the one that goes on while the machine is suspended.
+    /// On Linux, the clock must be `CLOCK_BOOTTIME`, which keeps running during suspension.
     #[cfg(all(target_os = "linux", not(madsim)))]
     #[test]
     fn suspension_counts() {

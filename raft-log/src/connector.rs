@@ -1,5 +1,5 @@
-//! Opens connections to members: finds the node, and proves on both sides that the other one belongs
-//! to the shard.
+//! Opens connections to members: locates the node, and authenticates both ends as members of the
+//! shard.
 
 use std::future::Future;
 use std::io;
@@ -19,10 +19,10 @@ use crate::links::{Carried, Links, Place, Speech};
 use crate::net::{Callee, Context, PLACE_LIMIT};
 use crate::secret::Secrets;
 
-/// For tonic, which asks it for each new connection of a client.
+/// The service that tonic calls to open each new connection of a client.
 #[derive(Clone)]
 pub struct Connector {
-    /// It keeps clients, which have this.
+    /// Weak to avoid a cycle: the context owns the clients, which own this connector.
     context: Weak<Context>,
     callee: Callee,
 }
@@ -34,11 +34,12 @@ impl Connector {
     }
 }
 
-/// Tries the places of a node until `talk` succeeds at one, each for as long as `limit`. A refusal
-/// counts more than silence elsewhere.
+/// Tries each address of a node, with a timeout of `limit` each, until `talk` succeeds. If all
+/// fail, a rejection is reported in preference to an I/O error or timeout.
 ///
-/// The second argument of `talk` says whether to encrypt. That is tried first, also inside TLS. If
-/// the peer's version cannot, `talk` is retried without encryption, but never once `all_seal`.
+/// The second argument of `talk` selects encryption, which is tried first, even inside TLS. If the
+/// peer's version does not support it, `talk` is retried unencrypted, unless `all_seal` returns
+/// true.
 async fn at_any_place<T, F>(
     links: &dyn Links,
     name: &NodeId,
@@ -100,8 +101,9 @@ impl tower_service::Service<Uri> for Connector {
 /// Connects to a member.
 ///
 /// # Errors
-/// It is not there, or refuses; [`io::ErrorKind::Unsupported`] if it does not know such a connection. Also if this node
-/// has yet to join.
+/// Fails if the member is unreachable or rejects the connection, or if this node has not joined
+/// yet. The kind is [`io::ErrorKind::Unsupported`] if the member does not support this type of
+/// connection.
 pub async fn connect(context: &Context, callee: Callee, speech: Speech) -> io::Result<Carried> {
     let secrets = context.secrets.get();
     let secrets = secrets.ok_or_else(|| io::Error::other("this node has yet to join"))?;
@@ -123,10 +125,12 @@ pub async fn connect(context: &Context, callee: Callee, speech: Speech) -> io::R
     })
 }
 
-/// Connects to a node of a shard that this process is in no group of, for clients' commands. It shows what a node shows that may join.
+/// Opens a connection for client commands to a node of a shard that this process is not a member
+/// of. Authenticates with the same credentials as a joining node.
 ///
 /// # Errors
-/// As [`connect`]. [`io::ErrorKind::Unsupported`] also if the node does not let this one in.
+/// Same as [`connect`]. Also returns [`io::ErrorKind::Unsupported`] if the remote node denies
+/// access.
 pub async fn visit(links: &dyn Links, shard: ShardId, name: &NodeId) -> io::Result<Carried> {
     let refused = |why: Refusal| io::Error::new(io::ErrorKind::Unsupported, why.to_string());
     let secrets = enroll(links, shard, name, PLACE_LIMIT).await;
@@ -138,7 +142,7 @@ pub async fn visit(links: &dyn Links, shard: ShardId, name: &NodeId) -> io::Resu
             handshake::connect(stream, shard, any, secret, Speech::Clients, seals).await
         }
     };
-    // Nodes that take such connections know how to seal them.
+    // Every version that accepts client connections supports encryption.
     let always: AllSeal = Arc::new(|| true);
     let connected = at_any_place(links, name, PLACE_LIMIT, &always, talk).await;
     connected.map_err(|failure| match failure {
@@ -147,11 +151,11 @@ pub async fn visit(links: &dyn Links, shard: ShardId, name: &NodeId) -> io::Resu
     })
 }
 
-/// Asks a member for the shard's secrets, with what this process has to show. Each place where it
-/// may be is tried for as long as `limit`.
+/// Requests the shard's secrets from a member, presenting this process's credentials. Each of the
+/// member's addresses is tried with a timeout of `limit`.
 ///
 /// # Errors
-/// [`Ok`] of a refusal is final; an error in words is worth another try.
+/// `Ok(Err(refusal))` is final. `Err(message)` is transient and can be retried.
 pub async fn enroll(
     links: &dyn Links,
     shard: ShardId,
@@ -164,8 +168,8 @@ pub async fn enroll(
     };
     let always: AllSeal = Arc::new(|| true);
     let told = match at_any_place(links, name, limit, &always, join).await {
-        // A member of an earlier version. Only the members know whether there still are any: without
-        // a log this node does not.
+        // The member runs an older version. Allow an unencrypted fallback: without a log, this node
+        // cannot know whether the shard still has such members.
         Err(Failure::Refused(Refusal::Unknown)) => {
             let enroll = |mut stream: Carried, seals: bool| async move {
                 let secret = handshake::enroll(&mut stream, shard, credentials, seals).await;
@@ -178,17 +182,17 @@ pub async fn enroll(
     };
     match told {
         Ok(secrets) => Ok(Ok(secrets)),
-        // A node that is on its way into the shard is none that can be asked yet.
+        // The peer may still be joining the shard itself, so this is worth retrying.
         Err(Failure::Refused(Refusal::NotThisShard)) => Err(Refusal::NotThisShard.to_string()),
         Err(Failure::Refused(refusal)) => Ok(Err(refusal)),
         Err(failure) => Err(failure.to_string()),
     }
 }
 
-/// The same for a node that has begun its part in the shard.
+/// Like [`enroll`], for a node whose group is already running.
 ///
 /// # Errors
-/// As [`enroll`].
+/// Same as [`enroll`].
 pub async fn ask_secrets(
     context: &Context,
     name: &NodeId,
@@ -197,8 +201,8 @@ pub async fn ask_secrets(
     enroll(&*context.links, context.shard, name, limit).await
 }
 
-/// Asks a node which line the shard has there. The node proves that it knows one of the secrets that the
-/// shard has or has had here. None if it proves nothing.
+/// Asks a node for the lineage of its copy of the shard. The node must prove that it knows one of
+/// the shard's current or former secrets, as known locally. Returns `None` if it does not.
 pub async fn ask_line(context: &Context, name: &NodeId) -> Option<u64> {
     let (links, limit) = (&*context.links, context.patience(PLACE_LIMIT));
     let (shard, all_seal) = (context.shard, context.all_seal());

@@ -1,5 +1,6 @@
-//! The tasks of a group: the leadership and its leases, the way of proposals into openraft, snapshots and
-//! the cutting of the log, and a witness's short leaderships.
+//! The background tasks of a group. They manage leadership and leases, submit proposals to
+//! openraft, take snapshots and compact the log. They also run the brief leaderships of a witness
+//! (a voter that stores the log but no data).
 
 mod compaction;
 mod leadership;
@@ -31,14 +32,15 @@ use leadership::{confirm, leader_term, leadership};
 use proposals::pump;
 use witness::witness;
 
-/// How often things are looked at that are soon over.
+/// Polling interval for short-lived conditions.
 const POLL: Duration = Duration::from_millis(40);
-/// If a vote takes longer to write, openraft's clock stands still until it is there.
+/// If persisting a vote takes longer than this, openraft's ticks are paused until the write
+/// completes.
 const SLOW_VOTE: Duration = Duration::from_secs(2);
-/// A node that does not serve for so many election time-outs after it was elected has another one lead.
+/// Number of election timeouts after which a leader that cannot serve transfers leadership.
 const ABSENT: u32 = 4;
 
-/// Starts a group's tasks.
+/// Spawns the group's background tasks.
 pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     rt::spawn(pump(core.clone(), proposals));
     rt::spawn(leadership(core.clone()));
@@ -61,13 +63,13 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     }
 }
 
-/// Lets a data node stand for election once no promise of an earlier incarnation can be broken by it, and
-/// its log is repaired.
+/// Allows a data node to stand for election once its log is repaired and any promise that a
+/// previous incarnation made to a leader has expired.
 async fn unmute(core: Arc<Core>) {
     repair::run(&core).await;
     if let Some(until) = core.candidacy.mute_until {
         let me = core.config.me;
-        // The only voter has promised nobody anything.
+        // A sole voter has made no promises.
         let others = core.raft.with_raft_state(move |state| {
             state
                 .membership_state
@@ -83,22 +85,23 @@ async fn unmute(core: Arc<Core>) {
     core.wake.notify_one();
 }
 
-/// What earlier incarnations have promised is over some time.
+/// Waits for the promises of previous incarnations to expire, then removes them from the on-disk
+/// record.
 async fn forget_promises(core: Arc<Core>) {
     let Some(until) = core.candidacy.mute_until else {
         return;
     };
     sleep(until.saturating_duration_since(promised_now())).await;
     if let Err(error) = core.promises.forget_earlier().await {
-        // The next start is silent for longer than it need be.
+        // Harmless: the next start only waits longer than necessary before voting.
         tracing::debug!(shard = %core.config.shard, "the length of promises is not noted: {error}");
     }
 }
 
 impl Core {
-    /// The time until the next tick: a moment at which a leader may have to say that it is there, and at which things are
-    /// looked at that no event announces. What all groups of a process do again and again they do at these moments: a
-    /// process that has nothing to do is woken up once for all of it.
+    /// Returns the time until the next tick. On a tick, a leader may send heartbeats, and
+    /// conditions that have no notification are polled. All groups in a process run their periodic
+    /// work on the same ticks, so an idle process wakes up only once for all of it.
     pub fn until_tick(&self) -> Duration {
         ticks::until(self.clock.now(), self.config.tick())
     }
@@ -110,10 +113,11 @@ impl Core {
     }
 }
 
-/// Has a leader tell the others that it is there, and openraft look at its time-outs only where one may run out.
+/// Triggers the leader's heartbeats, and enables openraft's ticks only while a timeout could
+/// expire.
 ///
-/// openraft's own clock would do both. But it wakes the process up sixty times a second for a heartbeat every 80 ms, and
-/// for time-outs that each heartbeat puts off.
+/// openraft's own ticker could do both, but it would wake the process sixty times per second, just
+/// to send a heartbeat every 80 ms and to check timeouts that every heartbeat resets.
 async fn pace(core: Arc<Core>) {
     let mut heartbeats = Cadence::default();
     loop {
@@ -123,9 +127,9 @@ async fn pace(core: Arc<Core>) {
         }
         let (now, tick) = (core.clock.now(), core.config.tick());
         let leads = leader_term(&core, &core.metrics()).is_some();
-        // openraft does nothing else while a vote is being written, which may take days where the
-        // disk is full. Its clock would fill the queue of its own messages. It adds one itself once
-        // the vote is there, and would wait for ever for room.
+        // openraft's core is blocked while a vote is being persisted, which can take days on a full
+        // disk. Ticks would fill its notification queue. The core sends to that queue itself once
+        // the vote is persisted, and would deadlock.
         let waits = core.log.is_voting_for(SLOW_VOTE);
         let is_timed = !leads && !waits && !core.heeds(now);
         core.raft.runtime_config().tick(is_timed);
@@ -140,7 +144,7 @@ async fn pace(core: Arc<Core>) {
     }
 }
 
-/// Has the state machine load each snapshot that has come, also if no entry comes after it.
+/// Makes the state machine load each received snapshot, even if no entry follows it.
 async fn load(core: Arc<Core>) {
     loop {
         core.applied.unloaded.notified().await;
@@ -157,7 +161,7 @@ async fn load(core: Arc<Core>) {
                     .log
                     .fail(format!("a snapshot cannot be loaded: {error}"));
             }
-            // It has stopped.
+            // openraft has stopped.
             Err(_) => return,
         }
     }

@@ -1,46 +1,46 @@
-//! Errors, by who is at fault.
+//! The crate's error types.
 
 use std::io;
 use std::path::PathBuf;
 
 use holdfast_ids::NodeId;
 
-/// Why a group did not start.
+/// An error that prevented a group from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Another process, or another group in this one, uses the directory.
+    /// The directory is locked by another process, or by another group in this process.
     #[error("{dir}: in use by another process")]
     InUse { dir: PathBuf },
-    /// A file holds what was never written there.
+    /// A file is corrupt.
     #[error("{file}: corrupt at offset {offset}: {what}")]
     Corrupt {
         file: PathBuf,
-        /// Where in it, in bytes.
+        /// Byte offset of the corruption.
         offset: u64,
         what: String,
     },
-    /// The directory belongs to another node or shard, or part of it is gone.
+    /// The directory belongs to another node or shard, or is incomplete.
     ///
-    /// A node that lost its log may not vote again under its id: it could help to elect a leader
-    /// that lacks what it had acknowledged.
+    /// A node that has lost its log must not vote again under the same id, because it could help
+    /// elect a leader that lacks entries it had acknowledged.
     #[error("{dir}: {what}")]
     Identity {
         dir: PathBuf,
-        /// What does not fit.
+        /// Description of the mismatch.
         what: String,
     },
-    /// A setting makes no sense.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(String),
     #[error("{0}")]
     Disk(#[from] io::Error),
-    /// Raft itself did not start.
+    /// openraft failed to start.
     #[error("{0}")]
     Raft(String),
 }
 
 impl StartError {
-    /// Appends a sentence to the description of damage.
+    /// Appends `advice` to the message of a `Corrupt` error. Other variants are returned unchanged.
     pub(crate) fn with_advice(mut self, advice: &str) -> StartError {
         if let StartError::Corrupt { what, .. } = &mut self {
             *what = format!("{what}. {advice}");
@@ -49,15 +49,15 @@ impl StartError {
     }
 }
 
-/// Why a proposal was not taken. In every case it has no effect, now or later, and neither has any
-/// further proposal of the same leadership.
+/// The reason why a proposal was rejected. A rejected proposal never takes effect, and neither does
+/// any later proposal of the same leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This leadership is over.
+    /// The leadership has ended.
     #[error("no longer the leader of that term")]
     NotLeader,
-    /// More than `backlog_bytes_max` wait to be committed, or this one alone has more than 64 MiB; the
-    /// leadership ends with this.
+    /// The uncommitted backlog would exceed `backlog_bytes_max`, or the proposal is larger than 64
+    /// MiB. This ends the leadership.
     #[error("too much waits to be committed")]
     Backlog,
     /// The group was stopped, or its disk failed.
@@ -65,21 +65,21 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// Why a change of the group (members, leader) did not happen.
+/// The reason why a membership change or leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Only the leader can; ask it.
+    /// The operation must be sent to the leader.
     #[error("not the leader; the leader is {leader:?}")]
     NotLeader {
-        /// The node that leads, where known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Another change is under way, or a quorum does not answer: try again later.
+    /// Another change is in progress, or a quorum is not responding. Retry later.
     #[error("not now: {0}")]
     Busy(String),
     #[error("refused: {0}")]
     Refused(String),
-    /// This identity is no member any more. The node may join again, with an empty log and a new one.
+    /// This member has been removed. The node may rejoin with an empty log and a new identity.
     #[error("this member was removed from the shard")]
     Removed,
     /// The group was stopped, or its disk failed.
@@ -87,13 +87,13 @@ pub enum ChangeError {
     Stopped,
 }
 
-/// Why committed entries could not be read.
+/// An error while reading committed entries.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The log was cut behind a snapshot that covers more: begin again from the newest snapshot.
+    /// The requested entries have been compacted. Restart from the newest snapshot.
     #[error("the log was cut up to {upto}")]
     Purged {
-        /// Index of the last entry that is gone.
+        /// Index of the last purged entry.
         upto: u64,
     },
     /// The disk failed, or the log is corrupt.

@@ -1,14 +1,16 @@
-//! The stream of entries from a leader to one follower: frames of our own, on a connection of their own.
+//! The framing protocol for the append stream from a leader to one follower, which uses a dedicated
+//! connection.
 //!
 //! ```text
 //! frame     length 4, little-endian | message
 //! ```
 //!
-//! Requests go one way and answers the other, in the same order. A frame of length 0 ends a stream. When
-//! both sides have sent one, the connection can carry the next stream. With the highest bit of its length set
-//! a frame holds the reason, in words, why there is no answer; the connection ends behind it.
+//! Responses are sent in request order. A frame of length 0 ends a stream. Once both sides have
+//! sent one, the connection can be reused for the next stream. If the highest bit of the length is
+//! set, the frame contains an error message instead of a response, and the connection is closed
+//! after it.
 //!
-//! The rare calls go by gRPC. For entries it took a fifth of a leader's time with each.
+//! Infrequent RPCs use gRPC. For appends, gRPC took a fifth of the leader's time per entry.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -25,17 +27,17 @@ use tonic::Status;
 use crate::links::Carried;
 use crate::net::MESSAGE_MAX;
 
-/// Marks the length of a frame that says why there is no answer.
+/// Flag in the length field that marks an error frame.
 const REFUSAL: u32 = 1 << 31;
 const HEAD: usize = 4;
-/// Frames up to this length are copied out of the buffer, which can be used again then.
+/// Frames up to this length are copied out of the read buffer, so that the buffer can be reused.
 const SMALL: usize = 16 << 10;
-/// Room is made for no more than this at once: a frame may promise more than it brings.
+/// Maximum growth of the read buffer per read, because a frame's declared length is not trusted.
 const STEP: usize = 1 << 20;
 const READ_MIN: usize = 4 << 10;
-/// Nothing further is taken in to be sent while so much waits.
+/// No further messages are queued while this many bytes are waiting to be sent.
 const WAITING_MAX: usize = 256 << 10;
-/// What a buffer keeps when it is empty.
+/// Capacity that the send buffer retains when empty.
 const KEPT: usize = 32 << 10;
 
 enum Frame {
@@ -44,12 +46,12 @@ enum Frame {
     Refusal(String),
 }
 
-/// What has come in and was not yet looked at.
+/// Received bytes that have not been parsed yet.
 #[derive(Default)]
 struct Inbox(BytesMut);
 
 impl Inbox {
-    /// The next frame; `None`: the connection has ended behind the last one.
+    /// Polls for the next frame. Returns `None` on EOF at a frame boundary.
     fn poll<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
@@ -70,7 +72,8 @@ impl Inbox {
         }
     }
 
-    /// Cuts the first frame off, or says how much of it is missing.
+    /// Removes and returns the first frame, or returns the number of missing bytes if it is
+    /// incomplete.
     fn take(&mut self) -> io::Result<Result<Frame, usize>> {
         let Some(head) = self.0.first_chunk::<HEAD>() else {
             return Ok(Err(HEAD - self.0.len()));
@@ -104,12 +107,12 @@ impl Inbox {
     }
 }
 
-/// What is to be sent.
+/// The send buffer.
 #[derive(Default)]
 struct Outbox {
     waiting: Vec<u8>,
     sent: usize,
-    /// The stream holds something back.
+    /// Whether data has been written to the stream since the last flush.
     unflushed: bool,
 }
 
@@ -119,7 +122,8 @@ impl Outbox {
     }
 
     fn put(&mut self, message: &impl Message) {
-        // While the other side is slower than this one, the buffer is never empty.
+        // Discard the sent prefix here, because the buffer never drains completely while the peer
+        // is slower.
         if self.sent >= self.waiting.len() - self.sent {
             self.waiting.drain(..self.sent);
             self.sent = 0;
@@ -143,7 +147,7 @@ impl Outbox {
         self.waiting.extend(why);
     }
 
-    /// Ready when everything has been sent.
+    /// Returns `Ready` once all buffered data is written and flushed.
     fn poll<S: AsyncWrite + Unpin>(
         &mut self,
         stream: &mut S,
@@ -168,7 +172,7 @@ impl Outbox {
     }
 }
 
-/// A leader's end of a connection.
+/// The leader's end of a framed connection.
 pub struct Line {
     stream: Carried,
     inbox: Inbox,
@@ -176,7 +180,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// On a connection whose other end serves it ([`serve`]).
+    /// Wraps a connection whose other end runs [`serve`].
     pub fn new(stream: Carried) -> Line {
         Line {
             stream,
@@ -185,16 +189,17 @@ impl Line {
         }
     }
 
-    /// Whether it can carry another stream. Between two of them nothing comes in but the connection's end.
+    /// Returns whether the connection can be reused for another stream. Between streams, the only
+    /// possible input is EOF.
     pub fn is_open(&mut self) -> bool {
         let mut cx = TaskContext::from_waker(Waker::noop());
         self.inbox.poll(&mut self.stream, &mut cx).is_pending()
     }
 }
 
-/// One stream of requests, and the answers to it.
+/// One stream of requests and their responses.
 pub struct Exchange<'s, R> {
-    /// Where the line goes back to if the stream ends as it should.
+    /// Slot to which the connection is returned if the stream ends cleanly.
     place: &'s mut Option<Line>,
     line: Option<Line>,
     requests: R,
@@ -202,7 +207,8 @@ pub struct Exchange<'s, R> {
 }
 
 impl<'s, R: Stream<Item = AppendRequest> + Unpin> Exchange<'s, R> {
-    /// Sends `requests` over `line`, which is put into `place` behind them.
+    /// Sends `requests` over `line`. After the last response, the connection is stored in `place`
+    /// for reuse.
     pub fn new(place: &'s mut Option<Line>, line: Line, requests: R) -> Exchange<'s, R> {
         Exchange {
             place,
@@ -212,10 +218,10 @@ impl<'s, R: Stream<Item = AppendRequest> + Unpin> Exchange<'s, R> {
         }
     }
 
-    /// The next answer; `None` behind the last one.
+    /// Returns the next response, or `None` after the last one.
     ///
     /// # Errors
-    /// Why there will be no further answer.
+    /// Returns a description of the failure that ended the stream.
     pub async fn next(&mut self) -> Option<Result<AppendReply, String>> {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
@@ -258,7 +264,7 @@ impl<'s, R: Stream<Item = AppendRequest> + Unpin> Exchange<'s, R> {
                     break "the member has ended the stream".into();
                 }
                 Poll::Ready(Err(error)) => break error.to_string(),
-                // Either everything has been taken, or there is room for more.
+                // The outbox has drained and more requests may be ready, so loop again.
                 Poll::Pending if sent && !asked && !self.all_taken => {}
                 Poll::Pending => return Poll::Pending,
             }
@@ -268,15 +274,15 @@ impl<'s, R: Stream<Item = AppendRequest> + Unpin> Exchange<'s, R> {
     }
 }
 
-/// A follower's reading side.
+/// The read half of a follower's connection.
 struct Incoming {
     stream: ReadHalf<Carried>,
     inbox: Inbox,
-    /// The last stream was ended by its sender.
+    /// Whether the sender has ended the current stream with an end frame.
     ended: bool,
 }
 
-/// One stream of requests, as it comes in.
+/// One incoming stream of requests.
 pub struct Requests(Arc<Mutex<Incoming>>);
 
 fn lock(incoming: &Mutex<Incoming>) -> MutexGuard<'_, Incoming> {
@@ -308,11 +314,11 @@ impl Stream for Requests {
     }
 }
 
-/// Serves a connection, whose caller has proven itself, until it ends. `answer` makes the answers to one
-/// stream of requests.
+/// Serves an authenticated connection until it closes. `answer` maps each stream of requests to its
+/// stream of responses.
 ///
 /// # Errors
-/// The connection's.
+/// Returns any I/O error of the connection.
 pub async fn serve<A>(stream: Carried, answer: impl Fn(BoxedRequests) -> A) -> io::Result<()>
 where
     A: Stream<Item = Result<AppendReply, Status>> + Unpin,
@@ -362,7 +368,7 @@ where
     }
 }
 
-/// What [`serve`] hands on.
+/// The request stream that [`serve`] passes to its handler.
 pub type BoxedRequests =
     Pin<Box<dyn Stream<Item = Result<AppendRequest, Status>> + Send + 'static>>;
 
@@ -399,7 +405,7 @@ mod tests {
         }
     }
 
-    /// Answers each request with its number and length.
+    /// Responds to each request with the sum of its number and its payload length.
     fn echo(
         requests: BoxedRequests,
     ) -> impl Stream<Item = Result<AppendReply, Status>> + Unpin + Send {
@@ -419,7 +425,7 @@ mod tests {
         (Carried::Other(Box::new(a)), Carried::Other(Box::new(b)))
     }
 
-    /// The answers to one stream of requests.
+    /// Sends one stream of requests and collects the responses.
     async fn send(place: &mut Option<Line>, requests: Vec<AppendRequest>) -> Vec<AppendReply> {
         let line = place.take().expect("the line is free");
         let mut exchange = Exchange::new(place, line, stream::iter(requests));
@@ -440,8 +446,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
-        /// Whatever the sizes of messages and of what the connection holds, each request has its answer, and the line
-        /// carries stream after stream.
+        /// For any message and transport buffer sizes, every request gets its response and the
+        /// connection can be reused for further streams.
         #[test]
         fn streams_follow_one_another(
             room in 1_usize..5000,
@@ -463,7 +469,8 @@ mod tests {
             });
         }
 
-        /// No bytes bring the receiver down, or have it make room for what does not come.
+        /// Arbitrary input never makes the receiver panic or allocate for data that does not
+        /// arrive.
         #[test]
         fn anything_may_come_in(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             run(async {
@@ -486,7 +493,7 @@ mod tests {
                 entries: vec![Entry::default()],
                 ..AppendRequest::default()
             };
-            // Another one would follow.
+            // Keep the request stream open.
             let requests = stream::iter([wrong]).chain(stream::pending());
             let mut exchange = Exchange::new(&mut place, Line::new(a), requests);
             let refused = exchange.next().await.expect("an answer");
@@ -497,7 +504,7 @@ mod tests {
         });
     }
 
-    /// Entries are taken in faster than they can be sent, for as long as a follower catches up.
+    /// While a follower catches up, entries are produced faster than they can be sent.
     #[test]
     fn what_has_been_sent_takes_no_memory() {
         run(async {

@@ -1,14 +1,17 @@
-//! A member that has started shows itself to the others, and asks whether it still is one.
+//! Greetings, by which a member announces its incarnation (the current run of its process) to the
+//! other members and checks that it is still a member.
 //!
-//! Until enough of them have answered it does not vote; see [`crate::incarnations`]. Then it tells them now and again how
-//! far its log reaches, so that they know an old copy of it.
+//! A member does not vote until enough others have responded. See [`crate::incarnations`]. It then
+//! periodically reports how far its log extends, so that they can recognize a stale copy of its
+//! directory.
 //!
-//! It asks all of them again every few seconds, and more often while no leader is heard. A node that was removed while
-//! it was away learns of it nowhere else, since nobody sends it entries any more. And a copy of its directory may have
-//! been started meanwhile: if some members take that one for the member, this node must not go on with the others.
+//! It greets all members again every few seconds, and more often while there is no leader. This is
+//! the only way for a node that was removed while offline to find out, since it no longer receives
+//! entries. It also detects a process started from a copy of its directory: if some members have
+//! accepted that process as the member, this node must not continue with the rest.
 //!
-//! All members that its log names may have been replaced since. Then it asks those that the cluster
-//! takes for nodes of the shard.
+//! If all members named in its log have been replaced, the node asks the nodes that the cluster
+//! lists for the shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -34,35 +37,37 @@ use crate::raft::{
 use crate::server::is_superseded;
 use crate::types::{Greeting, Member};
 
-/// Between two rounds while somebody has not been met.
+/// Initial delay between rounds while some member has not been greeted yet.
 const ROUND: Duration = Duration::from_millis(50);
-/// The pause grows to this while members stay silent.
+/// Maximum backoff between rounds while members do not respond.
 const ROUND_MAX: Duration = Duration::from_secs(1);
-/// How often the others hear how far this node's log reaches, while it grows.
+/// Interval at which this node reports its log position while the log grows.
 const MARK_PAUSE: Duration = Duration::from_secs(1);
-/// How often they are asked again while nothing has changed.
+/// Interval between greetings while nothing changes.
 const ASKED_AGAIN: Duration = Duration::from_secs(2);
-/// After so long without a leader nodes are asked that the log does not name; and then so often.
+/// After this long without a leader, nodes that are not named in the log are queried. Also the
+/// interval between such queries.
 const SOUGHT: Duration = Duration::from_secs(5);
-/// How often what they say of theirs is written down.
+/// Interval at which the log positions reported by other members are persisted.
 const MARKS_SAVED: Duration = Duration::from_secs(60);
-/// How long a member's earlier incarnation may take to say that it runs. A later one waits for that, and
-/// is to have its own answer in twice this time. Both have longer where members are far from each
-/// other: see `Context::patience`.
+/// Timeout for checking whether a member's previous incarnation is still running. The new
+/// incarnation's greeting waits for this check, so it uses twice this timeout. Both are extended on
+/// high-latency links. See `Context::patience`.
 const STILL_RUNS: Duration = Duration::from_millis(500);
 
-/// How long members are asked for a secret that is lost, before the members are looked at again.
+/// Timeout for fetching a lost shard secret from the members, after which the membership is read
+/// again.
 #[cfg(not(madsim))]
 const SECRET: Duration = Duration::from_secs(5);
 
 /// What this node has learned by greeting the other members.
 #[derive(Default)]
 pub(crate) struct Introductions {
-    /// Members that know of this start of the node.
+    /// Members that know of this node's current incarnation.
     met: Mutex<BTreeSet<MemberId>>,
-    /// The newest membership that a member has told of.
+    /// The newest membership reported by another member.
     heard: Mutex<StoredMembership>,
-    /// When members have last greeted this node, and what they said.
+    /// The latest greeting from each member, with its time of arrival.
     greetings: Mutex<BTreeMap<MemberId, (Moment, Greeting)>>,
 }
 
@@ -80,15 +85,16 @@ enum Answer {
     Silent,
 }
 
-/// Greets the members until each has answered, and again while there is no leader.
+/// Greets the members until all have responded, then repeats periodically, on changes and while
+/// there is no leader.
 pub async fn greet(core: Arc<Core>) {
     let mut pause = ROUND;
     let mut led = Instant::now();
     let (mut told, mut told_at, mut saved_at) = (Mark::default(), led, led);
     let (mut asked_at, mut sought_at) = (led, led);
     let mut told_condition = None;
-    // Whether this node still is a member. The answer may take seconds, and members that start
-    // meanwhile wait for a greeting.
+    // The task that checks whether this node is still a member. It runs in the background because
+    // it may take seconds, and members that start meanwhile wait for a greeting.
     let mut asking: Option<JoinHandle<()>> = None;
     while !core.stopping.load(Ordering::Relaxed) {
         let metrics = core.metrics();
@@ -99,7 +105,8 @@ pub async fn greet(core: Arc<Core>) {
         if saved_at.elapsed() > MARKS_SAVED {
             saved_at = Instant::now();
             core.context.incarnations.settle().await;
-            // Members may live elsewhere by now, and copies of them where they were.
+            // Renew the cached connections: a member may have moved, and a copy of it may be
+            // running at its old address.
             core.context.kept.renew();
         }
         let is_settled = metrics.membership_config == metrics.committed_membership_config;
@@ -159,8 +166,9 @@ pub async fn greet(core: Arc<Core>) {
             core.end_as_copy().await;
             return;
         }
-        // A voter's log has the entry that admitted it, so whatever denies it is later. One that
-        // learns the log may lack that entry, and so may those that deny it. The leader does not.
+        // A voter's log contains the entry that admitted it, so a denial must stem from a later
+        // removal. A learner may lack that entry, and so may the members that deny it, so it must
+        // ask the leader.
         let votes = membership.voter_ids().any(|id| id == core.config.me);
         let is_denied = !deniers.is_empty() && !core.removed.get();
         if is_denied && votes {
@@ -210,7 +218,7 @@ async fn learn_secret(core: &Arc<Core>, due: &BTreeMap<MemberId, Member>) {
     }
 }
 
-/// Greets one member. A connection without an answer is not used again.
+/// Greets one member. If there is no response, the cached connection is dropped.
 async fn one(core: &Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Answer) {
     let answer = greeted(core, id, name).await;
     if matches!(answer, Answer::Silent) {
@@ -241,7 +249,8 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         Ok(Ok(reply)) => {
             core.context.kept.keep_greeted(id, client);
             let reply = reply.into_inner();
-            // Before this node may vote: it could be the last one that is left of the shard.
+            // Persist the ended lineages before this node may vote, because it could become the
+            // shard's last surviving member.
             core.on_ended_lines(&reply.ended_lines).await;
             core.note_met(id);
             if let Some(log) = reply.log.clone()
@@ -258,7 +267,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
             }
         }
         Ok(Err(status)) if is_superseded(&status) => Answer::Superseded,
-        // Given up when the shard was rebuilt without this node.
+        // This node was excluded when the shard was rebuilt without it.
         Ok(Err(status)) if status.code() == Code::PermissionDenied => {
             core.context.kept.keep_greeted(id, client);
             core.note_met(id);
@@ -269,8 +278,8 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
 }
 
 impl Core {
-    /// The shard has gone on without this node. For good: this identity does not become a member
-    /// again.
+    /// Records that this node was removed from the shard. This is permanent: its identity never
+    /// becomes a member again.
     pub fn note_removal(&self) {
         if !planted("removal_unnoticed") && self.removed.set(true) {
             self.raft.runtime_config().elect(false);
@@ -281,31 +290,35 @@ impl Core {
         }
     }
 
-    /// This directory is an old copy, or another process runs with a copy of it. For good.
+    /// Permanently stops this member, because its directory is a stale copy or another process is
+    /// running from a copy of it.
     pub async fn end_as_copy(&self) {
         self.context.incarnations.end(OLD_COPY).await;
         self.log.fail(OLD_COPY.into());
     }
 
-    /// Whether this node is an old copy, since there is this leader. By its log it votes alone, and
-    /// it has voted for nobody else. So the log is from before others came to vote.
+    /// Returns whether the existence of `leader` proves that this node runs from a stale copy. That
+    /// is the case if its log lists it as the only voter and it has voted only for itself, so the
+    /// log predates the addition of other voters.
     ///
-    /// Such a copy needs nobody to recognise it: it leads by itself. If its term was the greater
-    /// one, it would end the leader's.
+    /// Such a copy becomes leader without being accepted by any other member. If its term were
+    /// higher, it would depose the real leader.
     pub fn is_disproved_by(&self, leader: LeaderId) -> bool {
         let metrics = self.metrics();
         let since = metrics.membership_config.log_id().map(|id| id.leader_id);
         let elected = self.log.leader().map(|elected| elected.node_id);
-        // An earlier leader's words may come late. A damaged log may end where this node was alone.
+        // Messages from an earlier leader may arrive late. A damaged log may end at a point where
+        // this node was the only voter.
         let is_alone = is_alone(self, &metrics) && !self.repair.is_pending();
         is_alone && elected == Some(self.config.me) && Some(leader) > since
     }
 
-    /// A member shows itself. A later incarnation than the known one is refused while that one runs: it
-    /// was made from a copy, however young.
+    /// Handles a member's announcement of its incarnation. A newer incarnation is rejected while
+    /// the known one is still running, because it must have been started from a copy, however
+    /// recent.
     ///
     /// # Errors
-    /// [`Rejection::Superseded`].
+    /// Returns [`Rejection::Superseded`] if the incarnation is rejected.
     pub async fn meet(
         &self,
         member: MemberId,
@@ -321,10 +334,10 @@ impl Core {
         incarnations.meet(member, incarnation, shown).await
     }
 
-    /// Whether a member answers as this incarnation of it.
+    /// Returns whether `member` still responds as `incarnation`.
     ///
-    /// A process that has ended does not. So no member is refused because it was started again, and
-    /// it waits only where nothing says that the earlier process is gone.
+    /// A process that has exited cannot respond, so a normal restart is never rejected. It is only
+    /// delayed if the probe has to time out.
     async fn still_runs(&self, member: MemberId, incarnation: Incarnation) -> bool {
         let members = self.metrics().membership_config;
         let Some(name) = members.membership().get_node(&member).map(|it| it.name) else {
@@ -347,7 +360,7 @@ impl Core {
         }
     }
 
-    /// Members that know of this incarnation.
+    /// Returns the members that know of this incarnation.
     fn met(&self) -> BTreeSet<MemberId> {
         self.introductions
             .met
@@ -371,7 +384,7 @@ impl Core {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// A member has told of a membership.
+    /// Records a membership reported by another member, if it is the newest so far.
     pub fn on_membership(&self, id: Option<LogId>, membership: Membership) {
         let mut heard = self.heard();
         if id > *heard.log_id() {
@@ -379,15 +392,15 @@ impl Core {
         }
     }
 
-    /// The membership that others have told of, if this node's own log does not reach so far. Of
-    /// those that its log names none may be left.
+    /// Returns the membership reported by other members, if it is newer than the one in this node's
+    /// log. The members named in the log may all be gone.
     pub fn newer_membership(&self) -> Option<Membership> {
         let heard = self.heard();
         let is_newer = *heard.log_id() > self.context.membership_id();
         is_newer.then(|| heard.membership().clone())
     }
 
-    /// The newest membership in the log, or that others have reported.
+    /// Returns the newest membership, from either the local log or other members' reports.
     pub fn newest_membership(&self) -> StoredMembership {
         let (own, heard) = (self.metrics().membership_config, self.heard());
         match heard.log_id() > own.log_id() {
@@ -396,11 +409,12 @@ impl Core {
         }
     }
 
-    /// Whether so many voters know of this incarnation that they are a majority with this node: by what its log says of the
-    /// members, or by something newer.
+    /// Returns whether the voters that know of this incarnation form a majority together with this
+    /// node, in either the membership in its log or a newer reported one.
     ///
-    /// One that joins goes by its own log. A member's vote may have been taken while it was away, and it gets no entry
-    /// that says so before it is recognised. So it goes by what others have told, and needs a majority without itself.
+    /// A joining node uses its own log. A member may have been demoted while offline, and does not
+    /// receive that entry until its incarnation is accepted. It therefore uses the reported
+    /// membership, and needs a majority that does not include itself.
     pub fn is_introduced(&self) -> bool {
         let met = self.met();
         let me = self.config.me;

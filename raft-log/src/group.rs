@@ -1,4 +1,4 @@
-//! One group at this node: what its tasks, the server and its handles share.
+//! The state of one Raft group on this node.
 
 mod contact;
 mod cuts;
@@ -47,7 +47,7 @@ use votes::{Candidacy, LaggingPeers};
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 pub(crate) type Metrics = RaftMetrics<Types>;
 
-/// What the tasks, the server and the handles of one group share.
+/// The state shared by a group's tasks, its handles and the RPC server.
 pub(crate) struct Core {
     pub config: GroupConfig,
     pub raft: Raft,
@@ -57,14 +57,15 @@ pub(crate) struct Core {
     pub context: Arc<Context>,
     pub leadership: watch::Sender<Leadership>,
     pub shared: Arc<Mutex<SharedState>>,
-    /// To the task that hands proposals to openraft. `None` ends it.
+    /// Sender to the task that submits proposals to openraft. Sending `None` stops the task.
     pub pump: mpsc::UnboundedSender<Option<Pending>>,
-    /// Wakes the task that looks after the leadership.
+    /// Wakes the leadership task.
     pub wake: Arc<Notify>,
     pub clock: Clock,
     pub leases: Leases,
     pub candidacy: Candidacy,
-    /// The only voter may trust itself, but not while that changes.
+    /// Membership changes in progress. A sole voter may grant itself a lease only while there are
+    /// none.
     pub changes: Changes,
     pub lagging: LaggingPeers,
     pub compaction: Compaction,
@@ -73,7 +74,7 @@ pub(crate) struct Core {
     pub stopped: watch::Sender<bool>,
     pub promises: Promises,
     pub server: RaftServer,
-    /// Members that were given up for good: nothing that they send is taken.
+    /// Permanently excluded members, whose messages are all rejected.
     pub excluded: Excluded,
     pub introductions: Introductions,
     pub records: MemberRecords,
@@ -82,21 +83,23 @@ pub(crate) struct Core {
     pub level: AtomicU32,
     pub tuning: Tuning,
     pub repair: Repair,
-    /// The shard goes on without this node.
+    /// Whether this node has been removed from the shard.
     pub removed: watch::Sender<bool>,
     pub contact: LeaderContact,
     complained: Mutex<Option<Instant>>,
 }
 
-/// Where proposals are handed in.
+/// The leadership state that is needed to submit proposals.
 #[derive(Default)]
 pub(crate) struct SharedState {
     pub seat: Option<Seat>,
-    /// The term of which a seat was already taken: a new seat needs a new entry to begin with.
+    /// The last term in which a leadership was opened. Another leadership in that term needs a new
+    /// opening entry.
     pub used: Option<LeaderId>,
-    /// For which term such an entry is being written, and its index once it is applied.
+    /// The term for which a new opening entry is being written, and the entry's index once it is
+    /// applied.
     pub opening: Option<(LeaderId, Option<u64>)>,
-    /// The leadership that is being handed over.
+    /// The term whose leadership is being transferred.
     pub leaving: Option<LeaderId>,
 }
 
@@ -108,7 +111,7 @@ impl SharedState {
     }
 }
 
-/// A random number: from the simulation's seed, there.
+/// Returns a random number. In the simulator, it is derived from the seed.
 pub(crate) fn rand_u64() -> u64 {
     #[cfg(madsim)]
     let random = madsim::rand::random();
@@ -130,7 +133,8 @@ impl Core {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// What this node's disk holds and will hold for good: of the log, what is committed.
+    /// Returns the position of the log prefix that is both durable on this node and committed, and
+    /// so will never be truncated.
     pub fn held(&self) -> Mark {
         let committed = self.metrics().local_committed;
         let durable = self.log.durable();
@@ -140,7 +144,7 @@ impl Core {
         }
     }
 
-    /// The members, as the newest membership entry in the log says, committed or not.
+    /// Returns the newest membership in the log, whether or not it is committed.
     pub fn membership(&self) -> Membership {
         self.raft
             .metrics()
@@ -150,12 +154,12 @@ impl Core {
             .clone()
     }
 
-    /// The newest format level that every member reads.
+    /// Returns the highest format level that all members support.
     pub fn known_level(&self) -> Option<u32> {
         known_level(&self.raft.metrics())
     }
 
-    /// The node that leads, where known.
+    /// Returns the leader's node name, if known.
     pub fn leader_name(&self) -> Option<NodeId> {
         let metrics = self.metrics();
         let leader = metrics.current_leader?;
@@ -163,14 +167,15 @@ impl Core {
         membership.get_node(&leader).map(|member| member.name)
     }
 
-    /// How operators know a member: by the name of its node. One that is gone has only its id.
+    /// Returns a member's node name for use in messages, or its id if it is no longer in the
+    /// membership.
     pub fn name_of(&self, member: &MemberId) -> String {
         let membership = self.membership();
         let known = membership.get_node(member);
         known.map_or_else(|| member.to_string(), |known| known.name.to_string())
     }
 
-    /// Something malformed came: said once a minute.
+    /// Logs a malformed message, at most once per minute.
     pub fn complain(&self, what: &Malformed) {
         let mut complained = self
             .complained
@@ -183,7 +188,8 @@ impl Core {
         }
     }
 
-    /// Keeps a snapshot that a leader gave, so that the log can be cut though a data node stays away.
+    /// On a witness, stores a snapshot from the leader, so that the log can be compacted while a
+    /// data node is absent.
     pub async fn keep_snapshot(&self, stored: Stored) -> io::Result<()> {
         let index = stored.index();
         if self.config.role != Role::Witness {
@@ -191,7 +197,8 @@ impl Core {
                 "only a witness keeps a snapshot without installing it",
             ));
         }
-        // The leader is ahead: this node hears of a commit with the next entry or heartbeat.
+        // The leader's commit index may be ahead. This node learns it with the next append or
+        // heartbeat.
         let mut applied = self.applied.index.subscribe();
         let known = applied.wait_for(|applied| *applied >= Some(index));
         if !matches!(timeout(self.config.election_max, known).await, Ok(Ok(_))) {
@@ -199,7 +206,8 @@ impl Core {
                 "the snapshot covers more than this node has committed",
             ));
         }
-        // As in `install_snapshot`: what contradicts it must be gone from the disk before.
+        // As in `install_snapshot`, entries that conflict with the snapshot must first be removed
+        // from disk.
         self.log.settle_unless_full().await?;
         self.snapshots.adopt(stored).await?;
         self.raft
@@ -226,15 +234,16 @@ impl Core {
         self.applied.unloaded.notify_one();
         self.context.acks.end();
         self.context.kept.retain(|_| false);
-        // Its task holds this value, and this value its sender. The log's files would stay open,
-        // and take room on the disk for as long as the process runs.
+        // Break the reference cycle: the proposal task holds this `Core`, which holds the task's
+        // sender. Otherwise the log's files would stay open and occupy disk space until the process
+        // exits.
         let _ = self.pump.send(None);
-        // openraft may be waiting until a vote is on the disk.
+        // openraft may be blocked waiting for a vote to be persisted.
         self.log.wait_no_more();
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!("raft did not shut down: {e}");
         }
-        // The directory may be another group's soon.
+        // Another group may reuse the directory soon.
         self.context.incarnations.close().await;
         self.snapshots.close().await;
         self.log.close().await;

@@ -1,5 +1,5 @@
-//! The first words on a connection between members: each side proves that it belongs to the shard
-//! before the other believes anything that it says.
+//! The handshake on a connection between members. Each side proves that it belongs to the shard
+//! before the other trusts any of its messages.
 //!
 //! ```text
 //! caller    MAGIC 4 | purpose 1 | shard 20 | to 20 | key 32 | user length 1 | user
@@ -12,50 +12,53 @@
 //! receiver  status 1 | number of secrets 1 | secrets 32 each
 //! ```
 //!
-//! The password's hash is enough for the proof. Others may have seen that, in a file of users say. So a joining node shows
-//! the password itself, once the member has proven that it knows the hash.
+//! The password's hash is sufficient for the proof, but hashes can leak, for example from an ACL
+//! file. A joining node therefore also sends the password itself, after the member has proven that
+//! it knows the hash.
 //!
-//! Whoever only asks for the shard's present history is told its line ([`Secret::line`]), sealed.
+//! A caller that only queries the shard's current lineage receives its id ([`Secret::line`]) in
+//! encrypted form.
 //!
-//! `key` is an X25519 key made for this connection. Both sides derive a *session* from what the keys have
-//! in common, from what they know (the shard's secret; a joining node: the password) and from all bytes
-//! so far. A proof is an HMAC under it. So a proof cannot be used again, and a listener learns
-//! nothing of secret or password. The caller proves first: an attacker who calls gets nothing that a
-//! password could be tried on.
+//! `key` is an ephemeral X25519 public key. Both sides derive a *session* key from the X25519
+//! shared secret, the pre-shared secret (the shard's secret, or the password for a joining node)
+//! and the transcript so far. A proof is an HMAC under the session key. Proofs therefore cannot be
+//! replayed, and an eavesdropper learns nothing about the secret or password. The caller proves
+//! itself first, so an attacker who connects obtains nothing for an offline password attack.
 //!
-//! An attacker whom a joining node calls does: it knows the session but for the password, and can try as many
-//! as it likes on the proof. A protocol without that hole would not help: where slots move, nodes send each
-//! other the same password by `AUTH`, as in Valkey. TLS keeps attackers out of both (`tls-cluster`,
-//! `tls-replication`).
+//! An attacker that a joining node connects to can run such an attack, because it knows every input
+//! of the session except the password. A stronger protocol would not help: during slot migration,
+//! nodes send each other the same password with `AUTH`, as in Valkey. TLS prevents both attacks
+//! (`tls-cluster`, `tls-replication`).
 //!
-//! An attacker can pass the words of two members on. For that it need not be on the way between
-//! them: the cluster bus believes whoever says that a node has moved. So what follows the
-//! handshake is sealed with keys that come from the session ([`crate::channel`]). This also
-//! holds inside TLS, where any client certificate is enough to relay a connection. The attacker can
-//! cut the two off from each other, and no more.
+//! An attacker can relay the handshake between two members. It does not need to be on the network
+//! path, because the cluster bus trusts any claim that a node has moved. All traffic after the
+//! handshake is therefore encrypted with keys derived from the session ([`crate::channel`]). This
+//! also applies inside TLS, where any client certificate is enough to relay a connection. A relay
+//! can do no more than disconnect the two members.
 //!
-//! # Earlier versions
+//! # Compatibility with older versions
 //!
-//! A member's connection needs no `user`, and earlier versions ignore the field. The caller puts
-//! [`OFFER`] there, and a receiver that understands it proves itself with [`RECEIVER_ROTATES`]. The
-//! proofs cover both, so a relay can remove neither. Keys are rotated only then. Some versions that
-//! make no offer do not encrypt inside TLS when they call. That is accepted: only a member can
-//! choose it.
+//! Member connections do not need `user`, and older versions ignore the field. The caller sends
+//! [`OFFER`] in it, and a receiver that understands the offer proves itself with
+//! [`RECEIVER_ROTATES`]. The proofs cover both, so a relay can strip neither. Keys are rotated only
+//! if the offer is accepted. Some versions that make no offer do not encrypt inside TLS as callers.
+//! This is allowed, because only an authenticated member can choose it.
 //!
-//! A relay can make a caller retry without encryption, as described next. The retry still has the
-//! offer, and a receiver that understands the offer refuses it.
+//! A relay can make a caller retry without encryption, as described next. The retry still contains
+//! the offer, so a receiver that understands the offer rejects it.
 //!
-//! The oldest versions do not seal, and know no purpose that has the bit [`SEALS`]. While a member may be of such
-//! a version, whoever calls does without the bit if it is not understood. A minute after the
-//! shard's log says that all members know the level [`SEALED`](crate::channel::SEALED), nobody
-//! takes a connection without it any more, and those that are left end. Until then the last member
-//! of such a version hears that it was removed, if it was. A node that joins has no log yet, but
-//! the members have.
+//! The oldest versions do not encrypt, and do not recognize any purpose with the [`SEALS`] bit set.
+//! While the shard may have such a member, a caller retries without the bit if it is not
+//! understood. One minute after the shard's log shows that all members support the level
+//! [`SEALED`](crate::channel::SEALED), connections without the bit are rejected and the remaining
+//! ones are closed. The delay lets the last such member learn of its removal, if it was removed. A
+//! joining node has no log yet, so it relies on the members to enforce this.
 //!
-//! A member of a version before the level [`PASSWORDS`] knows no [`Purpose::Join`], and is asked by
-//! [`Purpose::Enroll`]. Once the shard has no such member, nobody is answered to that any more.
+//! Members older than the level [`PASSWORDS`] do not support [`Purpose::Join`], so joining nodes
+//! fall back to [`Purpose::Enroll`]. That purpose is rejected once the shard has no such member.
 //!
-//! Everything has a fixed, small size. The receiver allocates nothing for an attacker but the connection.
+//! All messages have a small, bounded size. An unauthenticated caller costs the receiver nothing
+//! beyond the connection.
 
 use std::io;
 use std::net::IpAddr;
@@ -71,44 +74,48 @@ use crate::channel::{AllSeal, Channel, KeyPolicy, Unsealed};
 use crate::links::{Admission, Carried, Credentials, PasswordHash, Speech, password_hash};
 use crate::secret::{FORMER_MAX, Secret, Secrets};
 
-/// What a connection begins with that is for a shard's members. The cluster bus's messages begin otherwise.
+/// The first bytes of a connection between shard members, which distinguish it from cluster bus
+/// traffic.
 pub const MAGIC: [u8; 4] = *b"HfS1";
 
-/// A member that knows this format level ([`crate::types::Member::level`]) has joining nodes show the
-/// password itself.
+/// The format level ([`crate::types::Member::level`]) from which members require joining nodes to
+/// send the password itself, not only prove its hash.
 pub const PASSWORDS: u32 = 6;
 
-/// The first message without magic and user.
+/// Length of the first message, excluding the magic and the user name.
 const HELLO: usize = 74;
-/// Where its parts begin.
+/// Field offsets within the first message.
 const SHARD_AT: usize = 1;
 const TO_AT: usize = 21;
 const KEY_AT: usize = 41;
-/// What is added to sealed bytes. It proves that they are whole.
+/// Length of the AEAD authentication tag.
 const TAG: usize = 16;
 
-/// Added to a purpose: the caller seals what follows. If nothing follows, it says that it could.
+/// Flag in the purpose byte: the caller encrypts all further traffic. If there is none, the flag
+/// only signals support.
 const SEALS: u8 = 16;
 
-/// In place of a user: the caller rotates keys, and encrypts whenever the receiver can.
+/// Sent in the user field to signal that the caller rotates keys, and encrypts whenever the
+/// receiver supports it.
 const OFFER: &str = "rotate-keys";
 
-/// What the caller wants.
+/// The type of connection that the caller requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    /// To speak as a member.
+    /// gRPC calls from a member.
     Member = 1,
-    /// To learn the shard's secret for the hash of a password, as nodes of earlier versions do.
+    /// Requests the shard's secret with only the proof of a password's hash. Used by older
+    /// versions.
     Enroll = 2,
-    /// To send entries as a member, in frames ([`crate::frames`]).
+    /// Log entries from a member, in frames ([`crate::frames`]).
     Entries = 3,
-    /// To send heartbeats, likewise.
+    /// Heartbeats from a member, in frames.
     Heartbeats = 4,
-    /// To learn which history the shard goes on with, for whoever knows a former secret at least.
+    /// Queries the shard's current lineage. The caller must know the current or a former secret.
     Line = 5,
-    /// To learn the shard's secrets for a password, as a node that may join.
+    /// Requests the shard's secrets for a joining node, which presents a password.
     Join = 6,
-    /// To pass clients' commands on.
+    /// Forwarded client commands.
     Clients = 7,
 }
 
@@ -127,31 +134,31 @@ impl Purpose {
     }
 }
 
-/// What a connection is for whose caller has proven itself.
+/// The type of an authenticated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proven {
-    /// A member of this shard speaks, by gRPC.
+    /// gRPC calls from a member of this shard.
     Member(ShardId),
-    /// It sends entries, in frames.
+    /// Log entries, in frames.
     Entries(ShardId),
-    /// It sends heartbeats, in frames.
+    /// Heartbeats, in frames.
     Heartbeats(ShardId),
-    /// It passes clients' commands on.
+    /// Forwarded client commands.
     Clients(ShardId),
-    /// A node has learnt the shard's secrets or its line, and asks for nothing else.
+    /// The caller has received the shard's secrets or lineage, and no further traffic follows.
     Answered,
 }
 
-/// Why the receiver ends the conversation.
+/// The reason why a handshake was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It has no part in the shard.
+    /// The receiver is not a member of the shard.
     #[error("the node there is no member of this shard")]
     NotThisShard,
-    /// It is in the shard under another identity.
+    /// The receiver is a member of the shard, but not the one that the caller addressed.
     #[error("another member lives there")]
     AnotherMember,
-    /// The caller does not know what it must.
+    /// The caller's user or password was not accepted.
     #[error(
         "the node there does not take the password: check 'primaryauth' and 'primaryuser'. That user \
          needs '+psync' there"
@@ -160,26 +167,27 @@ pub enum Refusal {
     /// The caller does not know the shard's secret.
     #[error("the member there does not know this node's shard secret")]
     WrongSecret,
-    /// Protected mode is on there, and the caller's user needs no password.
+    /// The receiver is in protected mode, and the caller's user has no password.
     #[error(
         "protected mode is on at the node there, and the user that this node logs in as needs no \
          password: give that user one there ('requirepass' for the default user) and set \
          'primaryauth' here, or turn 'protected-mode' off there"
     )]
     Protected,
-    /// It asks for no password, and the caller has one: it may be somebody else.
+    /// The caller has a password but the receiver requires none, so the receiver could be an
+    /// impostor.
     #[error(
         "this node has a 'primaryauth', but the user that it logs in as needs no password: give that \
          user one there ('requirepass' for the default user), or take 'primaryauth' away here"
     )]
     NoPassword,
-    /// It speaks another version.
+    /// The receiver's version does not support the request.
     #[error("the node there speaks another version")]
     Unknown,
 }
 
 const OK: u8 = 0;
-/// As `OK`, and no password is needed.
+/// Status that means `OK` and that no password is required.
 const OPEN: u8 = 100;
 
 impl Refusal {
@@ -207,10 +215,10 @@ impl Refusal {
     }
 }
 
-/// Why a handshake failed.
+/// A handshake error.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The other side refuses, or this one did.
+    /// One of the two sides rejected the handshake.
     #[error("{0}")]
     Refused(#[from] Refusal),
     #[error("{0}")]
@@ -223,7 +231,7 @@ impl From<ring::error::Unspecified> for Failure {
     }
 }
 
-/// What the two keys have in common.
+/// The X25519 shared secret.
 type Shared = [u8; 32];
 
 fn shared(own: EphemeralPrivateKey, theirs: &[u8]) -> Result<Shared, Failure> {
@@ -235,7 +243,7 @@ fn shared(own: EphemeralPrivateKey, theirs: &[u8]) -> Result<Shared, Failure> {
     })?)
 }
 
-/// What both sides have in common after the keys have been exchanged.
+/// The session state that both sides derive from the key exchange.
 struct Session {
     key: hmac::Key,
     policy: KeyPolicy,
@@ -269,7 +277,8 @@ impl Session {
         Ok(LessSafeKey::new(key))
     }
 
-    /// The receiver's answer, for the caller's eyes only. There is one a session.
+    /// Encrypts the receiver's response. Must be called at most once per session, because the nonce
+    /// is fixed.
     fn hide(&self, answer: &[u8]) -> Result<Vec<u8>, Failure> {
         let mut sealed = answer.to_vec();
         self.sealer()?
@@ -277,7 +286,7 @@ impl Session {
         Ok(sealed)
     }
 
-    /// Reads that answer, of `N` bytes.
+    /// Reads and decrypts the receiver's response of `N` bytes.
     async fn reveal<const N: usize>(&self, stream: &mut Carried) -> Result<[u8; N], Failure> {
         let mut sealed = vec![0; N + TAG];
         stream.read_exact(&mut sealed).await?;
@@ -288,7 +297,7 @@ impl Session {
         Ok(*answer.ok_or_else(|| io::Error::other("an answer of another length"))?)
     }
 
-    /// Seals what follows on the connection.
+    /// Wraps `stream` to encrypt all further traffic.
     fn seal(&self, stream: Carried, reads: &[u8], writes: &[u8]) -> Result<Carried, Failure> {
         let channel = Channel::new(stream, &self.proof(reads), &self.proof(writes), self.policy)?;
         Ok(Carried::Other(Box::new(channel)))
@@ -299,13 +308,13 @@ const CALLER: &[u8] = b"caller";
 const RECEIVER: &[u8] = b"receiver";
 /// Replaces [`RECEIVER`] to accept an [`OFFER`].
 const RECEIVER_ROTATES: &[u8] = b"receiver that rotates keys";
-/// What the keys for records are made of, by who writes with them.
+/// Labels for deriving the record keys, one per sending side.
 const BY_CALLER: &[u8] = b"records of the caller";
 const BY_RECEIVER: &[u8] = b"records of the receiver";
-/// What a node without a password knows.
+/// The pre-shared value used when there is no password.
 const NO_PASSWORD: PasswordHash = [0; 32];
 
-/// The sealing key is used once.
+/// Returns a fixed nonce, which is safe because its key is used only once.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
@@ -335,8 +344,8 @@ async fn call(stream: &mut Carried, call: Call<'_>) -> Result<Session, Failure> 
     stream.flush().await?;
     let status = stream.read_u8().await?;
     Refusal::check(status)?;
-    // Whoever answers that no proof is needed knows nothing, and could be anybody. Only a node that joins, and has no
-    // password either, can do with that.
+    // A receiver that requires no password proves nothing and could be anyone. Only a joining node
+    // that has no password either may accept that.
     if status == OPEN && call.known != &NO_PASSWORD {
         return Err(match call.purpose {
             Purpose::Enroll | Purpose::Join => Refusal::NoPassword,
@@ -360,12 +369,12 @@ async fn call(stream: &mut Carried, call: Call<'_>) -> Result<Session, Failure> 
     Ok(session)
 }
 
-/// Shows the member at the other end that this node belongs to the shard, and has it show the same.
-/// `to` is the member that is meant; the default identity means any. Returns the connection as it
-/// is to be used: sealed, if this node `seals`.
+/// Performs the caller's side of the mutual authentication with a member. `to` is the intended
+/// member, or the default id for any member. Returns the connection, encrypted if `seals` is set.
 ///
 /// # Errors
-/// See [`Failure`]. [`Refusal::Unknown`] also if the member is of a version that does not seal.
+/// See [`Failure`]. Also returns [`Refusal::Unknown`] if the member's version does not support
+/// encryption.
 pub async fn connect(
     mut stream: Carried,
     shard: ShardId,
@@ -395,7 +404,7 @@ pub async fn connect(
     }
 }
 
-/// What a joining node proves to know, and is to be shown by the member.
+/// Returns the password hash that the joining node and the member must both prove they know.
 fn known_of(credentials: &Credentials) -> PasswordHash {
     match credentials.password.as_bytes() {
         b"" => NO_PASSWORD,
@@ -403,10 +412,11 @@ fn known_of(credentials: &Credentials) -> PasswordHash {
     }
 }
 
-/// Learns the shard's secrets from any member, as a node that may join.
+/// Fetches the shard's secrets from any member, as a joining node.
 ///
 /// # Errors
-/// As [`connect`]. [`Refusal::Unknown`]: the member is of an earlier version, which knows [`enroll`].
+/// Same as [`connect`]. [`Refusal::Unknown`] means that the member runs an older version, which
+/// supports [`enroll`] instead.
 pub async fn join(
     mut stream: Carried,
     shard: ShardId,
@@ -450,8 +460,8 @@ pub async fn join(
     })
 }
 
-/// The member's part of [`join`], after the proofs. `hash`: of the password that the node is to
-/// show, if any.
+/// Performs the member's side of [`join`] after the proofs. `hash` is the hash of the password that
+/// the node must send, if one is required.
 async fn admit(
     stream: &mut Carried,
     hash: Option<&PasswordHash>,
@@ -464,7 +474,7 @@ async fn admit(
     if hash.is_some_and(|hash| password_hash(&password) != *hash) {
         return refuse(stream, Refusal::WrongPassword).await;
     }
-    let count = 1 + secrets.former.len() as u8; // FORMER_MAX at most.
+    let count = 1 + secrets.former.len() as u8; // At most FORMER_MAX + 1.
     let mut answer = vec![OK, count];
     answer.extend(secrets.iter().flat_map(|secret| secret.0));
     stream.write_all(&answer).await?;
@@ -472,10 +482,10 @@ async fn admit(
     Ok(())
 }
 
-/// Learns the shard's secret from a member of an earlier version.
+/// Fetches the shard's secret from a member that runs an older version.
 ///
 /// # Errors
-/// As [`connect`].
+/// Same as [`connect`].
 pub async fn enroll(
     stream: &mut Carried,
     shard: ShardId,
@@ -494,11 +504,11 @@ pub async fn enroll(
     Ok(Secret(session.reveal(stream).await?))
 }
 
-/// Asks a node which line the shard goes on with there. The answer is proof: the node knows `secret`,
-/// which this node's shard has or has had.
+/// Queries the shard's current lineage on another node. A successful response proves that the node
+/// knows `secret`, a current or former secret of this node's shard.
 ///
 /// # Errors
-/// As [`connect`].
+/// Same as [`connect`].
 pub async fn ask_line(
     stream: &mut Carried,
     shard: ShardId,
@@ -517,28 +527,30 @@ pub async fn ask_line(
     Ok(u64::from_le_bytes(session.reveal(stream).await?))
 }
 
-/// What the receiver knows of a shard that it is in.
+/// The receiver's handshake parameters for a shard that it is a member of.
 pub struct Known {
-    /// This node's identity there.
+    /// This node's member id in the shard.
     pub me: MemberId,
     pub secrets: Secrets,
-    /// Whether this node understands an [`OFFER`]. Not while it imitates a version that does not
-    /// encrypt.
+    /// Whether this node accepts an [`OFFER`]. False while it emulates a version without
+    /// encryption.
     pub takes_offers: bool,
-    /// Whether its members seal their connections.
+    /// Whether all members encrypt their connections.
     pub all_seal: AllSeal,
-    /// Whether all of them know [`Purpose::Join`].
+    /// Whether all members support [`Purpose::Join`].
     pub all_admit: bool,
-    /// Whether this node takes [`Purpose::Clients`].
+    /// Whether this node accepts [`Purpose::Clients`].
     pub takes_clients: bool,
 }
 
-/// Takes a connection whose first bytes were [`MAGIC`], and returns it as it is to be used. Who
-/// knows only a former secret has proven to be of no shard: whatever it calls is refused, and it
-/// learns that it is no member any more. That holds for any version.
+/// Performs the receiver's side of the handshake after [`MAGIC`] has been read, and returns the
+/// connection, encrypted if negotiated.
+///
+/// A caller of any version that knows only a former secret is authenticated for no shard. All its
+/// calls are then rejected, which is how it learns that it is no longer a member.
 ///
 /// # Errors
-/// See [`Failure`]. The caller was told why it is refused.
+/// See [`Failure`]. On a refusal, the caller has been sent the reason.
 pub async fn accept(
     mut stream: Carried,
     from: IpAddr,
@@ -549,7 +561,7 @@ pub async fn accept(
     stream.read_exact(&mut hello).await?;
     let mut user = vec![0; usize::from(hello[HELLO - 1])];
     stream.read_exact(&mut user).await?;
-    // Slices of the right length; the defaults name nobody.
+    // The slices have the right length, so the default ids are never used.
     let shard = ShardId::from_slice(&hello[SHARD_AT..TO_AT]).unwrap_or_default();
     let Some(purpose) = Purpose::of(hello[0] & !SEALS) else {
         return refuse(&mut stream, Refusal::Unknown).await;

@@ -1,8 +1,9 @@
-//! The one definition of a node's health.
+//! The single definition of a node's health.
 //!
-//! Each node determines its own [`Condition`] (`Core::condition`) from its log and from what its
-//! application reports. It sends the result to the leader with each heartbeat reply, and to all
-//! members with each greeting. Health checks, `INFO` and error messages derive from these values.
+//! Each node determines its own [`Condition`] (`Core::condition`) from its log and from its
+//! application's reports. It sends the result to the leader in each heartbeat response, and to all
+//! members in each greeting. Health checks, `INFO` and error messages are derived from these
+//! values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,36 +23,36 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 /// The discriminants are sent to other members and must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// It votes, has applied the log and can reach a quorum.
+    /// The node is a voter, has applied the log and can reach a quorum.
     #[default]
     Ready = 0,
-    /// It is ready, but has a damaged file that it has yet to replace.
+    /// The node is ready, but has a damaged file that it has not replaced yet.
     Damaged = 5,
-    /// It is ready, but queries would wait for an index if it became the primary.
+    /// The node is ready, but queries would wait for an index build if it became the primary.
     Indexing = 10,
-    /// A node that it replaces still votes.
+    /// The node is replacing a member that is still a voter.
     Replacing = 20,
-    /// It does not vote.
+    /// The node cannot vote yet.
     Joining = 30,
-    /// It lacks committed entries, or has not applied them.
+    /// The node is missing committed entries, or has not applied them.
     Behind = 40,
-    /// A command or script blocks it.
+    /// The node is blocked by a command or script.
     Busy = 50,
-    /// It has had no contact with a quorum for longer than an election takes.
+    /// The node has had no contact with a quorum for longer than an election takes.
     NoQuorum = 60,
-    /// It is loading or rebuilding its data.
+    /// The node is loading or rebuilding its data.
     Loading = 70,
-    /// Its log was damaged, and the leader has yet to refill it.
+    /// The node's log was damaged, and the leader has not resent the lost entries yet.
     Repairing = 75,
-    /// Its log waits for disk space.
+    /// The node's log is waiting for disk space.
     DiskFull = 80,
-    /// It cannot write its files for another reason.
+    /// The node cannot write its files for a reason other than a full disk.
     DiskError = 90,
-    /// It is no longer a member of its shard.
+    /// The node is no longer a member of its shard.
     Removed = 100,
-    /// It is shutting down.
+    /// The node is shutting down.
     Stopping = 110,
-    /// It does not answer. Only other nodes say this.
+    /// The node does not respond. Only reported by other nodes.
     Down = 120,
 }
 
@@ -79,18 +80,18 @@ impl Condition {
         (Self::Down, "down", "does not answer"),
     ];
 
-    /// Whether the node passes a readiness check. All nodes build a new index at the same time and
-    /// serve keys meanwhile, so an index build must not take them out of service.
+    /// Returns whether the node passes a readiness check. All nodes build a new index at the same
+    /// time and keep serving keys, so an index build must not take them out of service.
     pub fn is_ready(self) -> bool {
         self <= Condition::Indexing
     }
 
-    /// Whether the node could do another voter's work at once.
+    /// Returns whether the node could immediately take over from another voter.
     pub fn can_take_over(self) -> bool {
         self == Condition::Ready
     }
 
-    /// One word, for `INFO` and metric labels.
+    /// Returns the short name used in `INFO` and metric labels.
     pub fn name(self) -> &'static str {
         self.texts().0
     }
@@ -100,8 +101,8 @@ impl Condition {
         row.map_or(("unknown", "is not ready"), |row| (row.1, row.2))
     }
 
-    /// Earlier versions send no code, which reads as 0. An unknown code from a later version means
-    /// at least that the member is not ready.
+    /// Decodes a wire code. Older versions send none, which decodes as 0 (ready). An unknown code
+    /// from a newer version is treated as not ready.
     pub(crate) fn from_wire(code: u32) -> Condition {
         let mut all = Self::ALL.iter().map(|(condition, ..)| *condition);
         all.find(|condition| *condition as u32 == code)
@@ -109,24 +110,26 @@ impl Condition {
     }
 }
 
-/// The predicate of a sentence whose subject is the node: "has a full disk".
+/// Formats the condition as a phrase that follows the node's name, such as "has a full disk".
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.texts().1)
     }
 }
 
-/// Whether this node applies entries as fast as they are committed. It measures time, because one
-/// entry can take a microsecond or a minute to apply.
+/// Tracks whether this node applies entries as fast as they are committed. Lag is measured in time
+/// rather than entries, because applying one entry can take a microsecond or a minute.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     is_current: bool,
-    /// A number of committed entries that were not all applied yet, and when it was seen.
+    /// A commit count that had not been fully applied when it was observed, and the time of that
+    /// observation.
     target: Option<(u64, Moment)>,
 }
 
 impl Progress {
-    /// Returns whether the node is current: it has applied what was committed `lag_max` ago.
+    /// Updates the state and returns whether the node is current, meaning that it has applied
+    /// everything that was committed `lag_max` ago.
     pub fn observe(&mut self, now: Moment, commits: u64, applied: u64, lag_max: Duration) -> bool {
         match self.target {
             _ if applied >= commits => (self.is_current, self.target) = (true, None),
@@ -149,19 +152,19 @@ impl Progress {
 #[derive(Debug, Default)]
 pub(crate) struct Observed {
     pub progress: Progress,
-    /// The last contact with a quorum, as its leader or through its leader.
+    /// The last contact with a quorum, either as leader or through the leader.
     pub contact: Option<Moment>,
     /// The application's last report.
     pub app: Option<(Condition, Moment)>,
-    /// On the leader: from heartbeat replies.
+    /// Conditions from heartbeat responses. Only used on the leader.
     replies: BTreeMap<MemberId, (Condition, Moment)>,
-    /// From greetings, with the sender's term.
+    /// Conditions from greetings, each with the sender's term.
     pub greetings: BTreeMap<MemberId, (Condition, u64)>,
 }
 
 impl Observed {
-    /// Records contact with a quorum. After a silence longer than `grace` the node counts as behind
-    /// until it has shown otherwise.
+    /// Records contact with a quorum. After a gap longer than `grace`, the node counts as lagging
+    /// until it is observed to be current again.
     pub fn on_contact(&mut self, at: Moment, grace: Duration) {
         if self.contact.is_none_or(|last| at.since(last) > grace) {
             self.progress = Progress::default();
@@ -169,7 +172,8 @@ impl Observed {
         self.contact = self.contact.max(Some(at));
     }
 
-    /// The application's condition. One that has never reported, such as a witness's, is ready.
+    /// Returns the application's condition. An application that has never reported, as on a
+    /// witness, counts as ready.
     pub fn of_app(&self, now: Moment) -> Condition {
         match self.app {
             Some((condition, at)) if now.since(at) > REPORT_AGE_MAX => {
@@ -185,7 +189,7 @@ impl Observed {
         self.replies.insert(member, (condition, now));
     }
 
-    /// What a member has recently said in a heartbeat reply.
+    /// Returns the condition from the member's latest heartbeat response, if it is recent.
     pub fn replied(&self, member: &MemberId, now: Moment) -> Option<Condition> {
         let (condition, at) = self.replies.get(member)?;
         (now.since(*at) < SILENT).then_some(*condition)

@@ -1,32 +1,34 @@
-//! How members tell a node from a copy of it.
+//! Detects members that run from a copy of their data directory.
 //!
-//! A directory that is restored from an old copy has forgotten votes and entries that it had
-//! acknowledged. One that is copied and started twice gives two votes. Both look like the member that
-//! they were. So each start with a directory is an *incarnation*: it has a number, which the directory counts,
-//! and a random nonce. Every message says which incarnation sends it.
+//! A directory restored from an old backup has forgotten votes and entries that it had
+//! acknowledged. A directory that is copied and started twice can vote twice. Both have the
+//! original member's id. To distinguish them, each start with a directory is an *incarnation*,
+//! identified by a counter stored in the directory and a random nonce. Every message carries the
+//! sender's incarnation.
 //!
-//! A member remembers the last incarnation of each other one, on disk. A later incarnation must show the nonces of the
-//! earlier ones, and the remembered one must be among them: the directory of a copy has another past. A
-//! copy is refused however often it is started. Whoever is refused stops.
+//! Each member persists the latest incarnation of every other member. A newer incarnation must
+//! present the nonces of its predecessors, and these must include the persisted one. A copy has a
+//! different nonce history, so it is rejected however often it is restarted. A rejected node stops.
 //!
-//! A copy that was taken while the member ran has its whole past. So whoever is shown a later incarnation
-//! asks the one before whether it still runs (`Core::meet`), and refuses the later one if it does.
-//! Otherwise some members would take the copy for the member a moment before others do. The member
-//! would go on to commit entries with these others, and the copy would help to elect a leader that
-//! lacks them.
+//! A copy taken while the member was running has the full nonce history. A member that sees a newer
+//! incarnation therefore probes the previous one (`Core::meet`), and rejects the newer one if the
+//! previous one is still running. Otherwise some members would accept the copy slightly before the
+//! rest. The original could keep committing entries with the rest, while the copy helped to elect a
+//! leader that lacks those entries.
 //!
-//! A member that has ended does not answer. But members also tell each other, every second, how far
-//! their logs reach on the disk ([`Mark`]). A later incarnation whose log is shorter, or that has
-//! forgotten a vote, is an old copy, too. Nothing can tell a copy that was taken after the member
-//! had said so for the last time.
+//! That probe cannot detect a copy once the original has exited. Members therefore also report
+//! their durable log position ([`Mark`]) to each other every second. A newer incarnation that has a
+//! shorter log or has forgotten a vote is a stale copy. A copy taken after the member's last report
+//! cannot be detected.
 //!
-//! A member that has started votes only after it has shown its incarnation to so many others that they are a
-//! majority together with it. A copy is found out as soon as it meets a member that knows better. Nothing can
-//! tell it from the member where all others that are left were away when it fell behind.
+//! After a start, a member votes only once the members that have accepted its incarnation form a
+//! majority together with it. A copy is detected as soon as it contacts a member with newer
+//! information. It cannot be detected if all remaining members were offline when the original moved
+//! past the copy's state.
 //!
-//! A copy from when the member was alone in its shard has nobody to show itself to, and leads. It
-//! stops as soon as the shard's leader calls it, or another member has greeted it. Until then it
-//! tells no member that knows more that it is none.
+//! A copy taken while the member was alone in its shard has no peers to contact, and becomes
+//! leader. It stops as soon as the shard's leader contacts it or another member greets it. Until
+//! then, it never tells a member with newer information that it has been removed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -42,9 +44,9 @@ use crate::planted::planted;
 use crate::sealed;
 
 pub const FILE: &str = "lives";
-/// It is there if the directory may not take part any more, and says why.
+/// Name of the marker file that bars a directory from the group. The file contains the reason.
 pub const SUPERSEDED: &str = "superseded";
-/// What becomes of such a directory.
+/// The error message for a stale or duplicated directory.
 pub const OLD_COPY: &str = "this directory is an old copy of a member's, or another process runs \
                             with a copy of it. It has forgotten what the member has promised, and \
                             must not take part. If another data node of the shard is well, empty \
@@ -53,42 +55,45 @@ pub const OLD_COPY: &str = "this directory is an old copy of a member's, or anot
                             'holdfast-server rebuild-shard' can make the shard anew from it";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-lives 1";
-/// Incarnations that a directory remembers. Whoever knows only an older one believes what it is told.
+/// Number of its own past nonces that a directory keeps. A peer that knows only an older
+/// incarnation cannot verify the history, and accepts it.
 const PAST_MAX: usize = 1024;
-/// Members that are remembered. Those that left long ago go first: a shard never has so many.
+/// Maximum number of members that are remembered. No shard has this many at once, so those that
+/// left long ago are evicted first.
 const KNOWN_MAX: usize = 1024;
 
-/// One start of a member.
+/// One run of a member's process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Counts the starts with this directory, from 1 on.
+    /// Number of starts with this directory, starting at 1.
     pub count: u64,
-    /// Drawn at the start.
+    /// A random value chosen at startup.
     pub nonce: u64,
 }
 
-/// How far a member's log reaches on its disk. Neither part ever falls.
+/// A member's durable log position. Neither field ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// The newest term that it has voted in.
+    /// The highest term in which the member has voted.
     pub term: u64,
-    /// The index behind the last entry.
+    /// The index after the last entry.
     pub end: u64,
 }
 
 impl Mark {
-    /// What a member shows if damage hides how far its log reached. It covers every other mark.
+    /// The mark that a member reports if damage hides its true position. It covers every other
+    /// mark.
     pub const UNKNOWN: Mark = Mark {
         term: u64::MAX,
         end: u64::MAX,
     };
 
-    /// Whether neither part is behind the other's.
+    /// Returns whether both fields are at least those of `other`.
     pub fn covers(self, other: Mark) -> bool {
         self.term >= other.term && self.end >= other.end
     }
 
-    /// The greater of both, part by part.
+    /// Returns the field-wise maximum.
     pub fn max(self, other: Mark) -> Mark {
         Mark {
             term: self.term.max(other.term),
@@ -97,28 +102,28 @@ impl Mark {
     }
 }
 
-/// What a member shows of itself.
+/// The evidence that a member presents with its incarnation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shown<'a> {
-    /// The nonces of its last incarnations, the present one's last.
+    /// The nonces of its recent incarnations, ending with the current one.
     pub past: &'a [u64],
-    /// What its disk held when this incarnation began; `None` from earlier builds.
+    /// Its log position when this incarnation started. `None` if it runs an older version.
     pub started: Option<Mark>,
-    /// What it holds now.
+    /// Its current log position.
     pub held: Option<Mark>,
 }
 
-/// What is remembered of a member.
+/// This node's record of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
     incarnation: Incarnation,
     mark: Mark,
-    /// The incarnation is on this node's disk.
+    /// Whether the incarnation has been persisted on this node.
     is_noted: bool,
 }
 
 impl Known {
-    /// Whether a later incarnation is what became of this one.
+    /// Returns whether `incarnation` is a legitimate successor of the known one.
     fn becomes(&self, incarnation: Incarnation, shown: Shown<'_>) -> bool {
         let forgets = |started: Mark| !started.covers(self.mark);
         let since = incarnation.count.checked_sub(self.incarnation.count);
@@ -133,35 +138,37 @@ impl Known {
     }
 }
 
-/// Why what a member says is not taken.
+/// The reason why a member's message is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// It must first show its past.
+    /// The incarnation is new, and must first present its nonce history in a greeting.
     Unintroduced,
-    /// A later incarnation of the same member is known, or one with another past, or an earlier one runs.
+    /// A newer incarnation of the member or one with a different history is known, or an older one
+    /// is still running.
     Superseded,
 }
 
-/// The incarnations of this node and of the others.
+/// This node's incarnation, and the known incarnations of the other members.
 pub struct Incarnations {
     pub own: Incarnation,
-    /// The nonces of the last incarnations, this one's last.
+    /// The nonces of this node's recent incarnations, ending with the current one.
     past: Vec<u64>,
-    /// What this node's disk held when it started.
+    /// This node's durable log position at startup.
     pub started: Mark,
     known: Mutex<BTreeMap<MemberId, Known>>,
-    /// Marks have changed since the file was written.
+    /// Whether any mark has changed since the file was last written.
     unsaved: AtomicBool,
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// Held while a file is being replaced. True once the directory may be another group's.
+    /// Held while a file is being replaced. The value becomes `true` on close, after which another
+    /// group may own the directory.
     saving: tokio::sync::Mutex<bool>,
 }
 
-/// Why the directory may not take part any more, if that is so: see [`Incarnations::end`].
+/// Returns the reason if the directory has been barred from the group. See [`Incarnations::end`].
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 pub async fn why_ended(disk: &dyn Disk, dir: &Path) -> std::io::Result<Option<String>> {
     let path = dir.join(SUPERSEDED);
     if disk.stat(&path).await?.is_none() {
@@ -171,10 +178,10 @@ pub async fn why_ended(disk: &dyn Disk, dir: &Path) -> std::io::Result<Option<St
     Ok(Some(String::from_utf8_lossy(&why).into_owned()))
 }
 
-/// Whether the directory may take part at all.
+/// Checks that the directory has not been barred from the group.
 ///
 /// # Errors
-/// The disk's, and a directory that may not: see [`Incarnations::end`].
+/// Fails on a disk error, or if the directory was barred by [`Incarnations::end`].
 pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     match why_ended(disk, dir).await? {
         None => Ok(()),
@@ -185,10 +192,10 @@ pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartErr
     }
 }
 
-/// Whether the member with this directory has met another one since it was last alone.
+/// Returns whether the member that owns `dir` has seen another member since it was last alone.
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 pub async fn has_met_others(disk: &dyn Disk, dir: &Path) -> std::io::Result<bool> {
     let path = dir.join(FILE);
     if !sealed::exists(disk, &path).await? {
@@ -199,10 +206,10 @@ pub async fn has_met_others(disk: &dyn Disk, dir: &Path) -> std::io::Result<bool
 }
 
 impl Incarnations {
-    /// Begins a new incarnation with the directory: durable when it returns.
+    /// Starts a new incarnation with the directory, and persists it before returning.
     ///
     /// # Errors
-    /// The disk's, and a damaged file.
+    /// Fails on a disk error or if the file is corrupt.
     pub async fn begin(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -246,21 +253,22 @@ impl Incarnations {
         Ok(incarnations)
     }
 
-    /// This directory never takes part again, also if those that know `why` are away when it is started
-    /// the next time.
+    /// Permanently bars this directory from the group. The reason is persisted, because the members
+    /// that detected the problem may be offline at the next start.
     pub async fn end(&self, why: &str) {
-        // The answer may be about the start behind this one, if the group has stopped.
+        // `replace` does nothing if the group has stopped, because the rejection may then have been
+        // caused by this directory's next incarnation.
         if let Err(error) = self.replace(SUPERSEDED, || why.to_owned()).await {
             let path = self.path.with_file_name(SUPERSEDED);
             tracing::warn!("{}: {error}", path.display());
         }
     }
 
-    /// Replaces a file of the directory, unless the group has stopped. `text` is asked for when no
-    /// other one is being replaced.
+    /// Replaces a file in the directory, unless the group has stopped. Replacements are serialized,
+    /// and `text` is called under the lock.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     pub async fn replace(&self, file: &str, text: impl FnOnce() -> String) -> std::io::Result<()> {
         let closed = self.saving.lock().await;
         if *closed {
@@ -274,8 +282,8 @@ impl Incarnations {
         }
     }
 
-    /// Runs `change` on the directory's small files, unless the group has stopped. Excludes
-    /// [`Incarnations::replace`].
+    /// Runs `change` on the directory's metadata files, unless the group has stopped. Mutually
+    /// exclusive with [`Incarnations::replace`].
     pub async fn unless_closed<T>(&self, change: impl Future<Output = T>) -> Option<T> {
         let closed = self.saving.lock().await;
         match *closed {
@@ -284,7 +292,7 @@ impl Incarnations {
         }
     }
 
-    /// What this node shows of its past: the nonces of its last incarnations, this one's last.
+    /// Returns the nonces of this node's recent incarnations, ending with the current one.
     pub fn past(&self) -> &[u64] {
         &self.past
     }
@@ -303,7 +311,8 @@ impl Incarnations {
         self.replace(FILE, text).await
     }
 
-    /// Whether a message of that incarnation may be believed. The first incarnation that is heard of is.
+    /// Checks whether a message from `incarnation` can be trusted. The first incarnation seen for a
+    /// member is trusted and recorded.
     ///
     /// # Errors
     /// See [`Rejection`].
@@ -323,23 +332,24 @@ impl Incarnations {
         }
     }
 
-    /// The incarnation of a member that is known here, if `incarnation` is a later one.
+    /// Returns the known incarnation of `member`, if it is older than `incarnation`.
     pub fn before(&self, member: &MemberId, incarnation: Incarnation) -> Option<Incarnation> {
         let known = self.lock().get(member).map(|known| known.incarnation);
         known.filter(|known| known.count < incarnation.count && !planted("copies_believed"))
     }
 
-    /// Whether no later incarnation of a member has shown itself.
+    /// Returns whether `incarnation` is the member's latest known one, or none is known.
     pub fn is_present(&self, member: &MemberId, incarnation: Incarnation) -> bool {
         let known = self.lock().get(member).map(|known| known.incarnation);
         planted("copies_believed") || known.is_none_or(|known| known == incarnation)
     }
 
-    /// A member shows itself, and no earlier incarnation of it runs. Its incarnation is remembered, durably,
-    /// before this returns; what it holds is written with the next [`Incarnations::settle`].
+    /// Validates and records a member's incarnation. The caller must have checked that no older
+    /// incarnation is running. The incarnation is persisted before this returns, and the log
+    /// position by the next [`Incarnations::settle`].
     ///
     /// # Errors
-    /// [`Rejection::Superseded`].
+    /// Returns [`Rejection::Superseded`] if the incarnation is a copy.
     pub async fn meet(
         &self,
         member: MemberId,
@@ -356,7 +366,8 @@ impl Incarnations {
             if known.incarnation != incarnation && !known.becomes(incarnation, shown) {
                 return Err(Rejection::Superseded);
             }
-            // Or else the member did not wait for that when it first showed this incarnation.
+            // Skip the write only if the incarnation is persisted. An earlier greeting may have
+            // been cancelled before its write completed.
             if known.incarnation == incarnation && known.is_noted {
                 if known.mark != mark {
                     known.mark = mark;
@@ -369,7 +380,8 @@ impl Incarnations {
         Ok(())
     }
 
-    /// Forgets all other members, since this one is alone. [`has_met_others`] is then false.
+    /// Forgets all other members once this node is the only member. [`has_met_others`] then returns
+    /// `false`.
     pub async fn forget_others(&self) {
         if !std::mem::take(&mut *self.lock()).is_empty() {
             self.unsaved.store(true, Ordering::Relaxed);
@@ -377,7 +389,7 @@ impl Incarnations {
         }
     }
 
-    /// Writes what members hold, if that is news.
+    /// Persists the members' log positions if they have changed.
     pub async fn settle(&self) {
         if self.unsaved.load(Ordering::Relaxed)
             && let Err(error) = self.save().await
@@ -387,8 +399,8 @@ impl Incarnations {
         }
     }
 
-    /// Writes what members hold, for the last time: nothing in the directory changes any more, once
-    /// this has returned.
+    /// Persists the members' log positions a final time. After this returns, this value makes no
+    /// further changes to the directory.
     pub async fn close(&self) {
         self.settle().await;
         *self.saving.lock().await = true;
@@ -398,7 +410,8 @@ impl Incarnations {
         {
             let mut known = self.lock();
             if known.len() >= KNOWN_MAX && !known.contains_key(&member) {
-                // Logs grow, and members tell how far theirs reach. Ids say nothing of age.
+                // Evict the member with the lowest log position, since it reported longest ago. Ids
+                // do not indicate age.
                 let reach = |(_, it): &(&MemberId, &Known)| (it.mark.end, it.mark.term);
                 let oldest = known.iter().min_by_key(reach).map(|(id, _)| *id);
                 if let Some(id) = oldest {
@@ -414,7 +427,8 @@ impl Incarnations {
             known.insert(member, it);
         }
         if let Err(error) = self.save().await {
-            // It is remembered until this node restarts. A full disk must not end elections.
+            // Keep the incarnation in memory until this node restarts. A full disk must not prevent
+            // elections.
             tracing::warn!("the last start of member {member} is not noted on disk: {error}");
         } else if let Some(known) = self.lock().get_mut(&member) {
             known.is_noted |= known.incarnation == incarnation;
@@ -458,7 +472,7 @@ fn parse(text: &[u8]) -> Result<Content, &'static str> {
         let id = words.next()?.parse().ok()?;
         let count = words.next()?.parse().ok()?;
         let nonce = words.next()?.parse().ok()?;
-        // Earlier builds did not write the rest.
+        // Older versions did not write the remaining fields.
         let mut number = || words.next().map_or(Some(0), |word| word.parse().ok());
         let (term, end) = (number()?, number()?);
         let (incarnation, mark) = (Incarnation { count, nonce }, Mark { term, end });
@@ -515,7 +529,7 @@ mod tests {
                 let met = incarnations.meet(other, first, shown(&[10], mark(0, 0), held));
                 assert_eq!(met.await, Ok(()));
             }
-            // What was heard last is still known after a restart.
+            // The last reported position survives a restart.
             incarnations.settle().await;
             let incarnations = begin(8).await.unwrap();
             for old in [mark(3, 49), mark(2, 50), mark(0, 0)] {
@@ -531,8 +545,8 @@ mod tests {
         });
     }
 
-    /// Where each restart is a new node, a year has hundreds. An old copy of a member that is there
-    /// would be believed.
+    /// If every restart creates a new node, there are hundreds of former members per year. Evicting
+    /// a current member instead would let a stale copy of it be accepted.
     #[test]
     fn members_that_are_gone_are_forgotten_first() {
         run(async {
@@ -548,7 +562,7 @@ mod tests {
             };
             let incarnation = |nonce| Incarnation { count: 1, nonce };
             for n in 0..KNOWN_MAX {
-                // The first one is still there.
+                // Member 0 is still active, so it has the highest log position.
                 let end = if n == 0 { KNOWN_MAX } else { n } as u64;
                 let known = Known {
                     incarnation: incarnation(10),
@@ -567,7 +581,8 @@ mod tests {
         });
     }
 
-    /// Messages are under way when a group stops. The next one may have its directory by then.
+    /// Messages may still be in flight when a group stops, and another group may own the directory
+    /// by the time they are handled.
     #[test]
     fn who_has_stopped_writes_nothing() {
         run(async {
@@ -588,7 +603,7 @@ mod tests {
         });
     }
 
-    /// The disk was slow, and the member has asked again.
+    /// The disk is slow, so the member gives up on its first greeting and retries.
     #[test]
     fn an_incarnation_is_on_the_disk_before_the_member_hears_that_it_is_known() {
         run(async {
@@ -650,7 +665,8 @@ mod tests {
             );
             let unknown = Err(Rejection::Unintroduced);
             assert_eq!(incarnations.check(other, incarnation(5, 50)).await, unknown);
-            // A copy that has been started more often than the member has another past.
+            // A copy has a different nonce history, even if it was started more often than the
+            // original.
             assert_eq!(
                 incarnations
                     .meet(other, incarnation(3, 31), past(&[20, 31]))
@@ -670,7 +686,8 @@ mod tests {
                 Ok(())
             );
             assert_eq!(incarnations.check(other, incarnation(5, 50)).await, Ok(()));
-            // It is still known after a restart, and the restart is another incarnation.
+            // The member's incarnation survives a restart of this node, which is itself a new
+            // incarnation.
             let incarnations = begin(8).await.unwrap();
             assert_eq!(
                 (incarnations.own.count, incarnations.past()),
@@ -682,7 +699,7 @@ mod tests {
                     .await,
                 refused
             );
-            // Too long ago to tell.
+            // The known incarnation predates the presented history, so it cannot be checked.
             assert_eq!(
                 incarnations
                     .meet(other, incarnation(9, 90), past(&[80, 90]))
@@ -692,7 +709,7 @@ mod tests {
         });
     }
 
-    /// Those that know better may be away the next time.
+    /// The members that detected the copy may be offline at its next start.
     #[test]
     fn a_copy_that_was_found_out_never_takes_part_again() {
         run(async {

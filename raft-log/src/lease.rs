@@ -1,20 +1,22 @@
-//! What a leader may rely on, and when a member's time-outs are its own fault. Time comes in as arguments.
+//! Leader leases, and the detection of stale messages and CPU starvation. This module reads no
+//! clock: time is passed in as an argument.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::clock::Moment;
 
-/// For how long a leader may count on those who follow it. For any thread, free of locks.
+/// A period during which a leader can rely on its quorum. Thread-safe and lock-free.
 ///
-/// What is noted is since when a quorum is known to follow, and in which term. An answer for another term is none: an
-/// executor that has not heard yet of a lost term cannot take the lease of a later one for its own.
+/// Stores the time of the latest quorum acknowledgement and its term. The lease is invalid for any
+/// other term, so an executor that has not yet learned that its term ended cannot use the lease of
+/// a later term.
 #[derive(Debug)]
 pub struct Lease {
-    /// Nanoseconds.
+    /// Lease duration in nanoseconds.
     length: AtomicU64,
     term: AtomicU64,
-    /// [`Moment::nanos`]; 0: no lease.
+    /// Start of the lease as [`Moment::nanos`], or 0 if there is no lease.
     since: AtomicU64,
 }
 
@@ -23,7 +25,8 @@ fn nanos(time: Duration) -> u64 {
 }
 
 impl Lease {
-    /// None yet. Each one granted ends `length` after the moment since which a quorum follows.
+    /// Creates a lease that has not been granted yet. Each grant expires `length` after the quorum
+    /// acknowledgement.
     pub fn new(length: Duration) -> Lease {
         Lease {
             length: AtomicU64::new(nanos(length)),
@@ -32,45 +35,49 @@ impl Lease {
         }
     }
 
-    /// How long each one is.
+    /// Returns the lease duration.
     pub fn length(&self) -> Duration {
         Duration::from_nanos(self.length.load(Ordering::SeqCst))
     }
 
-    /// Changes how long each one is. One that was granted in the same term must not become longer by it.
+    /// Changes the lease duration. The caller must not use this to extend a lease already granted
+    /// in the same term.
     pub fn set_length(&self, length: Duration) {
         self.length.store(nanos(length), Ordering::SeqCst);
     }
 
-    /// A quorum has followed the leader of `term` at `since` or later.
+    /// Grants the lease, given that a quorum followed the leader of `term` at `since` or later.
     pub fn grant(&self, term: u64, since: Moment) {
         if self.term.load(Ordering::SeqCst) != term {
-            // In this order: who asks for the new term has heard of it after the old lease was gone.
+            // Clear the old lease before publishing the new term, so that the old lease is never
+            // attributed to it.
             self.since.store(0, Ordering::SeqCst);
             self.term.store(term, Ordering::SeqCst);
         }
         self.since.store(since.nanos(), Ordering::SeqCst);
     }
 
-    /// Ends it at once.
+    /// Revokes the lease immediately.
     pub fn revoke(&self) {
         self.since.store(0, Ordering::SeqCst);
     }
 
-    /// Since when a quorum is known to follow the leader of `term`, which is this node.
+    /// Returns the latest time at which a quorum is known to have followed this node as leader of
+    /// `term`.
     pub fn followed_since(&self, term: u64) -> Option<Moment> {
         let since = self.since.load(Ordering::SeqCst);
         let of_term = self.term.load(Ordering::SeqCst) == term;
         (since != 0 && of_term).then(|| Moment::of_nanos(since))
     }
 
-    /// Whether nobody else can lead at `now`, if this node leads in `term`.
+    /// Returns whether the lease for `term` is valid at `now`, in which case no other node can be
+    /// leader.
     pub fn valid(&self, term: u64, now: Moment) -> bool {
         self.followed_since(term)
             .is_some_and(|since| now < since.after(self.length()))
     }
 
-    /// What is left of it, in whichever term.
+    /// Returns the time left on the lease, regardless of its term.
     pub fn remaining(&self, now: Moment) -> Duration {
         match self.since.load(Ordering::SeqCst) {
             0 => Duration::ZERO,
@@ -79,20 +86,21 @@ impl Lease {
     }
 }
 
-/// Whether what a leader says is news. For any thread, free of locks.
+/// Determines whether a leader's messages are fresh. Thread-safe and lock-free.
 ///
-/// A member that was cut off, or did not run, first reads what was sent before that: connections
-/// keep it for as long. What is sent now follows within a moment.
+/// After a partition or a pause, a member first reads old messages that were buffered in its
+/// connections. Current messages follow shortly afterwards.
 #[derive(Debug, Default)]
 pub struct Hearing {
-    /// When something came last, as [`Moment::nanos`]; 0: never.
+    /// When the last message arrived, as [`Moment::nanos`], or 0 if never.
     last: AtomicU64,
-    /// When the last silence ended, likewise.
+    /// When the last long gap between messages ended. Encoded like `last`.
     back: AtomicU64,
 }
 
 impl Hearing {
-    /// Something has come at `now`. Returns whether it is news: no `silence` has ended so lately.
+    /// Records a message received at `now`, and returns whether it is fresh. Messages count as
+    /// stale for `silence` after a gap of at least `silence`.
     pub fn hear(&self, now: Moment, silence: Duration) -> bool {
         let is_long_ago = |at: u64| now.since(Moment::of_nanos(at)) >= silence;
         let last = self.last.swap(now.nanos(), Ordering::Relaxed);
@@ -104,17 +112,18 @@ impl Hearing {
     }
 }
 
-/// Whether this process runs when it wants to. If it does not, messages wait unread, and the silence of others is not
-/// theirs: it must suspect nobody (Lifeguard, arXiv 1707.00788).
+/// Detects CPU starvation of this process. A starved process leaves messages unread, so it must not
+/// suspect other members of having failed (Lifeguard, arXiv 1707.00788).
 #[derive(Debug)]
 pub struct Punctuality {
-    /// So late is nobody's fault.
+    /// Delays up to this duration are ignored.
     tolerance: Duration,
-    /// A process that is late for longer than this counts as slow, not as starved: somebody has to lead.
+    /// After being starved for this long, the process is considered merely slow, so that some node
+    /// can still become leader.
     limit: Duration,
-    /// Time that this process has missed, and not yet run again.
+    /// Lost time that has not yet been offset by running normally.
     missed: Duration,
-    /// For how long something has been missed.
+    /// How long `missed` has been non-zero.
     starved: Duration,
 }
 
@@ -128,11 +137,12 @@ impl Punctuality {
         }
     }
 
-    /// A sleep of at most `meant` has taken `took`.
+    /// Records that a sleep of at most `meant` actually took `took`.
     pub fn slept(&mut self, meant: Duration, took: Duration) {
         let late = took.saturating_sub(meant);
         if late > self.tolerance {
-            // A long absence needs no longer than an election to read what has come meanwhile.
+            // Cap the value: even after a long pause, reading the pending messages takes no longer
+            // than an election.
             self.missed = (self.missed + late).min(self.limit / 4);
         } else {
             self.missed = self.missed.saturating_sub(took);
@@ -143,16 +153,17 @@ impl Punctuality {
         };
     }
 
-    /// Whether silence may be this process's own fault.
+    /// Returns whether missing messages could be due to this process's own starvation.
     pub fn is_starved(&self) -> bool {
         !self.missed.is_zero() && self.starved < self.limit
     }
 }
 
-/// Whether a leader whom no quorum has followed for `silent` goes on telling the others that it is there.
+/// Returns whether a leader that has had no quorum for `silent` should send heartbeats. It
+/// alternates between sending and pausing, for `patience` each.
 ///
-/// It has to stop some time: if only its own words arrive, nobody else would ever stand for election. It tries again
-/// later, in case that there is nobody else.
+/// The pause is needed because, if only its outgoing messages get through, no other member would
+/// ever stand for election. It resumes in case no other member can take over.
 pub fn speaks(silent: Duration, patience: Duration) -> bool {
     let Some(lost) = silent.checked_sub(patience) else {
         return true;
@@ -187,7 +198,8 @@ mod tests {
         assert_eq!(lease.remaining(at(501)), Duration::ZERO);
     }
 
-    /// The machine was suspended for an hour right after a quorum had answered: the clock has counted it.
+    /// The machine is suspended for an hour right after a quorum responds, and the clock includes
+    /// that time.
     #[test]
     fn a_suspension_ends_a_lease() {
         let lease = Lease::new(MS * 340);
@@ -196,7 +208,7 @@ mod tests {
         assert!(!lease.valid(1, at(20 + 3_600_000)));
     }
 
-    /// It was stopped for an hour, and finds heartbeats from before.
+    /// The member is paused for an hour, then reads heartbeats that were sent before the pause.
     #[test]
     fn what_comes_right_after_a_silence_is_no_news() {
         let hearing = Hearing::default();
@@ -220,7 +232,7 @@ mod tests {
         }
         p.slept(MS * 20, MS * 20);
         assert!(!p.is_starved(), "200 ms missed, 200 ms run");
-        // Suspended for an hour: no longer than an election.
+        // After an hour's suspension, recovery takes no longer than an election.
         p.slept(MS * 20, Duration::from_secs(3600));
         assert!(p.is_starved());
         for _ in 0..25 {

@@ -1,126 +1,143 @@
-//! A shard's replicated log: segments on disk, openraft around them, and the witness.
+//! A shard's replicated log: on-disk segments, the openraft integration and the witness.
 //!
-//! Owns the group's files, the Raft RPC with its server, and one thread a group (under the simulator: a
-//! task) that writes and syncs the log. Never knows what an entry means; that is the [`App`]'s.
+//! This crate owns a group's files, the Raft RPCs and their server, and one thread per group (a
+//! task in the simulator) that writes and syncs the log. Entries are opaque to it. The [`App`]
+//! interprets them.
 //!
-//! # How to drive it
+//! # Usage
 //!
-//! 1. [`RaftServer::new`] once in the process; [`Group::start`] once for each shard. `start` returns after
-//!    [`App::install_snapshot`] was called with this node's newest snapshot, if it has one, and
-//!    [`App::apply`] with every entry known to be committed.
-//! 2. A fresh shard: [`Group::initialize`] on its first data node, once. Everybody else, witnesses
-//!    too: [`Group::join`] with the name of any member's node; it returns when the node votes.
-//! 3. Watch [`Group::leadership`]. **Leader**: from now on this node may serve, and [`Group::propose`] under
-//!    that [`LeadershipId`]. Everything committed before was applied before. **Follower**: stop serving at
-//!    once; nothing proposed from now on enters the log.
-//! 4. Execute first, propose behind. Proposals of one leadership enter the log in the order of the calls,
-//!    without gaps: when one cannot be taken in, none after it is, and the leadership ends. It may be
-//!    followed by another leadership of this very node in the very same term; its [`LeadershipId`] differs.
-//! 5. A proposal is durable on a quorum when it comes to [`App::apply`]. Whether an entry is a proposal
-//!    of the present leadership, [`LeadershipId::proposed`] tells; the leader has executed those already, and
-//!    only notes how far they are committed. Every other entry is to be executed, on
-//!    leader and follower alike.
-//! 6. A read is answered only if [`Group::lease_valid`] says so after it was executed. Without a valid lease answer
-//!    nothing yet: it may be renewed in a moment. Or it is answered once [`Group::followed_since`] is later than its
-//!    execution, for which [`Group::confirm`] need not wait for the next heartbeat: then no clock matters.
+//! 1. Call [`RaftServer::new`] once per process, and [`Group::start`] once per shard. Before it
+//!    returns, `start` calls [`App::install_snapshot`] with this node's newest snapshot, if any,
+//!    and [`App::apply`] with every entry known to be committed.
+//! 2. For a new shard, call [`Group::initialize`] once, on its first data node. All other nodes,
+//!    including witnesses, call [`Group::join`] with the name of any member's node. It returns once
+//!    the node is a voter.
+//! 3. Watch [`Group::leadership`]. On **Leader**, all previously committed entries have been
+//!    applied, and the node may serve and call [`Group::propose`] with that [`LeadershipId`]. On
+//!    **Follower**, stop serving immediately. No further proposal enters the log.
+//! 4. Execute first, then propose. Proposals of one leadership enter the log in call order and
+//!    without gaps: if one is rejected, so are all later ones, and the leadership ends. The same
+//!    node may then start another leadership in the same term, with a different [`LeadershipId`].
+//! 5. A proposal is durable on a quorum when it is passed to [`App::apply`].
+//!    [`LeadershipId::proposed`] returns whether an entry was proposed under the current
+//!    leadership. The leader has already executed those entries, and only records that they are
+//!    committed. All other entries must be executed, on both leader and followers.
+//! 6. Reply to a read only if [`Group::lease_valid`] returns true after the read was executed.
+//!    Otherwise hold the reply, since the lease may be renewed shortly. Alternatively, reply once
+//!    [`Group::followed_since`] is later than the read's execution, which does not depend on clock
+//!    accuracy. [`Group::confirm`] triggers such a confirmation without waiting for the next
+//!    heartbeat.
 //!
 //! ## After losing leadership
 //!
-//! What was executed but not committed must not be served from, ever. The order is: the lease ends,
-//! then the leadership is [`Leadership::Follower`]. The proposals still on their way either come to
-//! [`App::apply`] (they were committed, perhaps by the next leader) or never do. If all of them did,
-//! the state is good. If an entry arrives that is not the next one of this node's own proposals,
-//! while some of these are outstanding, the state has diverged: throw it away and build it again,
-//! within `apply` if you like (the log goes on meanwhile):
+//! State that was executed but not committed must never be served. The lease is revoked first, and
+//! then the leadership changes to [`Leadership::Follower`]. Each in-flight proposal either reaches
+//! [`App::apply`], because it was committed (possibly by the next leader), or is lost. If all of
+//! them arrive, the state is valid. If a different entry arrives while some of this node's
+//! proposals are outstanding, the state has diverged and must be rebuilt. This may be done inside
+//! `apply`, since replication continues meanwhile:
 //!
-//! - begin empty, or from [`Group::latest_snapshot`] (the value keeps the file from removal);
-//! - then [`Group::read_committed`] from the entry behind it, in pieces, up to the entry that showed it, also where
-//!   these are entries of the call at hand; [`ReadError::Purged`] says to begin again with the newest snapshot;
-//! - then the rest of the call at hand.
+//! - Start from an empty state, or from [`Group::latest_snapshot`]. The returned value keeps the
+//!   file from being removed.
+//! - Replay the following entries in batches with [`Group::read_committed`], up to the entry that
+//!   revealed the divergence. This includes earlier entries of the current `apply` call. On
+//!   [`ReadError::Purged`], restart from the newest snapshot.
+//! - Apply the remaining entries of the current call.
 //!
-//! A new leadership of this node opens only after an entry of its own was applied, so by then it is known
-//! which of the earlier proposals were committed: all those that were have come.
+//! A new leadership on this node starts only after its own opening entry has been applied. By then,
+//! every earlier proposal that was committed has been delivered.
 //!
 //! ## Snapshots
 //!
-//! Taken when the log has more than `log_bytes_max` bytes, on every data node by itself, or after
+//! Each data node takes a snapshot independently, when its log exceeds `log_bytes_max` or after
 //! [`Group::request_snapshot`]. See [`App::begin_snapshot`].
 //!
-//! # What is inside
+//! # Modules
 //!
-//! - `log`: the log on disk; its module docs have the layout and the crash arguments.
-//! - `raft`: openraft's types; the [fence](LeadershipId) that keeps proposals without gaps. `rt`: its runtime.
-//! - `sm`, `snapshots`: the state machine towards openraft, snapshot files.
-//! - `group`: the handle of a group, what its tasks share, and whether this node votes.
-//! - `net`, `server`: both sides of the RPC. Entries go over one stream a member, pipelined;
-//!   heartbeats and snapshots have connections of their own. So has what clients say
-//!   ([`Group::connect`]), which the log knows nothing of.
-//! - `handshake`, `connector`, `secret`: how members find each other and prove that they are members.
-//!   `channel`: nobody else takes part in what they say then.
-//! - `promises`: for how long a member that starts may be bound by what it promised before.
-//! - `incarnations`, `greet`: how a member is told from a copy of it, and learns that it was removed.
-//! - `scrub`, `repair`: how damaged files are found, and restored from the other members.
-//! - `rebuild`: what is done to a stopped node's files when a majority is gone for good.
-//! - `drive`: leaderships, leases, snapshots, the witness. `members`: joining, leaving, handing over.
-//!   `succeed`: elections after a leader whose process has died.
-//! - [`ticks`]: when all is done that is done again and again.
+//! - `log`: the on-disk log. Its documentation covers the layout and crash safety.
+//! - `raft`: openraft's types, and the [fence](LeadershipId) that prevents gaps between proposals.
+//!   `rt`: openraft's runtime.
+//! - `sm`, `snapshots`: the openraft state machine and the snapshot files.
+//! - `group`: the group handle, the state shared by its tasks, and the voting rules.
+//! - `net`, `server`: the RPC client and server. Entries are pipelined over one stream per member.
+//!   Heartbeats and snapshots use separate connections, as do forwarded client commands
+//!   ([`Group::connect`]), which are opaque to the log.
+//! - `handshake`, `connector`, `secret`: how members locate and authenticate each other. `channel`:
+//!   encryption of their traffic.
+//! - `promises`: how long a restarted member may still be bound by an earlier promise not to vote.
+//! - `incarnations`, `greet`: detection of copied directories, and how a member learns that it was
+//!   removed.
+//! - `scrub`, `repair`: detection of damaged files, and their repair from other members.
+//! - `rebuild`: offline recovery from one node's files after the permanent loss of a majority.
+//! - `drive`: leadership, leases, snapshots and the witness. `members`: joining, leaving and
+//!   leadership transfer. `succeed`: elections after the leader's process has died.
+//! - [`ticks`]: the shared schedule for periodic work.
 //!
 //! # Why a lease is safe
 //!
-//! A follower that has heard the leader at time *t* grants nobody its vote, and does not stand for election,
-//! before *t* + `election_max`. The leader counts from when it *sent* what a quorum acknowledged, which
-//! was earlier, and stops `lease_margin` before. Three holes that this would leave are closed here:
-//! a restarted node has forgotten what it promised, so it neither votes nor stands for `election_max`
-//! after its start; a leader that hands over, which lets the others off their promise, ends its
-//! lease before it tells them, and lets nobody off a promise to a later leader; and members may
-//! have different settings, so each says with its answers how long its promise is, and remembers
-//! on its disk how long those of its last incarnation were (`promises`).
+//! A follower that receives a message from the leader at time *t* *promises* neither to vote nor to
+//! stand for election before *t* + `election_max`. The leader measures its lease from when it
+//! *sent* the request that a quorum acknowledged, which is earlier, and ends the lease
+//! `lease_margin` early. Three further cases need care:
 //!
-//! Clocks can go wrong. What is dangerous is a leader's clock that counts too little, or a follower's that counts too
-//! much. So the two sides use different clocks of their machines:
+//! - A restarted node has forgotten its promises, so it neither votes nor stands for `election_max`
+//!   after startup.
+//! - A leadership transfer releases the followers from their promises. The leader revokes its lease
+//!   before it notifies them, and a transfer never releases a promise made to a later leader.
+//! - Members may have different settings. Each one reports its promise duration in its responses,
+//!   and persists it for its next incarnation (`promises`).
 //!
-//! | what | clock | why |
+//! Safety is at risk if the leader's clock measures too little time, or a follower's clock too
+//! much. The two sides therefore use different clocks:
+//!
+//! | use | clock | reason |
 //! |---|---|---|
-//! | the leader's lease | [`Clock`]: counts suspension | a leader that wakes up must know that its lease is over |
-//! | a follower's promise, in openraft | the runtime's: does not | it may last longer than promised, never shorter |
-//! | no vote after a start | the runtime's | it stands for a promise |
+//! | leader's lease | [`Clock`], includes suspension | a resumed leader must see its lease expired |
+//! | follower's promise (openraft) | runtime's, excludes suspension | may last longer, never shorter |
+//! | no voting after startup | runtime's | replaces a forgotten promise |
 //!
-//! - *A machine is suspended* (leader or follower, or all together): safe. A follower's promise then lasts up to
-//!   `election_max` longer than it need, after it wakes up.
-//! - *Clocks drift apart*: safe up to the ratio of `lease_margin` to `election_max`, 15 % by default. A quartz is off
-//!   by less than 0.01 %.
-//! - *The wall clock jumps*: nothing here looks at it.
-//! - *A hypervisor stops a virtual machine and its clocks with it*, or the system has no clock that counts suspension
-//!   (outside of Linux): **not safe** until the first message of the next leader comes in. Nothing inside
-//!   the machine can tell. Reads that wait for [`Group::followed_since`] are safe even then, since they only compare
-//!   the order of two moments of one clock.
+//! - *Suspension* of the leader, a follower or all machines is safe. After resuming, a follower
+//!   keeps its promise up to `election_max` longer than necessary.
+//! - *Clock drift* is safe up to the ratio of `lease_margin` to `election_max`, 15 % by default. A
+//!   quartz oscillator drifts by less than 0.01 %.
+//! - *Wall clock jumps* have no effect, because the wall clock is not used.
+//! - *A hypervisor pausing a virtual machine together with its clocks* is **not safe** until the
+//!   next leader's first message arrives, and cannot be detected inside the machine. The same
+//!   applies to suspension on systems other than Linux, which have no clock that includes it. Reads
+//!   that wait for [`Group::followed_since`] remain safe, because they only compare the order of
+//!   two readings of one clock.
 //!
-//! # Who suspects whom
+//! # Failure detection
 //!
-//! A busy machine must not cost a shard its leader.
-//! - A member whose own timers fire late does not stand for election and grants no vote until it has had time to read
-//!   what came in meanwhile.
-//! - A leader votes for nobody while a quorum has followed it lately, also if its lease has just run out.
-//! - Answers to heartbeats count whenever they come. A leader that has heard no quorum for several election time-outs
-//!   falls silent for a while, so that others can stand.
+//! CPU overload must not cause a shard to lose its leader.
 //!
-//! Slow disks must not keep a shard without a leader. A vote is on the voter's disk before it is
-//! given, and a candidate's own vote before it asks for others. Another election meanwhile would
-//! make these votes worthless.
-//! - A candidate waits for a vote as long as the connection lasts, for 10 s at most.
-//! - Nobody stands for election before a majority has said that it would vote for him. A member
-//!   that is writing a vote, or has just done so, says no, and does not ask the others.
-//! - That answer needs no disk. So a member whose vote was lost, or that has started again, is soon
-//!   asked once more. One that is silent holds nobody up.
-//! - A new leader speaks at once. That it was elected need not be on its disk, nor on its voters'.
+//! - A member whose timers fire late neither stands for election nor votes until it has had time to
+//!   read its pending messages.
+//! - A leader grants no votes while a quorum has acknowledged it recently, even if its lease has
+//!   just expired.
+//! - Heartbeat responses count however late they arrive. A leader that has had no quorum for
+//!   several election timeouts pauses its heartbeats, so that others can stand.
+//!
+//! Slow disks must not leave a shard without a leader. A voter persists its vote before granting
+//! it, and a candidate persists its own vote before requesting others. A competing election during
+//! that time would waste those votes.
+//!
+//! - A candidate waits for a vote as long as the connection stays open, up to 10 s.
+//! - A member stands for election only after winning a pre-vote. A member that is persisting a
+//!   vote, or has just done so, rejects pre-votes and starts none.
+//! - A pre-vote needs no disk write, so a member whose vote was lost or that has restarted is soon
+//!   asked again. An unresponsive member delays nothing.
+//! - A new leader sends heartbeats immediately. The election result does not need to be persisted
+//!   first, by the leader or by its voters.
 //!
 //! # The witness
 //!
-//! [`Role::Witness`] keeps the log and no state. It never stands for election by itself. When it has to
-//! refuse a vote because the asker lacks entries that it has, it stands, again and again while such a
-//! peer is seen; it leads until a data node has the whole log, and hands over. Nobody can propose
-//! to it. It cuts its log only up to what every data voter has (the leader tells with each append), or up
-//! to a snapshot that a leader gave it to keep because a data node stays away.
+//! A [`Role::Witness`] stores the log but no application state, and normally does not stand for
+//! election. If it has to reject a candidate that lacks entries the witness has, it stands for
+//! election repeatedly while such a peer is seen. It then leads until a data node has the entire
+//! log, and transfers leadership to that node. A witness accepts no proposals. It compacts its log
+//! only up to the entries that every data voter has, which the leader reports with each append, or
+//! up to a snapshot that the leader sent it to store because a data node is absent.
 
 pub mod disk;
 pub mod planted;

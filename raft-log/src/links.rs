@@ -1,4 +1,5 @@
-//! How a group reaches other nodes: the process knows where they are and what carries a connection.
+//! The interface through which a group reaches other nodes. The host process provides their
+//! addresses and the transport.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -15,9 +16,9 @@ use tokio::net::TcpStream;
 
 use holdfast_ids::{NodeId, ShardId};
 
-/// A stream of bytes both ways.
+/// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
-    /// The connection that carries this one, if there is one.
+    /// Returns the underlying connection, if this stream wraps one.
     fn below(&mut self) -> Option<&mut Carried> {
         None
     }
@@ -31,20 +32,20 @@ impl Duplex for tokio::io::DuplexStream {}
 /// A connection between nodes.
 pub enum Carried {
     Tcp(TcpStream),
-    /// One that is [detached](Carried::detach).
+    /// A socket that was [detached](Carried::detach) from its runtime.
     #[cfg(not(madsim))]
     Detached(std::net::TcpStream),
-    /// Something else, such as TLS.
+    /// Any other transport, such as TLS.
     Other(Box<dyn Duplex>),
 }
 
 #[cfg(not(madsim))]
 impl Carried {
-    /// Takes the connection out of its runtime, and returns its socket. From now on nobody is woken
-    /// for it: whoever polls it has to watch the socket.
+    /// Deregisters the connection from its runtime and returns its socket. Wakers are no longer
+    /// notified, so the caller must monitor the socket's readiness itself.
     ///
     /// # Errors
-    /// The system has no more file descriptors, or there is no TCP connection below.
+    /// Fails if file descriptors are exhausted, or if the underlying connection is not TCP.
     pub fn detach(&mut self) -> io::Result<&std::net::TcpStream> {
         if let Carried::Tcp(stream) = self {
             *self = Carried::Detached(stream.as_fd().try_clone_to_owned()?.into());
@@ -60,7 +61,7 @@ impl Carried {
     }
 }
 
-/// What a system call says of a socket that is not waited for.
+/// Converts the result of a non-blocking socket call into a `Poll`, without registering a waker.
 #[cfg(not(madsim))]
 fn polled(done: io::Result<usize>) -> Poll<io::Result<usize>> {
     match done {
@@ -69,20 +70,21 @@ fn polled(done: io::Result<usize>) -> Poll<io::Result<usize>> {
     }
 }
 
-/// What a connection to a member is for.
+/// The type of traffic on a connection to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Speech {
     #[cfg(not(madsim))]
     Calls,
     Entries,
     Heartbeats,
-    /// What clients say: see [`crate::Group::connect`].
+    /// Forwarded client commands. See [`crate::Group::connect`].
     Clients,
 }
 
 #[cfg(madsim)]
 impl Speech {
-    /// The simulator's servers take such connections at the port so far behind that for calls.
+    /// Returns the offset from the RPC port at which simulated servers accept this type of
+    /// connection.
     pub fn simulated_offset(self) -> u16 {
         match self {
             Speech::Entries => 1,
@@ -92,22 +94,22 @@ impl Speech {
     }
 }
 
-/// A connection that is being made.
+/// A pending connection attempt.
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Carried>> + Send>>;
 
-/// Where a node may be.
+/// A candidate address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// An address or a host name.
+    /// An IP address or host name.
     pub host: String,
-    /// The port for other nodes.
+    /// The port for node-to-node connections.
     pub port: u16,
 }
 
 /// SHA-256 of a password.
 pub type PasswordHash = [u8; 32];
 
-/// The hash of a password.
+/// Returns the SHA-256 hash of `password`.
 #[cfg(not(madsim))]
 pub fn password_hash(password: &[u8]) -> PasswordHash {
     let mut hash = [0; 32];
@@ -115,29 +117,30 @@ pub fn password_hash(password: &[u8]) -> PasswordHash {
     hash
 }
 
-/// The simulator's connections prove nothing.
+/// A stub, because simulated connections are not authenticated.
 #[cfg(madsim)]
 pub fn password_hash(_password: &[u8]) -> PasswordHash {
     [0; 32]
 }
 
-/// Whether a node may join a shard of this process.
+/// The requirements for a node to join a shard of this process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Nobody needs a password here.
+    /// No password is required.
     Open,
-    /// It must prove that it knows one of these. Without any, nobody is let in under that name.
+    /// The node must prove that it knows one of these passwords. If the list is empty, the user
+    /// cannot join.
     Passwords(Vec<PasswordHash>),
-    /// Not from that address: protected mode is on, and the user needs no password.
+    /// The address is rejected, because protected mode is on and the user has no password.
     Protected,
-    /// This process has just started, and does not know its users yet. The other node tries again.
+    /// This process is starting and has not loaded its users yet. The joining node retries.
     NotYet,
 }
 
-/// What a node shows that wants to join.
+/// The credentials that a joining node presents.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user, or empty for the default one.
+    /// The user name, or empty for the default user.
     pub user: String,
     /// The password, or empty if none is configured.
     pub password: String,
@@ -151,35 +154,39 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// What the process does for its groups. Asked anew for each connection, so that answers may change.
+/// Services that the host process provides to its groups. They are queried for each new connection,
+/// so the results may change over time.
 pub trait Links: Send + Sync {
-    /// Where a node may be now, the likeliest place first. Empty if nobody knows it.
+    /// Returns the node's candidate addresses, most likely first. Empty if the node is unknown.
     fn places(&self, node: &NodeId) -> Vec<Place>;
 
-    /// The other nodes that say that they are of this shard, first those that answer. A member that
-    /// was away for long may find none of those that its log names.
+    /// Returns the other nodes that claim to belong to `shard`, responsive ones first. Needed by a
+    /// member that was offline so long that all members in its log are gone.
     fn nodes_of(&self, shard: &ShardId) -> Vec<NodeId>;
 
-    /// Connects to the port for other nodes.
+    /// Connects to a node's node-to-node port.
     fn dial(&self, place: Place) -> Dialing;
 
-    /// What this process shows when it joins a shard.
+    /// Returns the credentials that this process presents when it joins a shard.
     fn credentials(&self) -> Credentials;
 
-    /// Whether `user`, who connects from `from`, may join a shard of this process.
+    /// Returns the requirements for `user`, connecting from `from`, to join a shard of this
+    /// process.
     fn admission(&self, user: &str, from: IpAddr) -> Admission;
 
-    /// No voter is removed from `shard` if fewer than this would be left.
+    /// Returns the minimum number of voters that must remain in `shard` after a removal.
     fn min_voters(&self, _shard: &ShardId) -> usize {
         0
     }
 
-    /// How many voters a shard may have, if the configuration lists its nodes.
+    /// Returns the maximum number of voters per shard, if the configuration lists the shard's
+    /// nodes.
     fn max_voters(&self) -> Option<usize> {
         None
     }
 
-    /// Whether a node has no place in that list: it is not listed, or another node has its address.
+    /// Returns whether a node is absent from the configured node list, or another node now has its
+    /// address.
     fn is_displaced(&self, _node: &NodeId) -> bool {
         false
     }

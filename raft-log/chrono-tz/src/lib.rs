@@ -1,4 +1,4 @@
-//! Nothing, in place of the crate of this name on crates.io.
+//! An empty replacement for the `chrono-tz` crate on crates.io.
 //!
-//! `display-more`, which openraft uses, depends on that one without calling it. Its tables of all time zones would take
-//! half a minute of processor time to build.
+//! openraft uses `display-more`, which depends on `chrono-tz` but never calls it. The real crate's
+//! time zone tables would take half a minute of CPU time to build.

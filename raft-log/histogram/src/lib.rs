@@ -1,20 +1,22 @@
-//! Histograms for openraft's statistics, in place of the crate of this name on crates.io.
+//! Histograms for openraft's statistics, replacing the crate of the same name on crates.io.
 //!
-//! That one makes the lookup tables of all its sixteen resolutions as soon as the first histogram is made: 27 MiB in
-//! every process that has a Raft group, most of what a witness may use in all. openraft uses one resolution, whose
-//! buckets are a few shifts away. This crate has what openraft calls, and nothing else; the workspace's `Cargo.toml`
-//! puts it in the other's place.
+//! The original crate builds lookup tables for all sixteen of its resolutions when the first
+//! histogram is created. That costs 27 MiB in every process with a Raft group, which is most of a
+//! witness's memory budget. openraft uses only one resolution, whose buckets can be computed with a
+//! few shifts. This crate implements only what openraft calls, and the workspace's `Cargo.toml`
+//! patches it in.
 
 use std::fmt;
 
-/// Leading bits of a value that tell its bucket, the first of which is set.
+/// Number of significant bits of a value, including its highest set bit, that select its bucket.
 const WIDTH: u32 = 3;
-/// Buckets for each power of two.
+/// Number of buckets per power of two.
 const GROUP: usize = 1 << (WIDTH - 1);
-/// Buckets for all values.
+/// Number of buckets needed to cover all `u64` values.
 const BUCKETS: usize = GROUP * (66 - WIDTH as usize);
 
-/// Counts of values in logarithmic buckets; exact below 8, and to an eighth above.
+/// A histogram with logarithmic buckets. Values below 8 are counted exactly. Above that, a bucket's
+/// width is at most a quarter of its lower bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -41,7 +43,7 @@ impl<T> Histogram<T> {
         self.record_n(value, 1);
     }
 
-    /// Counts a value `count` times.
+    /// Records `count` occurrences of `value`.
     pub fn record_n(&mut self, value: u64, count: u64) {
         self.counts[bucket(value)] += count;
         self.total += count;
@@ -61,7 +63,8 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// The lowest value of the bucket in which the value of this rank is; 0 without values.
+    /// Returns the lower bound of the bucket that contains the quantile `part` (0 to 1), or 0 if
+    /// the histogram is empty.
     fn percentile(&self, part: f64) -> u64 {
         let rank = ((self.total as f64 * part).ceil() as u64).max(1);
         let mut below = 0;
@@ -75,7 +78,8 @@ impl<T> Histogram<T> {
     }
 }
 
-/// The bucket of a value: its number of bits, and the bits behind the first.
+/// Returns the bucket index for `value`, computed from its bit length and the bits that follow its
+/// highest set bit.
 fn bucket(value: u64) -> usize {
     if value < GROUP as u64 {
         return value as usize;
@@ -85,7 +89,7 @@ fn bucket(value: u64) -> usize {
     GROUP + group as usize * GROUP + offset
 }
 
-/// The lowest value of a bucket.
+/// Returns the lower bound of `bucket`.
 fn lowest(bucket: usize) -> u64 {
     if bucket < GROUP {
         return bucket as u64;
@@ -97,7 +101,7 @@ fn lowest(bucket: usize) -> u64 {
 /// Percentiles of a [`Histogram`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many values there were.
+    /// Number of recorded values.
     pub samples: u64,
     pub p0_1: u64,
     pub p1: u64,
@@ -119,7 +123,7 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several histograms by name, as lines of text.
+/// A list of named histograms, displayed one per line.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart<T = ()> {
     series: Vec<(String, Histogram<T>)>,

@@ -1,4 +1,4 @@
-//! A disk in memory, for tests: it knows what a power cut would leave of it.
+//! An in-memory disk for tests that models which data survives a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,17 +11,17 @@ use bytes::Bytes;
 
 use super::{DirEntry, Disk, DiskFile, DiskFuture, DiskLock, OpenMode, Parts};
 
-/// What a power cut leaves of everything that was not yet synced.
+/// How much unsynced data survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
     LoseUnsynced,
     KeepAll,
-    /// Chosen by the seed: any subset of the writes of each file, each whole or torn, and any subset
-    /// of the names.
+    /// The seed selects a subset of each file's writes, each complete or torn, and a subset of the
+    /// directory changes.
     Torn(u64),
 }
 
-/// A file system in memory, shared by its clones.
+/// An in-memory file system. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct MemDisk {
     state: Arc<Mutex<State>>,
@@ -35,18 +35,18 @@ struct State {
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
     locks: BTreeSet<PathBuf>,
-    /// Counts down with every change; at 0 the power is off.
+    /// Number of mutations left before the simulated power failure.
     changes_left: Option<u64>,
     changes: u64,
     syncs: u64,
     fail_syncs: bool,
     hold_syncs: bool,
-    /// Who waits for the end of `hold_syncs`.
+    /// Wakers of the syncs blocked by `hold_syncs`.
     held: Vec<Waker>,
     sync_time: Duration,
     capacity: Option<u64>,
     refuse_opening: bool,
-    /// Rises at each crash, so that handles from before it are dead.
+    /// Incremented on each crash to invalidate older handles.
     generation: u64,
 }
 
@@ -78,7 +78,7 @@ impl Pending {
     }
 }
 
-/// SplitMix64: enough to choose what survives.
+/// SplitMix64, which is sufficient for choosing what survives a crash.
 fn next(seed: &mut u64) -> u64 {
     *seed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut z = *seed;
@@ -99,7 +99,8 @@ fn power_off() -> io::Error {
 }
 
 impl State {
-    /// Every change of the disk passes here first.
+    /// Counts a mutation, or fails if the power is off or the handle is stale. Called before every
+    /// mutation.
     fn change(&mut self, generation: u64) -> io::Result<()> {
         if generation != self.generation {
             return Err(power_off());
@@ -118,7 +119,7 @@ impl State {
         self.held.drain(..).for_each(Waker::wake);
     }
 
-    /// The process is gone: its open files and its locks are dead.
+    /// Simulates process exit, which invalidates open files and releases locks.
     fn end_process(&mut self) {
         self.generation += 1;
         self.changes_left = None;
@@ -147,8 +148,8 @@ impl MemDisk {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Cuts the power: open files and locks are dead, and what was not synced survives as `crash`
-    /// says. The disk is then in use again.
+    /// Simulates a power failure. Open files and locks are invalidated, and `crash` determines
+    /// which unsynced data survives. The disk is usable again afterwards.
     pub fn crash(&self, crash: Crash) {
         let mut state = self.lock_state();
         let state = &mut *state;
@@ -203,33 +204,34 @@ impl MemDisk {
         state.names = names;
     }
 
-    /// Ends the process, and not the machine. The next process reads all that this one has written,
-    /// and none of it is more durable than before.
+    /// Simulates a process crash without a power failure. All written data stays visible to the
+    /// next process, but unsynced data remains unsynced.
     pub fn kill(&self) {
         self.lock_state().end_process();
     }
 
-    /// After `n` more changes (writes, syncs, names) every further one fails, as if the power were off.
+    /// Allows `n` more mutations (writes, syncs, directory changes), then fails all further ones as
+    /// if the power were off.
     pub fn power_off_after(&self, n: u64) {
         self.lock_state().changes_left = Some(n);
     }
 
-    /// How many changes were made so far.
+    /// Returns the number of mutations so far.
     pub fn changes(&self) -> u64 {
         self.lock_state().changes
     }
 
-    /// How many syncs of files succeeded so far.
+    /// Returns the number of successful file syncs so far.
     pub fn syncs(&self) -> u64 {
         self.lock_state().syncs
     }
 
-    /// From now on syncs of files fail, or succeed again.
+    /// Sets whether file syncs fail.
     pub fn fail_syncs(&self, fail: bool) {
         self.lock_state().fail_syncs = fail;
     }
 
-    /// From now on syncs of files wait, or go on again.
+    /// Blocks or unblocks file syncs.
     pub fn hold_syncs(&self, hold: bool) {
         let mut state = self.lock_state();
         if hold {
@@ -239,29 +241,29 @@ impl MemDisk {
         }
     }
 
-    /// From now on each sync of a file takes so long.
+    /// Sets the duration of each file sync.
     pub fn slow_syncs(&self, time: Duration) {
         self.lock_state().sync_time = time;
     }
 
-    /// How many bytes all files together may have; writes beyond it fail with `StorageFull`.
+    /// Limits the total size of all files. Writes that exceed the limit fail with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock_state().capacity = bytes;
     }
 
-    /// From now on no file can be opened, as without file descriptors, or they can again.
+    /// Sets whether opening a file fails, as if file descriptors were exhausted.
     pub fn refuse_opening(&self, refuse: bool) {
         self.lock_state().refuse_opening = refuse;
     }
 
-    /// A file's content, without opening it.
+    /// Returns a file's content without opening it.
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.lock_state();
         let id = state.names.get(path)?;
         state.inodes.get(id).map(|inode| inode.current.clone())
     }
 
-    /// Overwrites a file behind the program's back, durably.
+    /// Durably replaces a file's content, bypassing the [`Disk`] interface.
     pub fn set_content(&self, path: &Path, content: Vec<u8>) {
         let mut state = self.lock_state();
         let id = match state.names.get(path) {
@@ -282,7 +284,7 @@ impl MemDisk {
         state.inodes.insert(id, inode);
     }
 
-    /// The paths of all files.
+    /// Returns the paths of all files.
     pub fn files(&self) -> Vec<PathBuf> {
         self.lock_state().names.keys().cloned().collect()
     }
@@ -382,7 +384,7 @@ impl DiskFile for MemFile {
             let left = due.saturating_duration_since(Instant::now());
             if !left.is_zero() {
                 let waker = cx.waker().clone();
-                // Who waits may have no runtime.
+                // Use a thread as the timer, because the caller may not be on a runtime.
                 std::thread::spawn(move || {
                     std::thread::sleep(left);
                     waker.wake();

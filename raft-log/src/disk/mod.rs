@@ -1,19 +1,21 @@
-//! Everything that Holdfast does with files goes through the two traits of this module.
+//! The file system abstraction. All file access in Holdfast goes through [`Disk`] and [`DiskFile`].
 //!
-//! In production the implementation is [`StdDisk`]; the simulator brings one of its own that loses
-//! unsynced writes, tears writes, fills up, fails fsyncs and is slow. Code that touches files takes
-//! an `Arc<dyn Disk>` and never names `std::fs` or `tokio::fs`.
+//! Production uses [`StdDisk`]. The simulator has its own implementation, which loses unsynced
+//! writes, tears writes, fills up, fails fsyncs and adds latency. Code that accesses files takes an
+//! `Arc<dyn Disk>` and never uses `std::fs` or `tokio::fs` directly.
 //!
-//! # What a caller may assume of a disk, and what not
+//! # Durability guarantees
 //!
-//! - A byte that was written is on the medium only after [`DiskFile::sync`] of that file returned
-//!   `Ok`. Until then a crash may keep all, some or none of it, in any order.
-//! - A new, renamed or removed name is on the medium only after [`Disk::sync_dir`] of its directory
-//!   returned `Ok`. A rename itself is atomic: after a crash the name means the old or the new file.
-//! - When `sync` fails, the state of everything written since the last good `sync` is unknown, and
-//!   calling `sync` again proves nothing. The caller must not trust that file's pages any more.
+//! - Written data is durable only after [`DiskFile::sync`] on that file has returned `Ok`. Until
+//!   then, a crash may preserve all, some or none of the writes, in any order.
+//! - Creating, renaming or removing a file is durable only after [`Disk::sync_dir`] on its
+//!   directory has returned `Ok`. A rename is atomic: after a crash, the name refers to either the
+//!   old or the new file.
+//! - If `sync` fails, the state of all data written since the last successful `sync` is unknown,
+//!   and retrying `sync` guarantees nothing. The caller must no longer trust that file's cached
+//!   pages.
 //!
-//! Every method is asynchronous so that the simulator can let time pass in it.
+//! Every method is asynchronous so that the simulator can advance time during the call.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -42,30 +44,29 @@ pub use std_disk::{StdDisk, sync_names};
 pub use taken::take_parts;
 pub use taken::{Parts, Taken};
 
-/// What a method of [`Disk`] or [`DiskFile`] returns.
+/// The future returned by the methods of [`Disk`] and [`DiskFile`].
 pub type DiskFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
 /// How [`Disk::open`] opens a file. Every mode but [`OpenMode::Read`] permits reading and writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, to read only.
+    /// Opens an existing file read-only.
     Read,
-    /// An existing file, to read and write.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// The file as it is, or a new, empty one.
+    /// Opens the file, creating it if it does not exist.
     Create,
-    /// An empty file: an existing one loses its content.
+    /// Creates the file, or truncates it if it exists.
     Truncate,
-    /// A file that must not exist yet (`AlreadyExists` if it does).
+    /// Creates the file, or fails with `AlreadyExists`.
     CreateNew,
 }
 
-/// One name in a directory.
+/// A directory entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirEntry {
-    /// The name inside its directory. Names that are no UTF-8 are left out of listings.
+    /// The file name, without its directory. Listings omit names that are not valid UTF-8.
     pub name: String,
-    /// A directory, not a file.
     pub is_dir: bool,
     /// Length of the file in bytes; 0 for a directory.
     pub len: u64,
@@ -76,30 +77,30 @@ pub struct DirEntry {
     reason = "the length is asked of the disk; nobody asks whether a file is empty"
 )]
 pub trait DiskFile: Send + Sync {
-    /// Reads at most `len` bytes at `offset`; fewer only where the file ends.
+    /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
     fn read_at(&self, offset: u64, len: usize) -> DiskFuture<'_, Vec<u8>>;
 
     /// Writes all of `data` at `offset`, extending the file as needed. Not durable before
     /// [`DiskFile::sync`]. After an error, any part of `data` may have been written.
     fn write_at(&self, offset: u64, data: Bytes) -> DiskFuture<'_, ()>;
 
-    /// The file's length in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> DiskFuture<'_, u64>;
 
-    /// Cuts the file, or extends it with zeros. Durable after [`DiskFile::sync`].
+    /// Truncates the file, or extends it with zeros. Durable after [`DiskFile::sync`].
     fn set_len(&self, len: u64) -> DiskFuture<'_, ()>;
 
-    /// Takes room for the file up to `end`, which makes writes there cheaper to sync. Extends the file with zeros if it is
-    /// shorter.
+    /// Preallocates the file up to `end`, which makes later writes to that range cheaper to sync.
+    /// Extends the file with zeros if it is shorter.
     fn reserve(&self, end: u64) -> DiskFuture<'_, ()>;
 
-    /// How many more bytes the disk has room for, if it says so.
+    /// Returns the free space in bytes, if the file system reports it.
     fn room(&self) -> DiskFuture<'_, Option<u64>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    /// Has the disk take parts of a long file while that grows: see [`Taken`]. That makes nothing
-    /// durable.
+    /// Starts writeback for parts of a large file that is still growing. See [`Taken`]. This gives
+    /// no durability guarantee.
     fn take(&self, _parts: Parts) -> DiskFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -109,14 +110,14 @@ pub trait DiskFile: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Makes everything written so far durable, with the file's length (`fdatasync`).
+    /// Makes all data written so far durable, including the file's length (`fdatasync`).
     fn sync(&self) -> DiskFuture<'_, ()>;
 }
 
-/// Holds an exclusive lock on a file; dropping it, or the end of the process, releases it.
+/// An exclusive lock on a file, released on drop or when the process exits.
 pub trait DiskLock: Send + Sync {}
 
-/// A file system. Paths are as the operating system sees them.
+/// A file system, addressed by ordinary operating system paths.
 pub trait Disk: Send + Sync + 'static {
     fn open<'a>(&'a self, path: &'a Path, mode: OpenMode) -> DiskFuture<'a, Box<dyn DiskFile>>;
 
@@ -126,37 +127,41 @@ pub trait Disk: Send + Sync + 'static {
     /// Removes a file. Durable after [`Disk::sync_dir`].
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Removes a directory and everything in it; one that does not exist is no error. After a crash it is there
-    /// as it was, or not at all; what is left of it may then have a name that ends in [`GONE`].
+    /// Removes a directory and its contents. Succeeds if the directory does not exist. After a
+    /// crash, the directory is either intact or absent. Remnants may be left under a name that ends
+    /// in [`GONE`].
     fn remove_dir_all<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Creates a directory with its parents; one that exists is no error. Durable when it returns.
+    /// Creates a directory and its parents. Succeeds if the directory already exists. Durable on
+    /// return.
     fn create_dir_all<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// What is in a directory, sorted by name.
+    /// Returns a directory's entries, sorted by name.
     fn list<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Vec<DirEntry>>;
 
-    /// Whether the name exists, and what it is. `name` of the result is the path's last part.
+    /// Returns the entry for `path`, or `None` if it does not exist. The entry's `name` is the last
+    /// path component.
     fn stat<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Option<DirEntry>>;
 
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()>;
 
-    /// Takes an exclusive lock on `path`, creating the file if need be. `WouldBlock` when another
-    /// process, or another holder in this one, has it.
+    /// Takes an exclusive lock on `path`, creating the file if necessary. Fails with `WouldBlock`
+    /// if the lock is already held, by this process or another.
     fn lock<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Box<dyn DiskLock>>;
 
-    /// Replaces a small file so that after a crash it has either its old content or all of `data`.
+    /// Atomically replaces a small file: after a crash, it contains either its old content or all
+    /// of `data`.
     ///
-    /// The order is what makes it so: the content of a temporary file is durable before the rename
-    /// can be, and the rename is durable before this returns. Each call has a temporary file of its
-    /// own. So two at a time leave what one of them has written, and no mixture.
+    /// The data is written to a temporary file and synced before the rename, and the rename is
+    /// synced before this method returns. Each call uses its own temporary file, so concurrent
+    /// calls never mix their contents.
     ///
-    /// If nobody waits for it any more, it ends with the step under way. The old or the new content
-    /// is there then, as after an error.
+    /// If the future is dropped, the operation stops after the current step. The file then has
+    /// either the old or the new content.
     ///
     /// # Errors
-    /// After an error the old or the new content is there.
+    /// After an error, the file has either the old or the new content.
     fn replace<'a>(&'a self, path: &'a Path, data: Bytes) -> DiskFuture<'a, ()> {
         Box::pin(async move {
             let tmp = temporary(path);
@@ -168,7 +173,7 @@ pub trait Disk: Send + Sync + 'static {
                 self.rename(&tmp, path).await
             };
             if let Err(error) = renamed.await {
-                // It would take room for nothing.
+                // Best-effort cleanup to free the space.
                 let _ = self.remove(&tmp).await;
                 return Err(error);
             }
@@ -180,32 +185,33 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
-/// What the names of directories end in that are being removed.
+/// Name suffix of directories that are being removed.
 pub const GONE: &str = "gone";
 
-/// What the names of files end in that are about to take the place of others.
+/// Name suffix of the temporary files used for atomic replacement.
 const TEMPORARY: &str = ".tmp";
 
-/// The path of a new file that is to take the place of `path`. Later ones sort behind earlier ones,
-/// also where others of this process come between.
+/// Returns a new temporary path for replacing `path`. Within a process, later paths sort after
+/// earlier ones, even if calls for other files are interleaved.
 fn temporary(path: &Path) -> PathBuf {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     with_suffix(path, &format!(".{number:010}{TEMPORARY}"))
 }
 
-/// The name of the file whose place one with this name was to take.
+/// If `name` is a temporary file's name, returns the name of the file that it was meant to replace.
 pub fn replaced_by(name: &str) -> Option<&str> {
     let (file, number) = name.strip_suffix(TEMPORARY)?.rsplit_once('.')?;
     number.parse::<u64>().is_ok().then_some(file)
 }
 
-/// Removes what [`Disk::replace`] has left in a directory when an earlier process ended: for this
-/// file, or for all. Nothing may be replaced there meanwhile.
+/// Removes the temporary files that [`Disk::replace`] left in `dir` when an earlier process exited:
+/// those for `file`, or all of them if `file` is `None`. Must not run concurrently with a
+/// replacement in `dir`.
 ///
-/// What cannot be removed stays until the next start.
+/// Files that cannot be removed remain until the next start.
 pub async fn remove_temporary(disk: &dyn Disk, dir: &Path, file: Option<&OsStr>) {
-    // A new node may have no such directory yet.
+    // On a new node, the directory may not exist yet.
     for entry in disk.list(dir).await.unwrap_or_default() {
         let is_left = replaced_by(&entry.name)
             .is_some_and(|replaced| file.is_none_or(|file| file == replaced));
@@ -215,8 +221,8 @@ pub async fn remove_temporary(disk: &dyn Disk, dir: &Path, file: Option<&OsStr>)
     }
 }
 
-/// Whether an error is want of room, or of file descriptors: there may be some again in a moment. Nothing else gets
-/// better by waiting.
+/// Returns whether `error` indicates a lack of disk space or file descriptors. These are the only
+/// errors worth retrying.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -224,15 +230,15 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Whether a read has failed because the data is damaged, for example in a bad sector.
+/// Returns whether a read failed because the data is corrupt, for example due to a bad sector.
 pub fn is_unreadable(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidData
 }
 
-/// [`Disk::remove`] for a file that may not exist.
+/// Like [`Disk::remove`], but succeeds if the file does not exist.
 ///
 /// # Errors
-/// Those of the disk.
+/// Returns any other disk error.
 pub async fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     match disk.remove(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -240,10 +246,10 @@ pub async fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Reads a whole file.
+/// Reads an entire file.
 ///
 /// # Errors
-/// Those of the disk; `FileTooLarge` when it is longer than `max` bytes.
+/// Returns any disk error, or `FileTooLarge` if the file is longer than `max` bytes.
 pub async fn read_all(disk: &dyn Disk, path: &Path, max: u64) -> io::Result<Vec<u8>> {
     let file = disk.open(path, OpenMode::Read).await?;
     let len = file.len().await?;
@@ -260,18 +266,19 @@ pub async fn read_all(disk: &dyn Disk, path: &Path, max: u64) -> io::Result<Vec<
     file.read_at(0, len).await
 }
 
-/// [`Disk::replace`]
+/// Calls [`Disk::replace`].
 ///
 /// # Errors
-/// As there.
+/// Same as [`Disk::replace`].
 pub async fn replace(disk: &dyn Disk, path: &Path, data: Bytes) -> io::Result<()> {
     disk.replace(path, data).await
 }
 
-/// [`replace`] that waits while the disk is full: what depends on the file cannot go on, and there may be room soon.
+/// Like [`replace`], but retries while the disk is full. For callers that cannot proceed without
+/// the file.
 ///
 /// # Errors
-/// As there, but for a full disk.
+/// Returns any disk error other than a full disk.
 pub async fn replace_when_room(disk: &dyn Disk, path: &Path, data: Bytes) -> io::Result<()> {
     let mut is_told = false;
     loop {
@@ -290,7 +297,7 @@ pub async fn replace_when_room(disk: &dyn Disk, path: &Path, data: Bytes) -> io:
     }
 }
 
-/// `path` with `suffix` behind its last part.
+/// Returns `path` with `suffix` appended to its last component.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
@@ -312,7 +319,7 @@ mod tests {
         disk
     }
 
-    /// Whoever has sent a snapshot gives up, and another one sends his.
+    /// This can happen when one sender abandons a snapshot transfer and another starts a new one.
     #[tokio::test]
     async fn two_that_replace_a_file_at_once_do_not_mix() {
         let (disk, path) = (new_disk().await, Path::new(PATH));
@@ -340,7 +347,7 @@ mod tests {
         assert!(disk.files().is_empty());
         disk.fail_syncs(false);
 
-        // The process ends before the file has its name.
+        // Crash before the rename.
         disk.power_off_after(3);
         let failed = disk.replace(path, Bytes::from("new")).await;
         failed.expect_err("there is no power");

@@ -1,7 +1,7 @@
-//! Files of a real machine that take the place of others, and who may read them.
+//! Atomic file replacement on the real file system, preserving access rights.
 //!
-//! A file that replaces another one has its owner, its group and its permissions. So an
-//! administrator's choice stays. Where there was none, the process's umask decides.
+//! The new file inherits the owner, group and permissions of the file that it replaces, so that an
+//! administrator's settings are kept. If there was no old file, the process's umask applies.
 
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Read};
@@ -11,17 +11,18 @@ use std::path::Path;
 use super::std_disk::sync_file;
 use super::{sync_names, temporary};
 
-/// Replaces a small text file so that after a crash it has either its old content or all of `data`.
-/// A symbolic link stays, and the file that it leads to is replaced. `sync_dir` makes the new name
-/// durable.
+/// Atomically replaces a small text file: after a crash, it contains either its old content or all
+/// of `data`. If `path` is a symbolic link, its target is replaced. `sync_dir` is called to make
+/// the rename durable.
 ///
-/// Some files cannot be replaced, but may be written: one that is mounted into a container by
-/// itself, and one in a folder that belongs to somebody else. Such a file is written in place. If
-/// the machine crashes just then, it may have parts of both contents. The end of the process alone
-/// does no harm.
+/// Some files are writable but cannot be replaced, such as a file that is bind-mounted into a
+/// container, or one in a directory owned by another user. These are overwritten in place. A
+/// machine crash during that write may leave a mix of both contents, but a process crash is
+/// harmless.
 ///
 /// # Errors
-/// Those of the disk. The old content is there then, unless the disk does not take that either.
+/// Returns any disk error. The old content is kept, unless restoring it after an in-place write
+/// also fails.
 pub fn replace_file(
     path: &Path,
     data: &[u8],
@@ -46,7 +47,7 @@ pub fn replace_file(
             .and_then(|()| is_wanted())
             .and_then(|()| std::fs::rename(&tmp, path));
         if renamed.is_err() {
-            // It would take room for nothing.
+            // Best-effort cleanup to free the space.
             let _ = std::fs::remove_file(&tmp);
         }
         renamed
@@ -60,15 +61,16 @@ pub fn replace_file(
     }
 }
 
-/// [`replace_file`] for those who wait for it, on any file system.
+/// A blocking, non-cancellable [`replace_file`] that tolerates file systems without directory sync.
 ///
 /// # Errors
-/// As there.
+/// Same as [`replace_file`].
 pub fn replace_now(path: &Path, data: &[u8]) -> io::Result<()> {
     replace_file(path, data, || Ok(()), sync_names)
 }
 
-/// A new file beside another one. What earlier processes have left there, or others write, stays.
+/// Creates a temporary file next to `path`. Skips existing names, which may belong to earlier or
+/// concurrent processes.
 fn create_beside(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
     loop {
         let tmp = temporary(path);
@@ -79,7 +81,7 @@ fn create_beside(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
     }
 }
 
-/// Whether a file that gives this error when it is to be replaced may be writable all the same.
+/// Returns whether a file whose replacement failed with `error` may still be writable in place.
 pub fn cannot_replace(error: &io::Error) -> bool {
     use io::ErrorKind::{CrossesDevices, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
     matches!(
@@ -88,8 +90,8 @@ pub fn cannot_replace(error: &io::Error) -> bool {
     )
 }
 
-/// Writes a text file anew. Room is made first. If the process ends before the old end is cut off,
-/// only blank lines are left there.
+/// Overwrites a text file in place, after reserving the space. The data is padded with newlines to
+/// the old length, so a process crash before the truncation leaves only trailing blank lines.
 fn write_in_place(path: &Path, data: &[u8]) -> io::Result<()> {
     let mut file = File::options().read(true).write(true).open(path)?;
     let mut old = Vec::new();
@@ -103,54 +105,56 @@ fn write_in_place(path: &Path, data: &[u8]) -> io::Result<()> {
     let mut padded = data.to_vec();
     padded.resize(old.len().max(data.len()), b'\n');
     put(&padded, data.len()).inspect_err(|_| {
-        // The disk may still take what it had. The first error is the one that is told.
+        // Try to restore the old content. The original error is reported either way.
         let _ = put(&old, old.len());
     })
 }
 
-/// Fails if the disk has no room for so many bytes of a file.
+/// Reserves `len` bytes for `file`. Fails only if the disk is full or the quota is exceeded.
 fn make_room(file: &File, len: usize) -> io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
     match fallocate(file, FallocateFlags::KEEP_SIZE, 0, len.max(1) as u64) {
         Err(e @ (rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT)) => Err(e.into()),
-        // Not all file systems can say so in advance.
+        // Not all file systems support `fallocate`.
         _ => Ok(()),
     }
 }
 
-/// Creates a file that is to take the place of `old`, or empties the one that is there.
+/// Creates or truncates the file at `path`, which will later replace `old`, and copies the access
+/// rights of `old` to it.
 ///
 /// # Errors
-/// Those of the disk.
+/// Returns any disk error.
 pub fn create_for(path: &Path, old: &Path) -> io::Result<File> {
     let file = File::create(path)?;
-    // There may be no old one.
+    // The old file may not exist.
     if let Ok(old) = std::fs::metadata(old) {
         give_access(&file, &old)?;
     }
     Ok(file)
 }
 
-/// Lets those use a file who may use another one.
+/// Copies the owner, group and permissions from `old` to `file`, as far as this process is allowed
+/// to.
 ///
 /// # Errors
-/// Those of the disk.
+/// Returns any disk error.
 pub fn give_access(file: &File, old: &Metadata) -> io::Result<()> {
     let own = file.metadata()?;
     let mut mode = old.permissions().mode();
     if own.uid() != old.uid() {
-        // Only root may give files away.
+        // Only root can change a file's owner.
         let _ = fchown(file, Some(old.uid()), None);
     }
     if own.gid() != old.gid() && fchown(file, None, Some(old.gid())).is_err() {
-        // The permissions were meant for another group.
+        // Clear the group permissions, which were meant for a different group.
         mode &= !0o070;
     }
     permit(file, Permissions::from_mode(mode))
 }
 
-/// Gives a file these permissions, if it has others. On some volumes all files have the same, and
-/// nobody but their owner may say so.
+/// Sets the file's permissions only if they differ from `wanted`. On some volumes all files have
+/// the same permissions, and `chmod` fails for everyone but the owner, even if it changes nothing.
 fn permit(file: &File, wanted: Permissions) -> io::Result<()> {
     match file.metadata()?.permissions() == wanted {
         true => Ok(()),
@@ -184,8 +188,7 @@ mod tests {
         assert_eq!(mode(&next), 0o640);
     }
 
-    /// Nodes may share a file of users. And one replacement may go on for a moment when nobody waits
-    /// for it any more.
+    /// Several nodes may share an ACL file, and a cancelled replacement may keep running briefly.
     #[test]
     fn each_replacement_writes_to_a_file_of_its_own() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -216,25 +219,27 @@ mod tests {
         }
     }
 
-    /// On a volume where nobody may change them the manifest of an append-only file could not be
-    /// replaced. The file would grow for ever.
+    /// Otherwise, on a volume that forbids `chmod`, the manifest of an append-only file could not
+    /// be replaced, and the file would grow without bound.
     #[cfg(target_os = "linux")]
     #[test]
     fn permissions_that_are_right_are_left_alone() {
-        // Not even root may change those of a process.
+        // Not even root can change the permissions of a process's `/proc` files.
         let file = File::open("/proc/self/status").expect("a file");
         let permissions = file.metadata().expect("it is there").permissions();
         permit(&file, permissions).expect("nothing to do");
     }
 
-    /// It may be mounted into a container by itself. Where the disk is full the old text is safer.
+    /// A file that is bind-mounted into a container must be written in place. On a full disk,
+    /// keeping the old content is safer.
     #[test]
     fn only_a_file_that_cannot_be_replaced_is_written_in_place() {
         use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, ResourceBusy, StorageFull};
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("server.conf");
         let replace = |kind: io::ErrorKind| {
-            // It is asked before anything is done, and when the new file is there.
+            // `is_wanted` is called at the start and again just before the rename. Fail the second
+            // call.
             let asked = std::cell::Cell::new(false);
             let is_wanted = || match asked.replace(true) {
                 true => Err(kind.into()),

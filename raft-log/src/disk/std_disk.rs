@@ -1,4 +1,4 @@
-//! The disk of a real machine.
+//! The [`Disk`] implementation for the real file system.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,26 +13,26 @@ use super::{
     DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Parts, take_parts, with_suffix,
 };
 
-/// Written at once where room is made.
+/// The block of zeros written at a time during preallocation.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The machine's file system.
+/// The real file system.
 ///
-/// On a tokio runtime every call is handed to the runtime's pool of blocking threads, so that the
-/// runtime stays responsive. On any other thread, such as the log thread, whose job it is to wait for the
-/// disk, the call is made in place.
+/// On a tokio runtime, every call runs on the blocking thread pool to keep the runtime responsive.
+/// On other threads, such as the log thread, calls block the calling thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StdDisk {
     is_lenient: bool,
 }
 
 impl StdDisk {
-    /// The machine's file system. One that cannot sync directories gives errors.
+    /// Creates a disk that reports an error if the file system cannot sync directories.
     pub fn new() -> Self {
         StdDisk::default()
     }
 
-    /// The same for nodes that promise no more than a Valkey does. They take any file system.
+    /// Creates a disk that tolerates file systems without directory sync. For plain nodes, which
+    /// give only Valkey's durability guarantees.
     pub fn for_plain_nodes() -> Self {
         StdDisk { is_lenient: true }
     }
@@ -54,8 +54,8 @@ where
     })
 }
 
-/// Puts the path into the error: the operating system's text names no file. Want of descriptors is told like want of
-/// room, which it resembles: others take them, and give them back.
+/// Adds `path` to the error, because OS error messages do not name the file. Running out of file
+/// descriptors is mapped to `QuotaExceeded`, since it is transient like a full disk.
 fn at<T>(path: &Path, result: io::Result<T>) -> io::Result<T> {
     const NO_DESCRIPTORS: [i32; 2] = [23, 24]; // ENFILE and EMFILE
     result.map_err(|e| {
@@ -116,8 +116,8 @@ impl DiskFile for StdFile {
         self.run(move |file| file.set_len(len))
     }
 
-    /// Writes zeros. Blocks that are only set aside (`fallocate`) must be noted as written with
-    /// the first write to each, which makes its sync a transaction of the file system.
+    /// Writes zeros instead of using `fallocate`. The first write to each `fallocate`d block
+    /// updates metadata, which turns its sync into a file system transaction.
     fn reserve(&self, end: u64) -> DiskFuture<'_, ()> {
         self.run(move |file| {
             let mut at = file.metadata()?.len();
@@ -135,7 +135,7 @@ impl DiskFile for StdFile {
         self.run(|file| {
             let disk = rustix::fs::fstatvfs(file)?;
             let room = disk.f_bavail.saturating_mul(disk.f_frsize);
-            // Some file systems say nothing of themselves.
+            // Some file systems report no statistics.
             Ok((disk.f_blocks > 0).then_some(room))
         })
     }
@@ -157,7 +157,8 @@ impl DiskFile for StdFile {
     }
 }
 
-/// Syncs that tests have asked to be told of, which nothing else shows before the power fails.
+/// Paths that have been synced. Tests have no other way to observe a sync, short of a power
+/// failure.
 #[cfg(test)]
 static SYNCED: std::sync::Mutex<Vec<PathBuf>> = std::sync::Mutex::new(Vec::new());
 
@@ -178,7 +179,7 @@ fn sync_all_names(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The lock lives as long as the open file.
+/// The lock is held for as long as the file is open.
 struct StdLock {
     _file: File,
 }
@@ -193,12 +194,12 @@ fn entry(name: String, meta: &std::fs::Metadata) -> DirEntry {
     }
 }
 
-/// Makes the names in a directory durable, if the file system can do that. Some cannot, such as
-/// those of folders that a virtual machine shares with its host, and CIFS on old kernels. A Valkey
-/// takes them as they are. A shard's log is not kept there.
+/// Syncs a directory, ignoring the error if the file system does not support that. Examples are
+/// directories that a virtual machine shares with its host, and CIFS on old kernels. Valkey accepts
+/// such file systems too, but a shard's log cannot be stored on them.
 ///
 /// # Errors
-/// Those of the disk.
+/// Returns any other disk error.
 pub fn sync_names(dir: &Path) -> io::Result<()> {
     match sync_all_names(dir) {
         Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
@@ -259,7 +260,8 @@ impl Disk for StdDisk {
             if path.extension().is_some_and(|extension| extension == GONE) {
                 return remove(&path);
             }
-            // Under another name first: half of a directory must not be found under its own.
+            // Rename first, so that a crash never leaves a partly deleted directory under its
+            // original name.
             let gone = with_suffix(&path, &format!(".{GONE}"));
             remove(&gone)?;
             match std::fs::rename(&path, &gone) {
@@ -277,20 +279,20 @@ impl Disk for StdDisk {
         let path = path.to_path_buf();
         run(move || {
             at(&path, std::fs::create_dir_all(&path))?;
-            // Each name on the way must be durable in its parent.
+            // Sync every ancestor, so that each new directory entry is durable.
             for dir in path.ancestors().skip(1) {
                 let dir = if dir.as_os_str().is_empty() {
                     Path::new(".")
                 } else {
                     dir
                 };
-                // A directory far up that we may not even read was not created by us.
+                // This process cannot have created an ancestor that it cannot read.
                 if File::open(dir).is_err() {
                     break;
                 }
                 match sync_all_names(dir) {
-                    // Nor was one that cannot be synced: its names are the kernel's (autofs), or an
-                    // image's (squashfs).
+                    // Nor can it have created an ancestor that does not support sync, such as one
+                    // on autofs or squashfs.
                     Err(e) if e.kind() == io::ErrorKind::InvalidInput => break,
                     synced => at(dir, synced)?,
                 }
@@ -341,14 +343,15 @@ impl Disk for StdDisk {
         run(move || sync_dir(&path, is_lenient))
     }
 
-    /// In one go. For each step by itself a thread would have to be woken, and then the runtime.
-    /// On a busy machine that takes longer than the disk does.
+    /// Runs all steps in one blocking task. Running each step separately would wake a pool thread
+    /// and then the runtime every time, which on a busy machine takes longer than the disk I/O.
     fn replace<'a>(&'a self, path: &'a Path, data: Bytes) -> DiskFuture<'a, ()> {
         let (path, is_lenient) = (path.to_path_buf(), self.is_lenient);
         let waits = Arc::new(());
         let waiting = Arc::downgrade(&waits);
         let replaced = run(move || {
-            // The thread does not end with the future.
+            // Dropping the future does not stop the blocking task, so check for cancellation
+            // explicitly.
             let go_on = || match waiting.strong_count() {
                 0 => Err(io::Error::other("nobody waits for the file any more")),
                 _ => Ok(()),
@@ -396,7 +399,7 @@ mod tests {
             replaced.expect("replaced");
             assert_eq!(std::fs::read_to_string(&path).expect("read"), text);
         }
-        // No file can take its place.
+        // A file cannot replace a directory.
         let taken = dir.path().join("taken");
         std::fs::create_dir(&taken).expect("a directory");
         let refused = StdDisk::new().replace(&taken, Bytes::new()).await;
@@ -405,7 +408,8 @@ mod tests {
         assert_eq!(names.len(), 2, "{names:?}");
     }
 
-    /// Which of the files and directories at or below this one were synced, without their numbers.
+    /// Drains and returns the synced paths at or below `dir`, relative to `dir` and without
+    /// temporary file suffixes.
     fn synced(dir: &Path) -> Vec<String> {
         let below = |path: &PathBuf| Some(path.strip_prefix(dir).ok()?.display().to_string());
         let mut synced = SYNCED.lock().expect("no panic");
@@ -416,12 +420,13 @@ mod tests {
         names
     }
 
-    /// Killing a process shows nothing of it: the system has what was written.
+    /// Tests that kill the process cannot detect a missing sync, because the page cache keeps the
+    /// data.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn what_must_outlive_a_power_failure_is_synced() {
         let disk = StdDisk::new();
-        // Which cannot be.
+        // `/dev/null` cannot be synced, so an error proves that the sync reached the kernel.
         let null = disk.open(Path::new("/dev/null"), OpenMode::ReadWrite).await;
         let refused = null.expect("open").sync().await;
         refused.expect_err("it is not told to the disk");
@@ -447,25 +452,25 @@ mod tests {
         assert_eq!(synced(parent), [""]);
     }
 
-    /// Home directories may be in one that autofs makes.
+    /// Home directories may be below an autofs mount point.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_directory_may_be_below_one_that_cannot_be_synced() {
         let dir = tempfile::tempdir().expect("a directory");
-        // The same one by way of the kernel's.
+        // Reach the same directory through procfs, which cannot be synced.
         let below = dir.path().strip_prefix("/").expect("an absolute path");
         let path = Path::new("/proc/self/root").join(below).join("raft");
         StdDisk::new().create_dir_all(&path).await.expect("made");
         assert!(dir.path().join("raft").is_dir());
     }
 
-    /// A node without a log would not start in a folder that is shared with a host.
+    /// Otherwise a node without a log could not start in a directory shared with a VM host.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn only_logs_need_a_file_system_that_syncs_directories() {
         let (strict, lenient) = (StdDisk::new(), StdDisk::for_plain_nodes());
         for (disk, is_synced) in [(strict, false), (lenient, true)] {
-            // The kernel's own cannot be.
+            // procfs does not support directory sync.
             let synced = disk.sync_dir(Path::new("/proc")).await;
             assert_eq!(synced.is_ok(), is_synced, "{synced:?}");
             let nowhere = disk.sync_dir(Path::new("/proc/none")).await;
@@ -473,7 +478,8 @@ mod tests {
         }
     }
 
-    /// Something newer may be there by then, or what the file names may be gone.
+    /// A late replacement could overwrite newer content, or refer to files that have since been
+    /// removed.
     #[test]
     fn a_file_is_not_replaced_once_nobody_waits_for_it() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -490,7 +496,7 @@ mod tests {
             drop(replaced);
             go_on.send(()).expect("the thread waits");
             assert_eq!(busy.await.expect("it has ended"), Ok(()));
-            // The same thread looks, and does so last.
+            // `stat` runs on the only blocking thread, after the cancelled replacement.
             assert_eq!(disk.stat(&path).await.expect("looked for"), None);
         });
     }
@@ -514,7 +520,7 @@ mod tests {
         assert!(behind.iter().all(|byte| *byte == 0));
     }
 
-    /// Two processes would write into the same log.
+    /// Without the lock, two processes could write to the same log.
     #[tokio::test]
     async fn a_directory_is_in_use_by_one_at_a_time() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -526,7 +532,7 @@ mod tests {
         disk.lock(&path).await.expect("it is free again");
     }
 
-    /// Others lose all that they have.
+    /// Truncating in any other mode would lose data.
     #[tokio::test]
     async fn only_a_file_that_is_to_be_empty_loses_its_content() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -548,7 +554,7 @@ mod tests {
         assert_eq!(taken, Some(io::ErrorKind::AlreadyExists));
     }
 
-    /// The log would stop for good when a node has many clients for a moment.
+    /// Otherwise a brief spike in client connections would stop the log permanently.
     #[cfg(target_os = "linux")]
     #[test]
     fn file_descriptors_are_waited_for_like_room() {

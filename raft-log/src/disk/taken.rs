@@ -1,4 +1,4 @@
-//! Long files, which the disk takes while they grow.
+//! Incremental writeback of large files while they are being written.
 
 #[cfg(not(madsim))]
 use std::fs::File;
@@ -8,28 +8,30 @@ use std::ops::Range;
 #[cfg(not(madsim))]
 use std::os::fd::AsRawFd;
 
-/// So much is written before the disk is told to take it.
+/// Number of bytes written between writeback requests.
 const PART_BYTES: u64 = 4 << 20;
 
-/// The part of a file that the disk is to take next, and the one before, which is waited for.
+/// The byte range for which to start writeback, and the previous range, whose writeback to wait
+/// for.
 pub type Parts = [Range<u64>; 2];
 
-/// How much of a file the disk has taken while that grows. So the sync at its end has little left
-/// to do, and others who write there need not wait for it.
+/// Tracks the writeback of a growing file. Incremental writeback keeps the final sync short, so
+/// that it does not stall other writers on the same disk.
 ///
-/// A sync of each part would have the file system write its journal, too, and the disk empty its
-/// cache. On a hard disk that takes as long as the file itself.
+/// Syncing each part instead would also commit the file system's journal and flush the drive's
+/// cache. On a hard disk, that takes as long as writing the file itself.
 #[derive(Debug, Default)]
 pub struct Taken {
     written: u64,
-    /// The disk was told to take what is before this,
+    /// Offset up to which writeback has been started.
     told: u64,
-    /// and has what is before this.
+    /// Offset up to which writeback has completed.
     done: u64,
 }
 
 impl Taken {
-    /// So many more bytes are written. Returns what the disk is to take, if that is due.
+    /// Records that `bytes` more bytes were written. Returns the ranges to write back once enough
+    /// data has accumulated.
     pub fn add(&mut self, bytes: usize) -> Option<Parts> {
         self.written += bytes as u64;
         if self.written - self.told < PART_BYTES {
@@ -41,10 +43,11 @@ impl Taken {
     }
 }
 
-/// Tells the disk to take the next part of a file, and waits until it has the one before.
+/// Starts writeback of the `next` range of `file`, and waits for the writeback of the range
+/// `before`.
 ///
 /// # Errors
-/// The disk's.
+/// Returns any disk error.
 #[cfg(not(madsim))]
 pub fn take_parts(file: &File, [next, before]: Parts) -> io::Result<()> {
     take(file, next, libc::SYNC_FILE_RANGE_WRITE)?;
@@ -54,17 +57,17 @@ pub fn take_parts(file: &File, [next, before]: Parts) -> io::Result<()> {
 #[cfg(not(madsim))]
 fn take(file: &File, part: Range<u64>, how: libc::c_uint) -> io::Result<()> {
     if part.is_empty() {
-        // It would stand for the whole file.
+        // A length of 0 would mean "to the end of the file".
         return Ok(());
     }
     let (at, len) = (part.start as i64, (part.end - part.start) as i64);
-    // SAFETY: the file is open, and no memory is involved.
+    // SAFETY: the file descriptor is open, and the call takes no pointers.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), at, len, how) };
     if result == 0 {
         return Ok(());
     }
     match io::Error::last_os_error() {
-        // Not every Linux can do that.
+        // Not every Linux environment supports `sync_file_range`.
         e if e.kind() == io::ErrorKind::Unsupported => file.sync_data(),
         e => Err(e),
     }
@@ -76,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise the sync at its end would take long, and whoever writes there would wait for it.
+    /// Otherwise the final sync would be slow and would stall other writers on the disk.
     #[test]
     fn the_disk_takes_a_file_while_it_grows() {
         let mut file = tempfile::tempfile().expect("a file");
@@ -93,7 +96,7 @@ mod tests {
         }
     }
 
-    /// It cannot take what is no file, so that is an error if it is asked.
+    /// `sync_file_range` fails on `/dev/null`, so an error proves that the call was made.
     #[test]
     fn the_disk_is_asked_to_take_each_of_both_parts() {
         let null = File::open("/dev/null").expect("open");

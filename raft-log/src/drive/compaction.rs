@@ -18,27 +18,32 @@ use crate::rt;
 use crate::snapshots::{Stored, header_of};
 use crate::types::Role;
 
-/// How often the log's length is looked at, and a little more.
+/// Interval between checks of the log's size, rounded up to the next tick.
 const LOG_PAUSE: Duration = Duration::from_millis(200);
-/// How long after a snapshot that failed the next one begins: as long as that one took, within
-/// these bounds. Where the disk is too small, each one keeps it full for a while.
+/// Bounds on the delay before a failed snapshot is retried. Within these bounds, the delay equals
+/// the duration of the failed attempt, because on a disk that is too small each attempt fills it
+/// temporarily.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 const SNAPSHOT_RETRY_MAX: Duration = Duration::from_secs(600);
-/// Entries that a member needs behind the snapshot that it is sent are kept until the log is so many times as long as it
-/// should be; those on their way to a slow member, so many times.
+/// Limits on the log's size, as multiples of its target size. Up to `NEEDED`, the log keeps the
+/// entries that a member will need after the snapshot it is receiving. Up to `SLOW_MEMBER`, it
+/// keeps the entries that are being sent to a slow member.
 const NEEDED: u64 = 5;
 const SLOW_MEMBER: u64 = 6;
-/// The log should be as long as the last snapshot divided by this, where that is more. Each snapshot
-/// writes all of the data, and much is written while a long one is taken, sent and loaded. A shard
-/// with much data would take one after the other, and its members never catch up.
+/// The log's target size is at least the size of the last snapshot divided by this. Each snapshot
+/// writes the whole dataset, and many entries arrive while a large one is written, sent and loaded.
+/// With a fixed limit, a large shard would snapshot continuously and its members would never catch
+/// up.
 const SNAPSHOT_PART: u64 = 8;
-/// A witness cuts its log when it is longer than this many segments.
+/// A witness compacts its log when the log is larger than this many segments.
 const WITNESS_SEGMENTS: u64 = 2;
 
-/// Takes snapshots, and cuts the log behind them. Has the log go on in files with a salt.
+/// Takes snapshots and compacts the log. Also switches the log to salted segments once all members
+/// support them.
 pub(super) async fn cut(core: Arc<Core>) {
     let mut not_before = Instant::now();
-    // The newest snapshot that witnesses may need, and the task that gives them the one before.
+    // The newest snapshot that witnesses may need, and the task that is sending them the previous
+    // one.
     let mut taken: Option<Stored> = None;
     let mut giving: Option<JoinHandle<()>> = None;
     let mut damage = None;
@@ -50,10 +55,11 @@ pub(super) async fn cut(core: Arc<Core>) {
             }
             return;
         }
-        // A former snapshot may have been sent to another member for hours. Nobody else removes its
-        // file before the next one is there.
+        // An old snapshot may have been pinned for hours by a transfer to another member. Without
+        // this, its file would remain until the next snapshot.
         core.snapshots.clean().await;
-        // A node that goes back to an earlier version before that can still read its log.
+        // Until all members support salts, keep the old format so that a downgraded node can still
+        // read its log.
         if core.known_level() >= Some(SALTED) {
             core.log.use_salt();
         }
@@ -93,7 +99,7 @@ pub(super) async fn cut(core: Arc<Core>) {
             let pause = began.elapsed().clamp(SNAPSHOT_RETRY, SNAPSHOT_RETRY_MAX);
             not_before = Instant::now() + pause;
         }
-        // Over a slow network that takes hours, and the log grows meanwhile.
+        // Send in the background: on a slow network this takes hours, and the log keeps growing.
         if giving.as_ref().is_none_or(JoinHandle::is_finished)
             && let Some(stored) = taken.take()
         {
@@ -104,10 +110,10 @@ pub(super) async fn cut(core: Arc<Core>) {
     }
 }
 
-/// Logs and counts damage that differs from the `known` one, and returns the current damage.
+/// Returns the current damage report, and logs and counts it if it differs from `known`.
 ///
-/// A witness has no state from which to replace a file. Its group fails, and is repaired from the
-/// other members when it is started again.
+/// A witness has no state from which to recreate a file. Its group fails instead, and is repaired
+/// from the other members on restart.
 fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
     let damage = core.damage()?;
     if known.as_ref() == Some(&damage) {
@@ -126,11 +132,11 @@ fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
     Some(damage)
 }
 
-/// Whether so much was written that a new snapshot is due. `current` is the one in use.
+/// Returns whether the log has grown enough for a new snapshot. `current` is the snapshot in use.
 ///
-/// The log may be long because members need what stands before that one, perhaps for hours.
-/// Another one would let nothing be cut then. So it is taken no sooner than otherwise: when as much
-/// was written again.
+/// The log may be large only because members still need entries from before `current`, possibly for
+/// hours. Another snapshot would not allow any compaction then, so it is deferred until enough new
+/// data has been written since `current`.
 fn has_grown(core: &Core, current: Option<&Stored>, applied: u64) -> bool {
     let max = usual_bytes(core, current);
     if core.log.bytes() <= max {
@@ -143,7 +149,7 @@ fn has_grown(core: &Core, current: Option<&Stored>, applied: u64) -> bool {
     is_cut || half.is_some_and(|from| from >= current.index())
 }
 
-/// How long the log may be before another snapshot is taken. `current` is the one in use.
+/// Returns the log size above which a new snapshot is due. `current` is the snapshot in use.
 fn usual_bytes(core: &Core, current: Option<&Stored>) -> u64 {
     let file = current.and_then(|stored| stored.file.as_ref());
     let data = file.map_or(0, |file| file.len);
@@ -151,7 +157,7 @@ fn usual_bytes(core: &Core, current: Option<&Stored>) -> u64 {
     max.max(data / SNAPSHOT_PART)
 }
 
-/// Has the App write a snapshot, and puts it to use.
+/// Makes the `App` write a snapshot, and adopts it as the current one.
 async fn snapshot(core: &Core) -> Result<Stored, String> {
     let path = core.snapshots.new_path();
     let begin = {
@@ -176,7 +182,8 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
         .current()
         .is_some_and(|stored| stored.index() + u64::from(!stored.is_damaged()) > last.index)
     {
-        // Something that began before the last one is still open in the log.
+        // A multi-entry operation that began before the previous snapshot is still incomplete in
+        // the log.
         core.snapshots.discard(&path).await;
         return Err("it would cover no more than the last one".into());
     }
@@ -194,7 +201,8 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
         last_membership,
     };
     let completed = async {
-        // As in `install_snapshot`: what contradicts it must be gone from the disk before.
+        // As in `install_snapshot`, entries that conflict with the snapshot must first be removed
+        // from disk.
         core.log.settle_unless_full().await?;
         let path = path.clone();
         core.snapshots.complete(meta, path, checksum).await
@@ -221,8 +229,8 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
     Ok(stored)
 }
 
-/// When a data voter stays away, the witnesses must keep all that it lacks; with the snapshot they can
-/// cut, too.
+/// Sends the snapshot to the witnesses. While a data voter is absent, they must keep every entry
+/// that it lacks, unless they hold a snapshot that covers those entries.
 async fn give_to_witnesses(core: &Core, stored: &Stored) {
     let metrics = core.metrics();
     if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
@@ -235,7 +243,8 @@ async fn give_to_witnesses(core: &Core, stored: &Stored) {
             given.push(give_to(core, stored, metrics.vote, *node, member.name));
         }
     }
-    // Over a slow network it takes hours. No other witness is to wait for that.
+    // Send concurrently: a transfer over a slow network takes hours and must not delay the other
+    // witnesses.
     tokio::select! {
         biased;
         _ = futures_util::future::join_all(given) => {}
@@ -243,7 +252,7 @@ async fn give_to_witnesses(core: &Core, stored: &Stored) {
     }
 }
 
-/// Gives one witness a snapshot to keep.
+/// Sends a snapshot to one witness, which stores it without installing it.
 async fn give_to(core: &Core, stored: &Stored, vote: Vote, node: MemberId, name: NodeId) {
     let callee = Callee {
         name,
@@ -262,8 +271,9 @@ async fn give_to(core: &Core, stored: &Stored, vote: Vote, node: MemberId, name:
     }
 }
 
-/// Whether witnesses need this snapshot no more: each data voter has what it covers, or another data
-/// node leads and gives them its own. They may have no room for both.
+/// Returns whether the witnesses no longer need this snapshot: every data voter has the entries
+/// that it covers, or another data node is leader and will send its own. A witness may not have
+/// space for both.
 fn is_needless(core: &Core, stored: &Stored) -> bool {
     let metrics = core.metrics();
     let members = metrics.membership_config.membership();
@@ -279,8 +289,9 @@ async fn until_needless(core: &Core, stored: &Stored) {
     }
 }
 
-/// Tells openraft to cut up to `index`, as far as it knows of a snapshot that covers that. It learns of a new one a
-/// little later; where writes go on, there is always a newer one by then.
+/// Asks openraft to purge the log up to `index`, capped at the latest snapshot that openraft knows
+/// of. openraft learns of a snapshot with a delay, so under continuous writes it may never know the
+/// newest one.
 async fn purge(core: &Core, index: u64) -> Result<(), String> {
     let known = core.metrics().snapshot.map(|id| id.index);
     let purged = core.log.purged().map(|id| id.index);
@@ -296,7 +307,8 @@ async fn purge(core: &Core, index: u64) -> Result<(), String> {
     }
 }
 
-/// Up to where the log may be cut behind this snapshot. `None`: no more can go.
+/// Returns the index up to which the log may be compacted given this snapshot, or `None` if nothing
+/// more can be removed.
 fn cut_to(core: &Core, stored: &Stored) -> Option<u64> {
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
     let keep = core.config.log_bytes_keep.min(max / 2);
@@ -310,7 +322,7 @@ async fn cut_data(core: &Core) -> Result<(), String> {
     };
     let damaged = core.log.damaged_upto().min(Some(stored.index()));
     if let Some(upto) = damaged.filter(|it| Some(*it) > core.log.purged().map(|id| id.index)) {
-        // openraft compacts no entries that a replication stream waits for.
+        // openraft does not purge entries that a replication stream is waiting for.
         core.log.interrupt();
         return purge(core, upto).await;
     }
@@ -320,17 +332,19 @@ async fn cut_data(core: &Core) -> Result<(), String> {
     let usual = usual_bytes(core, Some(&stored));
     let is_long = |times| core.log.bytes() > usual.saturating_mul(times);
     if is_long(SLOW_MEMBER) && core.log.purged().map(|id| id.index) < Some(upto) {
-        // openraft cuts nothing that is on its way to a member, however slow that is. The member gets a snapshot then.
+        // openraft does not purge entries that are being sent to a member, however slow that member
+        // is. Interrupt the stream, so that the member gets a snapshot instead.
         core.log.interrupt();
     }
     let needed = core.context.needed.upto().filter(|_| !is_long(NEEDED));
     purge(core, upto.min(needed.unwrap_or(upto))).await
 }
 
-/// Cuts up to what every data voter has, or up to the snapshot that a data node gave.
+/// Compacts a witness's log up to the entries that every data voter has, or up to the snapshot
+/// received from a data node.
 ///
-/// Once every data voter has what that snapshot covers, its file goes, however short the log is:
-/// other shards may need the room, and this one may write little from then on.
+/// Once every data voter has the entries that this snapshot covers, its file is removed even if the
+/// log is small. Other shards may need the space, and this shard may see few further writes.
 async fn cut_witness(core: &Core) -> Result<(), String> {
     let is_long = core.log.bytes() > core.config.segment_bytes * WITNESS_SEGMENTS;
     let has_file = |stored: Stored| stored.file.is_some();
@@ -352,7 +366,7 @@ async fn cut_witness(core: &Core) -> Result<(), String> {
     };
     let covered = core.snapshots.current().map(|stored| stored.index());
     let purged = core.log.purged().map(|id| id.index);
-    // The rest of the log may wait for the room that this makes.
+    // Use only flushed entries: the rest of the log may be waiting for the space that this frees.
     let flushed = core.log.watch_flushed().get();
     if let Some((matched, flushed)) = matched.zip(flushed) {
         let upto = matched.min(applied.index).min(flushed);
@@ -372,7 +386,7 @@ async fn cut_witness(core: &Core) -> Result<(), String> {
             };
             let marker = Stored { meta, file: None };
             if !core.log.has_flushed(&entry.id) {
-                // As in `install_snapshot`.
+                // As in `install_snapshot`, conflicting entries must first be removed from disk.
                 core.log.settle().await.map_err(|e| e.to_string())?;
             }
             core.snapshots
@@ -388,7 +402,7 @@ async fn cut_witness(core: &Core) -> Result<(), String> {
         }
     }
     match core.snapshots.current() {
-        // With a short log a data node is level sooner than with a snapshot.
+        // Keep a small log: a data node catches up faster from it than from a snapshot.
         Some(stored) if is_long => purge(core, stored.index()).await,
         _ => Ok(()),
     }

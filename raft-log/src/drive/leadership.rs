@@ -19,10 +19,10 @@ use crate::raft::{Fence, LeaderId};
 use crate::rt;
 use crate::types::{Leadership, LeadershipId, Role};
 
-/// Looks after the leadership: takes it, renews its leases, and gives it up.
+/// Manages this node's leadership: opens it, renews its leases and closes it.
 ///
-/// openraft's metrics change several times with each entry; only what may change the leadership is looked at as soon
-/// as it does, the rest at each tick.
+/// openraft's metrics change several times per entry. Only changes that can affect leadership wake
+/// this task immediately. Everything else is checked once per tick.
 pub(super) async fn leadership(core: Arc<Core>) {
     let metrics = core.raft.metrics();
     let mut standing = core.raft.server_metrics();
@@ -30,7 +30,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
     let mut failed = core.log.watch_failed();
     let mut absent = Absent::default();
     loop {
-        // Whoever has just been elected waits until the entry that opens the leadership is applied.
+        // A newly elected leader waits until the entry that opens its leadership is applied.
         let is_elected = standing.borrow_watched().state == ServerState::Leader;
         let waits = is_elected && SharedState::lock(&core.shared).seat.is_none();
         let began = core.clock.now();
@@ -46,7 +46,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
             _ = applied.changed(), if waits => {}
             _ = failed.changed() => {}
             _ = core.wake.notified() => {}
-            // The lease can be renewed.
+            // A heartbeat response may allow the lease to be renewed.
             _ = core.context.acks.followed() => {}
             _ = sleep(tick) => {}
         }
@@ -54,8 +54,8 @@ pub(super) async fn leadership(core: Arc<Core>) {
             break;
         }
         if core.log.watch_failed().get().is_some() {
-            // openraft hears of it with its next write. There may never be one: as a leader it would go on to send
-            // heartbeats, and nobody else would be elected.
+            // openraft would notice the log failure only on its next write, which may never happen.
+            // Meanwhile, as leader, it would keep sending heartbeats and prevent an election.
             close(&core, 0, None);
             let _ = core.raft.shutdown().await;
             return;
@@ -70,8 +70,9 @@ pub(super) async fn leadership(core: Arc<Core>) {
     close(&core, 0, None);
 }
 
-/// Since when this node has been elected without serving. What it has to apply first may take it minutes, as when it
-/// has just begun to load a snapshot. Another one may be done already.
+/// Tracks how long this node has been the elected leader without serving. Catching up can take
+/// minutes, for example if it has just started to load a snapshot, while another member may already
+/// be able to serve.
 #[derive(Default)]
 struct Absent(Option<(LeaderId, Moment)>);
 
@@ -79,7 +80,8 @@ impl Absent {
     fn look(&mut self, core: &Arc<Core>, metrics: &Metrics) {
         let waits = |leader_term: &LeaderId| {
             core.config.role == Role::Data
-                // Before that it is the disks that take their time.
+                // Until an entry of this term is committed, the delay is due to the disks, not the
+                // `App`.
                 && metrics.local_committed.is_some_and(|id| id.leader_id == *leader_term)
                 && core.applied.first_index_of(*leader_term).is_none()
                 && SharedState::lock(&core.shared).leaving.is_none()
@@ -97,7 +99,7 @@ impl Absent {
         if now.since(since) < core.config.election_max * ABSENT {
             return;
         }
-        // Any: the one with the longest log may be as busy.
+        // Choose any member, because the one with the longest log may be just as busy.
         let Some(next) = core.any_next_leader() else {
             return;
         };
@@ -111,8 +113,8 @@ impl Absent {
     }
 }
 
-/// Says that the group has failed when openraft has stopped by itself, as it does when an entry cannot be applied: a
-/// member that lives on without it would stay behind for good, and nobody would know.
+/// Marks the group as failed if openraft has stopped on its own, for example because an entry could
+/// not be applied. Otherwise the member would silently fall behind forever.
 fn note_end(core: &Core, metrics: &Metrics) {
     if let Err(fatal) = &metrics.running_state
         && !matches!(fatal, Fatal::Stopped)
@@ -122,7 +124,8 @@ fn note_end(core: &Core, metrics: &Metrics) {
     }
 }
 
-/// Ends the leadership, if there is one. The lease ends first: nobody reads under a leadership that is over.
+/// Ends the current leadership, if any. The lease is revoked first, so that no read is served under
+/// a leadership that has ended.
 fn close(core: &Core, term: u64, leader: Option<NodeId>) {
     core.leases.read.revoke();
     if let Some(seat) = SharedState::lock(&core.shared).seat.take() {
@@ -132,7 +135,7 @@ fn close(core: &Core, term: u64, leader: Option<NodeId>) {
     core.leadership.set(Leadership::Follower { leader, term });
 }
 
-/// Whether this node leads, and in which term.
+/// Returns this node's term if it is the leader.
 pub(super) fn leader_term(core: &Core, metrics: &Metrics) -> Option<LeaderId> {
     let leader = metrics.vote.leader_id;
     let leads = metrics.state == ServerState::Leader
@@ -142,7 +145,7 @@ pub(super) fn leader_term(core: &Core, metrics: &Metrics) -> Option<LeaderId> {
     leads.then_some(leader)
 }
 
-/// Whether this node is the group's only voter.
+/// Returns whether this node is the group's only voter.
 pub fn is_alone(core: &Core, metrics: &Metrics) -> bool {
     let mut voters = metrics.membership_config.membership().voter_ids();
     voters.next() == Some(core.config.me) && voters.next().is_none()
@@ -157,7 +160,7 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     let term = metrics.current_term;
     let leader_term =
         leader_term(core, metrics).filter(|_| core.log.watch_failed().get().is_none());
-    // Alone it needs no answers.
+    // A sole voter gets no responses, so flush notifications cannot be batched with them.
     let with_answers = leader_term.is_some() && !is_alone(core, metrics);
     core.log.tell_with_answers(with_answers);
     let Some(leader_term) = leader_term else {
@@ -198,8 +201,8 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
         return;
     }
     let first_index = match used {
-        // A proposal was refused in this term. Everything of it that did enter the log stands
-        // before an entry written now.
+        // A proposal was rejected in this term. Open the new leadership with a fresh entry, which
+        // comes after all earlier proposals that reached the log.
         true => next_opening(core, leader_term),
         false => core.applied.first_index_of(leader_term),
     };
@@ -220,7 +223,8 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     {
         let mut shared = SharedState::lock(&core.shared);
         if shared.leaving == Some(leader_term) {
-            // A transfer has begun while the entry was written. What was proposed now would be lost.
+            // A leadership transfer started while the entry was being written. New proposals would
+            // be lost.
             return;
         }
         shared.seat = Some(seat);
@@ -232,10 +236,11 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     core.leadership.set(Leadership::Leader(id));
 }
 
-/// The entry with which another seat of this term begins, once it is applied. Has it written.
+/// Returns the index of the blank entry that opens another leadership in the same term, once that
+/// entry is applied. Starts writing the entry if necessary.
 ///
-/// That takes as long as the disks do. With a limit to each try, a leader would not serve again
-/// while they are slow.
+/// The write has no timeout. With one, the leader could not resume serving while the disks are
+/// slow.
 fn next_opening(core: &Arc<Core>, leader_term: LeaderId) -> Option<u64> {
     let opening = SharedState::lock(&core.shared).opening;
     if let Some((_, index)) = opening.filter(|(of, _)| *of == leader_term) {
@@ -258,7 +263,7 @@ fn next_opening(core: &Arc<Core>, leader_term: LeaderId) -> Option<u64> {
         {
             let mut shared = SharedState::lock(&core.shared);
             if shared.opening == Some((leader_term, None)) {
-                // If it was refused, it is tried again.
+                // If the write was rejected, `None` makes the next call retry.
                 shared.opening = index.map(|index| (leader_term, Some(index)));
             }
         }
@@ -269,14 +274,15 @@ fn next_opening(core: &Arc<Core>, leader_term: LeaderId) -> Option<u64> {
     None
 }
 
-/// Renews the leases by what a quorum has acknowledged.
+/// Renews the leases based on the quorum's acknowledgements.
 fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
     let now = core.clock.now();
     let trusts_itself = is_alone(core, metrics) && !core.changes.are_under_way();
     if trusts_itself {
         core.leases.writable.grant(leader_term.term, now);
     } else if let Some(acked) = metrics.last_quorum_acked {
-        // openraft has a lease of its own, by its own clock and reckoning.
+        // `writable` mirrors openraft's own lease, which uses openraft's clock and acknowledgement
+        // tracking.
         let age = promised_now().saturating_duration_since(*acked);
         core.leases
             .writable
@@ -298,7 +304,8 @@ fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
         .seat
         .as_ref()
         .is_some_and(|s| s.leader == leader_term && !s.fence.is_broken());
-    // Under the lock of the shared state, where a handover is marked before the lease is revoked.
+    // Grant while holding the shared state lock. A leadership transfer sets `leaving` under that
+    // lock before it revokes the lease.
     if seated && shared.leaving != Some(leader_term) {
         let promise = core.context.acks.promise(leader_term);
         core.leases
@@ -308,7 +315,8 @@ fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
     }
 }
 
-/// Has heartbeats sent, or none for a while if no quorum follows.
+/// Decides whether the leader sends heartbeats. They are paused for a while if no quorum
+/// acknowledges them.
 fn speak(core: &Core, leader_term: LeaderId) {
     let now = core.clock.now();
     let since = core
@@ -316,22 +324,23 @@ fn speak(core: &Core, leader_term: LeaderId) {
         .followed
         .followed_since(leader_term.term)
         .unwrap_or_else(|| {
-            // A quorum has just elected it.
+            // The election itself counts as an acknowledgement by a quorum.
             core.leases.followed.grant(leader_term.term, now);
             now
         });
-    // Whoever did not run has heard nobody.
+    // A CPU-starved node could not have processed responses, so their absence means nothing.
     let starved = core.candidacy.is_starved();
     let (silent, patience) = (now.since(since), core.leases.followed.length());
-    // Whoever follows a leader that was given up was given up as well. It asks others only once it
-    // hears no leader.
+    // A removed leader must stay silent. Its followers have been removed too, and they only check
+    // their membership with other nodes once they stop hearing from a leader.
     let speaks = !core.removed.get() && (starved || speaks(silent, patience));
     core.leases.speaks.store(speaks, Ordering::Relaxed);
     let unfollowed = !starved && silent >= patience;
     core.context.unfollowed.store(unfollowed, Ordering::Relaxed);
 }
 
-/// While reads wait for a round of confirmations, has it begin at once instead of with the next heartbeat.
+/// Triggers a heartbeat round immediately when reads are waiting for a leadership confirmation,
+/// instead of waiting for the next periodic heartbeat.
 pub(super) async fn confirm(core: Arc<Core>) {
     let acks = &core.context.acks;
     loop {
@@ -349,7 +358,7 @@ pub(super) async fn confirm(core: Arc<Core>) {
                 if matches!(core.leadership.get(), Leadership::Leader(_)) {
                     sleep(POLL).await;
                 } else {
-                    // Whoever waits hears that the leadership is over.
+                    // The waiters learn from the leadership channel that the leadership has ended.
                     acks.done(wanted);
                 }
                 continue;
@@ -361,7 +370,7 @@ pub(super) async fn confirm(core: Arc<Core>) {
                 core.leases.confirmed.set(since);
                 continue;
             }
-            // Without a quorum it has to be silent at times, also if somebody wants to read.
+            // A leader without a quorum must pause its heartbeats, even if reads are waiting.
             let speaks = core.leases.speaks.load(Ordering::Relaxed);
             if heartbeat && speaks && core.raft.trigger().heartbeat().await.is_err() {
                 return;
@@ -371,16 +380,18 @@ pub(super) async fn confirm(core: Arc<Core>) {
     }
 }
 
-/// As leader: how far every data voter has the log, and a member that is about to vote.
+/// On the leader, updates the lowest match index among the data voters and any member about to be
+/// promoted. Witnesses may compact their logs up to that index.
 fn note_matched(core: &Core, metrics: &Metrics) {
-    // A removal may never be committed. Until it is, witnesses keep what the one to be removed lacks.
+    // A pending removal may never commit. Until it does, witnesses must keep the entries that the
+    // departing member lacks.
     if metrics.membership_config != metrics.committed_membership_config {
         return;
     }
     let Some(replication) = &metrics.replication else {
         return;
     };
-    // Held until the witnesses can be told: see `Core::promote`.
+    // Hold the lock until the new value is published for the witnesses. See `Core::promote`.
     let mut cuts = core.cuts();
     let membership = metrics.membership_config.membership();
     let keeps_data = |id: &MemberId| {

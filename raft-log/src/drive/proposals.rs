@@ -13,14 +13,16 @@ use crate::propose::{Pending, Responder};
 use crate::raft::{Fence, Proposal};
 use crate::rt;
 
-/// A leader's disk may lack so much of what the others have committed: this part of the longest backlog.
+/// Proposals are held back while the leader's disk lags the committed entries by more than
+/// `backlog_bytes_max` divided by this.
 const OVERDUE: u64 = 8;
-/// Hands proposals to openraft, in order.
+/// Submits proposals to openraft in order.
 pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     while let Some(Some(pending)) = proposals.recv().await {
         wait_for_disk(&core, &pending.fence).await;
-        // openraft would refuse it without a lease, and the leadership would end. A slow disk or network
-        // is no reason for that: it is held back until the lease is renewed, or the leadership ends anyhow.
+        // Without a valid lease, openraft would reject the proposal, which would end the
+        // leadership. A slow disk or network does not justify that, so hold the proposal until the
+        // lease is renewed or the leadership ends for another reason.
         while !core
             .leases
             .writable
@@ -51,8 +53,8 @@ pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver
     }
 }
 
-/// While this leader's own disk is far behind those of the others, holds proposals back: memory must not take what it
-/// does not write. If it writes nothing at all, another one is to lead.
+/// Holds proposals back while the leader's own disk lags far behind the followers, to bound the
+/// memory used by unwritten entries. Transfers leadership if the disk makes no progress at all.
 async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
     let flushed = core.log.watch_flushed();
     let (mut last, mut since) = (flushed.get(), core.clock.now());
@@ -60,7 +62,8 @@ async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
         && !fence.is_broken()
         && !core.stopping.load(Ordering::Relaxed)
     {
-        // What is still to be proposed goes along with the leadership.
+        // During a leadership transfer, let the remaining proposals through so that the successor
+        // gets them.
         if SharedState::lock(&core.shared).leaving.is_some() {
             return;
         }

@@ -12,8 +12,8 @@ use crate::group::{Core, Metrics, SharedState};
 use crate::repair;
 use crate::types::Role;
 
-/// A witness stands for election only for a data node that lacks what it has, and leads only until a
-/// data node is level.
+/// The witness's election task. A witness stands for election only if a data node is missing
+/// entries that the witness has, and leads only until a data node has caught up.
 pub(super) async fn witness(core: Arc<Core>) {
     let third = core.config.election_max / 3;
     repair::run(&core).await;
@@ -30,7 +30,7 @@ pub(super) async fn witness(core: Arc<Core>) {
                     shard = %core.config.shard, to = %core.name_of(&successor),
                     "the witness hands over"
                 );
-                // From here on it does not speak for the others.
+                // Mark the leadership as being transferred from here on.
                 SharedState::lock(&core.shared).leaving = Some(core.metrics().vote.leader_id);
                 if core
                     .raft
@@ -41,10 +41,11 @@ pub(super) async fn witness(core: Arc<Core>) {
                 {
                     return;
                 }
-                // Either it leads soon, or its timeouts and ours decide.
+                // Either the successor wins soon, or the normal election timeouts take over.
                 sleep(core.config.election_max).await;
             } else {
-                // Not on the metrics' next change: when openraft has stopped there is none to wait for.
+                // Poll instead of waiting for a metrics change, which never comes once openraft has
+                // stopped.
                 sleep(POLL).await;
             }
             continue;
@@ -66,7 +67,7 @@ pub(super) async fn witness(core: Arc<Core>) {
     }
 }
 
-/// The data voters that have everything, `meant` first.
+/// Returns the data voters that have the entire log, with the preferred successor `meant` first.
 fn level_data_nodes(metrics: &Metrics, meant: Option<MemberId>) -> Vec<MemberId> {
     let membership = metrics.membership_config.membership();
     let Some(replication) = &metrics.replication else {
@@ -92,7 +93,8 @@ mod tests {
     use crate::raft::{Membership, StoredMembership, log_id};
     use crate::types::Member;
 
-    /// Nobody would elect another one, and the shard have no leader for a while.
+    /// A node with an incomplete log would not be elected, leaving the shard without a leader for a
+    /// while.
     #[test]
     fn a_witness_hands_over_to_a_data_node_that_has_everything() {
         let all = [1, 2, 3, 4, 5].map(|n| MemberId([n; 20]));

@@ -11,16 +11,15 @@ use crate::types::SILENT;
 /// Records of the leaders' messages. Readable from any thread without a lock.
 #[derive(Default)]
 pub(crate) struct LeaderContact {
-    /// Whether a leader's messages are news. Whoever leads hears itself.
+    /// Tracks whether messages from a leader are fresh. A leader counts as hearing from itself.
     hearing: Hearing,
-    /// When a leader's message came last, as [`Moment::nanos`]; 0: never.
+    /// When the last message from a leader arrived, as [`Moment::nanos`], or 0 if never.
     led_at: AtomicU64,
-    /// When a leader that a quorum follows told last how many entries are committed, and that was
-    /// news, likewise.
+    /// When a leader with a quorum last sent a fresh commit count. Encoded like `led_at`.
     told_at: AtomicU64,
-    /// How many that were.
+    /// The number of committed entries reported at `told_at`.
     told_commits: AtomicU64,
-    /// When the last heartbeat came whose sender this node follows, likewise.
+    /// When the last heartbeat from the accepted leader arrived. Encoded like `led_at`.
     heeded_at: AtomicU64,
 }
 
@@ -33,10 +32,11 @@ impl LeaderContact {
             && !request.unfollowed
         {
             let count = last.index.saturating_add(1);
-            // What was held up may come behind what was said later.
+            // A delayed message may arrive after a newer one.
             self.told_commits.fetch_max(count, Ordering::Relaxed);
             if is_news {
-                // Whoever sees this sees that count, or a later one.
+                // A reader that observes this store also observes the count stored above, or a
+                // later one.
                 self.told_at.store(now, Ordering::Release);
             }
         }

@@ -7,23 +7,24 @@ use holdfast_ids::MemberId;
 
 use super::Core;
 
-/// As leader: what the witnesses may cut from their logs, since every data node that votes has it.
+/// The leader's record of the entries that witnesses may discard because every data voter has them.
 #[derive(Default)]
 pub(crate) struct Cuts {
-    /// They have been allowed to cut what is before this index.
+    /// Witnesses have been allowed to discard the entries before this index.
     pub allowed: u64,
-    /// A member that is about to vote. It counts already.
+    /// A member that is about to be promoted, and is already counted as a voter here.
     pub joining: Option<MemberId>,
 }
 
 impl Cuts {
-    /// The data nodes that vote hold their logs up to `lowest`, and `joining` does, too.
+    /// Records that all data voters and `joining` have the entries before `lowest`.
     pub fn allow(&mut self, lowest: u64) {
         self.allowed = self.allowed.max(lowest);
     }
 
-    /// Whether a member that holds the log up to `end` has all that the witnesses may have cut. What earlier leaders
-    /// allowed, this one had before the entry `began`, its first.
+    /// Returns whether a member whose log ends at `end` has every entry that the witnesses may have
+    /// discarded. `began` is this leader's first entry, which comes after everything that earlier
+    /// leaders allowed them to discard.
     pub fn are_held(&self, end: u64, began: Option<u64>) -> bool {
         end >= self.allowed && began.is_some_and(|began| end > began)
     }
@@ -33,9 +34,9 @@ impl Cuts {
 #[derive(Default)]
 pub(crate) struct Compaction {
     pub snapshot_wanted: AtomicBool,
-    /// How many snapshots have come that wait until the App has done what it was told before.
+    /// Number of received snapshots that are waiting for the `App` to finish earlier work.
     pub snapshots_waiting: AtomicU64,
-    /// What the witnesses may cut, by this node's word.
+    /// How far this node has allowed the witnesses to compact their logs.
     cuts: Mutex<Cuts>,
 }
 

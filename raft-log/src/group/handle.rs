@@ -1,4 +1,4 @@
-//! [`Group`]: what the program asks of a shard's log, and has it do.
+//! [`Group`], the public handle to a shard's replicated log.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -26,17 +26,19 @@ use crate::types::{
 };
 use crate::watch;
 
-/// A longer proposal ends the leadership. Whoever proposes should split what is longer than a MiB or two: an entry is sent, written and
-/// applied in one piece, and everything else waits for that.
+/// Maximum size of a proposal. A larger one ends the leadership. Callers should split payloads
+/// above 1 to 2 MiB, because an entry is sent, written and applied as a unit and delays everything
+/// else.
 const PROPOSAL_MAX: u64 = 64 << 20;
 const _: () = assert!(PROPOSAL_MAX < MESSAGE_MAX as u64);
 
-/// What openraft sets aside at its start for commands that are to come.
+/// Memory that openraft preallocates for its command queues at startup.
 const QUEUES_BYTES: u64 = 2_400_000;
 
 /// The settings of a group that can be changed while it runs.
 pub(crate) struct Tuning {
-    /// Clients may read here: commits are to be heard of at once.
+    /// Whether clients may read from this node, in which case it needs immediate commit
+    /// notifications.
     pub is_read: AtomicBool,
     pub log_bytes_max: AtomicU64,
     /// See [`GroupConfig::scrub_rate`].
@@ -53,19 +55,20 @@ impl Tuning {
     }
 }
 
-/// One shard's replicated log at this node. A handle, for any thread; clones are the same group.
+/// A handle to one shard's replicated log on this node. It can be used from any thread, and clones
+/// refer to the same group.
 #[derive(Clone)]
 pub struct Group {
     core: Arc<Core>,
 }
 
 impl Group {
-    /// Opens the log in `config.dir` and takes part in the group: gives what is known to be committed
-    /// to `app`, then follows, or stands for election.
+    /// Opens the log in `config.dir` and starts the group. Passes the entries known to be committed
+    /// to `app`, then follows a leader or stands for election.
     ///
-    /// A node that was never in the group does nothing until [`Group::initialize`] or
-    /// [`Group::join`]. Runs on the runtime that calls it; on a real machine the disk is used on a
-    /// thread of the log's own.
+    /// A node that has never been a member stays idle until [`Group::initialize`] or
+    /// [`Group::join`] is called. The group runs on the caller's runtime. Outside the simulator,
+    /// log I/O runs on a dedicated thread.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -78,8 +81,8 @@ impl Group {
         Group::start_any(config, disk, Box::new(app), server).await
     }
 
-    /// As [`Group::start`]. Whoever calls a generic function compiles it, and everything that it
-    /// uses. This keeps openraft in this crate, where it is compiled once.
+    /// The non-generic body of [`Group::start`]. It ensures that openraft is monomorphized once, in
+    /// this crate, rather than in every calling crate.
     #[inline(never)]
     fn start_any(
         config: GroupConfig,
@@ -102,33 +105,35 @@ impl Group {
         self.core.config.me
     }
 
-    /// How long a member is bound by a promise to the leader that it hears (`GroupConfig::election_max`).
+    /// Returns how long a member refuses to vote after hearing from a leader
+    /// (`GroupConfig::election_max`).
     pub fn election_timeout(&self) -> Duration {
         self.core.config.election_max
     }
 
-    /// What this node keeps.
+    /// Returns whether this node is a data node or a witness.
     pub fn role(&self) -> Role {
         self.core.config.role
     }
 
-    /// Whether this node has ever been told of the group's members.
+    /// Returns whether this node has ever received the group's membership.
     pub fn is_initialized(&self) -> bool {
         self.core.has_log()
     }
 
-    /// Whether the log lost entries to damage, and the leader has yet to resend them.
+    /// Returns whether the log has lost entries to corruption that the leader has not resent yet.
     pub fn is_repairing(&self) -> bool {
         self.core.repair.is_pending()
     }
 
-    /// Whether a segment or the snapshot is known to be damaged. If the group has failed, starting
-    /// it again repairs them from the other members.
+    /// Returns whether a segment or the snapshot is known to be damaged. If the group has failed,
+    /// restarting it repairs them from the other members.
     pub fn is_damaged(&self) -> bool {
         self.core.damage().is_some()
     }
 
-    /// As [`Group::is_damaged`], but verifies the snapshot first, which the [`App`] reads by itself.
+    /// Like [`Group::is_damaged`], but first verifies the snapshot, because the [`App`] reads that
+    /// file directly.
     pub async fn finds_damage(&self) -> bool {
         // The outcome is recorded in the snapshot.
         let _ = self.core.snapshots.verify().await;
@@ -143,16 +148,16 @@ impl Group {
             .store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// Whether a leader has taken this node in, and its first snapshot is still on its way. The log
-    /// names no members until then.
+    /// Returns whether a leader has admitted this node and its first snapshot is still in transit.
+    /// Until it arrives, the log contains no membership.
     pub fn is_being_taken_in(&self) -> bool {
         self.core.is_being_taken_in()
     }
 
-    /// Makes this node the only voter of a new group. Once in the life of a shard.
+    /// Creates a new group with this node as its only voter. Must be called only once per shard.
     ///
     /// # Errors
-    /// [`ChangeError::Refused`] if the group exists already, or this is a witness.
+    /// [`ChangeError::Refused`] if the group already exists or this node is a witness.
     pub async fn initialize(&self) -> Result<(), ChangeError> {
         let core = &self.core;
         if core.config.role == Role::Witness {
@@ -176,28 +181,33 @@ impl Group {
         }
     }
 
-    /// Asks the members on the nodes `via` to take this node in, until it is a voter, with its log level.
+    /// Asks the members on the nodes in `via` to admit this node. Returns once it has caught up and
+    /// is a voter.
     ///
     /// # Errors
-    /// [`ChangeError`]. [`ChangeError::Busy`] when nobody answers for a while: it may be called again.
-    /// [`ChangeError::Removed`] when this node was a member: it must begin with an empty directory.
+    /// See [`ChangeError`]. [`ChangeError::Busy`] means that no member responded in time, and the
+    /// call can be retried. [`ChangeError::Removed`] means that this node is a former member and
+    /// must restart with an empty directory.
     pub async fn join(&self, via: &[NodeId]) -> Result<(), ChangeError> {
         self.core.join(via).await
     }
 
-    /// Asks the other members to remove this node. It may be stopped then, and its files removed.
+    /// Asks the other members to remove this node. Afterwards, the group can be stopped and its
+    /// files deleted.
     ///
     /// # Errors
-    /// [`ChangeError`]; [`ChangeError::Busy`] when nobody answers for a while: it may be called again.
+    /// See [`ChangeError`]. [`ChangeError::Busy`] means that no member responded in time, and the
+    /// call can be retried.
     pub async fn leave(&self) -> Result<(), ChangeError> {
         self.core.leave().await
     }
 
-    /// Connects to a member's node, which takes the connection from [`RaftServer::clients`]. It is for what clients say:
-    /// their commands one way, the replies the other.
+    /// Opens a connection for forwarding client commands and replies to a member's node, which
+    /// accepts it from [`RaftServer::clients`].
     ///
     /// # Errors
-    /// It is not there, or refuses. [`std::io::ErrorKind::Unsupported`]: it takes no such connections.
+    /// Fails if the node is unreachable or rejects the connection. The kind is
+    /// [`std::io::ErrorKind::Unsupported`] if it does not accept this type of connection.
     pub async fn connect(&self, node: NodeId) -> std::io::Result<Carried> {
         let callee = Callee {
             name: node,
@@ -206,58 +216,62 @@ impl Group {
         self.core.context.connect(callee, Speech::Clients).await
     }
 
-    /// Removes a node, on whichever member it is asked: it is passed on to the leader. Returns once that is
-    /// committed. The node may join again, as a new member.
+    /// Removes `node` from the group, and returns once the removal is committed. May be called on
+    /// any member, which forwards the request to the leader. The node can rejoin as a new member.
     ///
     /// # Errors
-    /// [`ChangeError`]; [`ChangeError::Busy`] when no leader answers for a while: it may be called again.
+    /// See [`ChangeError`]. [`ChangeError::Busy`] means that no leader responded in time, and the
+    /// call can be retried.
     pub async fn remove_member(&self, node: NodeId) -> Result<(), ChangeError> {
         self.core.remove(node).await
     }
 
-    /// On the leader: waits until a majority would elect `node` at once if this node let go.
-    /// Nothing changes meanwhile.
+    /// On the leader, waits until a majority would immediately elect `node` if this node stepped
+    /// down. Changes no state.
     ///
     /// # Errors
-    /// [`ChangeError`]; [`ChangeError::Busy`] when it is not so within `limit`.
+    /// See [`ChangeError`]. Returns [`ChangeError::Busy`] if `node` is not ready within `limit`.
     pub async fn until_ready(&self, node: NodeId, limit: Duration) -> Result<(), ChangeError> {
         let node = self.core.id_of(node)?;
         self.core.until_ready(node, limit).await
     }
 
-    /// On the leader: waits until `node` is level and could be elected, then hands the leadership over.
-    /// Returns when another data node leads. What was proposed before is committed first; what is
-    /// proposed meanwhile is refused.
+    /// On the leader, waits until `node` has caught up and could win an election, then transfers
+    /// leadership to it. Returns once another data node is leader. Earlier proposals are committed
+    /// first, and proposals made during the transfer are rejected.
     ///
     /// # Errors
-    /// [`ChangeError`]; after [`ChangeError::Busy`] this node may lead again, in another leadership.
+    /// See [`ChangeError`]. After [`ChangeError::Busy`], this node may become leader again under a
+    /// new [`LeadershipId`].
     pub async fn transfer_to(&self, node: NodeId) -> Result<(), ChangeError> {
         self.core.transfer_to(node).await
     }
 
-    /// While this node leads: the data node that is best to have the leadership instead, if one answers.
-    /// Several are asked first whether they could be elected, which may take seconds.
+    /// On the leader, returns the responsive data node that is the best successor, if any. May take
+    /// seconds, because several candidates are asked whether they could win an election.
     pub async fn next_leader(&self) -> Option<NodeId> {
         self.core.next_leader_name().await
     }
 
-    /// Stands for election at once, without asking the present leader and without waiting for the time after
-    /// which a follower stands by itself; again and again until this node leads, at most for `limit`. It
-    /// wins with a majority only, and only once a majority is not bound by a promise to a living leader.
+    /// Stands for election immediately, without consulting the current leader or waiting for an
+    /// election timeout. Retries until this node is leader or `limit` expires. Winning still
+    /// requires a majority that is not bound by promises to a live leader.
     ///
     /// # Errors
-    /// [`ChangeError::Refused`] if somebody else is elected or this node may not lead,
-    /// [`ChangeError::Busy`] after `limit`; it may still come to lead then.
+    /// [`ChangeError::Refused`] if another node is elected or this node may not lead.
+    /// [`ChangeError::Busy`] if `limit` expires, in which case the node may still become leader
+    /// later.
     pub async fn campaign(&self, limit: Duration) -> Result<(), ChangeError> {
         self.core.campaign(limit).await
     }
 
-    /// Appends `payload` to the log if `leadership` still lasts; does not wait. Proposals of one leadership
-    /// enter the log in the order of the calls, and if one does not, none after it does.
+    /// Queues `payload` for appending to the log, provided that `leadership` is still current. Does
+    /// not block. Proposals of one leadership enter the log in call order and without gaps: if one
+    /// is dropped, so are all later ones.
     ///
     /// # Errors
-    /// See [`ProposeError`]. That a proposal was taken promises nothing: it is in the log when it
-    /// comes to [`App::apply`].
+    /// See [`ProposeError`]. `Ok` is no guarantee: a proposal is committed only when it is passed
+    /// to [`App::apply`].
     pub fn propose(&self, leadership: LeadershipId, payload: Bytes) -> Result<(), ProposeError> {
         let core = &self.core;
         let mut shared = SharedState::lock(&core.shared);
@@ -282,14 +296,14 @@ impl Group {
             number,
             data: payload,
         };
-        // Within the lock: the order of the numbers is the order of the queue.
+        // Send while holding the lock, so that the queue order matches the sequence numbers.
         core.pump
             .send(Some(pending))
             .map_err(|_| ProposeError::Stopped)
     }
 
-    /// On the leader: how many other voters are known to hold the entry on their disks, witnesses among them. Zero on
-    /// others.
+    /// On the leader, returns how many other voters, including witnesses, are known to have the
+    /// entry at `index` on disk. Returns 0 on other nodes.
     pub fn copies(&self, index: u64) -> usize {
         let metrics = self.core.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -304,13 +318,14 @@ impl Group {
         membership.voter_ids().filter(holds).count()
     }
 
-    /// Whether this node's own disk has the entry. It may be committed without that.
+    /// Returns whether the entry at `index` is durable on this node. An entry can be committed
+    /// before that.
     pub fn has_flushed(&self, index: u64) -> bool {
         let flushed = self.core.log.watch_flushed().get();
         flushed.is_some_and(|upto| upto >= index)
     }
 
-    /// The nodes that are members, as the newest such entry in this node's log says.
+    /// Returns the node names in the newest membership entry of this node's log.
     pub fn member_names(&self) -> Vec<NodeId> {
         let metrics = self.core.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -318,13 +333,13 @@ impl Group {
         members.map(|(_, member)| member.name).collect()
     }
 
-    /// Whether a node is a member, as far as this one knows. Others may have told it what its log
-    /// does not say yet.
+    /// Returns whether `node` is known to be a member, from either the local log or newer reports
+    /// by other members.
     pub fn has_member(&self, node: NodeId) -> bool {
         self.core.member_named(node).is_some()
     }
 
-    /// Bytes proposed here and not yet applied.
+    /// Returns the number of bytes proposed on this node and not yet applied.
     pub fn backlog_bytes(&self) -> u64 {
         let shared = SharedState::lock(&self.core.shared);
         shared
@@ -333,11 +348,12 @@ impl Group {
             .map_or(0, |seat| seat.backlog.load(Ordering::Relaxed))
     }
 
-    /// Whether no other node can be leader now, nor have been since this node took `leadership`. To be asked after a
-    /// read was executed in that leadership. Cheap, and free of locks.
+    /// Returns whether no other node can be leader now, or can have been since `leadership` began.
+    /// Call this after executing a read under that leadership. It is cheap and lock-free.
     ///
-    /// The lease is what a quorum has promised, counted from when it was asked, shortened by `lease_margin`. What it
-    /// relies on stands in the crate's description, under "Why a lease is safe".
+    /// The lease is the duration promised by a quorum, measured from when the request was sent,
+    /// minus `lease_margin`. For its assumptions, see "Why a lease is safe" in the crate
+    /// documentation.
     pub fn lease_valid(&self, leadership: LeadershipId) -> bool {
         self.core
             .leases
@@ -345,100 +361,104 @@ impl Group {
             .valid(leadership.term, self.core.clock.now())
     }
 
-    /// Whether the shard was rebuilt from this node's log ([`crate::rebuild`]): it may lack what others had committed.
+    /// Returns whether the shard was rebuilt from this node's log ([`crate::rebuild`]), in which
+    /// case committed entries may have been lost.
     pub fn is_rebuilt(&self) -> bool {
         !self.core.excluded.0.is_empty()
     }
 
-    /// A number for the shard's history, and behind it those of histories that ended when the shard was
-    /// rebuilt, as far as this node knows. All members have the first one in common. Each has 56 bits and
-    /// is not 0. Empty while this node does not know the shard's secret.
+    /// Returns the id of the shard's current lineage, followed by the known ids of lineages that
+    /// ended when the shard was rebuilt. All members share the first id. Ids are non-zero 56-bit
+    /// numbers. The list is empty while this node does not know the shard's secret.
     pub fn lines(&self) -> Vec<u64> {
         self.core.lines()
     }
 
-    /// Asks a node which of these histories the shard has there. It has to know a secret that the shard
-    /// has here, or has had before it was rebuilt: anybody can say on the cluster bus that a shard was
-    /// rebuilt. None if the node does not answer, or proves nothing.
+    /// Asks `node` for the lineage of its copy of the shard. The node must prove that it knows the
+    /// shard's current secret or one from before a rebuild, because claims of a rebuild on the
+    /// cluster bus are not authenticated. Returns `None` if the node does not respond or fails the
+    /// proof.
     #[cfg(not(madsim))]
     pub async fn line_at(&self, node: &NodeId) -> Option<u64> {
         crate::connector::ask_line(&self.core.context, node).await
     }
 
-    /// The simulator's shards have no secrets.
+    /// Always returns `None`, because simulated shards have no secrets.
     #[cfg(madsim)]
     pub async fn line_at(&self, _node: &NodeId) -> Option<u64> {
         None
     }
 
-    /// Ends this node's part in the group, since another one serves the shard with another history. It does
-    /// not start again with this directory before the shard is rebuilt from it.
+    /// Stops this member because another group serves the shard with a different lineage. The group
+    /// cannot be started from this directory again, unless the shard is rebuilt from it.
     pub async fn give_way(&self, why: &str) {
         self.core.context.incarnations.end(why).await;
         self.core.log.fail(why.to_owned());
     }
 
-    /// The shard was rebuilt without this node, as one of its present members has said. This
-    /// node's log may name none of them. It serves nothing until it has joined again.
+    /// Records that, according to a current member, the shard was rebuilt without this node. The
+    /// local log may not name any current member. The node serves nothing until it has rejoined.
     pub fn note_removal(&self) {
         self.core.note_removal();
     }
 
-    /// Since when a quorum is known to follow this node in `leadership`. What was read in that leadership before this moment
-    /// was not out of date when it was read, whatever any clock says.
+    /// Returns the latest time at which a quorum is known to have followed this node in
+    /// `leadership`. Reads executed under that leadership before this time were not stale,
+    /// regardless of clock errors.
     pub fn followed_since(&self, leadership: LeadershipId) -> Option<Moment> {
         self.core.leases.read.followed_since(leadership.term)
     }
 
-    /// This machine's clock, which [`Group::followed_since`] speaks of.
+    /// Returns the clock that [`Group::followed_since`] uses.
     pub fn clock(&self) -> Clock {
         self.core.clock
     }
 
-    /// Has the others confirm at once that they follow: [`Group::confirmed`] changes when [`Group::followed_since`] is
-    /// later than `moment`. Does not wait.
+    /// Requests an immediate leadership confirmation from the followers, without blocking.
+    /// [`Group::confirmed`] changes once [`Group::followed_since`] is later than `moment`.
     pub fn confirm(&self, moment: Moment) {
         self.core.context.acks.want(moment);
     }
 
-    /// Changes with each round that [`Group::confirm`] has asked for.
+    /// Returns a receiver that changes whenever a round requested by [`Group::confirm`] completes.
     pub fn confirmed(&self) -> watch::Receiver<Option<Moment>> {
         self.core.leases.confirmed.subscribe()
     }
 
-    /// Whether the shard has gone on without this node; see [`GroupStatus::removed`].
+    /// Watches whether this node has been removed from the shard. See [`GroupStatus::removed`].
     pub fn removed(&self) -> watch::Receiver<bool> {
         self.core.removed.subscribe()
     }
 
-    /// Whether this node leads.
+    /// Watches this node's leadership state.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.core.leadership.subscribe()
     }
 
-    /// Index up to which this node's own log is durable.
+    /// Watches the index up to which this node's log is durable.
     pub fn flushed(&self) -> watch::Receiver<Option<u64>> {
         self.core.log.watch_flushed()
     }
 
-    /// Index up to which the [`App`] has applied.
+    /// Watches the index of the last entry applied by the [`App`].
     pub fn applied(&self) -> watch::Receiver<Option<u64>> {
         self.core.applied.index.subscribe()
     }
 
-    /// Why the group has stopped for good, once it has: its disk failed, or an entry could not be applied.
+    /// Watches for a permanent failure of the group, such as a disk error or an entry that could
+    /// not be applied. The value is the reason.
     pub fn failed(&self) -> watch::Receiver<Option<String>> {
         self.core.log.watch_failed()
     }
 
-    /// Whether anybody reads this node's copy. While nobody does, a follower hears of commits with
-    /// heartbeats and some of the entries, and not by messages of their own. Until this is called
-    /// somebody does, but for a witness.
+    /// Sets whether clients read from this node. If not, a follower learns of commits only from
+    /// heartbeats and some appends, rather than from dedicated messages. Defaults to `true`, except
+    /// on witnesses.
     pub fn set_read(&self, is_read: bool) {
         self.core.tuning.is_read.store(is_read, Ordering::Relaxed);
     }
 
-    /// Changes [`GroupConfig::log_bytes_max`]. The log is cut accordingly from its next snapshot on.
+    /// Changes [`GroupConfig::log_bytes_max`]. The new limit applies from the next snapshot on.
     pub fn set_log_bytes_max(&self, bytes: u64) {
         self.core
             .tuning
@@ -446,15 +466,16 @@ impl Group {
             .store(bytes, Ordering::Relaxed);
     }
 
-    /// The newest format level, from `in_force` up to `newest`, that every member reads. On the leader
-    /// entries of this level may be written: from now on no node joins that does not read them.
+    /// Returns the highest format level between `in_force` and `newest` that all members support.
+    /// The leader may then write entries of this level, because nodes that do not support it can no
+    /// longer join.
     pub fn level(&self, in_force: u32, newest: u32) -> u32 {
         let known = || self.core.known_level();
         let noted = &self.core.level;
         let level = known().unwrap_or(0).min(newest).max(in_force);
         noted.store(level, Ordering::SeqCst);
-        // Whoever lets a node join says so first, and looks at the level then (`Core::step_add`): one of
-        // the two sees the other.
+        // `Core::step_add` registers its change before it reads the level, and this code does the
+        // reverse, so at least one side observes the other.
         if self.core.changes.are_under_way() || known() < Some(level) {
             noted.store(in_force, Ordering::SeqCst);
             return in_force;
@@ -462,13 +483,15 @@ impl Group {
         level
     }
 
-    /// On a follower: how long ago it heard a leader that a quorum follows, and how many entries
-    /// were committed then. It may have yet to get some of them. `None`: it has heard none.
+    /// On a follower, returns the time since the last message from a leader with a quorum, and the
+    /// number of entries committed at that time. Some of those entries may not have arrived yet.
+    /// Returns `None` if there has been no such message.
     pub fn told_commits(&self) -> Option<(Duration, u64)> {
         self.core.told_commits()
     }
 
-    /// About how many bytes of memory the log takes, most of them for its newest entries.
+    /// Returns the log's approximate memory usage in bytes, which is mostly its cache of recent
+    /// entries.
     pub fn cached_bytes(&self) -> u64 {
         QUEUES_BYTES + self.core.log.cached_bytes()
     }
@@ -480,12 +503,13 @@ impl Group {
         self.core.context.health.lock().app = Some((condition, now));
     }
 
-    /// Everything at once, for people.
+    /// Returns the group's status for display to operators.
     pub fn status(&self) -> GroupStatus {
         self.core.status()
     }
 
-    /// The newest snapshot of this node, kept from removal as long as the value lives.
+    /// Returns this node's newest snapshot. The file is not removed while the returned value
+    /// exists.
     pub fn latest_snapshot(&self) -> Option<SnapshotInfo> {
         self.core
             .snapshots
@@ -493,12 +517,12 @@ impl Group {
             .and_then(|stored| stored.info())
     }
 
-    /// Committed entries from `from` on and below `end`, as many as have about `max_bytes` (at least one if there is
-    /// any). For rebuilding the state: everything below `end` must have been given to [`App::apply`], be it in the call
-    /// that has not returned yet.
+    /// Reads committed entries in `from..end`, up to about `max_bytes` but at least one if the
+    /// range is not empty. Used to rebuild the state. All entries below `end` must already have
+    /// been passed to [`App::apply`], possibly in a call that is still running.
     ///
     /// # Errors
-    /// [`ReadError::Purged`] when `from` was cut.
+    /// [`ReadError::Purged`] if the entry at `from` has been compacted.
     pub async fn read_committed(
         &self,
         from: u64,
@@ -507,7 +531,7 @@ impl Group {
     ) -> Result<Vec<Committed>, ReadError> {
         let core = &self.core;
         let read = core.log.read(from, end, max_bytes).await;
-        // Looked at after the read: what was cut meanwhile would be missing at the front.
+        // Check after the read, because a concurrent purge could have removed the first entries.
         if let Some(purged) = core.log.purged()
             && purged.index >= from
         {
@@ -522,7 +546,7 @@ impl Group {
         Ok(read?.into_iter().map(committed).collect())
     }
 
-    /// Takes a snapshot soon, and cuts the log behind it.
+    /// Schedules a snapshot, followed by log compaction.
     pub fn request_snapshot(&self) {
         self.core
             .compaction
@@ -530,12 +554,12 @@ impl Group {
             .store(true, Ordering::Relaxed);
     }
 
-    /// Stops taking part. Everything that was flushed stays flushed.
+    /// Stops the group. Flushed entries remain durable.
     pub async fn stop(&self) {
         self.core.stop().await;
     }
 
-    /// Whether [`Group::stop`] was called: what fails from then on is no failure.
+    /// Returns whether [`Group::stop`] was called. Errors after that point are expected.
     pub fn is_stopping(&self) -> bool {
         self.core.stopping.load(Ordering::Relaxed)
     }

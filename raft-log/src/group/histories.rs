@@ -1,4 +1,4 @@
-//! Which histories the shard has had: one ends each time the shard is rebuilt.
+//! Tracks the shard's lineages. Each rebuild of the shard ends one lineage and starts another.
 
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
@@ -8,13 +8,13 @@ use crate::secret;
 #[cfg(not(madsim))]
 use crate::secret::Secret;
 
-/// So many ended histories of a shard are remembered.
+/// Maximum number of ended lineages that are remembered per shard.
 const LINES_MAX: usize = 64;
 
-/// Histories of the shard that ended when it was rebuilt, as other members have told.
+/// Lineages that ended with a rebuild of the shard, as reported by other members.
 pub(super) struct Ended {
     lines: BTreeSet<u64>,
-    /// So many of them are on the disk.
+    /// Number of lineages that have been persisted.
     noted: usize,
 }
 
@@ -47,14 +47,14 @@ impl Core {
         lines
     }
 
-    /// The simulator's shards have no secrets.
+    /// Returns an empty list, because simulated shards have no secrets.
     #[cfg(madsim)]
     pub fn lines(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// A member has told of these histories of the shard. They are on the disk when this returns:
-    /// after the next start nobody may be left who knows them.
+    /// Records ended lineages reported by a member. Persists them before returning, because after a
+    /// restart there may be no other member left that knows them.
     pub async fn on_ended_lines(&self, told: &[u64]) {
         {
             let mut ended = self.ended();
@@ -76,7 +76,7 @@ impl Core {
         let written = self.context.incarnations.replace(secret::ENDED, text).await;
         match written {
             Ok(()) => self.ended().noted = noted,
-            // The next answer of a member has it tried again.
+            // The write is retried on the next response from a member.
             Err(error) => tracing::warn!(
                 shard = %self.config.shard,
                 "which histories of the shard have ended is not noted on disk: {error}"

@@ -7,20 +7,22 @@ use crate::lease::Lease;
 use crate::types::GroupConfig;
 use crate::watch;
 
-/// A leader whom no quorum has followed for so many election time-outs falls silent, so that others stand.
+/// Number of election timeouts without a quorum after which a leader pauses its heartbeats, so that
+/// others can stand for election.
 const PATIENCE: u32 = 3;
 
 /// A leader's leases. The leadership task renews them when a quorum acknowledges its messages.
 pub(crate) struct Leases {
-    /// For reads: shorter than the followers'.
+    /// The read lease. Shorter than the followers' promises not to vote.
     pub read: Lease,
-    /// While it lasts, openraft takes proposals.
+    /// The lease during which openraft accepts proposals.
     pub writable: Lease,
-    /// While it lasts, this leader trusts that it is one: it sends heartbeats, and votes for nobody.
+    /// While this lease is valid, the leader assumes that it still leads: it sends heartbeats and
+    /// grants no votes.
     pub followed: Lease,
-    /// Changes when reads that wait for [`Group::followed_since`] should look again.
+    /// Notifies reads that are waiting for [`Group::followed_since`] to advance.
     pub confirmed: watch::Sender<Option<Moment>>,
-    /// As leader: it tells the others that it is there.
+    /// Whether this node sends heartbeats while it is leader.
     pub speaks: AtomicBool,
 }
 
@@ -29,7 +31,8 @@ impl Leases {
     pub(super) fn new(config: &GroupConfig) -> Leases {
         Leases {
             read: Lease::new(config.lease_under(None)),
-            // A proposal may wait for openraft for as long as the rest of its lease.
+            // Shorter than openraft's own lease. The margin covers the time that a proposal waits
+            // in openraft's queue.
             writable: Lease::new(config.election_max - config.lease_margin * 2),
             followed: Lease::new(config.election_max * PATIENCE),
             confirmed: watch::channel(None).0,

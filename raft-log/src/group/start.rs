@@ -1,4 +1,4 @@
-//! How a node opens the files of a group, and begins to take part in it.
+//! Group startup: opens the group's files and starts the Raft node.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -36,14 +36,14 @@ use crate::snapshots::Snapshots;
 use crate::types::{GroupConfig, Leadership};
 use crate::watch;
 
-/// Commits that may wait for the App.
+/// Capacity of the queue of commits waiting for the `App`.
 const APPLY_QUEUE: u64 = 1 << 20;
-/// Messages of openraft's tasks to its core. There is always room, and none is taken before there
-/// are messages.
+/// Capacity of the notification queue from openraft's tasks to its core. It is effectively
+/// unbounded, and memory is allocated only on demand.
 ///
-/// The core sends itself some, too. While it waits for a vote to be on the disk it reads none, and
-/// each commit that the App has applied adds one. Were the queue full then, the core would wait for
-/// itself for ever.
+/// The core also sends to this queue. It receives nothing while it waits for a vote to be
+/// persisted, and each applied commit adds a notification. If the queue filled up during that wait,
+/// the core would deadlock.
 const CORE_QUEUE: u64 = 1 << 28;
 
 fn config(config: &GroupConfig) -> Result<Config, StartError> {
@@ -60,22 +60,24 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         election_timeout_max: ms(config.election_max),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        // Switched on once it is safe; never for a witness.
+        // Enabled later, once it is safe. Never enabled on a witness.
         enable_elect: false,
-        // It counts answers that come within a heartbeat interval only; `drive` counts all.
+        // openraft's probe counts only responses that arrive within a heartbeat interval. `drive`
+        // counts all of them.
         quorum_loss_probe_interval: None,
         removed_leader_step_down: StepDownPolicy::Never,
         broadcast_submitted_on_append: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
-        // The log is cut by `drive`, in bytes.
+        // `drive` compacts the log, based on its size in bytes.
         max_in_snapshot_log_to_keep: u64::MAX / 2,
-        // A member with an old copy of its log is found out when it shows itself. Until then it must not end its leader.
+        // A member that restarts from a stale copy of its log is detected by its greeting. Until
+        // then, it must not crash the leader.
         allow_log_reversion: Some(true),
         max_payload_entries: 4096,
         replication_lag_threshold: 4096,
         install_snapshot_timeout: 600_000,
-        // When this many commits wait for the App, openraft waits as well: it answers nobody, and does not vote. The App
-        // may be busy for minutes while it loads a snapshot.
+        // When this queue is full, openraft blocks and neither responds nor votes. The `App` can be
+        // busy for minutes while it loads a snapshot.
         state_machine_channel_size: Some(APPLY_QUEUE),
         notification_channel_size: Some(CORE_QUEUE),
         backoff: "20ms 40ms 80ms ...200ms".into(),
@@ -85,8 +87,8 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         .map_err(|e| StartError::Config(e.to_string()))
 }
 
-/// Has the App load a snapshot that it has not loaded yet. If it cannot, openraft is ended: it does
-/// not end by itself.
+/// Makes the `App` load any pending snapshot. On failure, shuts openraft down, because it would not
+/// stop on its own.
 async fn load(raft: Raft) -> Result<Raft, StartError> {
     let loaded = raft
         .with_state_machine(|machine| Box::pin(async move { machine.load().await }))
@@ -112,7 +114,8 @@ async fn read_secrets(
     let mut known = Secrets::read(disk, &config.dir).await?;
     if known.is_none() && has_history {
         if incarnations.own.count == 1 {
-            // Written down, so that a secret that is missing later is known to be lost.
+            // Persist the derived secret, so that a missing secret file can later be recognized as
+            // lost.
             let old = Secrets::first(Secret::of_old_shard(config.shard));
             old.write(disk, &config.dir).await?;
             known = Some(old);
@@ -183,13 +186,13 @@ impl Group {
         let kept = opened.log.clone();
         let begun = Group::begin_with(config, raft_config, disk, app, server, opened).await;
         if begun.is_err() {
-            // Whoever tries again, or removes the directory, finds it free.
+            // Release the directory lock, so that the caller can retry or remove the directory.
             kept.close().await;
         }
         begun
     }
 
-    /// The same once the log is open.
+    /// Continues startup after the log has been opened.
     async fn begin_with(
         config: GroupConfig,
         raft_config: Arc<Config>,
@@ -256,7 +259,7 @@ impl Group {
             Ok(raft) => load(raft).await?,
             Err(e) => return Err(StartError::Raft(e.to_string())),
         };
-        // Nobody else sets it.
+        // Cannot fail: this is the only place that sets it.
         let _ = context.metrics.set(raft.metrics());
         let (leadership, _) = watch::channel(Leadership::Follower {
             leader: None,

@@ -1,4 +1,4 @@
-//! What a group tells people of itself.
+//! Computes a group's status and health for operators.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -14,13 +14,15 @@ use crate::incarnations::Mark;
 use crate::raft::{LogId, Membership};
 use crate::types::{Greeting, GroupStatus, MemberStatus, Role, SILENT};
 
-/// How long a node may take to apply a committed entry before it counts as behind, in addition to
-/// the time between two measurements.
+/// How long a node may take to apply a committed entry before it counts as lagging, in addition to
+/// the measurement interval.
 const APPLY_LAG_MAX: Duration = Duration::from_secs(1);
-/// How long an election may take after the election timeout before nodes stop being ready.
+/// Time allowed for an election, after the election timeout, before nodes report that they are not
+/// ready.
 const ELECTION_GRACE: Duration = Duration::from_secs(3);
 
-/// The voters. While a vote moves to a replacement, the old voters count until the move is committed.
+/// Returns the voters. While a voter is being replaced, returns the old set until the change is
+/// committed.
 fn settled_voters(metrics: &Metrics) -> Vec<MemberId> {
     let membership = metrics.membership_config.membership();
     let joint = [membership, metrics.committed_membership_config.membership()]
@@ -34,27 +36,31 @@ fn settled_voters(metrics: &Metrics) -> Vec<MemberId> {
 }
 
 impl Core {
-    /// How long ago a leader's message came.
+    /// Returns the time since the last message from a leader.
     fn led(&self) -> Option<Duration> {
         self.contact.led_at().map(|at| self.clock.now().since(at))
     }
 
-    /// How long ago a leader that a quorum follows was heard, and how many entries were committed
-    /// then. Without a quorum a leader may have a successor whom this node does not hear. What comes
-    /// right after a silence does not count: it may have been said before.
+    /// Returns the time since the last message from a leader with a quorum, and the number of
+    /// entries committed at that time.
+    ///
+    /// A leader without a quorum is ignored, because it may have a successor that this node cannot
+    /// reach. Messages that arrive right after a long gap are also ignored, because they may have
+    /// been sent before the gap.
     pub fn told_commits(&self) -> Option<(Duration, u64)> {
         let at = self.contact.told_at()?;
         let commits = self.contact.told_commits();
         Some((self.clock.now().since(at), commits))
     }
 
-    /// Who leads, if that is somebody who is heard, or this node, and a quorum follows it.
+    /// Returns the leader if it is live: either another node that has recently sent a message, or
+    /// this node with a quorum.
     ///
-    /// openraft names a dead leader until another one is elected, also after a restart. And a
-    /// leader that is cut off goes on leading by its own account, while the others may have another
-    /// one, or have removed it.
+    /// openraft keeps reporting a dead leader until a new one is elected, even across restarts. A
+    /// partitioned leader also still considers itself leader, although the others may have replaced
+    /// or removed it.
     pub fn present_leader(&self, metrics: &Metrics) -> Option<MemberId> {
-        // After this time a follower has stood for election.
+        // By this time, a follower would have started an election.
         let is_heard = |silent| silent < self.config.election_max * 2;
         let is_present = match metrics.state == ServerState::Leader {
             true => !self.context.unfollowed.load(Ordering::Relaxed),
@@ -63,21 +69,22 @@ impl Core {
         metrics.current_leader.filter(|_| is_present)
     }
 
-    /// Whether a snapshot has been taken in that the App has yet to load.
+    /// Returns whether a received snapshot has not been loaded by the `App` yet.
     fn has_unloaded_snapshot(&self) -> bool {
         let current = self.snapshots.current();
         let covered = current.and_then(|stored| stored.meta.last_log_id);
-        // In this order: this node's own ones cover what was applied before.
+        // Read the snapshot before the applied id, so that a locally taken snapshot never appears
+        // to be ahead.
         covered > self.applied.last()
     }
 
-    /// How many entries are committed, as far as this node has heard.
+    /// Returns the highest number of committed entries known to this node.
     fn known_commits(&self) -> u64 {
         let own = self.metrics().local_committed.map_or(0, |id| id.index + 1);
         own.max(self.contact.told_commits())
     }
 
-    /// A member has said what it holds. Those of earlier versions do not.
+    /// Records a member's greeting and its log position `held`, which older versions do not send.
     pub fn note_greeting(&self, from: MemberId, held: Option<Mark>, membership: &Membership) {
         let greeting = Greeting {
             silent: Duration::ZERO,
@@ -103,19 +110,19 @@ impl Core {
         Some(Greeting { silent, ..greeting })
     }
 
-    /// How long a node stays ready without a quorum. The loss of the leader alone must not make the
-    /// others unready.
+    /// Returns how long a node stays ready without a quorum. Losing only the leader must not make
+    /// the other nodes unready.
     fn quorum_grace(&self) -> Duration {
         self.config.election_max * 2 + ELECTION_GRACE
     }
 
-    /// Records that a quorum followed this node, or its leader, at that moment.
+    /// Records that a quorum followed this node, or its leader, at time `at`.
     pub fn on_quorum_contact(&self, at: Moment) {
         let grace = self.quorum_grace();
         self.context.health.lock().on_contact(at, grace);
     }
 
-    /// The time since the last contact with a quorum, if there was one.
+    /// Returns the time since the last contact with a quorum, if there was one.
     fn quorum_silence(&self, metrics: &Metrics) -> Option<Duration> {
         let now = self.clock.now();
         if metrics.state == ServerState::Leader {
@@ -134,7 +141,7 @@ impl Core {
         silence.is_none_or(|silence| silence > self.quorum_grace())
     }
 
-    /// Whether this node has applied what was committed a moment ago.
+    /// Returns whether this node has applied all but the most recently committed entries.
     fn is_current(&self, metrics: &Metrics) -> bool {
         let leads = metrics.state == ServerState::Leader;
         let told = self.told_commits().filter(|(silent, _)| *silent < SILENT);
@@ -149,19 +156,20 @@ impl Core {
         let (now, lag_max) = (self.clock.now(), APPLY_LAG_MAX + self.config.heartbeat * 2);
         let progress = &mut self.context.health.lock().progress;
         match commits {
-            // A serving leader has executed each entry before it proposes it.
+            // A serving leader executes each entry before proposing it.
             _ if serves => progress.observe(now, applied, applied, lag_max),
             Some(commits) => progress.observe(now, commits, applied, lag_max),
             None => progress.is_current(),
         }
     }
 
-    /// This node's health. Every reason for which a member is not ready is a row of this table.
+    /// Returns this node's health. `reasons` lists every cause in the log layer for a member not
+    /// being ready.
     pub fn condition(&self, metrics: &Metrics) -> Condition {
         let me = &self.config.me;
         let leads = metrics.state == ServerState::Leader;
         let configs = metrics.membership_config.membership().get_joint_config();
-        // While one node replaces another, the old and the new set of voters are both in force.
+        // While one node replaces another, both the old and the new voter set are in effect.
         let votes = configs.last().is_some_and(|voters| voters.contains(me));
         let is_new = votes && !settled_voters(metrics).contains(me);
         let may_vote = leads || self.is_introduced() && !self.is_mute();
@@ -183,7 +191,7 @@ impl Core {
         present.fold(of_app, |worst, (_, reason)| worst.max(reason))
     }
 
-    /// Whether a leader's snapshot has come that the App has yet to load.
+    /// Returns whether a snapshot from the leader is waiting to be loaded by the `App`.
     fn snapshot_waits(&self) -> bool {
         self.compaction.snapshots_waiting.load(Ordering::Relaxed) > 0
             || self.has_unloaded_snapshot()
@@ -193,7 +201,7 @@ impl Core {
         self.config.role == Role::Data && self.snapshot_waits()
     }
 
-    /// Records the condition that a member has sent with its greeting.
+    /// Records the condition that a member sent in its greeting.
     pub fn note_condition(&self, from: MemberId, code: u32, held: Option<Mark>) {
         let membership = self.membership();
         let report = (Condition::from_wire(code), held.map_or(0, |held| held.term));
@@ -202,7 +210,7 @@ impl Core {
         greetings.insert(from, report);
     }
 
-    /// What the other members have last reported of themselves.
+    /// Returns the latest condition reported by each of the other members.
     fn reported(&self, metrics: &Metrics) -> BTreeMap<MemberId, Condition> {
         let (health, now) = (self.context.health.lock(), self.clock.now());
         let of = |member: &MemberId| {
@@ -210,7 +218,7 @@ impl Core {
                 return Some(health.replied(member, now).unwrap_or(Condition::Behind));
             }
             let (condition, term) = *health.greetings.get(member)?;
-            // What the leader has said before its election is out of date.
+            // Ignore a report that the leader sent before its election.
             let is_old = Some(*member) == metrics.current_leader && term < metrics.current_term;
             (!is_old).then_some(condition)
         };

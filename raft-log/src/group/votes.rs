@@ -1,4 +1,5 @@
-//! Whether this node votes and stands for election, by what it has heard, promised and missed.
+//! Decides whether this node may vote and stand for election, based on leader contact, its promises
+//! and CPU starvation.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,26 +17,27 @@ use crate::lease::Punctuality;
 use crate::raft::{LogId, Types};
 use crate::types::{GroupConfig, Role};
 
-/// Whoever is late by less than this part of an election time-out misses nothing.
+/// Timer delays shorter than the election timeout divided by this do not count as CPU starvation.
 const LATE: u32 = 5;
-/// A node that is late for so many election time-outs is slow, and stands for election all the same.
+/// After being starved for this many election timeouts, a node is considered merely slow and may
+/// stand for election again.
 const STARVED_MAX: u32 = 5;
 
 /// What decides, apart from the log, whether this node may vote and stand for election.
 pub(crate) struct Candidacy {
     punctuality: Mutex<Punctuality>,
-    /// What `punctuality` says.
+    /// Whether this node is CPU-starved, according to `punctuality`.
     starved: AtomicBool,
-    /// How often it has begun to say so.
+    /// Number of times that this node has become starved.
     starvations: AtomicU64,
-    /// This data node may stand for election, unless it is starved.
+    /// Whether this data node may stand for election when it is not starved.
     may_stand: AtomicBool,
-    /// A voter that was stopped may have promised a leader not to vote for a while: until then it
-    /// neither votes nor stands.
+    /// Until this time, the node neither votes nor stands for election, because before its restart
+    /// it may have promised a leader not to.
     pub mute_until: Option<Promised>,
-    /// Whom a leader has last handed over to, and up to where that one has the log.
+    /// The target of the last leadership transfer, and the last log id that it has.
     successor: Mutex<Option<(MemberId, Option<LogId>)>>,
-    /// A connection over which a leader has spoken has ended.
+    /// Notified when a connection from a leader closes.
     pub left: Notify,
 }
 
@@ -84,7 +86,8 @@ impl Candidacy {
 /// On a witness: the data nodes that cannot be elected until the witness has sent them its entries.
 #[derive(Default)]
 pub(crate) struct LaggingPeers {
-    /// Peers whose vote was refused because they lack entries that this node has, and when.
+    /// Candidates that were denied a vote because they lack entries that this node has, with the
+    /// time of the denial.
     behind: Mutex<BTreeMap<MemberId, Instant>>,
     pub behind_seen: Notify,
 }
@@ -120,7 +123,7 @@ impl LaggingPeers {
 }
 
 impl Core {
-    /// A leader's append or heartbeat has come.
+    /// Handles an append or heartbeat from a leader.
     pub fn on_append(&self, request: &holdfast_proto::raft::AppendRequest) {
         self.contact.on_append(request, self.clock.now());
         if request.all_data_matched > 0 {
@@ -130,18 +133,19 @@ impl Core {
         }
     }
 
-    /// Whether a leader has said something since then.
+    /// Returns whether a message from a leader has arrived since `moment`.
     pub fn is_led_since(&self, moment: Moment) -> bool {
         self.contact.led_at().is_some_and(|at| at > moment)
     }
 
-    /// A heartbeat that came at `moment` was answered: this node follows its sender.
+    /// Records that this node accepted a heartbeat that arrived at `moment`.
     pub fn on_heeded(&self, moment: Moment) {
         self.contact.on_heeded(moment);
     }
 
-    /// Whether this node has followed a leader so lately that no election can be due before the next look at this. After
-    /// a heartbeat it stands for none for `election_max`.
+    /// Returns whether this node accepted a heartbeat so recently that no election can be due
+    /// before the next check. A node does not stand for election within `election_max` of a
+    /// heartbeat.
     pub fn heeds(&self, now: Moment) -> bool {
         let Some(heeded) = self.contact.heeded_at() else {
             return false;
@@ -149,29 +153,31 @@ impl Core {
         now.since(heeded) < self.config.election_max / 2
     }
 
-    /// Whether a promise of an earlier incarnation to a leader may still bind this node.
+    /// Returns whether this node may still be bound by a previous incarnation's promise not to
+    /// vote.
     pub fn is_mute(&self) -> bool {
         self.candidacy
             .mute_until
             .is_some_and(|until| promised_now() < until)
     }
 
-    /// Whether this node votes, by its own log.
+    /// Returns whether this node is a voter according to its own log.
     pub fn votes(&self) -> bool {
         let me = self.config.me;
         self.membership().voter_ids().any(|voter| voter == me)
     }
 
-    /// Whether this node may answer a request for its vote. `transfer`: the leader lets go of its promises. A refusal is
-    /// always safe.
+    /// Checks whether this node may respond to a vote request. `transfer` means that the leader has
+    /// released its followers from their promises. Refusing is always safe.
     pub fn may_vote(&self, transfer: bool) -> Result<(), &'static str> {
-        // Whoever can be elected does not count it any more. One that does was given up as well, and has
-        // yet to hear of it.
+        // No electable candidate counts this node's vote. A candidate that does has been removed
+        // too, and does not know it yet.
         if self.removed.get() {
             return Err("was removed from the shard");
         }
-        // That it votes it may only hear from whoever it elects: its own entry may have been on the old leader's disk
-        // alone when all nodes stopped.
+        // Require only membership, not voter status. The entry that promoted this node may have
+        // been only on the old leader's disk when all nodes stopped, so it may arrive only after
+        // the election.
         if self.membership().get_node(&self.config.me).is_none() && !self.repair.is_pending() {
             return Err("has not the entry yet that makes it a member");
         }
@@ -193,8 +199,8 @@ impl Core {
         Ok(())
     }
 
-    /// A sleep of at most `meant` has taken `took`: notes whether this process is starved, and stands for no election
-    /// while it is.
+    /// Updates the CPU starvation state after a sleep of at most `meant` actually took `took`.
+    /// Elections are disabled while the process is starved.
     pub fn note_sleep(&self, meant: Duration, took: Duration) {
         let starved = {
             let mut punctuality = self
@@ -223,8 +229,8 @@ impl Core {
         self.raft.runtime_config().elect(stands);
     }
 
-    /// A vote was asked for and answered: a witness takes note of those that it had to refuse because
-    /// they lack entries that it has.
+    /// Called after responding to a vote request. A witness records candidates that it rejected
+    /// because they lack entries that it has.
     pub fn on_vote_answered(
         &self,
         from: MemberId,
@@ -236,9 +242,12 @@ impl Core {
         }
     }
 
-    /// A member has said which membership it knows, and what it holds. One that does not know yet that it votes asks for
-    /// no votes: a witness takes note of it all the same, if no leader is there to tell it.
-    /// The same holds for one that `is_repairing` its log, and cannot stand for election.
+    /// Handles a member's greeting, which reports its newest membership (`known`) and its log
+    /// position (`held`).
+    ///
+    /// A data node that does not know of its own promotion never requests votes, and neither does
+    /// one that `is_repairing` its log. If there is no leader to update such a node, a witness
+    /// records it as lagging anyway.
     pub fn on_greeted(
         &self,
         from: MemberId,
@@ -252,7 +261,8 @@ impl Core {
         self.note_greeting(from, held, membership);
         let is_data = (membership.get_node(&from)).is_some_and(|member| member.role == Role::Data);
         let votes = membership.voter_ids().any(|id| id == from);
-        // It may have got the rest since it said that.
+        // A leadership transfer may have shown that the member has more entries than its greeting
+        // reported.
         let told = self.successor().filter(|(member, _)| *member == from);
         let known = known.max(told.and_then(|(_, last)| last));
         if votes && is_data && (is_repairing || known < *newest.log_id()) {
@@ -260,12 +270,12 @@ impl Core {
         }
     }
 
-    /// A leader lets go: `member` is to lead next, and has the log up to `last`.
+    /// Records a leadership transfer to `member`, whose log ends at `last`.
     pub fn on_transfer(&self, member: MemberId, last: Option<LogId>) {
         *self.lock_successor() = Some((member, last));
     }
 
-    /// Whom a leader has last handed over to, and up to where that one has the log.
+    /// Returns the target of the last leadership transfer, and the last log id that it has.
     pub fn successor(&self) -> Option<(MemberId, Option<LogId>)> {
         *self.lock_successor()
     }
@@ -275,8 +285,9 @@ impl Core {
         successor.unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// As witness: a data node cannot lead because it lacks entries that are here. While a leader is heard it gets them from
-    /// that one, and may only have asked for votes too early, since it is to be the next one.
+    /// On a witness, records that a data node cannot become leader because it lacks entries that
+    /// the witness has. Does nothing while there is a live leader: that leader will send the
+    /// entries, and the node may merely be its successor requesting votes too early.
     fn note_behind(&self, member: MemberId) {
         if self.config.role != Role::Witness || self.heeds(self.clock.now()) {
             return;

@@ -26,7 +26,7 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     runtime.unwrap().block_on(future)
 }
 
-/// Both ends of a connection that counts as one with TLS.
+/// Returns both ends of an in-memory connection, which the handshake treats as TLS.
 fn with_tls() -> (Carried, Carried) {
     let (a, b) = tokio::io::duplex(4096);
     (Carried::Other(Box::new(a)), Carried::Other(Box::new(b)))
@@ -41,7 +41,7 @@ async fn without_tls() -> (Carried, Carried) {
     (Carried::Tcp(a.unwrap()), Carried::Tcp(b))
 }
 
-/// Takes a connection, in a shard whose members all seal theirs or not.
+/// Accepts a connection. `all_seal` is whether all members of the shard support encryption.
 async fn receive(
     mut stream: Carried,
     admission: Admission,
@@ -64,7 +64,7 @@ async fn receive(
     accept(stream, from, known, |_, _| admission.clone()).await
 }
 
-/// Has both sides talk, and returns what each says of it.
+/// Runs both sides of a handshake and returns their results.
 fn talk<T>(
     admission: Admission,
     caller: impl AsyncFnOnce(Carried) -> Result<T, Failure>,
@@ -120,7 +120,7 @@ fn members_prove_that_they_know_the_secret() {
     }
 }
 
-/// As a member of an earlier version does with what it does not know. Callers then say it otherwise.
+/// Older versions reject unknown purposes in the same way, and callers rely on that to fall back.
 #[test]
 fn an_unknown_purpose_is_refused_as_such() {
     let (caller, receiver) = talk(Admission::Open, async |mut stream| {
@@ -174,7 +174,7 @@ fn a_joining_node_learns_the_secrets_for_the_password() {
             "it may not speak as a member"
         );
     }
-    // It would take any secret from anybody.
+    // Otherwise the caller would accept a secret from any impostor.
     let (caller, receiver) = ask(&Admission::Open, PASSWORD);
     assert_eq!(refused(caller), Refusal::NoPassword);
     assert!(receiver.is_err());
@@ -193,7 +193,7 @@ fn a_joining_node_learns_the_secrets_for_the_password() {
     }
 }
 
-/// A file of users has the hashes, and they are shown by `ACL LIST`.
+/// Hashes are stored in ACL files and shown by `ACL LIST`.
 #[test]
 fn the_hash_of_a_password_is_not_enough_to_join() {
     let hash = password_hash(PASSWORD.as_bytes());
@@ -218,7 +218,7 @@ fn the_hash_of_a_password_is_not_enough_to_join() {
 
 #[test]
 fn whoever_does_not_know_the_secret_cannot_pose_as_a_member() {
-    // A receiver without the secret answers with a proof of its own making, or says that none is needed.
+    // A receiver without the secret either forges a proof or claims that none is needed.
     for status in [OK, OPEN] {
         let end = run(async {
             let (a, mut b) = tokio::io::duplex(4096);
@@ -258,7 +258,8 @@ fn is_forged<T>(end: &Result<T, Failure>) -> bool {
     matches!(end, Err(Failure::Io(error)) if error.kind() == io::ErrorKind::InvalidData)
 }
 
-/// The cluster bus brings it between them: it believes whoever says that a node has moved.
+/// An attacker can become a relay through the cluster bus, which trusts any claim that a node has
+/// moved.
 #[test]
 fn whoever_passes_a_handshake_on_speaks_for_neither_side() {
     type Change = fn(&[u8]) -> Vec<u8>;
@@ -303,7 +304,7 @@ fn whoever_passes_a_handshake_on_speaks_for_neither_side() {
                 let mut record = [0; 4 + 4 + 16];
                 to_a.read_exact(&mut record).await?;
                 to_b.write_all(&change(&record)).await?;
-                // Nor are the caller's own words an answer.
+                // Reflect the caller's own record, which must not be accepted as a response.
                 to_a.write_all(&record).await
             };
             tokio::join!(caller, receiver, intruder)
@@ -317,7 +318,7 @@ fn whoever_passes_a_handshake_on_speaks_for_neither_side() {
     }
 }
 
-/// Calls as a member. Earlier versions send an empty `user`.
+/// Runs the caller's side as a member. Older versions send an empty `user`.
 async fn call_with(
     mut stream: Carried,
     secret: &Secret,
@@ -350,7 +351,8 @@ fn keys_are_rotated_only_if_the_caller_offers_it() {
     }
 }
 
-/// A relay can claim that the receiver is too old to encrypt. The caller then retries without.
+/// A relay can claim that the receiver is too old to encrypt, which makes the caller retry
+/// unencrypted.
 #[test]
 fn current_versions_cannot_be_downgraded() {
     run(async {
@@ -382,7 +384,7 @@ fn nobody_does_without_seals_once_all_members_know_them() {
     let (caller, receiver) = speak(SECRET, false, true);
     let refusals = (refused(caller), refused(receiver));
     assert_eq!(refusals, (Refusal::Unknown, Refusal::Unknown));
-    // Whoever was given up has to hear of it.
+    // An excluded member must still be able to connect, so that it learns of its exclusion.
     let (caller, receiver) = speak(FORMER, false, true);
     assert!(caller.is_ok());
     assert_eq!(receiver.unwrap(), Proven::Member(ShardId::default()));

@@ -1,6 +1,6 @@
-//! Records: how the log looks on disk.
+//! The on-disk record format of the log.
 //!
-//! A segment file is a sequence of records, each at a multiple of 8:
+//! A segment file is a sequence of 8-byte aligned records:
 //!
 //! ```text
 //!  0        4        8                16   17   20       24       28       32
@@ -9,31 +9,36 @@
 //!  +--------+--------+----------------+----+----+--------+--------+--------+------ ... +-----+
 //! ```
 //!
-//! All numbers are little-endian. `length` is the body's, before padding. `synced` is how much of
-//! this file was durable when the record was written. `crc` is crc32c of bytes 0..20 and the body,
-//! so that a record can be judged alone. `running` is crc32c of the previous record's `running` and this
-//! one's `crc`, from the first segment on: it binds every record to its place.
+//! All integers are little-endian. `length` is the length of the body without padding. `synced` is
+//! the number of bytes of this file that were durable when the record was written. `crc` is the
+//! crc32c of bytes 0..20 and the body, so each record can be validated on its own. `running` is the
+//! crc32c of the previous record's `running` and this record's `crc`. This chain starts in the
+//! first segment and ties every record to its position.
 //!
 //! # Salt
 //!
-//! A client's value may hold bytes that look like a record. Recovery looks for records behind a torn
-//! one ([`super::recover`]), and must not take such bytes for one. So each segment has a random number,
-//! its [`Salt`], which no client can know. Its upper half stands in each record, and `crc` goes on from
-//! its lower half. A segment's first record has none, since it tells the salt.
+//! A client's value may contain bytes that look like a record. Recovery scans for records after a
+//! torn one ([`super::recover`]), and must not mistake such bytes for a record. Each segment
+//! therefore has a random [`Salt`] that clients cannot know. Its upper half is stored in each
+//! record, and its lower half is the initial value of `crc`. A segment's first record is unsalted,
+//! because it contains the salt.
 //!
-//! Version 1 has no salt, which is the salt 0. The log begins a new segment with a salt once all
-//! members of the shard know [`SALTED`]. Until then a node can go back to an earlier version.
+//! Version 1 has no salt, which is equivalent to a salt of 0. The log starts a salted segment once
+//! all members of the shard support [`SALTED`]. Until then, a node can be downgraded.
 //!
-//! Bodies (an *id* is term 8, node 20, index 8 bytes; `?` is one byte 0 or 1, then the value if 1):
+//! # Record bodies
+//!
+//! Sizes are in bytes. An *id* is term 8, node 20, index 8. `?` marks an optional value: one byte
+//! that is 0 or 1, followed by the value if it is 1.
 //!
 //! | kind | body |
 //! |---|---|
-//! | 1 segment | version 4, shard 20, node 20, number 8, running 4, vote `?`, purged id `?`, committed id `?`, last id `?`, from version 2 on salt 8 |
+//! | 1 segment | version 4, shard 20, node 20, number 8, running 4, vote `?`, purged id `?`, committed id `?`, last id `?`, salt 8 (since version 2) |
 //! | 2 entry | id, 0 blank / 1 normal / 2 membership, then the payload |
 //! | 3 vote | term 8, node 20, committed 1 |
 //! | 4 committed | id |
-//! | 5 truncate | id `?`: entries behind it are gone |
-//! | 6 purge | id: entries up to it are gone |
+//! | 5 truncate | id `?`: removes the entries after it |
+//! | 6 purge | id: removes the entries up to and including it |
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_ids::{MemberId, ShardId};
@@ -43,63 +48,63 @@ use crate::raft::{
     Entry, LeaderId, LogId, Payload, Vote, log_id, membership_from_wire, membership_to_wire, normal,
 };
 
-/// The format's version, in each segment's first record: with a salt, and without one.
+/// The format versions with and without a salt, stored in each segment's first record.
 const VERSION: u32 = 2;
 const VERSION_WITHOUT_SALT: u32 = 1;
-/// A member that knows this format level ([`crate::types::Member::level`]) reads segments with a salt.
+/// The format level ([`crate::types::Member::level`]) from which members can read salted segments.
 pub const SALTED: u32 = 4;
 const MAGIC: u32 = u32::from_le_bytes(*b"HfL1");
-/// Bytes before the body.
+/// Size of a record header in bytes.
 pub const HEADER: usize = 32;
-/// Records begin at multiples of this.
+/// Alignment of records in bytes.
 pub const ALIGN: usize = 8;
-/// No body is longer: a proposal is at most about this long.
+/// Maximum size of a record body, which also bounds the size of a proposal.
 pub const BODY_MAX: usize = 1 << 30;
 const _: () =
     assert!(HEADER.is_multiple_of(ALIGN) && BODY_MAX < u32::MAX as usize - HEADER - ALIGN);
 
-/// What the records of a segment have in common, and nobody knows who only writes data. See the
-/// module's description.
+/// A random per-segment value that keeps client data from being mistaken for records. See the
+/// module documentation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Salt(u64);
 
 impl Salt {
-    /// Of segments in the first version, and of each segment's first record.
+    /// The salt of version 1 segments, and of each segment's first record.
     pub const NONE: Salt = Salt(0);
 
     pub fn draw() -> Salt {
         Salt(crate::group::rand_u64() | 1)
     }
 
-    /// What stands in each record.
+    /// Returns the half of the salt that is stored in each record.
     fn mark(self) -> [u8; 4] {
         ((self.0 >> 32) as u32).to_le_bytes()
     }
 
-    /// `header` are a record's first 20 bytes.
+    /// Computes a record's checksum. `header` is the record's first 20 bytes.
     fn crc(self, header: &[u8], body: &[u8]) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c_append(self.0 as u32, header), body)
     }
 }
 
-/// What a segment begins with: enough to forget all segments before it.
+/// A segment's first record. It holds enough state for all earlier segments to be deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentHead {
     pub shard: ShardId,
     pub node: MemberId,
     pub number: u64,
-    /// Running checksum of the last record of the segment before.
+    /// Running checksum of the previous segment's last record.
     pub running: u32,
     pub state: State,
-    /// Of the records behind this one.
+    /// The salt of the segment's remaining records.
     pub salt: Salt,
 }
 
-/// Everything the log knows beside its entries.
+/// The log's metadata, that is, everything except its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     pub vote: Option<Vote>,
-    /// The last entry that was cut off at the front.
+    /// The last entry removed by compaction.
     pub purged: Option<LogId>,
     pub committed: Option<LogId>,
     /// The last entry, or `purged` if there is none.
@@ -107,15 +112,17 @@ pub struct State {
 }
 
 impl State {
-    /// Whether the log holds the committed entry `id`: the leader of the last entry is `id`'s or a later one, so that
-    /// its log holds all that was committed before it, and this log is the front part of that.
+    /// Returns whether the log contains the committed entry `id`. It does if it is long enough and
+    /// its last entry is from `id`'s leader or a later one, because it is then a prefix of that
+    /// leader's log, which contains all earlier commits.
     pub fn has(&self, id: &LogId) -> bool {
         self.last
             .is_some_and(|last| last.index >= id.index && last.leader_id >= id.leader_id)
     }
 
-    /// The last entry of this log that is known to be committed. A crash may have left a log that is shorter than
-    /// what was committed, on a quorum, or that still ends with entries which were replaced.
+    /// Returns the last entry of this log that is known to be committed. After a crash, the log may
+    /// be shorter than what a quorum committed, or may still end with entries that have been
+    /// replaced.
     pub fn committed_here(&self) -> Option<LogId> {
         match (self.committed, self.last) {
             (Some(committed), Some(_)) if self.has(&committed) => Some(committed),
@@ -135,12 +142,12 @@ pub enum Record {
     Purge(LogId),
 }
 
-/// Why a record could not be read at some place.
+/// The reason why a record could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bad {
-    /// The file ends before the record does, or where it should begin.
+    /// The file ends within the record or at its start.
     Short,
-    /// It is no record, or a damaged one.
+    /// The bytes are not a valid record.
     Damaged(&'static str),
 }
 
@@ -153,27 +160,28 @@ impl Bad {
     }
 }
 
-/// A record that stands alone as valid, and where it stands in the chain.
+/// The header of a record whose own checksum is valid. Its position in the checksum chain has not
+/// been verified.
 #[derive(Debug)]
 pub struct Frame {
-    /// How much of the file was durable when this was written.
+    /// Number of bytes of the file that were durable when the record was written.
     pub synced: u64,
     pub kind: u8,
     pub crc: u32,
     pub running: u32,
-    /// Offset and length of the body within the buffer.
+    /// Range of the body within the buffer.
     pub body: std::ops::Range<usize>,
-    /// Bytes up to the next record.
+    /// Total length of the record, including padding.
     pub len: usize,
 }
 
-/// The running checksum after a record.
+/// Returns the running checksum after a record with checksum `crc`.
 pub fn chain(running: u32, crc: u32) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&running.to_le_bytes()), &crc.to_le_bytes())
 }
 
-/// Has the records in `buf` stand behind another one than before, with this running checksum. Returns
-/// the new one of the last record.
+/// Rewrites the running checksums of the records in `buf`, so that they follow a record whose
+/// running checksum is `running`. Returns the last record's new running checksum.
 pub fn relink(buf: &mut [u8], mut running: u32) -> u32 {
     let mut at = 0;
     while let Some(record) = buf.get_mut(at..)
@@ -186,12 +194,13 @@ pub fn relink(buf: &mut [u8], mut running: u32) -> u32 {
     running
 }
 
-/// Bytes that a record with this body takes.
+/// Returns the padded size of a record with a body of `body` bytes.
 pub fn padded(body: usize) -> usize {
     (HEADER + body).next_multiple_of(ALIGN)
 }
 
-/// How long the record at the start of `buf` is, if `buf` holds its header and that is plausible.
+/// Returns the padded length of the record at the start of `buf`, if its header is complete and
+/// plausible.
 pub fn peek_len(buf: &[u8]) -> Result<usize, Bad> {
     let header = buf.get(..HEADER).ok_or(Bad::Short)?;
     if u32_at(header, 0) != MAGIC {
@@ -216,13 +225,15 @@ fn u64_at(buf: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// Checks the record at the start of `buf`, alone. `salt`: of its segment, or none for the first record.
+/// Validates the record at the start of `buf`, without checking the chain. `salt` is the segment's
+/// salt, or [`Salt::NONE`] for its first record.
 pub fn frame(buf: &[u8], salt: Salt) -> Result<Frame, Bad> {
     let len = peek_len(buf)?;
     let whole = buf.get(..len).ok_or(Bad::Short)?;
     let body = HEADER..HEADER + u32_at(whole, 4) as usize;
     let crc = u32_at(whole, 20);
-    // The mark first: a client's value may imitate millions of headers, each of a long record.
+    // Compare the salt before computing the CRC, because a client's value may imitate millions of
+    // headers of large records.
     if whole[28..32] != salt.mark() || crc != salt.crc(&whole[..20], &whole[body.clone()]) {
         return Err(Bad::Damaged("checksum does not match"));
     }
@@ -239,12 +250,13 @@ pub fn frame(buf: &[u8], salt: Salt) -> Result<Frame, Bad> {
     })
 }
 
-/// Bytes of the record whose header starts `buf`, without padding.
+/// Returns the unpadded length of the record whose header is at the start of `buf`.
 pub fn unpadded_len(buf: &[u8]) -> usize {
     HEADER + u32_at(buf, 4) as usize
 }
 
-/// The lengths that the record has if one bit of the length field in `header` is flipped.
+/// Returns the padded record lengths that result from flipping each bit of the length field in
+/// `header`.
 pub fn lengths_one_bit_away(header: &[u8]) -> impl Iterator<Item = usize> + use<> {
     body_lengths_one_bit_away(header).map(|body| padded(body as usize))
 }
@@ -254,8 +266,8 @@ fn body_lengths_one_bit_away(header: &[u8]) -> impl Iterator<Item = u32> + use<>
     (0..u32::BITS).map(move |bit| body ^ (1 << bit))
 }
 
-/// Whether at most one flipped bit explains the checksum of the record at the start of `buf`, which
-/// holds at least a header.
+/// Returns whether the record at the start of `buf` would match its checksum after flipping at most
+/// one bit. `buf` must contain at least a header.
 pub fn is_one_bit_away(buf: &[u8], salt: Salt) -> bool {
     /// The CRC-32C polynomial, reflected.
     const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -282,7 +294,7 @@ pub fn is_one_bit_away(buf: &[u8], salt: Salt) -> bool {
     found == 0 || changes.take(bits).any(|change| change == found)
 }
 
-/// Appends a record to `buf`; returns the new running checksum. `salt` as for [`frame`].
+/// Appends a record to `buf` and returns the new running checksum. See [`frame`] for `salt`.
 pub fn encode(buf: &mut BytesMut, record: &Record, synced: u64, running: u32, salt: Salt) -> u32 {
     let start = buf.len();
     buf.put_u32_le(MAGIC);
@@ -375,7 +387,7 @@ fn put_body(buf: &mut BytesMut, record: &Record) {
     }
 }
 
-/// Takes values off the front of a body.
+/// A cursor that consumes fields from a record body.
 struct Body(Bytes);
 
 const SHORT: &str = "the body ends too early";
@@ -436,7 +448,8 @@ impl Body {
     }
 }
 
-/// Reads a body whose frame was checked. Bytes of a payload are shared with `body`, not copied.
+/// Decodes the body of a validated record. Payloads share memory with `body` instead of being
+/// copied.
 pub fn decode(kind: u8, body: Bytes) -> Result<Record, &'static str> {
     let mut body = Body(body);
     let record = match kind {
@@ -535,7 +548,7 @@ mod tests {
         );
         assert_eq!(running, u32_at(&buf, 24));
         assert_eq!(running, chain(0, u32_at(&buf, 20)));
-        // As it was written before there were salts.
+        // An unsalted record must match the version 1 format.
         assert_eq!(&hex[56..64], "00000000");
         let crc = crc32c::crc32c_append(crc32c::crc32c(&buf[..20]), &buf[32..74]);
         assert_eq!(crc, u32_at(&buf, 20));
@@ -593,7 +606,7 @@ mod tests {
             prop_assert_eq!(whole.running, running);
             let bit = bit % (buf.len() * 8);
             buf[bit / 8] ^= 1 << (bit % 8);
-            // Alone, or by its place in the chain.
+            // The flip is detected by either the record's own checks or the checksum chain.
             match frame(&buf, salt) {
                 Err(_) => {}
                 Ok(frame) => prop_assert_ne!(frame.running, chain(1, frame.crc)),

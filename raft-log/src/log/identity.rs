@@ -1,4 +1,4 @@
-//! The file that ties a directory to one node, one shard and one log.
+//! The identity file, which binds a directory to one node, one shard and one log.
 //!
 //! ```text
 //! holdfast-raft-log 1
@@ -9,9 +9,9 @@
 //! crc32c 1a2b3c4d
 //! ```
 //!
-//! `segment` is the highest number of a segment that was ever put to use. A directory with this file
-//! but without that segment or a later one has lost part of its log: it may have voted, and
-//! acknowledged, what it no longer knows.
+//! `segment` is the highest segment number ever used. If the directory has this file but neither
+//! that segment nor a later one, part of the log has been lost, and the node may have forgotten
+//! votes or acknowledged entries.
 
 use std::path::Path;
 
@@ -23,9 +23,8 @@ use crate::error::StartError;
 use crate::sealed;
 use crate::types::Role;
 
-/// The name of the file.
 pub const FILE: &str = "identity";
-/// It is never longer.
+/// Maximum size of the file in bytes.
 const MAX_LEN: u64 = 4096;
 const TITLE: &str = "holdfast-raft-log 1";
 
@@ -37,31 +36,31 @@ pub struct Identity {
     pub segment: u64,
 }
 
-/// Where the file is.
+/// Returns the path of the identity file in `dir`.
 pub fn path(dir: &Path) -> std::path::PathBuf {
     dir.join(FILE)
 }
 
-/// The identity under which the log in `dir` was written, if there is one.
+/// Returns the member id that owns the log in `dir`, or `None` if there is no log.
 ///
 /// # Errors
-/// The disk's, and a damaged file.
+/// Fails on a disk error or if the file is corrupt.
 pub async fn identity_of(disk: &dyn Disk, dir: &Path) -> Result<Option<MemberId>, StartError> {
     Ok(read(disk, dir).await?.map(|identity| identity.node))
 }
 
-/// What the node that wrote the log in `dir` keeps, if there is a log.
+/// Returns the role of the node that owns the log in `dir`, or `None` if there is no log.
 ///
 /// # Errors
-/// The disk's, and a damaged file.
+/// Fails on a disk error or if the file is corrupt.
 pub async fn role_of(disk: &dyn Disk, dir: &Path) -> Result<Option<Role>, StartError> {
     Ok(read(disk, dir).await?.map(|identity| identity.role))
 }
 
-/// Reads the file, if it is there.
+/// Reads the identity file, or returns `None` if it does not exist.
 ///
 /// # Errors
-/// The disk's, and a damaged file.
+/// Fails on a disk error or if the file is corrupt.
 pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, StartError> {
     let path = path(dir);
     if !sealed::exists(disk, &path).await? {
@@ -76,10 +75,10 @@ pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Start
     Ok(Some(identity))
 }
 
-/// Reads the file, which must be there.
+/// Reads the identity file, which must exist.
 ///
 /// # Errors
-/// Those of [`read`], and a directory without a log.
+/// Same as [`read`]. Also fails if the directory has no log.
 pub async fn expect(disk: &dyn Disk, dir: &Path) -> Result<Identity, StartError> {
     read(disk, dir).await?.ok_or_else(|| StartError::Identity {
         dir: dir.to_path_buf(),
@@ -87,10 +86,10 @@ pub async fn expect(disk: &dyn Disk, dir: &Path) -> Result<Identity, StartError>
     })
 }
 
-/// The owner of the log in `dir`, for offline tools.
+/// Returns the owner of the log in `dir`. Used by offline tools.
 ///
 /// # Errors
-/// As [`expect`].
+/// Same as [`expect`].
 pub async fn owner_of(disk: &dyn Disk, dir: &Path) -> Result<Owner, StartError> {
     let identity = expect(disk, dir).await?;
     Ok(Owner {

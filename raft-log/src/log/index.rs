@@ -1,11 +1,12 @@
-//! Where on disk an entry is: a sparse map, bounded by the log's length, not its number of entries.
+//! A sparse index from log entries to their location on disk. Its size is bounded by the log's size
+//! in bytes, not by the number of entries.
 
 use std::collections::VecDeque;
 
-/// A run begins anew at least this often.
+/// Maximum size of a run in bytes, unless it consists of a single entry.
 pub const RUN_BYTES: u64 = 64 * 1024;
 
-/// Entries that stand behind each other in one segment, perhaps with other records between them.
+/// Consecutive entries in one segment, possibly interleaved with other records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// Index of the first entry.
@@ -16,20 +17,22 @@ pub struct Run {
     pub segment: u64,
     /// Offset of the first entry's record.
     pub start: u64,
-    /// Offset behind the last entry's record, or behind one of its entries that was truncated.
+    /// Offset just past the last entry's record. After a truncation, it may include truncated
+    /// entries.
     pub end: u64,
-    /// Not to be extended.
+    /// Whether the run must not be extended.
     closed: bool,
 }
 
-/// All runs, consecutive in their indexes.
+/// The runs of the log, which cover a contiguous range of entry indexes.
 #[derive(Debug, Default)]
 pub struct Index {
     runs: VecDeque<Run>,
 }
 
 impl Index {
-    /// An entry was written at `start..end`. Its index follows the last one's.
+    /// Records an entry written at `start..end` of `segment`. `index` must directly follow the last
+    /// entry's index.
     pub fn push(&mut self, index: u64, segment: u64, start: u64, end: u64) {
         if let Some(run) = self.runs.back_mut() {
             debug_assert_eq!(run.last + 1, index);
@@ -49,8 +52,8 @@ impl Index {
         });
     }
 
-    /// Entries from `index` on are gone. The last run is closed: between it and what is written next
-    /// stand the records of the entries that are gone.
+    /// Removes the entries from `index` on. Closes the last run, because the records of the removed
+    /// entries lie between it and the next write.
     pub fn truncate_from(&mut self, index: u64) {
         while self.runs.back().is_some_and(|run| run.first >= index) {
             self.runs.pop_back();
@@ -61,7 +64,7 @@ impl Index {
         }
     }
 
-    /// Entries up to `index` are gone.
+    /// Removes the runs that end at or before `index`.
     pub fn purge_upto(&mut self, index: u64) {
         while self.runs.front().is_some_and(|run| run.last <= index) {
             self.runs.pop_front();
@@ -72,29 +75,30 @@ impl Index {
         self.runs.clear();
     }
 
-    /// The run that holds an entry.
+    /// Returns the run that contains the entry at `index`.
     pub fn find(&self, index: u64) -> Option<Run> {
         let at = self.runs.partition_point(|run| run.last < index);
         self.runs.get(at).filter(|run| run.first <= index).copied()
     }
 
-    /// Index of the first entry on disk.
+    /// Returns the index of the first entry on disk.
     pub fn first(&self) -> Option<u64> {
         self.runs.front().map(|run| run.first)
     }
 
-    /// Number of the segment that holds the first entry.
+    /// Returns the number of the segment that contains the first entry.
     pub fn first_segment(&self) -> Option<u64> {
         self.runs.front().map(|run| run.segment)
     }
 
-    /// Index of the last entry in `segment` or an earlier one.
+    /// Returns the index of the last entry in `segment` or an earlier segment.
     pub fn last_up_to_segment(&self, segment: u64) -> Option<u64> {
         let count = self.runs.partition_point(|run| run.segment <= segment);
         self.runs.get(count.checked_sub(1)?).map(|run| run.last)
     }
 
-    /// The highest index such that the entries behind it take about `bytes`, if there are that many.
+    /// Returns the index up to which to purge so that about `bytes` of the entries up to `upto`
+    /// remain. Returns `None` if those entries are no larger than `bytes`.
     pub fn keep_behind(&self, upto: u64, bytes: u64) -> Option<u64> {
         let mut sum = 0;
         for run in self.runs.iter().rev().skip_while(|run| run.first > upto) {
@@ -146,7 +150,7 @@ mod tests {
         assert_eq!(index.first(), None);
     }
 
-    /// Whoever was away for a moment finds them, and needs no snapshot.
+    /// Retaining them lets a briefly absent member catch up without a snapshot.
     #[test]
     fn the_last_entries_are_kept() {
         let mut index = Index::default();

@@ -1,5 +1,7 @@
-//! The log on disk: segments of records ([`format`]), opened by [`recover`], written by [`writer`],
-//! and seen by openraft through [`store`]; on a stopped node [`offline`]; after damage [`salvage`].
+//! The on-disk log, stored as segments of records ([`format`]).
+//!
+//! [`recover`] opens it, [`writer`] appends to it and [`store`] exposes it to openraft. [`offline`]
+//! accesses the log of a stopped node, and [`salvage`] handles damaged logs.
 
 mod format;
 mod identity;

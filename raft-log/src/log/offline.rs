@@ -1,4 +1,4 @@
-//! The log of a node that is stopped: looked at, and written to, without openraft.
+//! Reads and modifies the log of a stopped node, without openraft.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,20 +13,20 @@ use crate::disk::Disk;
 use crate::error::StartError;
 use crate::raft::{LogId, Membership};
 
-/// Removes the directory of a log, with all that is in it. One that does not exist is no error.
+/// Removes a log's directory and its contents. Succeeds if the directory does not exist.
 ///
-/// A log that was not closed, since its disk hangs, goes on when the disk does. It then makes and
-/// removes files by their names. These would be the next log's, if there was one in the directory.
-/// So the directory stays.
+/// The directory is kept if the log is still open, for example because its disk hangs. Once the
+/// disk recovered, that log's writer would create and remove files by name, and corrupt any new log
+/// in the same directory.
 ///
 /// # Errors
-/// [`StartError::InUse`], and the disk's.
+/// Returns [`StartError::InUse`] if the log is still open, or any disk error.
 pub async fn remove_log(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     if disk.stat(dir).await?.is_none() {
         return Ok(());
     }
-    // Held until the directory is gone. A full disk may have no room for the lock's file. Nobody
-    // has it then.
+    // Hold the lock until the directory is removed. Other errors are ignored: on a full disk the
+    // lock file may be impossible to create, in which case the lock is not held either.
     let lock = recover::lock(disk, dir).await;
     if let Err(in_use @ StartError::InUse { .. }) = lock {
         return Err(in_use);
@@ -35,36 +35,37 @@ pub async fn remove_log(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
-/// See the module's description. Nobody else can open the log while this is there.
+/// The log of a stopped node. Holds the log's lock until dropped.
 pub struct Offline {
     opened: Opened,
 }
 
 impl Offline {
-    /// Opens the log in `dir`, whosever it is. A torn tail is cut, as at a start.
+    /// Opens the log in `dir`, regardless of its owner. Truncates a torn tail, as normal startup
+    /// does.
     ///
     /// # Errors
-    /// There is none, or it cannot be opened.
+    /// Fails if there is no log or it cannot be opened.
     pub async fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Offline, StartError> {
         let owner = identity::owner_of(&**disk, dir).await?;
         let opened = recover::open(&**disk, &owner).await?;
         Ok(Offline { opened })
     }
 
-    /// Whose log it is.
+    /// Returns the content of the log's identity file.
     pub fn identity(&self) -> &Identity {
         &self.opened.identity
     }
 
-    /// What it says beside its entries.
+    /// Returns the log's metadata.
     pub fn state(&self) -> &State {
         &self.opened.state
     }
 
-    /// The id of its first entry.
+    /// Returns the id of the first entry.
     ///
     /// # Errors
-    /// The disk's, and an entry that is damaged.
+    /// Fails on a disk error or a damaged entry.
     pub async fn first(&self) -> std::io::Result<Option<LogId>> {
         match self.opened.index.first() {
             Some(first) => Ok(self.read(first, first).await?.first().map(|e| e.id)),
@@ -72,10 +73,10 @@ impl Offline {
         }
     }
 
-    /// The newest membership among its entries.
+    /// Returns the newest membership in the log's entries.
     ///
     /// # Errors
-    /// The disk's, and an entry that is damaged.
+    /// Fails on a disk error or a damaged entry.
     pub async fn membership(&self) -> std::io::Result<Option<Membership>> {
         let Some(first) = self.opened.index.first() else {
             return Ok(None);
@@ -100,10 +101,11 @@ impl Offline {
         }
     }
 
-    /// The entries `from..=to`, which are in one run. None if the first is not there.
+    /// Reads the entries `from..=to`, stopping at the end of the run that contains `from`. Returns
+    /// an empty list if that entry does not exist.
     ///
     /// # Errors
-    /// The disk's, and an entry that is damaged.
+    /// Fails on a disk error or a damaged entry.
     pub async fn read(&self, from: u64, to: u64) -> std::io::Result<Vec<crate::raft::Entry>> {
         let mut entries = Vec::new();
         let Some(run) = self.opened.index.find(from) else {
@@ -122,10 +124,10 @@ impl Offline {
         Ok(entries)
     }
 
-    /// All entries from this one on.
+    /// Reads all entries from index `first` on.
     ///
     /// # Errors
-    /// The disk's, and an entry that is damaged.
+    /// Fails on a disk error or a damaged entry.
     pub async fn read_from(&self, first: u64) -> std::io::Result<Vec<crate::raft::Entry>> {
         let last = self.opened.state.last.map_or(0, |id| id.index);
         let mut entries: Vec<crate::raft::Entry> = Vec::new();
@@ -141,14 +143,14 @@ impl Offline {
         Ok(entries)
     }
 
-    /// Writes records behind what is there, durably, and closes the log.
+    /// Durably appends `records` and closes the log.
     ///
-    /// After a crash either all of them are there or none. The first record is written last, and
-    /// the log ends where no record begins. The others say that nothing behind the old end was
-    /// durable when they were written. So recovery takes them for a torn tail, and cuts them off.
+    /// The append is atomic across a crash. The first record is written last, and until then the
+    /// log ends at the gap where it belongs. The `synced` field of the other records points at the
+    /// old end, so recovery treats them as a torn tail and truncates them.
     ///
     /// # Errors
-    /// The disk's.
+    /// Returns any disk error.
     pub async fn append(self, records: &[Record]) -> std::io::Result<()> {
         let Some(segment) = self.opened.segments.values().next_back() else {
             return Err(std::io::Error::other("the log has no segment"));
@@ -157,7 +159,7 @@ impl Offline {
         let mut buf = BytesMut::new();
         let mut first = 0;
         for record in records {
-            // Everything up to here is durable: recovery has seen to that.
+            // Recovery has already made everything up to `segment.len` durable.
             running = format::encode(&mut buf, record, segment.len, running, segment.salt);
             if first == 0 {
                 first = buf.len();

@@ -1,22 +1,25 @@
-//! Opening a log: reads every record, truncates a torn tail, and reports everything else as damage.
+//! Log recovery: reads every record, truncates a torn tail, and reports any other invalid data as
+//! damage.
 //!
 //! # Torn tail or damage
 //!
-//! Records are written in batches with one sync each, strictly one after the other. At a crash,
+//! Records are written in strictly sequential batches, with one sync per batch. After a crash,
 //! every byte before the last batch is durable, and any part of the last batch may be. Only the
-//! last segment can have a torn tail: a segment is created after the last sync of its predecessor.
+//! last segment can have a torn tail, because a segment is created after the final sync of its
+//! predecessor.
 //!
-//! A torn tail was never acknowledged, and is truncated. Damaged records may have been, so they
-//! need a [repair](crate::repair). An invalid record at offset *x* counts as torn only if:
+//! A torn tail was never acknowledged, so it is truncated. Damaged records may have been
+//! acknowledged, so they need a [repair](crate::repair). An invalid record at offset *x* counts as
+//! torn only if all of these hold:
 //!
-//! 1. the [watermark](super::watermark) is not after *x*;
-//! 2. no valid record after it says that more than *x* was durable. A client's value cannot
-//!    imitate such a record, because it lacks the segment's salt ([`format`]);
-//! 3. it looks like an interrupted write: part of it is missing or zero, and it is not one bit
+//! 1. The [watermark](super::watermark) is not after *x*.
+//! 2. No later valid record states that more than *x* bytes were durable. A client's value cannot
+//!    imitate such a record, because it lacks the segment's salt ([`format`]).
+//! 3. It looks like an interrupted write: part of it is missing or zero, and it is not one bit flip
 //!    away from a valid record ([`Scanner::looks_torn`]).
 //!
-//! Preallocated zeros after the last record are truncated as well. The valid part of the last
-//! batch and the directory are synced again before the log is used ([`write_back`]).
+//! Preallocated zeros after the last record are truncated as well. The valid part of the last batch
+//! and the directory are synced again before the log is used ([`write_back`]).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,17 +39,17 @@ use crate::error::StartError;
 use crate::sealed;
 use crate::types::Role;
 
-/// A segment in use.
+/// An open segment file.
 #[derive(Clone)]
 pub struct Segment {
     pub file: Arc<dyn DiskFile>,
     pub path: PathBuf,
     pub len: u64,
-    /// Of all records but the first.
+    /// The salt of every record except the first.
     pub salt: Salt,
 }
 
-/// A log as it was found.
+/// The state of a log after recovery.
 pub struct Opened {
     pub state: State,
     pub index: Index,
@@ -55,22 +58,22 @@ pub struct Opened {
     pub running: u32,
     pub identity: Identity,
     pub lock: Box<dyn DiskLock>,
-    /// It was created just now.
+    /// Whether the log was newly created.
     pub fresh: bool,
 }
 
-/// Whose log it must be.
+/// The expected owner of a log.
 #[derive(Clone, Debug)]
 pub struct Owner {
     pub dir: PathBuf,
     pub shard: ShardId,
     pub node: MemberId,
     pub role: Role,
-    /// The node has been a member before: a log that is not there is lost, not new.
+    /// Set if the node has been a member before, so a missing log is an error and is not created.
     pub must_exist: bool,
 }
 
-/// The path of a segment.
+/// Returns the path of segment `number` in `dir`.
 pub fn segment_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}.log"))
 }
@@ -83,7 +86,7 @@ fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// The numbers of the segments in `dir`, in ascending order.
+/// Returns the numbers of the segments in `dir`, in ascending order.
 pub async fn segment_numbers(disk: &dyn Disk, dir: &Path) -> std::io::Result<Vec<u64>> {
     let names = disk.list(dir).await?.into_iter();
     let mut numbers: Vec<u64> = names.filter_map(|it| segment_number(&it.name)).collect();
@@ -98,10 +101,10 @@ fn identity_error(owner: &Owner, what: impl Into<String>) -> StartError {
     }
 }
 
-/// Takes the lock of the log in `dir`. Whoever writes to the log has it until that is closed.
+/// Acquires the lock of the log in `dir`. A writer holds it until the log is closed.
 ///
 /// # Errors
-/// [`StartError::InUse`], and the disk's.
+/// Returns [`StartError::InUse`] if the lock is already held, or any disk error.
 pub async fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, StartError> {
     match disk.lock(&dir.join("lock")).await {
         Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => Err(StartError::InUse {
@@ -118,8 +121,8 @@ pub async fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, Star
 pub async fn open(disk: &dyn Disk, owner: &Owner) -> Result<Opened, StartError> {
     disk.create_dir_all(&owner.dir).await?;
     let lock = lock(disk, &owner.dir).await?;
-    // The process before this one may have been killed between a rename and its sync. The new name
-    // is read all the same, and whatever is acknowledged from now on depends on it.
+    // The previous process may have been killed between a rename and the directory sync. The new
+    // name is visible but not durable, and everything acknowledged from now on depends on it.
     disk.sync_dir(&owner.dir).await?;
     disk::remove_temporary(disk, &owner.dir, None).await;
     let known = identity::read(disk, &owner.dir).await?;
@@ -130,7 +133,8 @@ pub async fn open(disk: &dyn Disk, owner: &Owner) -> Result<Opened, StartError> 
     }
 }
 
-/// A directory without identity: new, or its creation was cut short before anything was promised.
+/// Creates a log in a directory without an identity file. The directory is either new, or its
+/// creation was interrupted before anything was acknowledged.
 async fn create(
     disk: &dyn Disk,
     owner: &Owner,
@@ -149,7 +153,8 @@ async fn create(
     match numbers {
         [] => {}
         [0] => {
-            // The identity is written right after the first segment's head: only that may be there.
+            // The identity file is written right after the first segment's head, so an interrupted
+            // creation leaves at most that one record.
             let file = disk.open(&path, OpenMode::Read).await?;
             let len = file.len().await?;
             let mut scanner = Scanner::new(file.as_ref(), 0, len);
@@ -177,7 +182,8 @@ async fn create(
         number: 0,
         running: 0,
         state: State::default(),
-        // The shard may have members of earlier versions, and this node may be started with theirs.
+        // Start unsalted: the shard may have members on older versions, and this node may be
+        // downgraded.
         salt: Salt::NONE,
     };
     let (segment, running) = create_segment(disk, &owner.dir, &head).await?;
@@ -199,7 +205,8 @@ async fn create(
     })
 }
 
-/// Creates a segment that holds only its head, durably. Returns it with the running checksum.
+/// Durably creates a segment that contains only its head. Returns the segment and the running
+/// checksum.
 pub async fn create_segment(
     disk: &dyn Disk,
     dir: &Path,
@@ -224,11 +231,11 @@ pub async fn create_segment(
     Ok((segment, running))
 }
 
-/// Makes the last batch durable before anybody counts on it.
+/// Rewrites and syncs the last batch, so that it is durable before the log relies on it.
 ///
-/// What was read may be in the page cache alone: the process before this one was killed before its sync, or
-/// its sync failed, after which the system calls pages clean that it has not written. Only writing them
-/// again, and a sync that succeeds, proves anything.
+/// The data may exist only in the page cache, because the previous process was killed before its
+/// sync or the sync failed. After a failed sync, the kernel marks unwritten pages as clean, so only
+/// rewriting them and syncing successfully guarantees durability.
 async fn write_back(file: &dyn DiskFile, from: u64, to: u64) -> std::io::Result<()> {
     let len = usize::try_from(to - from).map_err(std::io::Error::other)?;
     let tail = file.read_at(from, len).await?;
@@ -236,7 +243,7 @@ async fn write_back(file: &dyn DiskFile, from: u64, to: u64) -> std::io::Result<
     file.sync().await
 }
 
-/// Replaces the identity file.
+/// Atomically replaces the identity file.
 pub async fn write_identity(
     disk: &dyn Disk,
     dir: &Path,
@@ -271,8 +278,8 @@ async fn existing(
             what: "part of the log is gone: this segment was in use".into(),
         });
     }
-    // Old segments are removed oldest first, but the names of a crashed removal survive in any
-    // combination: what counts is the unbroken sequence up to the newest.
+    // Segments are removed oldest first, but after a crash any subset of the removed files may
+    // reappear. Use only the contiguous sequence that ends with the newest segment.
     let mut first = numbers.len() - 1;
     while first > 0 && numbers[first - 1] + 1 == numbers[first] {
         first -= 1;
@@ -302,7 +309,7 @@ async fn existing(
     })
 }
 
-/// Removes what an interrupted write has left, and makes the rest of the last batch durable.
+/// Removes the remains of an interrupted write, and makes the rest of the last batch durable.
 async fn finish_tail(disk: &dyn Disk, log: &Replay<'_>, tail: Tail) -> std::io::Result<()> {
     let (synced, torn) = match tail {
         Tail::Records { synced, torn } => (synced, torn),

@@ -20,12 +20,12 @@ use crate::raft::LogId;
 /// How the last segment ends.
 pub enum Tail {
     Records {
-        /// The records say that the file was durable up to this offset.
+        /// The offset up to which the records report the file as durable.
         synced: u64,
-        /// What is wrong with the torn record after them, if there is one.
+        /// Description of the torn record after the valid ones, if any.
         torn: Option<&'static str>,
     },
-    /// A crash interrupted the creation of this segment. It holds nothing.
+    /// A crash interrupted the creation of this segment, so it contains no records.
     TornHead(PathBuf),
 }
 
@@ -33,14 +33,14 @@ pub struct Replay<'a> {
     pub owner: &'a Owner,
     pub state: State,
     pub index: Index,
-    /// Each length is that of the segment's valid records.
+    /// The segments read so far. Each `len` covers only the valid records.
     pub segments: BTreeMap<u64, Segment>,
     /// Running checksum of the last valid record.
     pub running: u32,
-    /// The newest segment that is known to have been used.
+    /// Number of the newest segment that is known to have been used.
     used: u64,
     watermark: Option<Watermark>,
-    /// Reading starts at the watermark, not at the head of its segment.
+    /// Whether reading starts at the watermark instead of the head of its segment.
     resumes: bool,
 }
 
@@ -66,7 +66,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Skips the records before `watermark`. The first segment to read must be the watermark's.
+    /// Creates a replay that skips the records before `watermark`. The first segment read must be
+    /// the watermark's.
     pub fn resuming(owner: &'a Owner, identity: &Identity, watermark: Watermark) -> Self {
         Replay {
             state: watermark.head.state.clone(),
@@ -80,7 +81,7 @@ impl<'a> Replay<'a> {
     /// Reads consecutive segments. The last one may have a torn tail.
     ///
     /// # Errors
-    /// [`StartError::Corrupt`], and those of the disk.
+    /// Returns [`StartError::Corrupt`] or any disk error.
     pub async fn read(&mut self, disk: &dyn Disk, numbers: &[u64]) -> Result<Tail, StartError> {
         let mut tail = Tail::Records {
             synced: 0,
@@ -109,7 +110,7 @@ impl<'a> Replay<'a> {
         Ok(tail)
     }
 
-    /// Advances `segment.len` over the valid records.
+    /// Replays one segment, advancing `segment.len` past each valid record.
     async fn read_segment(
         &mut self,
         segment: &mut Segment,
@@ -165,7 +166,7 @@ impl<'a> Replay<'a> {
             return Err(damage());
         }
         let is_blank = bad.is_none() || scanner.is_blank().await?;
-        // A segment that was never used holds nothing, whatever its head looks like.
+        // A segment that was never used contains no data, so any invalid head counts as torn.
         if !is_blank && !is_torn(&mut scanner, lacks_head).await? {
             return Err(damage());
         }
@@ -237,7 +238,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Whether the invalid record at the scanner's offset is a torn tail. See [`super::recover`].
+/// Returns whether the invalid record at the scanner's offset is a torn tail. See
+/// [`super::recover`].
 async fn is_torn(scanner: &mut Scanner<'_>, is_unused: bool) -> io::Result<bool> {
     let offset = scanner.offset;
     let looks_torn =
@@ -245,7 +247,7 @@ async fn is_torn(scanner: &mut Scanner<'_>, is_unused: bool) -> io::Result<bool>
     Ok(looks_torn && !scanner.vouched_for(offset).await?)
 }
 
-/// Entries behind `after` are gone.
+/// Removes the entries after `after`.
 fn truncate(
     state: &mut State,
     index: &mut Index,
@@ -259,7 +261,7 @@ fn truncate(
     Ok(())
 }
 
-/// Entries up to `upto` are gone.
+/// Removes the entries up to and including `upto`.
 fn purge(state: &mut State, index: &mut Index, upto: &LogId) {
     if state.purged.as_ref() >= Some(upto) {
         return;

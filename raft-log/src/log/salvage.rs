@@ -1,7 +1,8 @@
-//! Reduces a damaged log to one that opens: the valid records before the damage, or none.
+//! Salvages a damaged log by reducing it to the valid records before the damage, or to an empty
+//! log.
 //!
-//! The result is a state that the log once had, so the leader refills it like any follower's log.
-//! [`crate::repair`] keeps the member from voting on the basis of that state.
+//! The result is an earlier state of the log, so the leader refills it like any other follower's
+//! log. [`crate::repair`] prevents the member from voting based on that state.
 
 use std::io;
 use std::path::Path;
@@ -18,14 +19,14 @@ use crate::disk::{self, Disk, DiskLock, OpenMode};
 use crate::error::StartError;
 use crate::raft::LogId;
 
-/// The suffix of files that hold what was removed from a damaged log.
+/// File extension for the data that was removed from a damaged log.
 const QUARANTINED: &str = "quarantined";
-/// How much is copied at once. Zeros replace a chunk with an unreadable sector.
+/// Number of bytes copied at a time. A chunk with an unreadable sector is replaced by zeros.
 const CHUNK: usize = 64 << 10;
-/// No record is shorter.
+/// Minimum size of a record in bytes.
 const RECORD_MIN: u64 = 40;
 
-/// A log that failed to open. Holds its lock.
+/// A log that failed to open. Holds the log's lock.
 pub struct DamagedLog<'a> {
     disk: &'a dyn Disk,
     owner: &'a Owner,
@@ -34,7 +35,7 @@ pub struct DamagedLog<'a> {
     _lock: Box<dyn DiskLock>,
 }
 
-/// Turns damage into `None`.
+/// Maps a `Corrupt` error to `Ok(None)`.
 fn unless_corrupt<T>(result: Result<T, StartError>) -> Result<Option<T>, StartError> {
     match result {
         Err(StartError::Corrupt { .. }) => Ok(None),
@@ -43,8 +44,10 @@ fn unless_corrupt<T>(result: Result<T, StartError>) -> Result<Option<T>, StartEr
 }
 
 impl<'a> DamagedLog<'a> {
+    /// Locks the log and lists its segments.
+    ///
     /// # Errors
-    /// The log is in use, or its identity is lost.
+    /// Fails if the log is in use or its identity file is lost.
     pub async fn open(disk: &'a dyn Disk, owner: &'a Owner) -> Result<Self, StartError> {
         let lock = recover::lock(disk, &owner.dir).await?;
         Ok(DamagedLog {
@@ -56,7 +59,8 @@ impl<'a> DamagedLog<'a> {
         })
     }
 
-    /// The state after the log's last record. `None` if the damage hides it.
+    /// Returns the state after the log's last record, or `None` if the damage makes it impossible
+    /// to determine.
     pub async fn final_state(&self) -> Result<Option<State>, StartError> {
         if unless_corrupt(Watermark::verify(self.disk, &self.owner.dir).await)?.is_none() {
             return Ok(None);
@@ -76,7 +80,7 @@ impl<'a> DamagedLog<'a> {
         }
     }
 
-    /// Whether the newest segment ends with a complete record.
+    /// Returns whether the newest segment ends with a complete record.
     pub async fn ends_cleanly(&self) -> Result<bool, StartError> {
         let mut log = Replay::new(self.owner, &self.identity, None);
         let newest = &self.numbers[self.numbers.len().saturating_sub(1)..];
@@ -97,8 +101,8 @@ impl<'a> DamagedLog<'a> {
         Ok(tail.map(|_| log.state))
     }
 
-    /// Whether the segment still has data up to the watermark. If its end was lost, records after
-    /// an old watermark may be lost without a trace.
+    /// Returns whether the segment still has data up to the watermark. If its end was lost, records
+    /// written after an old watermark may have been lost undetectably.
     async fn reaches(&self, watermark: &Watermark) -> bool {
         let path = segment_path(&self.owner.dir, watermark.head.number);
         let Ok(file) = self.disk.open(&path, OpenMode::Read).await else {
@@ -110,7 +114,8 @@ impl<'a> DamagedLog<'a> {
         last.await.is_ok_and(has_data)
     }
 
-    /// Whether [`DamagedLog::truncate`] would keep every entry after `covered`, and the vote.
+    /// Returns whether [`DamagedLog::truncate`] would keep the vote and every entry after
+    /// `covered`.
     pub async fn is_intact_after(&self, covered: Option<LogId>) -> Result<bool, StartError> {
         let watermark = Watermark::read(self.disk, self.owner).await?;
         let mut log = Replay::new(self.owner, &self.identity, watermark);
@@ -120,7 +125,8 @@ impl<'a> DamagedLog<'a> {
         Ok(is_valid && has_newest && continues(&log, covered).await)
     }
 
-    /// The segments from the one with entry `covered` on. Damage in earlier ones costs nothing.
+    /// Returns the segments starting with the one that contains entry `covered`. Damage in earlier
+    /// segments is harmless.
     async fn needed_segments(&self, covered: Option<LogId>) -> io::Result<&[u64]> {
         let end = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
         for (at, number) in self.numbers.iter().enumerate().rev() {
@@ -132,10 +138,10 @@ impl<'a> DamagedLog<'a> {
         Ok(&self.numbers)
     }
 
-    /// Keeps the valid prefix if it continues the snapshot that ends with `covered`, and starts an
-    /// empty log after that snapshot otherwise. The rest is quarantined.
+    /// Keeps the log's valid prefix if it continues the snapshot that ends at `covered`. Otherwise
+    /// starts an empty log after that snapshot. The remaining data is quarantined.
     ///
-    /// After a crash the log either opens with an earlier state, or is salvaged again.
+    /// After a crash, the log either opens with an earlier state or is salvaged again.
     pub async fn truncate(mut self, covered: Option<LogId>) -> Result<(), StartError> {
         let (disk, dir) = (self.disk, &self.owner.dir);
         let mut log = Replay::new(self.owner, &self.identity, None);
@@ -163,7 +169,7 @@ impl<'a> DamagedLog<'a> {
         }
         segment.file.set_len(segment.len).await?;
         segment.file.sync().await?;
-        // The record that compacted the removed segments may be among the lost ones.
+        // The purge record for the removed segments may be among the lost records.
         if let Some(covered) = covered.filter(|it| Some(*it) > log.state.purged) {
             let (mut buf, record) = (BytesMut::new(), Record::Purge(covered));
             format::encode(&mut buf, &record, segment.len, log.running, segment.salt);
@@ -193,7 +199,7 @@ impl<'a> DamagedLog<'a> {
     }
 }
 
-/// Whether the valid records continue the snapshot that ends with `covered`.
+/// Returns whether the valid records continue the snapshot that ends at `covered`.
 async fn continues(log: &Replay<'_>, covered: Option<LogId>) -> bool {
     let Some(covered) = covered.filter(|it| Some(*it) > log.state.purged) else {
         return covered == log.state.purged && log.check_complete().is_ok();
@@ -208,13 +214,14 @@ async fn continues(log: &Replay<'_>, covered: Option<LogId>) -> bool {
     read.is_ok() && entries.first().is_some_and(|entry| entry.id == covered)
 }
 
-/// Renames a file so that only [`remove_quarantined`] touches it again.
+/// Renames a file so that everything except [`remove_quarantined`] ignores it.
 pub async fn quarantine(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     disk.rename(path, &path.with_added_extension(QUARANTINED))
         .await
 }
 
-/// Copies what follows the valid records of a segment. The name of the copy has their length.
+/// Copies the bytes after a segment's valid records to a quarantine file, whose name includes their
+/// start offset.
 async fn quarantine_tail(disk: &dyn Disk, segment: &Segment) -> io::Result<()> {
     let suffix = format!("{}.{QUARANTINED}", segment.len);
     let path = segment.path.with_added_extension(suffix);

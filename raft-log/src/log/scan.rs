@@ -11,20 +11,20 @@ use crate::disk::{self, Disk, DiskFile, OpenMode};
 use crate::raft::Entry;
 
 pub const OUT_OF_ORDER: &str = "a record that does not follow the one before it";
-/// Longer than any segment head.
+/// Upper bound on the size of a segment head in bytes.
 pub const HEAD_MAX: usize = 256;
-/// How much is read at once.
+/// Number of bytes read at a time.
 const CHUNK: usize = 1 << 20;
 /// The smallest unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// Reads records one after the other.
+/// A sequential reader of a segment's records.
 pub struct Scanner<'a> {
     file: &'a dyn DiskFile,
     len: u64,
     /// Offset of the next record.
     pub offset: u64,
-    /// Of the next record.
+    /// The salt used to validate the next record.
     pub salt: Salt,
     buf: BytesMut,
 }
@@ -46,7 +46,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Has at least `want` bytes in the buffer, or all that the file has.
+    /// Reads until the buffer holds at least `want` bytes or the file ends.
     async fn fill(&mut self, want: usize) -> io::Result<()> {
         while self.buf.len() < want {
             let at = self.offset + self.buf.len() as u64;
@@ -90,7 +90,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Whether there is nothing but zeros from the offset on.
+    /// Returns whether the file contains only zeros from the current offset on.
     pub async fn is_blank(&mut self) -> io::Result<bool> {
         let mut at = self.offset;
         let blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
@@ -111,11 +111,12 @@ impl<'a> Scanner<'a> {
         Ok(true)
     }
 
-    /// Whether an interrupted write explains the invalid record at the offset.
+    /// Returns whether the invalid record at the current offset is consistent with an interrupted
+    /// write.
     ///
-    /// Records are written over zeros or past the end of the file, so an interrupted write leaves
-    /// a short file, sectors of zeros, or zeros up to the record's end. A value can contain such zeros too,
-    /// so a record that is one bit away from a valid one is never torn.
+    /// Records are written over zeros or past the end of the file, so an interrupted write leaves a
+    /// short file, zeroed sectors, or zeros up to the record's end. A value can also contain such
+    /// zeros, so a record that is one bit flip away from a valid one never counts as torn.
     pub async fn looks_torn(&mut self) -> io::Result<bool> {
         self.fill(format::HEADER).await?;
         let Some(header) = self.buf.get(..format::HEADER) else {
@@ -149,7 +150,8 @@ impl<'a> Scanner<'a> {
             || later_sectors.any(|start| is_zero(start, start + SECTOR)))
     }
 
-    /// Whether any valid record behind the bad one says that the bad one was durable.
+    /// Returns whether a later valid record states that the invalid record at offset `bad` was
+    /// durable.
     pub async fn vouched_for(&mut self, bad: u64) -> io::Result<bool> {
         loop {
             self.fill(format::HEADER).await?;
@@ -161,8 +163,8 @@ impl<'a> Scanner<'a> {
                 && self.offset + len as u64 <= self.len
             {
                 self.fill(len).await?;
-                // No record was written before what it calls durable. Where there is no salt, clients'
-                // data may look like a record, but mostly of another place.
+                // A genuine record's `synced` never exceeds its own offset. In an unsalted segment,
+                // client data may look like a record, but usually fails this check.
                 let vouches =
                     |frame: format::Frame| (bad + 1..=self.offset).contains(&frame.synced);
                 if format::frame(&self.buf, self.salt).is_ok_and(vouches) {
@@ -175,7 +177,7 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// The segment head at the start of a file, with its `synced` field. `None` if it is invalid.
+/// Reads the head of a segment file and its `synced` field. Returns `None` if the head is invalid.
 pub async fn read_head(disk: &dyn Disk, path: &Path) -> io::Result<Option<(SegmentHead, u64)>> {
     let file = disk.open(path, OpenMode::Read).await?;
     let data = match file.read_at(0, HEAD_MAX).await {
@@ -194,7 +196,7 @@ pub async fn read_head(disk: &dyn Disk, path: &Path) -> io::Result<Option<(Segme
 /// Verifies the first `len` bytes of a segment, record by record.
 pub struct Verifier<'a> {
     scanner: Scanner<'a>,
-    /// `None` before the segment's head.
+    /// The running checksum, or `None` until the segment's head has been read.
     running: Option<u32>,
 }
 
@@ -206,10 +208,11 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Verifies about `bytes` more, and returns how many that were: 0 at the end.
+    /// Verifies about `bytes` more bytes. Returns the number of bytes verified, which is 0 at the
+    /// end.
     ///
     /// # Errors
-    /// What is wrong, with its offset.
+    /// Returns a description of the damage, including its offset.
     pub async fn advance(&mut self, bytes: u64) -> Result<u64, String> {
         let start = self.scanner.offset;
         while self.scanner.offset < start + bytes {
@@ -240,11 +243,11 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// The entries `from..=to` of one run, decoded and added to `out`: for reading a log that is in use.
-/// `salt` is the segment's.
+/// Decodes the entries `from..=to` of one run and appends them to `out`. Used to read an open log.
+/// `salt` is the segment's salt.
 ///
 /// # Errors
-/// What is wrong, with its offset.
+/// Returns a description of the damage, including its offset.
 pub async fn read_run(
     file: &dyn DiskFile,
     salt: Salt,

@@ -1,4 +1,5 @@
-//! The log as openraft sees it: appended entries are readable at once, durable when the writer says so.
+//! The openraft log storage implementation. Appended entries are readable immediately, and become
+//! durable when the writer has flushed them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -26,32 +27,34 @@ use crate::incarnations::Mark;
 use crate::raft::{Entry, LeaderId, LogId, Types, Vote};
 use crate::watch;
 
-/// About how many bytes of entries are read, and sent, at once. One entry may be longer.
+/// Approximate maximum size of a batch of entries that is read or sent. A single entry may exceed
+/// it.
 pub const READ_BYTES: u64 = 512 << 10;
-/// Whoever holds room on the disk lets the log wait for it for so long, and a little more.
+/// Interval at which [`LogStore::settle_unless_full`] checks whether the log is stalled on a full
+/// disk.
 const FULL_PATIENCE: Duration = Duration::from_secs(1);
 /// Retry delay of a replication stream whose entries are in a damaged segment.
 const DAMAGE_RETRY: Duration = Duration::from_millis(250);
 
-/// What the store and the writer share.
+/// The state shared by the store and the writer.
 pub struct Shared {
     mem: Mutex<Mem>,
     /// Index of the last entry, as of the last append.
     last: watch::Sender<Option<u64>>,
     flushed: watch::Sender<Option<u64>>,
     failed: watch::Sender<Option<String>>,
-    /// How often entries were asked for that had been cut.
+    /// Number of requests for entries that had already been purged.
     missed: watch::Sender<u64>,
     cache_bytes_max: u64,
-    /// What the cache takes of memory.
+    /// Memory used by the cache, in bytes.
     cached: AtomicU64,
-    /// New segments have a salt.
+    /// Whether new segments are salted.
     salts: AtomicBool,
-    /// Nobody waits for room on the disk any more.
+    /// Set on shutdown, so that the writer stops waiting for disk space.
     ending: AtomicBool,
 }
 
-/// The log in memory.
+/// The in-memory state of the log.
 pub struct Mem {
     state: State,
     cache: VecDeque<Cached>,
@@ -59,32 +62,33 @@ pub struct Mem {
     appended_bytes: u64,
     next_seq: u64,
     flushed_seq: Option<u64>,
-    /// The last entry on the disk.
+    /// The last durable entry.
     durable: Option<LogId>,
-    /// Truncations that are yet to be on the disk, in their order: the last entry that each leaves.
+    /// Truncations that are not durable yet, in order. Each item is the last entry that the
+    /// truncation keeps.
     pub truncations: VecDeque<Option<LogId>>,
-    /// Of durable entries only.
+    /// Index of the durable entries only.
     pub index: Index,
     pub segments: BTreeMap<u64, Segment>,
     tells_with_answers: bool,
-    /// Up to where another member has the log, as it has answered.
+    /// The highest index that another member has acknowledged.
     copied: Option<u64>,
-    /// openraft has yet to hear of this. The newest says all.
+    /// A deferred flush notification for openraft. A newer one supersedes it.
     untold: Option<IOFlushed<Types>>,
-    /// Since when a vote is being written.
+    /// When the current vote write started, if one is in progress.
     voting: Option<Instant>,
-    /// When the last one was on the disk.
+    /// When the last vote became durable.
     voted: Option<Instant>,
     failed: Option<String>,
     stalled: Option<String>,
-    /// The newest segment that was found damaged, and what is wrong with it.
+    /// The newest segment found to be damaged, with a description of the damage.
     damage: Option<(u64, String)>,
 }
 
 struct Cached {
-    /// Of the append that brought it.
+    /// Sequence number of the append that added this entry.
     seq: u64,
-    /// Bytes of all entries that were appended since the start, up to this one.
+    /// Total bytes appended since startup, including this entry.
     total: u64,
     entry: Entry,
 }
@@ -96,22 +100,22 @@ impl Shared {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The last committed id that openraft told.
+    /// Returns the last committed id reported by openraft.
     pub fn committed(&self) -> Option<LogId> {
         self.lock().state.committed
     }
 
-    /// Whether new segments have a salt.
+    /// Returns whether new segments are salted.
     pub fn salts(&self) -> bool {
         self.salts.load(Ordering::Relaxed)
     }
 
-    /// Whether the log ends rather than wait for room on its disk.
+    /// Returns whether the writer should stop instead of waiting for disk space.
     pub fn is_ending(&self) -> bool {
         self.ending.load(Ordering::Relaxed)
     }
 
-    /// The log is of no more use.
+    /// Marks the log as permanently failed. Only the first reason is kept.
     pub fn fail(&self, what: String) {
         self.lock().failed.get_or_insert(what.clone());
         self.failed.send_if(|failed| {
@@ -121,7 +125,7 @@ impl Shared {
         });
     }
 
-    /// Writing waits, or goes on.
+    /// Records why the writer is stalled, or `None` when it resumes.
     pub fn stall(&self, what: Option<String>) {
         let mut mem = self.lock();
         if mem.stalled != what {
@@ -133,7 +137,7 @@ impl Shared {
         }
     }
 
-    /// Whether segment `number` was found damaged.
+    /// Returns whether segment `number` was found to be damaged.
     pub fn is_damaged(&self, number: u64) -> bool {
         let mem = self.lock();
         mem.damage.as_ref().is_some_and(|(it, _)| *it == number)
@@ -151,7 +155,8 @@ impl Shared {
         self.lock().segments.insert(number, segment);
     }
 
-    /// Forgets segments before `current` that hold no entries, and returns their paths.
+    /// Removes the segments before `current` that hold no live entries from the segment map, and
+    /// returns their paths.
     pub fn take_segments_before(&self, current: u64) -> Vec<PathBuf> {
         let mut mem = self.lock();
         let keep = mem.index.first_segment().unwrap_or(current).min(current);
@@ -161,8 +166,8 @@ impl Shared {
         gone.into_values().map(|segment| segment.path).collect()
     }
 
-    /// Up to where the log was cut, if segments before `current` are still there that can go then.
-    /// Only if the log on the disk has that entry.
+    /// Returns the purge point if it would allow segments before `current` to be deleted, and the
+    /// entry at that point is durable.
     pub fn cut_meanwhile(&self, current: u64) -> Option<LogId> {
         let mem = self.lock();
         let upto = mem.state.purged?;
@@ -172,12 +177,12 @@ impl Shared {
         (can_go && mem.has_flushed(&upto)).then_some(upto)
     }
 
-    /// The log on the disk says that it was cut up to here.
+    /// Updates the index after a purge up to `upto` has become durable.
     pub fn note_cut(&self, upto: &LogId) {
         self.lock().index.purge_upto(upto.index);
     }
 
-    /// A batch is durable. Returns up to where the log was before.
+    /// Records that a batch is durable. Returns the previous last durable index.
     pub fn flushed(
         &self,
         seq: Option<u64>,
@@ -197,8 +202,9 @@ impl Shared {
         before.map(|id| id.index)
     }
 
-    /// Tells openraft of entries that are durable, as those up to `before` were already. If it is
-    /// to hear of them with an answer that has yet to come, they wait for that.
+    /// Notifies openraft that the entries after `before` are durable. If notifications are batched
+    /// with member responses and no member has acknowledged these entries yet, defers the
+    /// notification until the next response.
     pub fn tell(&self, done: IOFlushed<Types>, before: Option<u64>) {
         {
             let mut mem = self.lock();
@@ -213,7 +219,7 @@ impl Shared {
 }
 
 impl Mem {
-    /// Drops durable entries from the cache's old end until it fits.
+    /// Evicts the oldest durable entries until the cache fits in `max` bytes.
     fn evict(&mut self, max: u64) {
         while self.cache_bytes > max
             && let Some(front) = self.cache.front()
@@ -224,7 +230,7 @@ impl Mem {
         }
     }
 
-    /// Bytes of memory that the cache takes.
+    /// Returns the memory used by the cache, in bytes.
     fn cached(&self) -> u64 {
         self.cache_bytes + (self.cache.capacity() * size_of::<Cached>()) as u64
     }
@@ -240,7 +246,8 @@ impl Mem {
         });
     }
 
-    /// [`Cached::total`] of an entry; of one before the cache, that of the cache's beginning.
+    /// Returns [`Cached::total`] for entry `id`, or the total at the start of the cache if the
+    /// entry is not cached.
     fn total_at(&self, id: Option<LogId>) -> u64 {
         let Some(front) = self.cache.front() else {
             return self.appended_bytes;
@@ -250,17 +257,16 @@ impl Mem {
         cached.map_or(front.total - front.entry.bytes(), |cached| cached.total)
     }
 
-    /// Whether the disk has this committed entry of the log, and nothing that is yet to be written
-    /// takes it back.
+    /// Returns whether the committed entry is durable and no pending truncation removes its index.
     ///
-    /// The leader of the last entry there does not tell. It may have been elected without this
-    /// entry, which a later leader has committed.
+    /// Comparing the leader id of the last durable entry is not enough. That leader may have been
+    /// elected without this entry, which a later leader then committed.
     fn has_flushed(&self, committed: &LogId) -> bool {
         let reaches = |last: &Option<LogId>| last.is_some_and(|last| last.index >= committed.index);
         reaches(&self.durable) && self.truncations.iter().all(reaches)
     }
 
-    /// Whether all that was appended is on the disk.
+    /// Returns whether all appended entries are durable.
     fn is_flushed(&self) -> bool {
         self.flushed_seq == self.next_seq.checked_sub(1)
     }
@@ -270,14 +276,14 @@ impl Mem {
     }
 }
 
-/// The log of one group at this node. A handle; clones are the same log.
+/// A handle to one group's log on this node. Clones refer to the same log.
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
     commands: mpsc::UnboundedSender<Command>,
 }
 
-/// Sizes of a log.
+/// Size limits of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub segment_bytes: u64,
@@ -291,7 +297,7 @@ pub struct Extent {
     pub len: u64,
 }
 
-/// A piece of a range that is to be read.
+/// One part of a planned read, from either a segment or the cache.
 enum Piece {
     Disk {
         file: Arc<dyn DiskFile>,
@@ -305,8 +311,8 @@ enum Piece {
 }
 
 impl LogStore {
-    /// Opens the log of `owner`, creating it if it is new, and starts its writer. Also says whether it is
-    /// new.
+    /// Opens or creates the log of `owner` and starts its writer. The returned flag is `true` if
+    /// the log was created.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -365,32 +371,32 @@ impl LogStore {
         Ok((LogStore { shared, commands }, fresh))
     }
 
-    /// About how many bytes of memory the newest entries take.
+    /// Returns the approximate memory used by the cache of recent entries, in bytes.
     pub fn cached_bytes(&self) -> u64 {
         self.shared.cached.load(Ordering::Relaxed)
     }
 
-    /// Index of the last entry, for a leader: changes with each append.
+    /// Watches the index of the last entry, which changes with each append. Used by the leader.
     pub fn watch_last(&self) -> watch::Receiver<Option<u64>> {
         self.shared.last.subscribe()
     }
 
-    /// Index up to which the log is durable.
+    /// Watches the index up to which the log is durable.
     pub fn watch_flushed(&self) -> watch::Receiver<Option<u64>> {
         self.shared.flushed.subscribe()
     }
 
-    /// Why the log is of no more use, once it is not.
+    /// Watches for a permanent failure of the log. The value is the reason.
     pub fn watch_failed(&self) -> watch::Receiver<Option<String>> {
         self.shared.failed.subscribe()
     }
 
-    /// Changes whenever entries to send were asked for that have been cut.
+    /// Returns a receiver that changes whenever replication requests entries that have been purged.
     pub fn watch_missed(&self) -> watch::Receiver<u64> {
         self.shared.missed.subscribe()
     }
 
-    /// Has whoever sends entries to members look anew at what these need.
+    /// Interrupts the replication streams, so that they re-evaluate what each member needs.
     pub fn interrupt(&self) {
         self.shared.missed.send_if(|missed| {
             *missed += 1;
@@ -398,17 +404,17 @@ impl LogStore {
         });
     }
 
-    /// Declares the log to be of no more use.
+    /// Marks the log as permanently failed.
     pub fn fail(&self, what: String) {
         self.shared.fail(what);
     }
 
-    /// Has the log go on in segments with a salt. Earlier versions do not read these.
+    /// Switches the log to salted segments, which older versions cannot read.
     pub fn use_salt(&self) {
         self.shared.salts.store(true, Ordering::Relaxed);
     }
 
-    /// Why writing waits, while it does.
+    /// Returns the reason if the writer is currently stalled.
     pub fn stalled(&self) -> Option<String> {
         self.shared.lock().stalled.clone()
     }
@@ -417,17 +423,18 @@ impl LogStore {
         self.shared.lock().state.last
     }
 
-    /// The last entry that was cut.
+    /// Returns the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.lock().state.purged
     }
 
-    /// What is on the disk: the newest vote, and the log's end. While the disk may still hold entries that
-    /// another leader's replace, the end is not known, and 0.
+    /// Returns the durable position: the term of the newest vote and the end of the log. The end is
+    /// reported as 0 while the disk may still hold entries that another leader is replacing.
     pub fn durable(&self) -> Mark {
         let mem = self.shared.lock();
         let end = match (mem.durable, mem.state.last) {
-            // A leader writes each index once: up to there the disk's log is this one.
+            // A leader writes each index only once, so the durable log is a prefix of the current
+            // log.
             (Some(durable), Some(last))
                 if durable.leader_id == last.leader_id && durable.index <= last.index =>
             {
@@ -441,15 +448,15 @@ impl LogStore {
         }
     }
 
-    /// Bytes of entries that are committed, since others have them, and not yet on this node's disk. They stay in
-    /// memory until then.
+    /// Returns the size of the entries that other members have committed but that are not durable
+    /// on this node yet. They stay in memory until they are.
     pub fn overdue_bytes(&self) -> u64 {
         let mem = self.shared.lock();
         let committed = mem.total_at(mem.state.committed.min(mem.state.last));
         committed.saturating_sub(mem.total_at(mem.durable))
     }
 
-    /// Bytes of all segments.
+    /// Returns the total size of all segments in bytes.
     pub fn bytes(&self) -> u64 {
         self.shared
             .lock()
@@ -459,14 +466,16 @@ impl LogStore {
             .sum()
     }
 
-    /// The highest index such that about `bytes` of durable log stand between it and `upto`.
+    /// Returns the index up to which to purge so that about `bytes` of the durable entries up to
+    /// `upto` remain.
     pub fn keep_behind(&self, upto: u64, bytes: u64) -> Option<u64> {
         self.shared.lock().index.keep_behind(upto, bytes)
     }
 
-    /// Whether openraft hears of what is durable here together with other members' answers. Where a
-    /// leader does not vote alone, nothing is committed without them, and whatever openraft hears has
-    /// it work through all of its state. What has waited so far it hears now.
+    /// Sets whether flush notifications to openraft are deferred until another member responds.
+    /// With several voters, nothing can be committed without such a response, and every
+    /// notification makes openraft re-evaluate its whole state. Any deferred notification is
+    /// delivered now.
     pub fn tell_with_answers(&self, with_answers: bool) {
         self.tell_rest(|mem| {
             mem.tells_with_answers = with_answers;
@@ -476,7 +485,8 @@ impl LogStore {
         });
     }
 
-    /// Another member has answered that it has the log up to `upto`. openraft is to hear of it next.
+    /// Records that another member has acknowledged the log up to `upto`, and delivers any deferred
+    /// flush notification. Call this just before passing the response to openraft.
     pub fn on_copied(&self, upto: Option<u64>) {
         self.tell_rest(|mem| mem.copied = mem.copied.max(upto));
     }
@@ -492,10 +502,10 @@ impl LogStore {
         }
     }
 
-    /// Waits until everything that was done to the log so far is durable.
+    /// Waits until all earlier operations on the log are durable.
     ///
     /// # Errors
-    /// The log has failed, or is closed.
+    /// Fails if the log has failed or is closed.
     pub async fn settle(&self) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
         self.send(Command::Flush { done })?;
@@ -503,17 +513,18 @@ impl LogStore {
             .map_err(|_| io::Error::other("the log's writer is gone"))
     }
 
-    /// Whether the log on the disk has this committed entry. Nothing there contradicts a snapshot
-    /// that ends with it then.
+    /// Returns whether the committed entry is durable. If so, nothing on disk conflicts with a
+    /// snapshot that ends at that entry.
     pub fn has_flushed(&self, committed: &LogId) -> bool {
         self.shared.lock().has_flushed(committed)
     }
 
-    /// As [`LogStore::settle`], for whoever has a file that may be what fills the disk. If both
-    /// waited for each other, neither would ever go on.
+    /// Like [`LogStore::settle`], for callers that own a file that may be filling the disk. Waiting
+    /// indefinitely could deadlock, because the log may be waiting for that file's space.
     ///
     /// # Errors
-    /// As there, and if the log waits for room. The file has to go then.
+    /// Same as [`LogStore::settle`]. Also fails if the log is waiting for disk space, in which case
+    /// the caller must remove its file.
     pub async fn settle_unless_full(&self) -> io::Result<()> {
         let mut settled = std::pin::pin!(self.settle());
         loop {
@@ -527,14 +538,15 @@ impl LogStore {
         }
     }
 
-    /// Has the log begin behind the entry `covered`, the last one of the snapshot, if a crash has
-    /// kept it from being cut there. To be called before openraft looks at it.
+    /// Purges the log up to `covered`, the snapshot's last entry, if a crash prevented that purge.
+    /// Must be called before openraft reads the log.
     ///
-    /// openraft does so itself, unless the log ends with an entry of a later term than `covered`.
-    /// Such an entry was never committed. openraft would keep that log, and could append nothing.
+    /// openraft does this itself, unless the log ends with an entry of a later term than `covered`.
+    /// Such an entry was never committed, but openraft would keep the log and then be unable to
+    /// append.
     ///
     /// # Errors
-    /// The log has failed, or is closed.
+    /// Fails if the log has failed or is closed.
     pub async fn begin_behind(&self, covered: LogId) -> io::Result<()> {
         let is_short = |last: LogId| last.index < covered.index && last > covered;
         if self.last().is_some_and(is_short) {
@@ -543,14 +555,14 @@ impl LogStore {
         Ok(())
     }
 
-    /// From now on the log does not wait for room on its disk. Where there is none it ends, as by a
-    /// crash. Otherwise a node that leaves its shard could not give back the room that its log takes.
+    /// Stops the writer from waiting for disk space. On a full disk it now exits, as if it had
+    /// crashed. Otherwise a node that leaves its shard could not free the space used by its log.
     pub fn wait_no_more(&self) {
         self.shared.ending.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the writer once it has written everything so far, or the disk is full; the log can be
-    /// opened again then.
+    /// Stops the writer once it has written all pending records or the disk is full. The log can
+    /// then be reopened.
     pub async fn close(&self) {
         self.wait_no_more();
         let (done, wait) = oneshot::channel();
@@ -572,10 +584,10 @@ impl LogStore {
             .map_err(|_| io::Error::other("the log's writer is gone"))
     }
 
-    /// Entries `from..to` as far as the log has them, at most about `max_bytes` but at least one.
+    /// Reads the available entries in `from..to`, up to about `max_bytes` but at least one.
     ///
     /// # Errors
-    /// The disk's, or damage, with file and offset.
+    /// Fails on a disk error or on damage, which is reported with its file and offset.
     pub async fn read(&self, from: u64, to: u64, max_bytes: u64) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         for piece in self.plan(from, to, max_bytes)? {
@@ -610,7 +622,7 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// Where the entries are, as of one instant.
+    /// Locates the requested entries on disk and in the cache, under a single lock acquisition.
     fn plan(&self, from: u64, to: u64, max_bytes: u64) -> io::Result<Vec<Piece>> {
         let mem = self.shared.lock();
         let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
@@ -644,8 +656,9 @@ impl LogStore {
                     "entry {at} is missing in the log"
                 )));
             };
-            // The index learns of a truncation when it is durable. Until then a run may go on with entries that
-            // were replaced; what replaced them is in the cache, which holds everything that is not durable.
+            // The index reflects a truncation only once it is durable, so a run may still end with
+            // replaced entries. Stop at the cache, which holds their replacements along with all
+            // other non-durable entries.
             let to = run
                 .last
                 .min(end - 1)
@@ -666,7 +679,7 @@ impl LogStore {
 }
 
 impl LogStore {
-    /// All segments, the oldest first.
+    /// Returns all segments, oldest first.
     pub fn extents(&self) -> Vec<Extent> {
         let extent = |(number, segment): (&u64, &Segment)| Extent {
             number: *number,
@@ -690,44 +703,45 @@ impl LogStore {
             }
             mem.damage = Some((number, what));
         }
-        // Wakes an idle writer. One that has ended appends nothing.
+        // Wake an idle writer. An error is harmless, because a stopped writer appends nothing.
         let (done, _) = oneshot::channel();
         let _ = self.send(Command::Flush { done });
     }
 
-    /// What is wrong with a segment that is still in use.
+    /// Returns a description of the damage, if a segment still in use is damaged.
     pub fn damage(&self) -> Option<String> {
         let mem = self.shared.lock();
         mem.damage.as_ref().map(|(_, what)| what.clone())
     }
 
-    /// The index up to which the log must be compacted to remove all damaged segments.
+    /// Returns the index up to which the log must be compacted to remove all damaged segments.
     pub fn damaged_upto(&self) -> Option<u64> {
         let mem = self.shared.lock();
         let (number, _) = mem.damage.as_ref()?;
         mem.index.last_up_to_segment(*number)
     }
 
-    /// The leader that this node has voted for last, or heard of. It is on the disk.
+    /// Returns the leader id in this node's persisted vote: the last candidate that it voted for,
+    /// or the last leader that it accepted.
     pub fn leader(&self) -> Option<LeaderId> {
         self.shared.lock().state.vote.map(|vote| vote.leader_id)
     }
 
-    /// Whether this node is writing a vote, for itself or for another one, or has had it on the
-    /// disk for less than `time`.
+    /// Returns whether this node is persisting a vote, for itself or another member, or finished
+    /// doing so less than `time` ago.
     pub fn has_just_voted(&self, time: Duration) -> bool {
         let mem = self.shared.lock();
         mem.voting.is_some() || mem.voted.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Whether a vote has been on its way to the disk for so long.
+    /// Returns whether a vote write has been in progress for at least `time`.
     pub fn is_voting_for(&self, time: Duration) -> bool {
         let voting = self.shared.lock().voting;
         voting.is_some_and(|since| since.elapsed() >= time)
     }
 }
 
-/// The first index at which `entries` do not go on one by one from `next`.
+/// Returns the index of the first entry that breaks the consecutive sequence starting at `next`.
 pub fn gap_in(next: u64, entries: &[Entry]) -> Option<u64> {
     let mut at = next..;
     entries
@@ -751,7 +765,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl RaftLogReader<Types> for LogStore {
-    /// Piece by piece, so that replaying a long log does not load it whole.
+    /// Reads in chunks, so that replaying a long log does not load all of it into memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -783,8 +797,9 @@ impl RaftLogReader<Types> for LogStore {
         self.read(from, to, u64::MAX).await
     }
 
-    /// Nothing when entry `start` is no longer there: openraft goes on to ask for a follower whose entries were cut
-    /// while a snapshot is on its way to it, and would send what comes after the gap as if there were none.
+    /// Returns no entries if `start` has been purged. openraft keeps requesting entries for a
+    /// follower while a snapshot is being sent to it, and would send the entries after the gap as
+    /// if they were contiguous.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -792,7 +807,7 @@ impl RaftLogReader<Types> for LogStore {
     ) -> Result<Vec<Entry>, io::Error> {
         let is_committed = self.shared.committed().is_some_and(|id| id.index >= start);
         let entries = match self.read(start, end, READ_BYTES).await {
-            // A snapshot is about to replace these entries, and the member will receive that.
+            // A snapshot is about to replace these entries, and the member will receive it instead.
             Err(error) if disk::is_unreadable(&error) && is_committed => {
                 tokio::time::sleep(DAMAGE_RETRY).await;
                 return Ok(Vec::new());
@@ -800,8 +815,8 @@ impl RaftLogReader<Types> for LogStore {
             read => read?,
         };
         if entries.first().is_some_and(|entry| entry.id.index != start) {
-            // openraft takes nothing for a heartbeat and asks again; the stream that wanted them must end
-            // (`crate::net`) before it looks at what the member needs.
+            // openraft treats an empty result as a heartbeat and asks again. It re-evaluates what
+            // the member needs only after the replication stream ends (`crate::net`).
             self.interrupt();
             return Ok(Vec::new());
         }
@@ -828,15 +843,17 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    /// Returns when the vote is on the disk, and with it all that was appended before. openraft
-    /// counts on both, and does nothing else meanwhile.
+    /// Returns once the vote and all earlier appends are durable. openraft relies on both, and is
+    /// blocked in the meantime.
     ///
-    /// It saves a vote once more when the node that got it has been elected. That is not waited
-    /// for. Otherwise a new leader with a slow disk would be silent at first, and others would stand
-    /// for election. A crash may undo it: for whom this node has voted is on the disk. After a start
-    /// no node leads on, and promises to a leader are kept without the log.
+    /// openraft saves a vote a second time when its candidate wins the election. That write is not
+    /// awaited, because a new leader with a slow disk would otherwise delay its first heartbeat and
+    /// trigger another election. Losing it in a crash is safe: the vote itself is already durable,
+    /// leadership is never resumed after a restart, and promises to a leader are stored outside the
+    /// log.
     ///
-    /// openraft appends nothing between the two. If it did, the entries would be waited for.
+    /// openraft appends nothing between the two saves. If it did, the second save would wait for
+    /// those entries.
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.check()?;
         let is_known = {
@@ -860,8 +877,8 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
-    /// Written with the next batch. It spares a restarted node some waiting, and says what may be
-    /// taken back when the shard is rebuilt (`crate::rebuild`).
+    /// Persisted with the next batch. The commit index lets a restarted node apply entries sooner,
+    /// and determines which entries may be discarded when the shard is rebuilt (`crate::rebuild`).
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.shared.lock().state.committed = committed;
         Ok(())
@@ -882,7 +899,7 @@ impl RaftLogStorage<Types> for LogStore {
             let mut mem = self.shared.lock();
             let next = mem.state.last.map_or(0, |last| last.index + 1);
             if let Some(gap) = gap_in(next, &entries) {
-                // Whatever asked for it, a log with a gap is none.
+                // Never allow a gap in the log, whatever the caller requests.
                 return Err(io::Error::other(format!(
                     "entry {gap} cannot follow: the log ends before {next}"
                 )));
@@ -903,7 +920,8 @@ impl RaftLogStorage<Types> for LogStore {
         })
     }
 
-    /// Not waited for: the record stands before those of whatever is appended next.
+    /// Does not wait for durability, because the truncate record is written before any later
+    /// append.
     async fn truncate_after(&mut self, after: Option<LogId>) -> Result<(), io::Error> {
         self.check()?;
         {
@@ -920,7 +938,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.send(Command::Truncate { after })
     }
 
-    /// Not waited for: entries that are still there after a crash do no harm.
+    /// Does not wait for durability, because purged entries that reappear after a crash are
+    /// harmless.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.check()?;
         {

@@ -34,7 +34,7 @@ fn owner() -> Owner {
 }
 
 async fn open(disk: &MemDisk) -> Result<(LogStore, bool), StartError> {
-    // The writer of a log that was dropped lets go of the lock a moment later.
+    // Retry, because the writer of a dropped log releases the lock asynchronously.
     for _ in 0..200 {
         match open_with(disk, owner(), 64).await {
             Err(StartError::InUse { .. }) => {
@@ -86,7 +86,7 @@ fn vote(term: u64) -> Vote {
     }
 }
 
-/// What a log says, as plain values.
+/// The observable state of a log, as plain values.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Seen {
     vote: Option<u64>,
@@ -121,7 +121,7 @@ enum Op {
     Purge(u64, u64),
 }
 
-/// One of everything, over several segments.
+/// Returns a sequence with every type of operation, spanning several segments.
 fn script() -> Vec<Op> {
     let mut ops = vec![Op::Vote(1)];
     ops.extend((0..8).map(|i| Op::Append(1, i)));
@@ -133,7 +133,7 @@ fn script() -> Vec<Op> {
     ops.push(Op::Vote(3));
     ops.extend((13..18).map(|i| Op::Append(3, i)));
     ops.push(Op::Purge(2, 11));
-    // A snapshot far ahead was installed.
+    // Simulates installing a snapshot far beyond the end of the log.
     ops.push(Op::Purge(4, 40));
     ops.extend((41..46).map(|i| Op::Append(4, i)));
     ops
@@ -239,7 +239,8 @@ fn a_crash_at_any_moment_leaves_a_state_that_was_and_all_that_was_acknowledged()
                         if !perform(&mut log, op).await {
                             break;
                         }
-                        // Truncations and purges are not waited for; what follows them is.
+                        // Truncations and purges return before they are durable. The next append or
+                        // vote makes them durable.
                         if matches!(op, Op::Append(..) | Op::Vote(_)) {
                             acknowledged = number + 1;
                         }
@@ -253,7 +254,7 @@ fn a_crash_at_any_moment_leaves_a_state_that_was_and_all_that_was_acknowledged()
                 let found = seen(&mut log).await;
                 let fits = (acknowledged..=issued).any(|k| models[k] == found);
                 assert!(fits, "{at} {mode:?}: {acknowledged}..={issued} {found:?}");
-                // And it goes on from there.
+                // The recovered log must accept new appends.
                 let next = found.last.map_or(0, |id| id.index + 1);
                 assert!(append(&mut log, vec![entry(9, next)]).await);
                 drop(log);
@@ -266,8 +267,8 @@ fn a_crash_at_any_moment_leaves_a_state_that_was_and_all_that_was_acknowledged()
     }
 }
 
-/// The process is killed at any moment. The next one goes on from what it finds, and then the power
-/// fails.
+/// Kills the process at every possible point. The next process recovers and appends, and then the
+/// power fails.
 #[test]
 fn what_a_start_goes_on_from_outlives_a_crash() {
     let script = script();
@@ -328,7 +329,7 @@ fn newest_segment(disk: &MemDisk) -> PathBuf {
         .unwrap()
 }
 
-/// Replaces a segment of a closed log, as a power failure does that also loses the watermark.
+/// Overwrites a segment of a closed log and clears the watermark, to simulate a power failure.
 fn lose_power(disk: &MemDisk, segment: &Path, content: Vec<u8>) {
     disk.set_content(segment, content);
     disk.set_content(Path::new("/log/synced"), Vec::new());
@@ -351,7 +352,7 @@ fn a_torn_tail_is_cut_and_damage_inside_stops_the_start() {
         log.close().await;
         let path = newest_segment(&disk);
         let mut whole = disk.content(&path).unwrap();
-        // Where each record begins.
+        // Collect the start offset of each record.
         let mut starts = vec![];
         let mut at = 0;
         while let Ok(frame) = format::frame(&whole[at..], Salt::NONE) {
@@ -390,7 +391,8 @@ fn a_torn_tail_is_cut_and_damage_inside_stops_the_start() {
     });
 }
 
-/// Writes two entries, of which the second has `payload`. Returns the segment and its content.
+/// Writes two entries, the second with `payload`, and closes the log. Returns the segment's path
+/// and content.
 async fn closed_log(disk: &MemDisk, payload: Vec<u8>) -> (PathBuf, Vec<u8>) {
     let limits = Limits {
         segment_bytes: 1 << 20,
@@ -449,7 +451,7 @@ fn the_watermark_tells_a_lost_tail_from_a_torn_one() {
     });
 }
 
-/// A torn entry may hold what looks like a record that was written later.
+/// The payload of a torn entry may contain bytes that look like a later record.
 #[test]
 fn what_clients_write_vouches_for_nothing() {
     run(async {
@@ -464,7 +466,7 @@ fn what_clients_write_vouches_for_nothing() {
         let mut forged = BytesMut::new();
         let record = format::Record::Vote(vote(1));
         format::encode(&mut forged, &record, 1 << 40, 0, Salt::NONE);
-        // One of them begins where records do.
+        // Each copy is shifted by one byte, so one of the eight is aligned like a record.
         let mut data = [&forged[..], b"\0"].concat().repeat(8);
         data.extend([b'x'; 64]);
         let second = Entry {
@@ -484,7 +486,8 @@ fn what_clients_write_vouches_for_nothing() {
     });
 }
 
-/// The same by somebody who knows how records are written, and about where this one will stand.
+/// Like the previous test, but the client knows the record format and the entry's approximate
+/// offset.
 #[test]
 fn nobody_can_write_what_vouches_for_a_torn_entry_once_records_have_a_salt() {
     for salted in [false, true] {
@@ -500,12 +503,12 @@ fn nobody_can_write_what_vouches_for_a_torn_entry_once_records_have_a_salt() {
                 log.use_salt();
             }
             assert!(append(&mut log, vec![entry(1, 0)]).await);
-            // The next segment is there before this returns.
+            // Wait until the next segment has been created.
             log.settle().await.unwrap();
             let mut forged = BytesMut::new();
             let record = format::Record::Vote(vote(1));
             format::encode(&mut forged, &record, 2048, 0, Salt::NONE);
-            // One of them begins where records do.
+            // Each copy is shifted by one byte, so one of the eight is aligned like a record.
             let copies = [&forged[..], b"\0"].concat().repeat(8);
             let data = [&[b' '; 4096][..], &copies, &[b'x'; 64]].concat();
             let second = Entry {
@@ -532,7 +535,7 @@ fn nobody_can_write_what_vouches_for_a_torn_entry_once_records_have_a_salt() {
     }
 }
 
-/// A log begins without a salt, and goes on with one.
+/// A log starts with unsalted segments and continues with salted ones.
 #[test]
 fn segments_with_and_without_salt_are_one_log() {
     run(async {
@@ -623,11 +626,10 @@ fn a_lost_log_does_not_start() {
     });
 }
 
-/// A new one would take its place. What the node has acknowledged would be gone, and it would vote
-/// a second time.
+/// Creating a new log in its place would lose acknowledged entries and let the node vote twice.
 #[test]
 fn a_log_that_has_lost_its_identity_stays_as_it_is() {
-    // In one segment, and in several.
+    // Test with one segment and with several.
     for count in [1, 30] {
         run(async {
             let disk = MemDisk::new();
@@ -649,7 +651,7 @@ fn a_log_that_has_lost_its_identity_stays_as_it_is() {
     }
 }
 
-/// A node that does not find it would take a new one at each start, and its shard lose a member.
+/// Otherwise the node would choose a new identity at each start, and its shard would lose a member.
 #[test]
 fn a_start_finds_out_whose_log_it_is() {
     run(async {
@@ -662,7 +664,8 @@ fn a_start_finds_out_whose_log_it_is() {
     });
 }
 
-/// Its disk may hang. When that goes on, the log would write into the next one's directory.
+/// An open log may be stuck on a hung disk. Once the disk recovered, it would write into the next
+/// log's directory.
 #[test]
 fn a_log_is_removed_once_it_is_closed() {
     run(async {

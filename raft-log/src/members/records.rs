@@ -13,11 +13,11 @@ use crate::types::Member;
 /// Volatile inputs to decisions about joins, promotions and version changes.
 #[derive(Default)]
 pub struct MemberRecords {
-    /// What members say of themselves since they were started. The log may say something older.
+    /// Each member's self-reported attributes, which may be newer than those in the log.
     told: Mutex<BTreeMap<MemberId, Member>>,
-    /// Where the log ended lately, while this node leads.
+    /// Recent end positions of the log, tracked while this node is leader.
     ends: Mutex<Ends>,
-    /// When this node asked last to be taken in without a log, as [`Moment::nanos`]; 0: never.
+    /// When this node last asked to join with an empty log, as [`Moment::nanos`], or 0 if never.
     asked_without_log: AtomicU64,
 }
 

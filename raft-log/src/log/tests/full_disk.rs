@@ -34,7 +34,8 @@ fn a_failed_sync_is_final_and_a_full_disk_is_waited_for() {
     });
 }
 
-/// Whoever is about to make room for it may need a little of that first.
+/// The log releases its preallocated space, because the task that would free more space may first
+/// need a little itself.
 #[test]
 fn a_log_that_waits_for_room_takes_none() {
     run(async {
@@ -61,7 +62,7 @@ fn a_log_that_waits_for_room_takes_none() {
     });
 }
 
-/// A member was away, and has caught up. What was kept for it is what fills the disk.
+/// The disk is filled by entries that were retained for an absent member, which has now caught up.
 #[test]
 fn a_log_that_waits_for_room_is_cut_before_it_goes_on() {
     run(async {
@@ -74,7 +75,7 @@ fn a_log_that_waits_for_room_is_cut_before_it_goes_on() {
         let files = disk.files();
         let used = files.iter().filter_map(|path| disk.content(path));
         let used: usize = used.map(|content| content.len()).sum();
-        // Enough for a short record.
+        // Leave enough space for one short record.
         disk.set_capacity(Some(used as u64 + 100));
         let (tx, rx) = Types::oneshot();
         let entries: Vec<Entry> = (40..60).map(|index| entry(1, index)).collect();
@@ -97,8 +98,8 @@ fn a_log_that_waits_for_room_is_cut_before_it_goes_on() {
     });
 }
 
-/// The disk is full when a segment has just ended. There is no room for the next one, or for the
-/// note that it is in use. While that changes, the power may fail.
+/// The disk fills up just as a segment ends, leaving no space for the next segment or for the
+/// identity file update. The power may fail at any point during the purge that follows.
 #[test]
 fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
     async fn begin(disk: &MemDisk) -> LogStore {
@@ -118,7 +119,7 @@ fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
         assert!(append(log, vec![long]).await);
     }
 
-    /// The power fails after so many changes.
+    /// Runs the scenario with a power failure after `changes` disk mutations.
     async fn check(capacity: u64, changes: u64, crash: Crash) {
         let what = format!("{capacity} {changes} {crash:?}");
         let disk = MemDisk::new();
@@ -154,7 +155,7 @@ fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
         let len = |path: &PathBuf| disk.content(path).unwrap().len() as u64;
         let all: u64 = disk.files().iter().map(len).sum();
         let next = len(&newest_segment(&disk));
-        // Enough for a short record more.
+        // Leave enough space for one more short record.
         for capacity in [all - next + 100, all + 100] {
             let mut checks = Vec::new();
             for changes in (0..32).chain([1000]) {
@@ -162,14 +163,14 @@ fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
                     checks.push(check(capacity, changes, crash));
                 }
             }
-            // Each waits for a moment.
+            // Run the checks concurrently, because each one sleeps briefly.
             futures_util::future::join_all(checks).await;
         }
     });
 }
 
-/// The disk has entries of a leader that was elected without those of an earlier one. A later leader
-/// has committed these.
+/// The disk holds entries from a leader that was elected without an earlier leader's entries. A
+/// later leader has since committed those earlier entries.
 #[test]
 fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced() {
     run(async {
@@ -180,7 +181,7 @@ fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced
             assert!(append(&mut log, vec![entry(term, index)]).await);
         }
         log.settle().await.unwrap();
-        // What comes while the writer waits for this one is written at once.
+        // Block the writer on this append, so that the following operations form one batch.
         disk.hold_syncs(true);
         let (tx, _first) = Types::oneshot();
         let first = vec![entry(3, 20)];
@@ -189,7 +190,7 @@ fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced
         let files = disk.files();
         let used = files.iter().filter_map(|path| disk.content(path));
         let used: usize = used.map(|content| content.len()).sum();
-        // Enough for a short record.
+        // Leave enough space for one short record.
         disk.set_capacity(Some(used as u64 + 100));
         log.truncate_after(Some(log_id(1, ME, 9))).await.unwrap();
         let (tx, _rest) = Types::oneshot();
@@ -211,7 +212,7 @@ fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced
     });
 }
 
-/// A node that leaves its shard gives back the room that its log takes.
+/// A node that leaves its shard must be able to free the space used by its log.
 #[test]
 fn a_log_that_waits_for_room_can_be_closed() {
     run(async {

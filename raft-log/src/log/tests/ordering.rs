@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// They are nowhere else. Followers need them, and the shard goes on without this disk.
+/// Unflushed entries exist only in the cache. Followers need them, because the shard can commit
+/// without this node's disk.
 #[test]
 fn entries_stay_in_memory_until_they_are_on_the_disk() {
     run(async {
@@ -13,7 +14,7 @@ fn entries_stay_in_memory_until_they_are_on_the_disk() {
         log.append(vec![entry(1, 0)], IOFlushed::signal(tx))
             .await
             .unwrap();
-        // The first one is being written when the others come, and there is no room for these.
+        // Wait until the first entry is being written. The later entries will hit a full disk.
         while disk.content(&newest_segment(&disk)).unwrap().len() < 700 {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
@@ -50,7 +51,7 @@ fn a_replaced_tail_is_not_read_before_the_truncation_is_durable() {
         let (mut log, _) = open_with(&disk, owner(), 0).await.unwrap();
         assert!(append(&mut log, (0..8).map(|i| entry(1, i)).collect()).await);
         let _ = log.settle().await;
-        // The writer cannot write: everything that follows is in memory alone.
+        // Stall the writer, so that the following operations exist only in memory.
         disk.set_capacity(Some(0));
         log.truncate_after(Some(log_id(1, ME, 5))).await.unwrap();
         let ids = |entries: Vec<Entry>| entries.iter().map(|e| e.id).collect::<Vec<_>>();
@@ -80,7 +81,8 @@ fn only_what_this_log_holds_is_taken_for_committed() {
     assert_eq!(here((2, 20), (2, 25)), Some(log_id(2, ME, 20)));
     assert_eq!(here((2, 20), (3, 25)), Some(log_id(2, ME, 20)));
     assert_eq!(here((2, 20), (2, 15)), Some(log_id(2, ME, 15)));
-    // A tail that leader 3 replaced, and a shorter log of an older leader: nothing is known of either.
+    // A tail that leader 3 replaced, and a shorter log from an older leader. In both cases, only
+    // the purged prefix is known to be committed.
     assert_eq!(here((3, 20), (2, 25)), Some(log_id(1, ME, 10)));
     assert_eq!(here((3, 20), (2, 15)), Some(log_id(1, ME, 10)));
     assert_eq!(State::default().committed_here(), None);
@@ -155,7 +157,8 @@ fn many_appends_share_a_sync() {
     });
 }
 
-/// Others would stand for election if a new leader was silent until its disk knows that it leads.
+/// If a new leader sent no heartbeats until its election was persisted, other members would stand
+/// for election.
 #[test]
 fn a_vote_is_waited_for_and_not_that_its_node_was_elected() {
     run(async {
@@ -188,7 +191,8 @@ fn a_vote_is_waited_for_and_not_that_its_node_was_elected() {
     });
 }
 
-/// openraft confirms to a leader what it was sent by an earlier one, once the vote is saved.
+/// Once the vote is saved, openraft acknowledges to the new leader the entries received from an
+/// earlier one, so they must be durable by then.
 #[test]
 fn no_vote_is_saved_before_the_entries_that_came_first() {
     run(async {
@@ -211,7 +215,7 @@ fn no_vote_is_saved_before_the_entries_that_came_first() {
     });
 }
 
-/// The type that openraft is given is the one meant.
+/// Compile-time check that `LogStore` implements openraft's storage trait.
 const _: fn() = || {
     fn is_storage<C: RaftTypeConfig, S: RaftLogStorage<C>>() {}
     is_storage::<Types, LogStore>();
@@ -226,7 +230,7 @@ fn what_another_leader_replaces_is_not_said_to_be_held() {
             |term, indices: std::ops::Range<u64>| indices.map(move |i| entry(term, i)).collect();
         assert!(append(&mut log, entries(1, 0..10)).await);
         assert_eq!(log.durable().end, 10);
-        // As long as nothing is synced, ten old entries are on the disk.
+        // Until the next sync, the ten old entries remain on disk.
         disk.hold_syncs(true);
         log.truncate_after(Some(log_id(1, ME, 4))).await.unwrap();
         assert_eq!(log.durable().end, 0);
@@ -256,7 +260,8 @@ fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
         assert!(first.try_recv().is_err(), "nobody else has it");
         log.on_copied(Some(0));
         assert!(matches!(first.await, Ok(Ok(()))));
-        // This answer has come before, and there may be no other one.
+        // The response arrives before the flush. No other may follow, so the notification must not
+        // be deferred.
         disk.hold_syncs(true);
         let (tx, second) = Types::oneshot();
         let done = IOFlushed::<Types>::signal(tx);
@@ -264,7 +269,7 @@ fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
         log.on_copied(Some(1));
         disk.hold_syncs(false);
         assert!(matches!(second.await, Ok(Ok(()))));
-        // The others have gone.
+        // The leader becomes the only voter, so no response will arrive.
         let (tx, mut third) = Types::oneshot();
         let done = IOFlushed::<Types>::signal(tx);
         log.append(vec![entry(1, 2)], done).await.unwrap();
@@ -275,8 +280,8 @@ fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
     });
 }
 
-/// The disk has stalled. Meanwhile one leader has sent much that was never committed, and a later
-/// one has replaced it.
+/// While the disk is stalled, one leader sends a large entry that is never committed, and a later
+/// leader replaces it.
 #[test]
 fn what_is_about_to_be_replaced_is_not_taken_for_committed() {
     run(async {
@@ -297,7 +302,7 @@ fn what_is_about_to_be_replaced_is_not_taken_for_committed() {
             }
             log.append(vec![long.clone()], unheard()).await.unwrap();
             log.truncate_after(Some(log_id(1, ME, 1))).await.unwrap();
-            // What an earlier leader had appended, and the later one has.
+            // An entry from an earlier term, which the later leader has in its log.
             log.append(vec![entry(2, 2)], unheard()).await.unwrap();
             log.save_committed(Some(log_id(2, ME, 2))).await.unwrap();
             disk.power_off_after(changes);
@@ -317,7 +322,7 @@ fn what_is_about_to_be_replaced_is_not_taken_for_committed() {
     });
 }
 
-/// A snapshot that ends with such an entry may be put to use. Nothing on the disk may contradict it.
+/// A snapshot may be adopted based on `has_flushed`, and nothing on disk may conflict with it.
 #[test]
 fn entries_on_their_way_to_the_disk_are_not_said_to_be_there() {
     run(async {
@@ -345,7 +350,8 @@ fn entries_on_their_way_to_the_disk_are_not_said_to_be_there() {
     });
 }
 
-/// A leader whose disk is slow holds proposals back by it. Memory would fill up otherwise.
+/// A leader with a slow disk uses this value to hold proposals back. Otherwise its memory would
+/// fill up.
 #[test]
 fn what_others_have_committed_before_this_disk_has_it_is_counted() {
     run(async {
@@ -368,7 +374,7 @@ fn what_others_have_committed_before_this_disk_has_it_is_counted() {
     });
 }
 
-/// Each write would take memory for good otherwise.
+/// Otherwise memory usage would grow with every write.
 #[test]
 fn entries_leave_the_memory_once_they_are_on_the_disk() {
     run(async {
