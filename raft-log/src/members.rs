@@ -1,9 +1,9 @@
-//! Changes of the group: joining and leaving. Who leads next is in [`handover`].
+//! Membership changes: joining and leaving a group. Leadership transfer is in [`handover`].
 //!
-//! A change that adds or removes one voter is one entry of the log. A learner that takes over
-//! another member's vote ([`seats`]) needs two: a joint configuration, and the final one. Whatever
-//! takes several entries is driven by the current leader from what the log says ([`tend`]), so a
-//! new leader completes it. The node that asked is only notified of the result.
+//! Adding or removing one voter takes one log entry. A learner that takes over another member's
+//! vote ([`seats`]) needs two: a joint configuration, and the final one. The current leader drives
+//! multi-entry changes from the log's contents ([`tend`]), so a new leader completes them. The
+//! requesting node is only notified of the result.
 
 mod absence;
 mod changes;
@@ -42,45 +42,45 @@ use holdfast_ids::{MemberId, NodeId};
 pub use records::MemberRecords;
 use seats::{CaughtUp, NEEDS_DATA_NODE, Seat};
 
-/// A learner may become a voter when it lacks no more entries than this.
+/// Maximum number of entries that a member may lag behind and still count as caught up.
 const LEVEL: u64 = 64;
-/// One step of a change may take this long.
+/// Timeout for one step of a membership change.
 const STEP: Duration = Duration::from_secs(5);
-/// One call of another node for such a step.
+/// Timeout for an RPC that asks another node to perform one step.
 const CALL: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(100);
-/// Whoever answers nothing that is sent in this time does not run. Heartbeats come twice in it.
+/// A member that responds to no request within this time is considered down. Spans two heartbeats.
 const ALIVE: Duration = Duration::from_secs(2);
-/// Nobody has answered for this long.
+/// A request to other nodes fails after this long without a reply that reports progress.
 const SILENCE: Duration = Duration::from_secs(30);
-/// A change as a whole, on the leader.
+/// Timeout for a whole membership change on the leader.
 const CHANGE: Duration = Duration::from_secs(60);
-/// A request to join may be carried out so much later. The node has given up waiting by then, but
-/// its system goes on sending what a broken network has held up.
+/// How long a join request may remain in flight. The sender times out much earlier, but its kernel
+/// keeps retransmitting data that a network failure has delayed.
 const STRAY: Duration = Duration::from_secs(120);
 
-/// Why a node is not removed: the member that was meant is gone already.
+/// Error text for a removal whose target member has already been replaced by one of the same name.
 const REJOINED: &str = "the node has joined the shard again meanwhile";
-/// Why a change has to wait.
+/// Error text for a change that must wait until a data node is leader.
 const WITNESS_LEADS: &str = "a witness leads until a data node can";
 
 type WriteError = RaftError<Types, ClientWriteError<Types>>;
 
-/// What this node knows of whether another one is a member.
+/// Another node's membership status, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It is one, or this node may not have heard of it yet.
+    /// The node is a member, or this node may not have learned of its admission yet.
     Member,
-    /// It was one, by a membership that it has not heard of.
+    /// The node was removed by a membership change that it has not seen.
     Removed,
 }
 
-/// Where the log of this node ended lately, while it leads.
+/// Recent end positions of this node's log, sampled while it is leader.
 #[derive(Debug, Default)]
 pub struct Ends(VecDeque<(Moment, u64)>);
 
 impl Ends {
-    /// Whoever has what was there before so long is not far behind.
+    /// A member counts as caught up if it has the entries that the log had this long ago.
     const MOMENT: Duration = Duration::from_secs(1);
 
     fn note(&mut self, now: Moment, end: u64) {
@@ -91,7 +91,8 @@ impl Ends {
         }
     }
 
-    /// `None` if that is not known, or only of a time long gone.
+    /// Returns the end of the log about [`Ends::MOMENT`] ago, or `None` if there is no sample of
+    /// that age.
     fn a_moment_ago(&self, now: Moment) -> Option<u64> {
         let (at, end) = *self.0.front()?;
         let age = now.since(at);
@@ -101,7 +102,7 @@ impl Ends {
     }
 }
 
-/// The members as they are to be.
+/// A proposed membership.
 struct Draft {
     from: StoredMembership,
     voters: BTreeSet<MemberId>,
@@ -109,7 +110,8 @@ struct Draft {
 }
 
 impl Draft {
-    /// Begins with the members as they are, once the last change is committed.
+    /// Creates a draft from the current membership. Fails if the last change is not committed or is
+    /// a joint configuration.
     fn of(metrics: &Metrics) -> Result<Draft, ChangeError> {
         let from = StoredMembership::clone(&metrics.membership_config);
         let membership = from.membership();
@@ -126,7 +128,8 @@ impl Draft {
     }
 }
 
-/// Looks after the members while this node leads: completes what anybody has begun.
+/// Maintains the membership while this node is leader, and completes changes that any leader has
+/// started.
 pub async fn tend(core: Arc<Core>) {
     let mut told = 0;
     let mut missed = Missed::default();
@@ -168,12 +171,13 @@ impl Core {
         Err(ChangeError::NotLeader { leader })
     }
 
-    /// Whether this node speaks for the group: it leads, and a quorum has followed it lately. One that is cut off from the
-    /// others goes on leading by its own account, while they may have another leader and other members.
-    /// Once it lets them go, nothing that they have promised keeps them from that.
+    /// Checks that this node may act for the group: it is leader, and a quorum has acknowledged it
+    /// recently. A partitioned leader still considers itself leader, while the others may have a
+    /// new leader and a new membership. The same can happen once a leadership transfer has released
+    /// them from their promises.
     ///
-    /// An entry of its own must be committed, too. Before that another node may come to lead, and
-    /// commit a change of the members that this one does not know.
+    /// The leader must also have committed an entry in its own term. Until then, another node could
+    /// become leader and commit a membership change that this one does not know of.
     fn speaks(&self) -> Result<(), ChangeError> {
         self.leads()?;
         let metrics = self.metrics();
@@ -199,7 +203,7 @@ impl Core {
         match e {
             RaftError::Fatal(_) => ChangeError::Stopped,
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => match self.leads() {
-                // It leads without a quorum, or hands over.
+                // This node is leader, but has no quorum or is transferring leadership.
                 Ok(()) => ChangeError::Busy("no quorum answers".into()),
                 Err(e) => e,
             },
@@ -207,8 +211,8 @@ impl Core {
         }
     }
 
-    /// Makes the draft the group's membership, by one entry. If more than one voter differs, that
-    /// is a joint configuration, which [`Core::leave_joint`] completes.
+    /// Appends the draft as one membership entry. If more than one voter differs, the entry is a
+    /// joint configuration, which [`Core::leave_joint`] completes.
     async fn change(&self, draft: Draft) -> Result<(), ChangeError> {
         let metrics = self.metrics();
         let silent = |voter: &&MemberId| !self.follows(&metrics, voter);
@@ -220,7 +224,7 @@ impl Core {
             .map(|member| member.name.to_string())
             .collect();
         if missing.len() * 2 >= draft.voters.len() {
-            // The entry could never be committed, nor anything behind it.
+            // Neither this entry nor any later one could be committed.
             return Err(ChangeError::Busy(format!(
                 "the shard would be left without a majority that answers and is level; the others: {}",
                 missing.join(", ")
@@ -236,7 +240,7 @@ impl Core {
         let only_if = Precondition::LastMembershipLogId {
             last_membership_log_id: *draft.from.log_id(),
         };
-        // From here on this node may not be the only voter any more.
+        // From here on, this node must not assume that it is the only voter.
         let _changing = self.changes.begin();
         let append = self
             .raft
@@ -248,13 +252,13 @@ impl Core {
         }
     }
 
-    /// On the leader: whether a member answers, takes entries, and lacks only a few.
+    /// Returns whether a member responds, accepts entries and is caught up. Leader only.
     fn follows(&self, metrics: &Metrics, member: &MemberId) -> bool {
         self.answers(metrics, member) && self.keeps_up(metrics, member)
     }
 
-    /// On the leader: whether a member takes entries and lacks only a few, as far as it was heard.
-    /// One whose disk is full answers, and takes none. This node may be such a one.
+    /// Returns whether a member was last known to accept entries and to be caught up. A member with
+    /// a full disk, which may be this node, still responds but accepts no entries. Leader only.
     pub fn keeps_up(&self, metrics: &Metrics, member: &MemberId) -> bool {
         match *member == self.config.me {
             true => self.log.stalled().is_none() && self.is_near(metrics, self.log.durable().end),
@@ -262,16 +266,16 @@ impl Core {
         }
     }
 
-    /// On the leader: whether a member has answered lately.
+    /// Returns whether a member has responded recently. Leader only.
     fn answers(&self, metrics: &Metrics, member: &MemberId) -> bool {
         let heard = self.context.acks.heard(member, metrics.vote.leader_id);
         *member == self.config.me
             || heard.is_some_and(|at| self.clock.now().since(at) < self.config.election_max * 2)
     }
 
-    /// On the leader: whether a member answers anything that it is sent from now on. What was heard
-    /// of it before does not tell: one that was just taken in has not answered yet, and none has
-    /// when a leader was just elected.
+    /// Waits up to [`ALIVE`] for a member to respond to a new request, and returns whether it did.
+    /// Earlier responses are not conclusive: there are none from a newly admitted member, and none
+    /// at all right after an election. Leader only.
     async fn runs(&self, member: &MemberId) -> bool {
         let began = self.clock.now();
         while self.clock.now().since(began) < ALIVE {
@@ -284,8 +288,8 @@ impl Core {
         false
     }
 
-    /// On the leader: whether a member lacks only a few entries, and holds the one that admitted it. Without that it
-    /// would not know after a restart that it is one.
+    /// Returns whether a member is caught up and has the latest membership entry. Without the entry
+    /// that admitted it, it would not know after a restart that it is a member. Leader only.
     fn is_level(&self, metrics: &Metrics, member: &MemberId) -> bool {
         let matched = metrics
             .replication
@@ -295,8 +299,9 @@ impl Core {
             && self.is_near(metrics, matched.map_or(0, |id| id.index + 1))
     }
 
-    /// On the leader: whether a log that ends there lacks only a few entries, or only those of the last moment. Where
-    /// commits take long, everybody always lacks many.
+    /// Returns whether a log that ends at `end` lacks only a few entries, or only very recent ones.
+    /// The second condition is needed because with slow commits, every member always lags by many
+    /// entries. Leader only.
     fn is_near(&self, metrics: &Metrics, end: u64) -> bool {
         let last = metrics.last_log_index.map_or(0, |last| last + 1);
         let recent = self.records.ends().a_moment_ago(self.clock.now());
@@ -356,7 +361,7 @@ impl Core {
         }
     }
 
-    /// Gives a learner a vote: an additional one, or that of `replaced`.
+    /// Promotes a learner to voter, either as an additional voter or in place of `replaced`.
     async fn seat(
         &self,
         learner: MemberId,
@@ -381,10 +386,10 @@ impl Core {
         self.leave_joint().await
     }
 
-    /// Replaces a committed joint configuration by its new voters.
+    /// Replaces a committed joint configuration with its new voter set.
     async fn leave_joint(&self) -> Result<(), ChangeError> {
-        // A voter that was replaced stays a member. Early builds also removed members by a joint
-        // configuration, in which case the new voters are fewer.
+        // A replaced voter stays a member. Early builds also removed members through a joint
+        // configuration, in which case the new voter set is smaller.
         let membership = self.membership();
         let configs = membership.get_joint_config();
         let retain = configs.first().map(BTreeSet::len) == configs.last().map(BTreeSet::len);
@@ -397,10 +402,11 @@ impl Core {
         }
     }
 
-    /// Makes a learner a voter once it holds all that the witnesses may have cut. Should this node be lost then, nobody
-    /// else could give it what it lacks, though a majority is left.
+    /// Promotes a learner once it has every entry that the witnesses may have discarded. Otherwise,
+    /// if this node were lost, no other member could send it the missing entries, even with a
+    /// majority left.
     async fn promote(&self, learner: MemberId, draft: Draft) -> Result<(), ChangeError> {
-        // From here on they keep what it lacks.
+        // From here on, the witnesses retain the entries that the learner lacks.
         self.cuts().joining = Some(learner);
         let deadline = Instant::now() + STEP;
         loop {
@@ -420,14 +426,15 @@ impl Core {
         }
     }
 
-    /// On the leader: the index behind the last entry that a member is known to hold.
+    /// Returns the index after the last entry that a member is known to have. Leader only.
     fn matched(metrics: &Metrics, member: &MemberId) -> u64 {
         let replication = metrics.replication.as_ref();
         let matched = replication.and_then(|r| r.get(member).copied().flatten());
         matched.map_or(0, |id| id.index + 1)
     }
 
-    /// A member that is not what the log says of it: it was started with another version since.
+    /// Returns a member whose self-reported attributes differ from those in the log, because it was
+    /// restarted with another version.
     fn news_of(&self, membership: &Membership) -> Option<(MemberId, Member)> {
         let (me, own) = (self.config.me, self.self_member());
         let told = self.records.told();
@@ -437,7 +444,8 @@ impl Core {
         })
     }
 
-    /// A member has said what it is. Whoever leads, now or later, sees to it that the log says so, too.
+    /// Records a member's self-reported attributes. This node writes them to the log if it is
+    /// leader or later becomes leader.
     pub fn on_told(&self, from: MemberId, member: Member) {
         let membership = self.membership();
         let mut told = self.records.told();
@@ -445,7 +453,8 @@ impl Core {
         told.retain(|id, _| membership.get_node(id).is_some());
     }
 
-    /// One step towards `node` being a voter. True once it is. `has_log`: it has been a member already.
+    /// Performs one step towards making `node` a voter. Returns `true` once it is one. `has_log`
+    /// means that the node has been a member before.
     pub async fn step_add(
         &self,
         node: MemberId,
@@ -459,15 +468,18 @@ impl Core {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         match membership.get_node(&node) {
-            // Whoever hears this deletes its log. Until the removal is committed, that may be needed.
+            // A node that receives `Removed` deletes its log, which may be needed until the removal
+            // is committed.
             None if has_log => Draft::of(&metrics).and(Err(ChangeError::Removed)),
-            // It never hears which format level is in force. The node might not read the log.
+            // A witness does not know the active format level, so it cannot check that the node can
+            // read the log.
             None if self.config.role == Role::Witness => {
                 Err(ChangeError::Busy(WITNESS_LEADS.into()))
             }
             None => {
                 let mut draft = Draft::of(&metrics)?;
-                // The node has begun anew: what it was before has no log any more.
+                // A member with the same name means that the node has started over and lost its old
+                // log.
                 let before = draft.nodes.iter().find(|(_, m)| m.name == member.name);
                 if let Some((before, _)) = before {
                     let before = *before;
@@ -487,7 +499,8 @@ impl Core {
                 } else {
                     let reads = member.level;
                     draft.nodes.insert(node, member);
-                    // In this order: see `Group::level`.
+                    // The order matters: register the change before reading the level. See
+                    // `Group::level`.
                     let _changing = self.changes.begin();
                     let level = self.level.load(Ordering::SeqCst);
                     if reads < level {
@@ -513,7 +526,8 @@ impl Core {
             Some(_) if self.changes.is_refused(&node) => {
                 Err(ChangeError::Refused(NEEDS_DATA_NODE.into()))
             }
-            // Once it has the log, `tend` makes it a voter. One that was away may be one before.
+            // `tend` promotes the member once it has caught up. A member that was absent may get
+            // its vote before that.
             Some(_) => {
                 let votes = membership.voter_ids().any(|voter| voter == node);
                 let has_all = node == self.config.me || self.is_level(&metrics, &node);
@@ -522,7 +536,7 @@ impl Core {
         }
     }
 
-    /// Changes what the log says of a member.
+    /// Updates a member's attributes in the log.
     async fn describe(&self, node: MemberId, member: Member) -> Result<(), ChangeError> {
         let change = ChangeMembers::SetNodes([(node, member)].into());
         match timeout(STEP, self.raft.change_membership(change, false)).await {
@@ -532,8 +546,9 @@ impl Core {
         }
     }
 
-    /// One step towards the node being no member, as member `asker` wants. True once it is none.
-    /// `meant` is the member that had the name when this was asked, if that is known.
+    /// Performs one step towards removing node `name`, at the request of member `asker`. Returns
+    /// `true` once the node is no longer a member. `meant` is the member that had this name when
+    /// the request was made, if known.
     pub async fn step_remove(
         self: &Arc<Self>,
         name: NodeId,
@@ -552,14 +567,15 @@ impl Core {
         };
         let mut draft = Draft::of(&metrics)?;
         if membership.get_node(&asker).is_none() {
-            // It may have asked to leave, long ago. By now its node has joined again, and is
-            // another member of the same name.
+            // This may be a delayed leave request from a node that has since rejoined as a new
+            // member with the same name.
             return Err(ChangeError::Removed);
         }
         if meant.is_some_and(|meant| meant != gone) {
             return Err(match asker == self.config.me {
                 true => ChangeError::Refused(REJOINED.into()),
-                // The request of another member has come late. Or that one has yet to hear of this.
+                // Either the other member's request was delayed, or that member has not seen the
+                // rejoin yet.
                 false => ChangeError::Busy(REJOINED.into()),
             });
         }
@@ -590,19 +606,19 @@ impl Core {
         let leaves_two = voted && draft.voters.len() == 2 && draft.nodes.len() > 2;
         self.change(draft).await?;
         if leaves_two && let Err(error) = self.restore_third_voter().await {
-            // The removal stands, and `tend` tries again.
+            // The removal has succeeded regardless, and `tend` retries this step.
             tracing::debug!(shard = %self.config.shard, "two voters are left: {error}");
         }
         Ok(true)
     }
 
-    /// Refuses a draft with fewer voters than the operator requires.
+    /// Rejects a draft with fewer voters than `durability-min-voters` requires.
     fn check_min_voters(&self, draft: &Draft) -> Result<(), ChangeError> {
         let shard = self.config.shard;
         let (min, left) = (self.context.links.min_voters(&shard), draft.voters.len());
         match self.config.role {
             _ if left >= min => Ok(()),
-            // It does not know whether the shard has data.
+            // A witness does not know whether the shard has data.
             Role::Witness => Err(ChangeError::Busy(WITNESS_LEADS.into())),
             Role::Data => Err(ChangeError::Refused(format!(
                 "'durability-min-voters' is {min}, and the voters of shard {shard} would be \
@@ -611,10 +627,10 @@ impl Core {
         }
     }
 
-    /// What this node knows of the standing of `member`, whose newest membership is that of entry `known`.
+    /// Returns the membership status of `member`, whose newest membership entry is `known`.
     pub fn standing(&self, member: &MemberId, known: Option<LogId>) -> Standing {
         let metrics = self.metrics();
-        // A change that is not committed may never have been.
+        // Only a committed removal counts, because an uncommitted change may still be discarded.
         let mine = &metrics.committed_membership_config;
         let coming = metrics.membership_config.membership().get_node(member);
         match mine.membership().get_node(member).or(coming) {
@@ -623,7 +639,7 @@ impl Core {
         }
     }
 
-    /// Repeats a step until it is done.
+    /// Repeats `step` until it returns `true`, fails permanently, or [`CHANGE`] elapses.
     pub async fn until_done<F>(&self, mut step: impl FnMut() -> F) -> Result<(), ChangeError>
     where
         F: Future<Output = Result<bool, ChangeError>>,
@@ -643,7 +659,7 @@ impl Core {
         }
     }
 
-    /// Asks whoever answers, until it is done.
+    /// Sends a request to `nodes` in turn, following leader redirects, until it completes or fails.
     async fn ask<F>(
         &self,
         mut nodes: Vec<NodeId>,
@@ -668,7 +684,7 @@ impl Core {
                     Outcome::Removed => return Err(ChangeError::Removed),
                     Outcome::InProgress => {
                         heard = Instant::now();
-                        // The same one again.
+                        // Retry the same node.
                         turn -= 1;
                         reply.error
                     }
@@ -694,7 +710,7 @@ impl Core {
         Err(ChangeError::Stopped)
     }
 
-    /// Learns the shard's secret from any of the nodes, and keeps it.
+    /// Fetches the shard's secret from any node in `via` and persists it.
     #[cfg(not(madsim))]
     pub async fn enroll(&self, via: &[NodeId]) -> Result<(), ChangeError> {
         let since = Instant::now();
@@ -707,7 +723,7 @@ impl Core {
                 Ok(Ok(secrets)) => {
                     let written = secrets.write(&*self.context.disk, &self.config.dir).await;
                     written.map_err(|e| ChangeError::Refused(e.to_string()))?;
-                    // Another attempt may have been as fast; they are the same.
+                    // A concurrent attempt may already have set the same secrets.
                     let _ = self.context.secrets.set(secrets);
                 }
                 Ok(Err(refusal)) => return Err(ChangeError::Refused(refusal.to_string())),
@@ -718,11 +734,11 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the shard has another secret than this node's log. It was rebuilt without this node
-    /// then, and those that have joined since do not even understand it.
+    /// Returns whether the shard uses a secret that this node does not know. In that case the shard
+    /// was rebuilt without this node, and members that joined later cannot communicate with it.
     ///
-    /// If that secret is known to have ended, it is the others who were given up. This log may be
-    /// all that is left of the shard then.
+    /// Returns `false` if the secret belongs to a lineage that is known to have ended. The other
+    /// nodes are then the excluded ones, and this log may be the shard's only remaining copy.
     #[cfg(not(madsim))]
     async fn is_disowned(&self, via: &[NodeId]) -> bool {
         for node in via {
@@ -740,8 +756,9 @@ impl Core {
         }
         #[cfg(not(madsim))]
         self.enroll(via).await?;
-        // Whoever hears a leader is counted on. The node that is asked may itself be given up. Also
-        // without a log: the secret may be left from an attempt before the shard was rebuilt.
+        // Skip the check if this node is in contact with a leader, which then relies on it: the
+        // node being asked may itself be excluded. The check also applies without a log, because
+        // the secret may be left over from a join attempt before the shard was rebuilt.
         #[cfg(not(madsim))]
         if !self.status().is_led() && self.is_disowned(via).await {
             return Err(ChangeError::Removed);
@@ -749,7 +766,7 @@ impl Core {
         self.ask_to_join(via.to_vec()).await
     }
 
-    /// Goes by the leader's word, whoever is asked.
+    /// Requests admission through `via`. Only the leader decides, whichever node is contacted.
     async fn ask_to_join(&self, via: Vec<NodeId>) -> Result<(), ChangeError> {
         self.ask(via, |name| async move {
             let mut client = self.context.client(Callee { name, id: None })?;
@@ -766,7 +783,7 @@ impl Core {
             };
             match client.join(request).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                // Given up when the shard was rebuilt without it.
+                // This member was excluded when the shard was rebuilt.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => {
                     let outcome = wire::member_reply::Outcome::Removed as i32;
                     Ok(wire::MemberReply {
@@ -780,15 +797,15 @@ impl Core {
         .await
     }
 
-    /// The entry with the newest membership that this node knows to be committed. Every leader has
-    /// it.
+    /// Returns the id of the newest membership entry that this node knows to be committed. Every
+    /// leader has that entry.
     fn committed_membership(&self) -> Option<wire::LogId> {
         let members = self.metrics().committed_membership_config;
         members.log_id().as_ref().map(log_id_to_wire)
     }
 
-    /// Whether the leader says that this node is no member. `via` are members that say so, too. But
-    /// they may have yet to hear that it was admitted.
+    /// Returns whether the leader confirms that this node is not a member. `via` lists members that
+    /// have already said so, but they may not have learned of its admission yet.
     pub async fn is_turned_away(&self, via: &[NodeId]) -> bool {
         if !self.is_refusal_final() {
             return false;
@@ -797,11 +814,12 @@ impl Core {
         matches!(answer, Ok(Err(ChangeError::Removed)))
     }
 
-    /// The same, where no leader speaks to this node. Nobody may be left of those that its log names. So
-    /// it also asks those that the cluster takes for nodes of this shard.
+    /// Like [`Core::is_turned_away`], for a node that has no contact with a leader. All members
+    /// named in its log may be gone, so it also asks the nodes that the cluster lists for this
+    /// shard.
     ///
-    /// Members are greeted, but may know no better: if the leader that took this node in was lost
-    /// before the others had that entry, they have no later membership.
+    /// Greetings are not enough. If the leader that admitted this node was lost before replicating
+    /// that entry to the others, they have no newer membership to report.
     pub async fn is_left_behind(&self) -> bool {
         let mut asked = self.context.links.nodes_of(&self.config.shard);
         let (own, known) = (self.self_member().name, self.known_members());
@@ -818,29 +836,29 @@ impl Core {
         matches!(answer, Ok(Err(ChangeError::Removed)))
     }
 
-    /// Whether this node is no member if the leader does not take it in.
+    /// Returns whether a rejection by the leader proves that this node is not a member.
     ///
-    /// A node that has a log is not admitted anew. Without one it could be, also by a request that
-    /// is still under way.
+    /// A node with a log is never readmitted. A request that it sent before it had a log could
+    /// still be in flight, and admit it.
     fn is_refusal_final(&self) -> bool {
         if !self.has_log() {
             return false;
         }
-        // In this order: see `Core::ask_to_join`.
+        // The order matters: check the log before reading this. See `Core::ask_to_join`.
         let asked = self.records.asked_without_log();
         asked.is_none_or(|at| self.clock.now().since(at) >= STRAY)
     }
 
-    /// The members that this node's log names, and those that others have told of if it does not
-    /// reach so far.
+    /// Returns the members in this node's log, plus those of any newer membership that other
+    /// members have reported.
     fn known_members(&self) -> Vec<(MemberId, Member)> {
         let (own, newer) = (self.membership(), self.newer_membership());
         let members = own.nodes().chain(newer.iter().flat_map(Membership::nodes));
         members.map(|(id, member)| (*id, member.clone())).collect()
     }
 
-    /// Whether a leader counts this node among the members though its log names nobody yet. The
-    /// first snapshot is on its way then.
+    /// Returns whether a leader counts this node as a member although its log is still empty. Its
+    /// first snapshot is then in transit.
     pub fn is_being_taken_in(&self) -> bool {
         let newer = self.newer_membership();
         let is_member = newer.is_some_and(|newer| newer.get_node(&self.config.me).is_some());
@@ -855,7 +873,7 @@ impl Core {
             .map(|(_, member)| member.name)
             .filter(|name| *name != me)
             .collect();
-        // A leader first hands over; a lone node has nobody to leave.
+        // A leader transfers leadership first. A sole member has no group to leave.
         if self.leads().is_ok() && !others.is_empty() {
             match self.step_remove(me, None, self.config.me).await {
                 Ok(_) | Err(ChangeError::Busy(_) | ChangeError::NotLeader { .. }) => {}
@@ -863,14 +881,14 @@ impl Core {
             }
         }
         match self.ask_removal(me, Some(self.config.me), others).await {
-            // It is no member, and another one has its name by now.
+            // This member has already been removed, and another member now has its name.
             Err(ChangeError::Removed) => Ok(()),
             result => result,
         }
     }
 
-    /// Removes a node: here if this node leads, else by asking whoever does. That may take several
-    /// attempts. They mean the member that has the name now, and none that joins under it later.
+    /// Removes a node, locally if this node is leader and otherwise by asking the leader. All
+    /// retries target the member that has the name now, never one that joins under that name later.
     pub async fn remove(self: &Arc<Self>, name: NodeId) -> Result<(), ChangeError> {
         let meant = self.member_named(name);
         if self.leads().is_ok() {
@@ -891,10 +909,10 @@ impl Core {
         self.ask_removal(name, meant, others).await
     }
 
-    /// The member of that name, as far as this node knows.
+    /// Returns the member with this name, as far as this node knows.
     pub fn member_named(&self, name: NodeId) -> Option<MemberId> {
         if name == self.config.name {
-            // Its log may not reach beyond an earlier member of its name.
+            // This node's log may still show an earlier member with the same name.
             return Some(self.config.me);
         }
         let mut members = self.known_members().into_iter();
@@ -937,7 +955,8 @@ impl Core {
 mod tests {
     use super::*;
 
-    /// Where commits take long, everybody always lacks many entries. No member would get a vote.
+    /// With slow commits, every member always lags by many entries, so a limit on the entry count
+    /// alone would never promote a learner.
     #[test]
     fn who_has_the_log_of_a_moment_ago_is_not_far_behind() {
         let at = |ms| Moment::default().after(Duration::from_millis(ms));
@@ -951,7 +970,8 @@ mod tests {
         assert_eq!(ends.a_moment_ago(at(4000)), None, "that is long ago");
     }
 
-    /// The one before may never have been. Two leaders could each count a majority of their own.
+    /// An uncommitted change may still be discarded. Building on it could give two leaders disjoint
+    /// majorities.
     #[test]
     fn the_members_change_once_the_last_change_is_committed() {
         let [a, b] = [1, 2].map(|n| MemberId([n; 20]));

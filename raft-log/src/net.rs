@@ -1,7 +1,8 @@
-//! How this node calls the other members: one connection each for entries and heartbeats
-//! ([`crate::frames`]) and for snapshots (gRPC), so that none waits behind another.
+//! The RPC client. Entries and heartbeats ([`crate::frames`]) and snapshots (gRPC) each use a
+//! separate connection, to avoid head-of-line blocking.
 //!
-//! Here is what the connections share, and how requests for entries look on the wire.
+//! This module holds the state shared by those connections, and the wire encoding of append
+//! requests.
 
 mod kept;
 mod pace;
@@ -49,76 +50,77 @@ pub use peer::Factory;
 use snapshot::SNAPSHOT_STALL;
 pub use snapshot::{Needed, send_snapshot};
 
-/// Messages may be as long as a proposal and a little.
+/// Maximum message size: the largest proposal plus overhead.
 pub const MESSAGE_MAX: usize = (64 << 20) + (1 << 20);
-/// HTTP/2 windows: enough for a few batches of entries under way. Each connection to a receiver that is slower than its
-/// sender takes as much of its memory, and a witness has one for every shard.
+/// HTTP/2 flow-control window, enough for a few in-flight batches of entries. A slow receiver
+/// buffers this much per connection, and a witness has a connection for every shard.
 pub const WINDOW: u32 = 1 << 20;
-/// How long connecting may take, with all proofs, at each place where a node may be. It may take
-/// longer where members are far from each other: see [`Context::patience`].
+/// Connect timeout for each of a node's addresses, including authentication. [`Context::patience`]
+/// extends it on high-latency networks.
 pub const PLACE_LIMIT: Duration = Duration::from_secs(1);
-/// For so long a member that does not seal its connections is heard once it is none any more. It
-/// has to learn that it was removed.
+/// How long unencrypted connections are still accepted after the last member without encryption
+/// support was removed, so that it can learn of its removal.
 #[cfg(not(madsim))]
 const FAREWELL: Duration = Duration::from_secs(60);
 
-/// What all connections of a group share.
+/// The state shared by all connections of a group.
 pub struct Context {
     pub shard: ShardId,
     pub me: MemberId,
     pub disk: Arc<dyn Disk>,
     pub log: LogStore,
     pub election_max: Duration,
-    /// Index up to which every data voter has the log, plus one; 0: unknown.
+    /// One past the last index that every data voter has, or 0 if unknown.
     pub all_data_matched: AtomicU64,
-    /// As leader: no quorum has followed this node for a while.
+    /// Whether this node is a leader that no quorum has acknowledged for a while.
     pub unfollowed: AtomicBool,
-    /// As leader: who follows, and since when that is known.
+    /// When each member last acknowledged this node as leader.
     pub acks: Acks,
-    /// The health of this node, and what other members report of theirs.
+    /// The health of this node, and the health reported by other members.
     pub(crate) health: crate::health::Monitor,
-    /// What leases are measured by.
+    /// The clock used for leases.
     pub clock: Clock,
-    /// Where other nodes are, and how they are reached.
+    /// Resolves node addresses and provides the transport.
     pub links: Arc<dyn Links>,
-    /// What members prove to each other that they know.
+    /// The shared secrets with which members authenticate each other.
     pub secrets: SecretCell,
-    /// Until when connections that are not sealed are taken although all members seal theirs, as
-    /// [`Moment::nanos`](crate::clock::Moment::nanos).
+    /// Until when unencrypted connections are accepted even though all members support encryption,
+    /// as [`Moment::nanos`](crate::clock::Moment::nanos).
     #[cfg(not(madsim))]
     pub unsealed_until: Arc<AtomicU64>,
-    /// Snapshots that members are being sent.
+    /// Snapshots that are being sent to members.
     pub needed: Needed,
     pub kept: Kept,
-    /// Which start of this node it is that speaks.
+    /// This node's incarnation (the current run of its process), and those known of other members.
     pub incarnations: Incarnations,
-    /// openraft's view of the group, once it runs.
+    /// openraft's metrics. Set once openraft has started.
     pub metrics: OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Callee {
     pub name: NodeId,
-    /// Its identity as a member, if that one is meant and no other.
+    /// The expected member id, or `None` to accept any member on that node.
     pub id: Option<MemberId>,
 }
 
 impl Context {
-    /// How long it may take to connect to a member, or to hear its answer over a new connection:
-    /// `usual`, or as long as an election's time-out.
+    /// Returns the timeout for connecting to a member, or for a response over a new connection:
+    /// `usual` or the election timeout, whichever is longer.
     ///
-    /// Such an answer takes five round trips with TLS. An election's time-out is six at least.
-    /// With less time, members that are far from each other would end each attempt too early.
+    /// Such a response takes five round trips with TLS, and an election timeout is at least six.
+    /// With a shorter timeout, every attempt would fail on a high-latency network.
     pub fn patience(&self, usual: Duration) -> Duration {
         usual.max(self.election_max)
     }
 
-    /// How long connecting to a node may take. It has two places at most: an address and a name.
+    /// Returns the total connect timeout. A node has at most two addresses: an IP address and a
+    /// hostname.
     fn connect_limit(&self) -> Duration {
         self.patience(PLACE_LIMIT) * 2
     }
 
-    /// What a message to a member begins with.
+    /// Returns the routing header for a message to a member.
     pub fn route(&self, to: Option<&MemberId>) -> wire::Route {
         wire::Route {
             group: Bytes::copy_from_slice(&self.shard.0),
@@ -129,11 +131,12 @@ impl Context {
         }
     }
 
-    /// A client for a node. It connects when it is first used and again after failures, to where the
-    /// node is then.
+    /// Returns a gRPC client for a node. It connects on first use and reconnects after failures,
+    /// resolving the node's address each time.
     ///
     /// # Errors
-    /// In the simulator, where a client has one address: nobody knows where the node is.
+    /// In the simulator, where a client has a fixed address, fails if the node's address is
+    /// unknown.
     pub fn client(self: &Arc<Self>, callee: Callee) -> Result<RaftServiceClient<Channel>, String> {
         self.client_that(true, callee)
     }
@@ -159,18 +162,19 @@ impl Context {
             .max_encoding_message_size(MESSAGE_MAX))
     }
 
-    /// A connection that carries entries or heartbeats to a node.
+    /// Opens a framed connection for entries or heartbeats.
     ///
     /// # Errors
-    /// It is not there, or refuses. [`io::ErrorKind::Unsupported`]: it knows no such connections.
+    /// Fails if the node is unreachable or rejects the connection. Returns
+    /// [`io::ErrorKind::Unsupported`] if it does not support this kind of connection.
     pub async fn line(&self, callee: Callee, speech: Speech) -> io::Result<Line> {
         self.connect(callee, speech).await.map(Line::new)
     }
 
-    /// A connection to a node.
+    /// Opens a connection to a node.
     ///
     /// # Errors
-    /// As [`Context::line`].
+    /// Same as [`Context::line`].
     pub async fn connect(&self, callee: Callee, speech: Speech) -> io::Result<Carried> {
         let limit = self.connect_limit();
         match timeout(limit, self.connected(callee, speech)).await {
@@ -191,15 +195,16 @@ impl Context {
     async fn connected(&self, callee: Callee, speech: Speech) -> io::Result<Carried> {
         let leader = self.log.leader();
         if speech == Speech::Heartbeats && leader.is_some_and(|l| l.term.is_multiple_of(4)) {
-            // As from a member of an earlier version.
+            // Simulate a member that runs an older version.
             return Err(io::ErrorKind::Unsupported.into());
         }
         dial(&*self.links, &callee.name, speech).await
     }
 
-    /// Says at any time whether only sealed connections are taken: once all members have sealed
-    /// theirs for [`FAREWELL`], by this node's log. It is asked whenever a member speaks that does
-    /// not, and so knows when there was one last.
+    /// Returns a predicate that tells whether encryption is required. It becomes true once,
+    /// according to this node's log, all members have supported encryption for [`FAREWELL`]. The
+    /// predicate is called for every unencrypted connection, so it can track when the last member
+    /// without support was seen.
     #[cfg(not(madsim))]
     pub fn all_seal(&self) -> AllSeal {
         let (metrics, clock) = (self.metrics.get().cloned(), self.clock);
@@ -217,23 +222,23 @@ impl Context {
         })
     }
 
-    /// The entry with the newest membership in this node's log.
+    /// Returns the id of the newest membership entry in this node's log.
     pub fn membership_id(&self) -> Option<LogId> {
         let metrics = self.metrics.get()?.borrow_watched();
         *metrics.membership_config.log_id()
     }
 
-    /// The likeliest place of a node.
+    /// Returns the node's preferred address.
     #[cfg(madsim)]
     pub fn place_of(&self, name: &NodeId) -> Option<Place> {
         self.links.places(name).into_iter().next()
     }
 }
 
-/// Connects to a node of the simulator.
+/// Connects to a simulated node.
 ///
 /// # Errors
-/// It is not there.
+/// Fails if the node is unknown or unreachable.
 #[cfg(madsim)]
 pub async fn dial(links: &dyn Links, name: &NodeId, speech: Speech) -> io::Result<Carried> {
     let place = links.places(name).into_iter().next();
@@ -243,7 +248,7 @@ pub async fn dial(links: &dyn Links, name: &NodeId, speech: Speech) -> io::Resul
     Ok(Carried::Other(Box::new(crate::breaks::Frail::from(stream))))
 }
 
-/// The newest format level that every member reads, as far as a node's log says.
+/// Returns the highest format level that all members support, according to this node's log.
 pub fn known_level(metrics: &WatchReceiverOf<Types, RaftMetrics<Types>>) -> Option<u32> {
     let metrics = metrics.borrow_watched();
     let committed = metrics.committed_membership_config.membership().nodes();
@@ -251,12 +256,11 @@ pub fn known_level(metrics: &WatchReceiverOf<Types, RaftMetrics<Types>>) -> Opti
     members.map(|(_, member)| member.level).min()
 }
 
-/// `limit`: how long connecting may take. `pings`: the connection ends when the other side is
-/// gone, also if nobody waits for an answer.
+/// Builds a gRPC endpoint with connect timeout `limit`. If `pings` is set, keep-alive pings detect
+/// a dead peer even while no call is in progress.
 ///
-/// A ping goes behind what is under way: up to [`WINDOW`] of a snapshot, beside all else that a
-/// slow network carries. With less time for its answer, each attempt to send a snapshot would end
-/// early.
+/// A ping is queued behind up to [`WINDOW`] bytes of snapshot data, and competes with other traffic
+/// on a slow network. With a shorter ping timeout, every snapshot transfer could be aborted.
 fn endpoint(uri: String, limit: Duration, pings: bool) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(uri).map_err(|e| e.to_string())?;
     let endpoint = endpoint
@@ -273,7 +277,7 @@ fn endpoint(uri: String, limit: Duration, pings: bool) -> Result<Endpoint, Strin
         .keep_alive_while_idle(true))
 }
 
-/// What a member has answered to a request of a stream.
+/// A member's response to one request of an append stream.
 pub type Answer = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
 pub fn unreachable(what: impl ToString) -> Unreachable<Types> {
@@ -284,10 +288,10 @@ fn malformed(e: Malformed) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(&e))
 }
 
-/// A call that may take so long.
+/// Awaits an RPC with a timeout.
 ///
 /// # Errors
-/// It has failed, or took longer.
+/// Fails if the RPC fails or times out.
 pub async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -318,16 +322,17 @@ fn append_to_wire(
     }
 }
 
-/// For how long a member that has answered elects nobody else, if it follows.
+/// Returns how long the responding member promises not to vote for another leader, if the reply
+/// states it.
 pub fn promise_of(reply: &wire::AppendReply) -> Option<Duration> {
     let ms = u64::from(reply.promise_ms);
     (ms > 0).then(|| Duration::from_millis(ms))
 }
 
-/// A member's answer as openraft wants it.
+/// Converts a member's reply to openraft's type.
 ///
 /// # Errors
-/// It is none.
+/// Fails if the reply is malformed.
 pub fn append_reply(
     reply: wire::AppendReply,
 ) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
@@ -349,7 +354,8 @@ pub fn append_reply(
 }
 
 impl Context {
-    /// Takes the next answer of a member: it follows, or it has seen another leader.
+    /// Processes a member's next append reply. Unless it reports a higher vote, it counts as an
+    /// acknowledgement of this leader.
     pub fn on_append_reply(
         &self,
         from: MemberId,

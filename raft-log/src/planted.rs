@@ -1,23 +1,24 @@
-//! Classic mistakes that the simulator puts back, one at a time, to show that it would notice.
+//! Known bugs that the simulator injects, one at a time, to verify that its checkers detect them.
 //!
-//! Only simulator builds (`--cfg madsim`) know them; in every other build [`planted`] is `false` at compile time.
+//! They exist only in simulator builds (`--cfg madsim`). In every other build, [`planted`] is a
+//! compile-time `false`.
 
 #[cfg(madsim)]
 static PLANTED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
-/// Puts a mistake back, for the rest of the process's life.
+/// Enables the named bug for the rest of the process's lifetime.
 #[cfg(madsim)]
 pub fn plant(name: &str) {
     let _ = PLANTED.set(name.to_string());
 }
 
-/// Whether the mistake of that name is to be made.
+/// Returns whether the named bug is enabled.
 #[cfg(madsim)]
 pub fn planted(name: &str) -> bool {
     PLANTED.get().is_some_and(|p| p == name)
 }
 
-/// Whether the mistake of that name is to be made: never.
+/// Always returns `false`, because bugs are injected only in the simulator.
 #[cfg(not(madsim))]
 #[inline(always)]
 pub const fn planted(_name: &str) -> bool {

@@ -1,7 +1,7 @@
-//! For how long this member has promised leaders to elect nobody else.
+//! Persists the duration of this member's promise to a leader not to vote for another candidate.
 //!
-//! That is its `election_max`, which an operator may have changed since its last start. Who starts must keep what was
-//! promised before. So the longest promise that may still bind is on the disk.
+//! The duration is `election_max`, which an operator may change between runs. A restarted node must
+//! honor its earlier promises, so the longest duration that may still apply is stored on disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ pub const FILE: &str = "promises";
 const FILE_MAX: u64 = 1 << 10;
 const TITLE: &str = "holdfast-promises 1";
 
-/// See the module's description.
+/// The promise durations of this run and of earlier runs.
 pub struct Promises {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -27,10 +27,11 @@ pub struct Promises {
 }
 
 impl Promises {
-    /// To be called before this incarnation promises anything: `own` is how long its promises are.
+    /// Loads the stored duration, and persists `own`, the duration for this run, if it is longer.
+    /// Must be called before this run makes any promise.
     ///
     /// # Errors
-    /// The disk's, and a damaged file.
+    /// Fails on a disk error or a damaged file.
     pub async fn begin(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -53,7 +54,7 @@ impl Promises {
             disk,
             path,
             own,
-            // Versions that wrote no file were mostly configured alike.
+            // Older versions wrote no file. Assume that the setting has not changed.
             earlier: known.unwrap_or(own),
         };
         if known.is_none_or(|known| known < own) {
@@ -62,15 +63,15 @@ impl Promises {
         Ok(promises)
     }
 
-    /// How long a promise may be that binds this node.
+    /// Returns the longest promise duration that may still bind this node.
     pub fn longest(&self) -> Duration {
         self.own.max(self.earlier)
     }
 
-    /// Those of earlier incarnations are over.
+    /// Records that the promises of earlier runs have expired.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on a disk error.
     pub async fn forget_earlier(&self) -> io::Result<()> {
         match self.earlier > self.own {
             true => self.write(self.own).await,

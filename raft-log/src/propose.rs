@@ -1,4 +1,4 @@
-//! The way of a proposal into openraft.
+//! Types for submitting proposals to openraft.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use tokio::sync::Notify;
 use crate::raft::{Fence, LeaderId, Types};
 use crate::types::LeadershipId;
 
-/// One leadership of this node: what it needs to propose.
+/// The state needed to propose during one leadership of this node.
 pub struct Seat {
     pub id: LeadershipId,
     pub leader: LeaderId,
     pub fence: Arc<Fence>,
-    /// Number of the next proposal.
+    /// Sequence number of the next proposal.
     pub next: u64,
     /// Bytes proposed and not yet applied.
     pub backlog: Arc<AtomicU64>,
 }
 
-/// A proposal on its way to openraft.
+/// A proposal queued for submission to openraft.
 pub struct Pending {
     pub leader: LeaderId,
     pub fence: Arc<Fence>,
@@ -31,8 +31,8 @@ pub struct Pending {
     pub data: Bytes,
 }
 
-/// Hears whether openraft took a proposal in. That it was committed is seen in the order of the log, by
-/// [`crate::App::apply`]; only a refusal matters here: it ends the leadership.
+/// Receives openraft's result for a proposal. Only a rejection matters here, because it ends the
+/// leadership. Commits are observed in log order through [`crate::App::apply`].
 pub struct Responder {
     refused: Option<(Arc<Fence>, Arc<Notify>)>,
 }
@@ -53,7 +53,7 @@ impl<T: Send + 'static> openraft::raft::responder::Responder<Types, T> for Respo
         let result: &dyn Any = &result;
         let refused = match result.downcast_ref::<ClientWriteResult<Types>>() {
             Some(Err(ClientWriteError::ForwardToLeader(_))) => true,
-            // It was in the log; the leadership ended some other way.
+            // The proposal did enter the log. Any loss of leadership is detected elsewhere.
             Some(Err(_)) | Some(Ok(_)) | None => false,
         };
         if refused {

@@ -1,4 +1,4 @@
-//! openraft's types as this crate chooses them, and their forms on the wire.
+//! The openraft type configuration, and conversions to and from the wire format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,12 +47,12 @@ impl openraft::RaftTypeConfig for Types {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// What one leadership has put into the log.
+/// Prevents gaps between the proposals of one leadership.
 ///
-/// openraft refuses a proposal when its lease has run out or while it hands over, and may take the
-/// next one. Effects of commands that were executed in one order must not enter the log with a gap.
-/// So each proposal carries its number within its leadership, and where openraft makes the entry, in the order
-/// of the log ([`Entry::new`]), one that does not follow its predecessor turns into a blank entry.
+/// openraft rejects a proposal when its lease has expired or during a leadership transfer, but may
+/// accept the next one. The effects of executed commands must enter the log in order and without
+/// gaps. Each proposal therefore carries a sequence number. When openraft creates the entries in
+/// log order ([`Entry::new`]), an out-of-sequence proposal becomes a blank entry.
 #[derive(Debug, Default)]
 pub struct Fence {
     next: AtomicU64,
@@ -60,7 +60,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Takes the proposal with this number in, unless one before it is missing.
+    /// Admits the proposal if it is next in sequence. Otherwise breaks the fence and returns
+    /// `false`.
     fn admit(&self, number: u64) -> bool {
         if self.broken.load(Ordering::Acquire) || self.next.load(Ordering::Acquire) != number {
             self.broken.store(true, Ordering::Release);
@@ -70,27 +71,28 @@ impl Fence {
         true
     }
 
-    /// Ends the leadership: nothing more of it enters the log.
+    /// Ends the leadership, so that none of its remaining proposals enter the log.
     pub fn break_off(&self) {
         self.broken.store(true, Ordering::Release);
     }
 
-    /// How many proposals are in the log.
+    /// Returns the number of proposals that have entered the log.
     pub fn admitted(&self) -> u64 {
         self.next.load(Ordering::Acquire)
     }
 
-    /// A proposal was refused: the leadership is over.
+    /// Returns whether the fence is broken, which means that the leadership has ended.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
 }
 
-/// A proposal on its way into the log.
+/// The application payload of a log entry.
 #[derive(Clone)]
 pub struct Proposal {
     pub data: Bytes,
-    /// Number within its leadership; only on the proposer, and only until the entry is made.
+    /// The leadership's fence and this proposal's sequence number. Set only on the proposer, until
+    /// the entry is created.
     pub fence: Option<(Arc<Fence>, u64)>,
 }
 
@@ -106,7 +108,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// An entry of the log.
+/// A log entry.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub id: LogId,
@@ -123,7 +125,7 @@ impl RaftEntry for Entry {
     type CommittedLeaderId = LeaderId;
     type Payload = Payload;
 
-    /// Called by openraft for each entry that this node writes as leader, in the order of the log.
+    /// Called by openraft, in log order, for each entry that this node appends as leader.
     fn new(id: LogId, payload: Payload) -> Self {
         let payload = match payload {
             Payload::Normal(Proposal {
@@ -158,7 +160,7 @@ impl RaftEntry for Entry {
 }
 
 impl Entry {
-    /// About how many bytes it takes in memory and on disk.
+    /// Returns the approximate size in memory and on disk, in bytes.
     pub fn bytes(&self) -> u64 {
         64 + match &self.payload {
             Payload::Normal(proposal) => proposal.data.len() as u64,
@@ -167,7 +169,7 @@ impl Entry {
         }
     }
 
-    /// The proposal, if it is one.
+    /// Returns the proposal's data, or `None` for a blank or membership entry.
     pub fn data(&self) -> Option<&Bytes> {
         match &self.payload {
             Payload::Normal(proposal) => Some(&proposal.data),
@@ -176,7 +178,8 @@ impl Entry {
     }
 }
 
-/// A payload from outside: it was admitted where it was proposed.
+/// Returns a payload without a fence, for data that was already admitted on the node that proposed
+/// it.
 pub fn normal(data: Bytes) -> Payload {
     Payload::normal(Proposal { data, fence: None })
 }
@@ -207,7 +210,7 @@ impl From<EntryId> for LogId {
     }
 }
 
-/// A message that no member of ours would send.
+/// Error for a message that violates the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message: {0}")]
 pub struct Malformed(pub &'static str);
@@ -294,7 +297,7 @@ pub fn member_from_wire(member: wire::Member) -> Result<(MemberId, Member), Malf
     let role = role_from_wire(member.role)?;
     let id = node(&member.node)?;
     let name = match member.name.is_empty() {
-        // An entry of an early build, in which members went by their nodes' names.
+        // Early builds used the node name as the member id, and stored no separate name.
         true => NodeId(id.0),
         false => {
             NodeId::from_slice(&member.name).map_err(|_| Malformed("a node's name has 20 bytes"))?

@@ -1,22 +1,22 @@
-//! A shard whose majority is gone for good, made anew from one survivor: offline, on the survivor's directory.
+//! Offline rebuild of a shard from one survivor's directory, after the permanent loss of its
+//! majority.
 //!
-//! The survivor's log is kept as it is, and a membership of that node alone is written behind it, under a new
-//! term: at its next start the node elects itself and commits all that it has. What only the lost voters had is lost; so
-//! nothing calls this by itself.
+//! The survivor's log is kept, and a membership containing only that node is appended in a new
+//! term. On its next start, the node elects itself and commits its entire log. Entries that only
+//! the lost voters had are gone, so a rebuild is never automatic.
 //!
-//! The end of the log may hold entries that were never committed, and that the lost members had
-//! replaced by others. The log does not know what that means. So the application is shown these
-//! entries first ([`unconfirmed`]), and says which of them must not take effect, and what is to be
-//! written behind them ([`Amends`]).
+//! The log may end with entries that were never committed, and that the lost members had replaced.
+//! This crate cannot interpret them. The application therefore inspects them first
+//! ([`unconfirmed`]), and decides which to blank and what to append after them ([`Amends`]).
 //!
-//! The lost members know nothing of it. Should they come back with their old disks, they could be a majority of the
-//! old membership, elect a leader, and have it overwrite this log. Their ids are written down beside the log
-//! ([`Excluded`]), and nothing that comes from them is taken any more. There may be others that joined while the
-//! survivor was away: they do not know the new secret.
+//! The lost members are unaware of the rebuild. If they returned with their old disks, they could
+//! form a majority of the old membership and elect a leader that overwrites this log. Their ids are
+//! therefore stored next to the log ([`Excluded`]), and all their messages are rejected. The shard
+//! also gets a new secret, which locks out members that joined while the survivor was offline.
 //!
-//! Both count only once the log has its new end. Otherwise a rebuild that failed half-way would
-//! have the other members believe that they were given up, though they may all be well. So both are
-//! written into a directory of their own first, and [`settle`] puts them in their places.
+//! The exclusion list and the new secret take effect only once the new log tail has been written.
+//! Otherwise a half-finished rebuild would tell healthy members that they have been excluded. Both
+//! files are first written to a staging directory, and [`settle`] moves them into place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -40,42 +40,42 @@ use crate::types::{Committed, EntryId, Member, Role};
 pub const FILE: &str = "excluded";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-excluded 1";
-/// Beside the log: files that take their places with the log's new end.
+/// Staging directory next to the log, for files that take effect together with the new log tail.
 const COMING: &str = "rebuilding";
-/// Among them, and written last: the leader of the entries at that end.
+/// The staged file that is written last. It holds the leader id of the new tail's entries.
 const LEADER: &str = "leader";
 const LEADER_TITLE: &str = "holdfast-rebuilding 1";
 
-/// What a stopped node's log says of its shard.
+/// The shard's state according to a stopped node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survivor {
     pub shard: ShardId,
-    /// Its identity as a member.
+    /// The node's member id.
     pub node: MemberId,
     pub role: Role,
-    /// All members, as the node's log says, and whether they vote.
+    /// All members in the node's log, each with whether it is a voter.
     pub members: Vec<(MemberId, Member, bool)>,
-    /// The newest term that the node has voted in, or has an entry of.
+    /// The highest term in which the node has voted or has an entry.
     pub term: u64,
     pub last: Option<EntryId>,
-    /// The last entry that it knows to be committed.
+    /// The last entry that the node knows to be committed.
     pub committed: Option<EntryId>,
-    /// The last entry that its snapshot covers.
+    /// The last entry covered by the node's snapshot.
     pub snapshot: Option<EntryId>,
-    /// Why the node does not take part any more, if other members have sent it away.
+    /// The reason why other members rejected this node, if they did.
     pub ended: Option<String>,
 }
 
 impl Survivor {
-    /// The node's name in the cluster, if it has ever been a member.
+    /// Returns the node's name in the cluster, if its log lists it as a member.
     pub fn name(&self) -> Option<NodeId> {
         let own = self.members.iter().find(|(id, ..)| *id == self.node);
         own.map(|(_, member, _)| member.name)
     }
 
-    /// Whether an entry is known to be committed that this log does not hold.
+    /// Returns whether this log lacks an entry that is known to be committed.
     pub fn lacks_committed(&self) -> bool {
-        // One term can have several leaders, the later with the greater id.
+        // A term can have several leaders. A later one has a greater id.
         let leader_term = |id: EntryId| (id.term, id.leader);
         self.committed.is_some_and(|committed| {
             self.last.is_none_or(|last| {
@@ -85,13 +85,13 @@ impl Survivor {
     }
 }
 
-/// What the application changes in the log from which its shard is rebuilt.
+/// The application's changes to the log from which its shard is rebuilt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Amends {
-    /// Indexes of entries that lose what was proposed. Those that are known to be committed keep
-    /// it.
+    /// Indexes of the entries to turn into blank entries. Entries known to be committed are left
+    /// unchanged.
     pub emptied: BTreeSet<u64>,
-    /// Proposals that are written behind the log, one an entry.
+    /// Proposals to append to the log, one per entry.
     pub added: Vec<Bytes>,
 }
 
@@ -101,7 +101,7 @@ struct Found {
     log: Offline,
     /// The snapshot's last entry.
     covered: Option<LogId>,
-    /// The log does not reach the snapshot, which has replaced all that it has.
+    /// Whether the log ends before the snapshot, which then supersedes the entire log.
     is_replaced: bool,
 }
 
@@ -124,7 +124,8 @@ async fn find(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StartError> {
         None => (None, None),
     };
     let state = log.state();
-    // Also if it ends with an entry of a later term: that was never committed.
+    // This includes a log that ends with an entry of a later term, since that entry was never
+    // committed.
     let is_replaced = covered.is_some_and(|covered| !state.has(&covered));
     let membership = match log.membership().await? {
         Some(newest) if !is_replaced => newest,
@@ -158,21 +159,21 @@ async fn find(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StartError> {
     })
 }
 
-/// Says what a stopped node's log holds. `dir` is the group's.
+/// Reads the state of a stopped node's log. `dir` is the group's directory.
 ///
 /// # Errors
-/// There is no log, it is in use, or it is damaged.
+/// Fails if the log is missing, in use or damaged.
 pub async fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Survivor, StartError> {
     Ok(find(disk, dir).await?.survivor)
 }
 
 impl Found {
-    /// The last entry that is known to be committed, here or in the snapshot.
+    /// Returns the last entry that is known to be committed, in the log or the snapshot.
     fn confirmed(&self) -> Option<LogId> {
         self.log.state().committed_here().max(self.covered)
     }
 
-    /// The entries behind it.
+    /// Returns the entries after the last one known to be committed.
     async fn unconfirmed(&self) -> std::io::Result<Vec<Entry>> {
         if self.is_replaced {
             return Ok(Vec::new());
@@ -181,10 +182,10 @@ impl Found {
         self.log.read_from(first).await
     }
 
-    /// Records that write the end of the log anew, without what these entries propose. None if
-    /// there is nothing to change.
+    /// Returns the records that rewrite the log tail with the entries in `emptied` blanked. The
+    /// result is empty if nothing changes.
     ///
-    /// Entries keep their ids. That is safe since no other member's log counts any more.
+    /// Entries keep their ids. This is safe because all other members' logs are abandoned.
     async fn without(&self, emptied: &BTreeSet<u64>) -> std::io::Result<Vec<Record>> {
         let mut entries = self.unconfirmed().await?;
         let is_dropped = |index| emptied.contains(&index) || planted("end_of_log_dropped");
@@ -205,23 +206,24 @@ impl Found {
     }
 }
 
-/// The entries of a stopped node's log that are not known to be committed. They count as committed
-/// once the shard is rebuilt from this node.
+/// Returns the entries of a stopped node's log that are not known to be committed. Rebuilding the
+/// shard from this node commits them.
 ///
 /// # Errors
-/// As [`inspect`].
+/// Same as [`inspect`].
 pub async fn unconfirmed(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Vec<Committed>, StartError> {
     let entries = find(disk, dir).await?.unconfirmed().await?;
     Ok(entries.iter().map(shown).collect())
 }
 
-/// Brings a rebuild to its end that was cut short. What it has prepared beside the log takes its
-/// place if the log has its new end, and goes if it has not. To be called before the log grows.
+/// Finishes or rolls back a rebuild. The staged files are moved into place if the new log tail was
+/// written, and are discarded otherwise. Must be called before anything else is appended to the
+/// log.
 ///
-/// `last` is the leader of the log's last entry.
+/// `last` is the leader id of the log's last entry.
 ///
 /// # Errors
-/// The disk's, and damaged files.
+/// Fails on a disk error or a damaged file.
 pub async fn settle(disk: &dyn Disk, dir: &Path, last: Option<LeaderId>) -> Result<(), StartError> {
     let coming = dir.join(COMING);
     if disk.stat(&coming).await?.is_none() {
@@ -255,12 +257,12 @@ fn line_of(leader: LeaderId) -> String {
     format!("{} {}\n", leader.term, leader.node_id)
 }
 
-/// Makes a stopped data node the only voter of its shard, under a new term. What the other voters alone had is lost, and
-/// they must never run again with their present disks.
+/// Makes a stopped data node the only voter of its shard, in a new term. Entries that only the
+/// other voters had are lost, and those voters must never run again with their current disks.
 ///
 /// # Errors
-/// As [`inspect`]; the node is a witness, or has no data. Nothing has changed then. If the disk
-/// failed, all has changed or nothing.
+/// Fails without changing anything in the same cases as [`inspect`], or if the node is a witness or
+/// has no data. After a disk error, the rebuild has either taken full effect or none.
 pub async fn rebuild(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -285,8 +287,8 @@ pub async fn rebuild(
     let Some(last) = survivor.last else {
         return Err(refused(dir, "this node has none of the shard's data"));
     };
-    // The log may not name this node: the others were lost while it joined, or just after they had
-    // let it go. Once it leads, it says what it is.
+    // The log may not list this node, if the others were lost while it was joining or just after
+    // they removed it. It updates its own attributes once it is leader.
     let own = membership.get_node(&me).cloned().unwrap_or_default();
     let leader = LeaderId {
         term: survivor.term + 1,
@@ -310,10 +312,10 @@ pub async fn rebuild(
         .map_err(|e| refused(dir, e.to_string()))?;
     let state = log.state();
     if is_replaced {
-        // A snapshot was installed, and the crash came before the log was cut behind it.
+        // The node crashed after installing a snapshot, but before purging the log up to it.
         records.extend(covered.map(Record::Purge));
     } else if state.committed.is_some() && state.committed_here() != state.committed {
-        // What it says is committed it has not got, and nobody else has any more.
+        // The recorded commit id refers to an entry that this log lacks and that is now lost.
         let first = log.first().await?;
         records.extend(state.committed_here().or(first).map(Record::Committed));
     }
@@ -327,8 +329,9 @@ pub async fn rebuild(
         let id = LogId::new(leader, index);
         Record::Entry(Entry { id, payload })
     }));
-    // From here on all may have changed. This node then tells the other members that they are given
-    // up. So nobody may go on with them in the belief that nothing has happened.
+    // From here on, the rebuild may have taken effect even if an error is returned, and this node
+    // would then tell the other members that they are excluded. The error must warn the operator
+    // not to continue with those members as if nothing had happened.
     let in_doubt = |error: StartError| {
         let why = format!(
             "{error}. The shard may be rebuilt all the same: say this again before you start any \
@@ -342,7 +345,7 @@ pub async fn rebuild(
     settled.map_err(in_doubt)?;
     // No member is left to repair the log from.
     crate::repair::clear(&**disk, dir).await?;
-    // Whoever rebuilds the shard from an old copy has nothing newer.
+    // Clear the stale-copy marker. An operator who rebuilds from an old copy has no newer one.
     let superseded = dir.join(SUPERSEDED);
     if disk.stat(&superseded).await?.is_some() {
         disk.remove(&superseded).await?;
@@ -351,15 +354,16 @@ pub async fn rebuild(
     Ok(survivor)
 }
 
-/// Members that were given up when the shard was rebuilt: they may not take part under these ids any more.
+/// The ids of the members that were excluded by a rebuild. They can never take part in the shard
+/// again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Excluded(pub BTreeSet<MemberId>);
 
 impl Excluded {
-    /// Reads the list beside a log; most have none.
+    /// Reads the exclusion list in `dir`. A missing file, the usual case, is an empty list.
     ///
     /// # Errors
-    /// The disk's, and a damaged list.
+    /// Fails on a disk error or a damaged file.
     pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Excluded, StartError> {
         let path = dir.join(FILE);
         if disk.stat(&path).await?.is_none() {
@@ -417,8 +421,8 @@ mod tests {
         assert!(matches!(rx.await, Ok(Ok(()))));
     }
 
-    /// A member's log. Behind the membership it has five proposals, of which two are known to be
-    /// committed.
+    /// Returns a disk with a log that holds a membership entry and five proposals, two of them
+    /// known to be committed.
     async fn a_log() -> MemDisk {
         let disk = MemDisk::new();
         let owner = Owner {
@@ -446,12 +450,12 @@ mod tests {
         append(&mut log, (3..=5).map(proposal).collect()).await;
         log.close().await;
         drop(log);
-        // Whoever has the log's lock still has lost it.
+        // Release the log's lock if it is still held.
         disk.crash(Crash::KeepAll);
         disk
     }
 
-    /// What each entry proposes; nothing for those of the log's own.
+    /// Returns each entry's payload as text, or an empty string for blank and membership entries.
     async fn proposals(disk: &Arc<dyn Disk>) -> Vec<String> {
         let log = Offline::open(disk, Path::new(DIR)).await.unwrap();
         let entries = log.read_from(0).await.unwrap();
@@ -466,7 +470,7 @@ mod tests {
             .collect()
     }
 
-    /// Whether a node that starts with this log takes nothing from the other members.
+    /// Returns whether a node that starts with this log excludes the other members.
     async fn gives_others_up(disk: &Arc<dyn Disk>) -> bool {
         let dir = Path::new(DIR);
         let log = Offline::open(disk, dir).await.unwrap();
@@ -501,13 +505,13 @@ mod tests {
         assert_eq!(proposals(&disk).await, AFTER);
         let found = inspect(&disk, dir).await.unwrap();
         assert_eq!((found.members.len(), found.term), (1, 2));
-        // An operator may say it twice.
+        // An operator may run the rebuild twice.
         rebuild(&disk, dir, &amends(&[])).await.unwrap();
         assert_eq!(proposals(&disk).await[..7], AFTER[..7]);
     }
 
-    /// The crash came when a leader's snapshot was in use, and the log was yet to be cut behind it.
-    /// The log may end with an entry that was never committed, of a later term.
+    /// The node crashed after adopting a leader's snapshot, but before purging the log up to it.
+    /// The log may end with an uncommitted entry of a later term.
     #[tokio::test]
     async fn a_shard_is_rebuilt_behind_a_snapshot_that_the_log_does_not_reach() {
         for term in [2, 0] {
@@ -538,8 +542,8 @@ mod tests {
         }
     }
 
-    /// Its directory may have been copied while the node ran. The rebuilt node would not start, and
-    /// an operator who is told that all is done may delete the others.
+    /// The directory may have been copied while the node was running. The rebuilt node would not
+    /// start, and after an apparently successful rebuild the operator may delete the other copies.
     #[tokio::test]
     async fn a_shard_is_not_rebuilt_from_a_part_of_its_data() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -549,11 +553,11 @@ mod tests {
         log.append(&cut).await.unwrap();
         let refused = rebuild(&disk, dir, &amends(&[])).await.unwrap_err();
         assert!(refused.to_string().contains("is gone"), "{refused}");
-        // It may be all that is left of the shard.
+        // This directory may be the shard's only remaining copy.
         assert!(refused.to_string().contains("keep it"), "{refused}");
     }
 
-    /// The others were lost before it had the entry that admits it.
+    /// The other members were lost before this node received the entry that admits it.
     #[tokio::test]
     async fn a_shard_is_rebuilt_from_a_node_that_was_joining() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -573,7 +577,8 @@ mod tests {
         assert_eq!(found.members, [(ME, Member::default(), true)]);
     }
 
-    /// The log may end with what an earlier leader of the same term had proposed in their place.
+    /// The log may end with uncommitted entries from an earlier leader of the same term, in place
+    /// of the committed ones.
     #[test]
     fn a_log_without_committed_entries_of_its_last_term_is_known() {
         let entry = |leader, index| EntryId {
@@ -601,7 +606,8 @@ mod tests {
         assert!(!lacks(entry(2, 45), entry(2, 45)));
     }
 
-    /// Those that have sent it away may be well. They would give way to the rebuilt shard.
+    /// The members that rejected this node may be healthy, and the rebuilt shard would supersede
+    /// them.
     #[tokio::test]
     async fn who_was_sent_away_is_known_before_it_rebuilds_the_shard() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -616,8 +622,8 @@ mod tests {
         assert_eq!(inspect(&disk, dir).await.unwrap().ended, None);
     }
 
-    /// The machine fails a moment later. The node would say that it is an old copy, and that its
-    /// directory is to be emptied, which has all that is left of the shard.
+    /// If a crash restored the stale-copy marker, the node would tell the operator to empty its
+    /// directory, which holds the shard's only remaining copy.
     #[tokio::test]
     async fn who_has_rebuilt_the_shard_takes_part_also_after_a_crash() {
         let disk = a_log().await;
@@ -629,8 +635,8 @@ mod tests {
         assert_eq!(inspect(&shared, dir).await.unwrap().ended, None);
     }
 
-    /// Members that were given up may know of an earlier rebuild. On the bus they cannot tell which
-    /// of two is the later one, and the greater line gives way.
+    /// Excluded members may know of an earlier rebuild. On the cluster bus they cannot tell which
+    /// of two rebuilds is later, so the lower lineage id wins.
     #[tokio::test]
     async fn each_rebuild_gives_the_shard_a_lesser_line() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -645,7 +651,7 @@ mod tests {
         }
     }
 
-    /// The end of the log is written anew. Half of that would have lost the other half.
+    /// The rebuild rewrites the log tail, so a partial rewrite would lose entries.
     #[tokio::test]
     async fn a_crash_leaves_the_old_log_or_the_new_one() {
         let mut modes = vec![Crash::LoseUnsynced, Crash::KeepAll];
@@ -659,7 +665,7 @@ mod tests {
                 let rebuilt = rebuild(&shared, Path::new(DIR), &amends(&[4])).await;
                 disk.crash(mode);
                 let found = proposals(&shared).await;
-                // The others are given up with the new log, and not before.
+                // The other members are excluded if and only if the new log was written.
                 assert_eq!(gives_others_up(&shared).await, found == AFTER);
                 if rebuilt.is_ok() {
                     assert_eq!(found, AFTER, "{at} {mode:?}");
@@ -676,7 +682,7 @@ mod tests {
         }
     }
 
-    /// Whoever decides whether a node may leave an entry out looks at it first.
+    /// An operator inspects an entry before deciding whether a node may skip it.
     #[tokio::test]
     async fn the_entries_of_a_stopped_node_can_be_looked_at() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);

@@ -1,25 +1,25 @@
 //! Repair of a member whose log or snapshot is damaged at startup.
 //!
-//! The member may have lost entries that it acknowledged, and a vote that it granted. Raft counts
+//! The member may have lost entries that it acknowledged, and a vote that it granted. Raft relies
 //! on both, so the member must not act as if it never had them. The method follows "Protocol-Aware
 //! Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018):
 //!
 //! 1. The member records its [`Floor`], the vote and last log id that it had, in the file
 //!    `damaged`. Then it truncates its log to the valid prefix ([`files`]).
-//! 2. It follows the leader, which refills its log like that of any follower that is behind.
+//! 2. It follows the leader, which refills its log like that of any lagging follower.
 //! 3. Meanwhile it does not stand for election, and votes only for candidates whose log reaches the
-//!    floor. So it refuses every candidate that it would have refused with an intact disk.
-//! 4. Once its own log reaches the floor, it removes the file and is an ordinary member.
+//!    floor. It thus rejects every candidate that it would have rejected with an intact disk.
+//! 4. Once its own log reaches the floor, it removes the file and is an ordinary member again.
 //!
 //! # If the damage hides the floor
 //!
 //! The member neither votes nor accepts entries until every other member has reported its vote and
-//! last log id. The greatest of each is a safe floor: an entry or a vote can matter only if its
-//! leader or candidate has it too. A quorum of reports is not enough, since the leader that counted
-//! an acknowledgement may be outside of it. Reports also lower a known floor that names an entry
+//! last log id. The maximum of each is a safe floor: an entry or a vote can matter only if its
+//! leader or candidate has it too. A quorum of reports is not enough, since it may not include the
+//! leader that counted an acknowledgement. Reports also lower a known floor that refers to an entry
 //! that no other member received.
 //!
-//! If a majority of the voters cannot tell their floors, an acknowledged entry may be gone from
+//! If the floors of a majority of the voters are unknown, an acknowledged entry may be gone from
 //! every disk. The shard then stays unavailable until an operator rebuilds it.
 
 mod files;
@@ -42,24 +42,24 @@ use crate::raft::{
     vote_to_wire,
 };
 
-/// Why a member cannot lead.
+/// Error text for a member that cannot lead because its repair is pending.
 pub const REPAIRING: &str = "its damaged log is not repaired yet";
-/// An identity that no member has.
+/// A member id that is never assigned.
 const NOBODY: MemberId = MemberId([0; 20]);
 /// How often the progress of a repair is checked.
 const POLL: Duration = Duration::from_millis(20);
 
-/// An upper bound on what a member may have promised.
+/// An upper bound on the vote and the entries that a member may have acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Floor {
-    /// The greatest leader that it voted for or followed.
+    /// The highest leader id that the member voted for or followed.
     pub vote: LeaderId,
-    /// The last entry that it acknowledged.
+    /// The last entry that the member acknowledged.
     pub last: Option<LogId>,
 }
 
 impl Floor {
-    /// That of a member that has promised nothing.
+    /// The floor of a member that has never voted or acknowledged an entry.
     const NONE: Floor = Floor {
         vote: LeaderId {
             term: 0,
@@ -81,12 +81,13 @@ impl Floor {
 pub struct Damage {
     /// File, offset and cause.
     pub what: String,
-    /// `None` while it is unknown.
+    /// The member's floor, or `None` while it is unknown.
     pub floor: Option<Floor>,
 }
 
 impl Damage {
-    /// How far the log reached, for the check that tells a member from an old copy of it.
+    /// Returns the log position before the damage, for the check that detects stale copies of a
+    /// member.
     pub fn mark(&self) -> Mark {
         self.floor.map_or(Mark::UNKNOWN, |floor| Mark {
             term: floor.vote.term,
@@ -95,13 +96,13 @@ impl Damage {
     }
 }
 
-/// What another member has reported since this one started.
+/// The log state that another member has reported since this node started.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     floor: Floor,
-    /// The entry with the newest membership that it knows.
+    /// The newest membership entry that the reporter knows.
     membership: Option<LogId>,
-    /// Its own floor is unknown, so `floor` may be too low.
+    /// Whether the reporter's own floor is unknown, in which case `floor` may be too low.
     is_incomplete: bool,
 }
 
@@ -126,15 +127,15 @@ impl Repair {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the log may lack what this member has acknowledged.
+    /// Returns whether the log may still lack entries that this member has acknowledged.
     pub fn is_pending(&self) -> bool {
         self.lock().damage.is_some()
     }
 
-    /// The floor that binds this member: `Ok(None)` without damage.
+    /// Returns this member's floor, or `Ok(None)` if there is no damage.
     ///
     /// # Errors
-    /// It is unknown, and the member must neither vote nor accept entries.
+    /// Fails if the floor is unknown. The member must then neither vote nor accept entries.
     pub fn floor(&self) -> Result<Option<Floor>, &'static str> {
         let state = self.lock();
         let unknown = "its log is damaged: it waits to hear from all other members";
@@ -142,10 +143,10 @@ impl Repair {
         floor.transpose()
     }
 
-    /// Checks a candidate whose log ends with `last`.
+    /// Checks whether this member may vote for a candidate whose log ends with `last`.
     ///
     /// # Errors
-    /// It may lack an entry that this member has lost.
+    /// Fails if the candidate may lack an entry that this member has lost.
     pub fn may_vote_for(&self, last: Option<LogId>) -> Result<(), &'static str> {
         match self.floor()? {
             Some(floor) if last < floor.last => {
@@ -155,8 +156,10 @@ impl Repair {
         }
     }
 
+    /// Records another member's log state while a repair is pending.
+    ///
     /// # Errors
-    /// The report is malformed.
+    /// Fails if the report is malformed.
     pub fn on_report(&self, from: MemberId, log: wire::LogState) -> Result<(), Malformed> {
         let report = Report {
             floor: Floor {
@@ -174,8 +177,8 @@ impl Repair {
     }
 }
 
-/// The floor of member `me` according to the others, if the reports suffice. `known` is the id of
-/// `membership`, the newest one that `me` knows.
+/// Computes the floor of member `me` from the other members' reports, or returns `None` if they do
+/// not suffice. `membership` is the newest membership that `me` knows, and `known` is its log id.
 fn reported_floor(
     reports: &BTreeMap<MemberId, Report>,
     me: MemberId,
@@ -184,7 +187,8 @@ fn reported_floor(
 ) -> Option<Floor> {
     let mut floor = Floor::NONE;
     let mut incomplete = BTreeSet::from([me]);
-    // Learners count too: one may have become a voter in an entry that only it still has.
+    // Learners count too, because a learner may have been promoted by an entry that no other member
+    // still has.
     for (id, _) in membership.nodes().filter(|(id, _)| **id != me) {
         let report = reports.get(id).filter(|it| it.membership <= known)?;
         floor = floor.max(report.floor);
@@ -197,12 +201,12 @@ fn reported_floor(
 }
 
 impl Core {
-    /// Whether this member has ever had entries, including lost ones.
+    /// Returns whether this member has ever had entries, including lost ones.
     pub fn has_log(&self) -> bool {
         self.log.last().is_some() || self.repair.is_pending()
     }
 
-    /// What this member reports to others, in case they are repairing their logs.
+    /// Returns the log state to report to a member that is repairing its log.
     pub fn log_state(&self) -> wire::LogState {
         let lost = self.repair.floor();
         let own = Floor {
@@ -241,13 +245,14 @@ impl Core {
         }
     }
 
-    /// Has openraft persist a vote of at least `floor.vote`. Returns whether it has.
+    /// Makes openraft persist a vote of at least `floor.vote`. Returns whether that succeeded.
     async fn restore_vote(&self, floor: Floor) -> bool {
         let is_restored = || self.log.leader() >= Some(floor.vote);
         if is_restored() {
             return true;
         }
-        // openraft cannot grant its own request. A vote for an unused id in the next term is greater.
+        // openraft cannot grant a vote request from its own id. Use a higher vote instead: one for
+        // an unused id in the next term.
         let leader = match floor.vote.node_id == self.config.me {
             true => LeaderId {
                 term: floor.vote.term + 1,
@@ -259,7 +264,7 @@ impl Core {
         self.raft.vote(request).await.is_ok() && is_restored()
     }
 
-    /// Ends the repair if the log has reached the floor. Returns whether it has.
+    /// Ends the repair if the log has reached the floor. Returns whether the repair ended.
     async fn finish_repair(&self) -> std::io::Result<bool> {
         let floor = self.repair.floor().ok().flatten();
         if floor.is_none_or(|floor| self.log.last() < floor.last) {
@@ -284,7 +289,7 @@ fn uncommitted(leader_id: LeaderId) -> Vote {
     }
 }
 
-/// Returns when no repair is pending, or the group stops.
+/// Drives the repair until it completes or the group stops.
 pub async fn run(core: &Arc<Core>) {
     while core.repair.is_pending() && !core.stopping.load(Ordering::Relaxed) {
         core.apply_reports().await;

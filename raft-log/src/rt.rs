@@ -1,4 +1,4 @@
-//! The runtime under openraft: tokio on a real machine, madsim in the simulator.
+//! The async runtime for openraft: tokio in production, madsim in the simulator.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -12,23 +12,25 @@ use tokio::task::JoinHandle;
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Starts a task.
+/// Spawns a task.
 ///
-/// tokio's code for tasks is compiled for each type of future. Boxed, all with the same output are of one type.
+/// tokio's task code is monomorphized for each future type. Boxing the future reduces that to one
+/// instance per output type.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::task::spawn(Box::pin(future) as Boxed<T>)
 }
 
-/// What openraft runs on.
+/// The runtime that openraft uses.
 pub type Runtime = Patient<Machine>;
 
-/// openraft waits at least this long for a member's answer. So long a member may take for its vote.
+/// The minimum time for which openraft waits for a member's response, and the timeout for a vote
+/// request.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A runtime under which `crate::net` decides how long a member may take to answer.
+/// A runtime wrapper that extends openraft's timeouts, so that `crate::net` controls RPC timeouts.
 ///
-/// openraft would wait for a vote for a third of an election time-out. But a vote is on the voter's
-/// disk before it is given. Where that takes longer, nobody would ever be elected.
+/// openraft would wait only a third of an election timeout for a vote. A voter persists its vote
+/// before granting it, so with slower disks no election could succeed.
 #[derive(Debug)]
 pub struct Patient<M>(M);
 
@@ -50,7 +52,7 @@ impl<M: AsyncRuntime> AsyncRuntime for Patient<M> {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        // As in `spawn`.
+        // Boxed to limit monomorphization, as in the free function `spawn`.
         M::spawn(Box::pin(future) as Boxed<T::Output>)
     }
 
@@ -62,8 +64,8 @@ impl<M: AsyncRuntime> AsyncRuntime for Patient<M> {
         M::sleep_until(deadline)
     }
 
-    /// openraft limits nothing else in this way but the answers of members, and how long it waits
-    /// for its own end.
+    /// Extends the timeout to at least [`PATIENCE`]. openraft uses this method only for RPC
+    /// responses and for its own shutdown.
     fn timeout<R, F>(duration: Duration, future: F) -> Self::Timeout<R, F>
     where
         F: Future<Output = R> + OptionalSend,
@@ -114,12 +116,12 @@ mod sim {
     use super::Boxed;
     use crate::clock::faults::AwakeInstant;
 
-    /// madsim's tasks and clock. Channels are tokio's where they wake in order of arrival, and
-    /// openraft's own deterministic one where they do not (`watch`).
+    /// A runtime with madsim's tasks and clock. It uses tokio's channels where those wake in FIFO
+    /// order, and openraft's deterministic implementation otherwise (`watch`).
     #[derive(Debug)]
     pub struct SimRuntime;
 
-    /// The time was over.
+    /// Error returned when a [`Timeout`] elapses.
     #[derive(Debug)]
     pub struct TimedOut;
 
@@ -131,7 +133,7 @@ mod sim {
 
     impl std::error::Error for TimedOut {}
 
-    /// A future with a limit to its time.
+    /// A future with a timeout.
     pub struct Timeout<F> {
         future: Pin<Box<F>>,
         sleep: Boxed<()>,

@@ -1,6 +1,7 @@
-//! Finds damage in a running member's files while intact copies still exist.
+//! The background scrub, which finds damage in a running member's files while intact replicas still
+//! exist.
 //!
-//! Each pass reads the small files, the snapshot and all segments from the medium at a limited
+//! Each pass reads the small metadata files, the snapshot and all segments from disk at a limited
 //! rate, and verifies their checksums. The scrub restores small files itself. It only marks a
 //! damaged segment or snapshot, and `crate::drive` replaces it: a data node writes a new snapshot
 //! from memory and compacts the log, and a witness restarts its group for a
@@ -19,7 +20,7 @@ use crate::log::{Extent, IDENTITY_FILE, Verifier};
 use crate::sealed::{self, Condition};
 use crate::{incarnations, promises, rebuild, secret, skipped};
 
-/// The files that [`sealed`] keeps a copy of.
+/// The files for which [`sealed`] keeps a backup copy.
 const SMALL_FILES: [&str; 7] = [
     IDENTITY_FILE,
     incarnations::FILE,
@@ -29,21 +30,21 @@ const SMALL_FILES: [&str; 7] = [
     secret::SECRET_FILE,
     skipped::FILE,
 ];
-/// How much of a segment is verified between two pauses.
+/// Number of segment bytes verified between two throttling pauses.
 const STEP_BYTES: u64 = 256 << 10;
 /// The pause after a pass is at least this multiple of the pass's duration.
 const IDLE_FACTOR: u32 = 9;
-/// A long pause checks this often whether the group has stopped.
+/// Interval at which a long pause checks whether the group has stopped.
 const STOP_POLL: Duration = Duration::from_secs(1);
 
-/// What the scrub has done in all groups of a process since it started.
+/// Scrub statistics for all groups of the process, since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubStats {
     /// Bytes that were read and verified.
     pub bytes: u64,
-    /// Completed passes over the files of a group.
+    /// Number of completed scrub passes. Each covers the files of one group.
     pub passes: u64,
-    /// Damaged files that were found at a start, by the scrub or by a read.
+    /// Damaged files found at startup, by the scrub or by a read.
     pub damaged_files: u64,
 }
 
@@ -73,7 +74,7 @@ impl Counters {
     }
 }
 
-/// Restores each damaged small file from its copy. `is_idle` as for [`sealed::mend`].
+/// Restores each damaged small file from its backup copy. See [`sealed::mend`] for `is_idle`.
 pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counters: &Counters) {
     for name in SMALL_FILES {
         let path = dir.join(name);
@@ -131,7 +132,8 @@ impl Core {
         false
     }
 
-    /// Counts verified bytes and waits as the rate requires. Returns whether the pass continues.
+    /// Counts the verified bytes and sleeps to respect the rate limit. Returns whether the pass
+    /// should continue.
     async fn throttle(&self, bytes: u64) -> bool {
         let counted = &self.server.scrub_counters().bytes;
         counted.fetch_add(bytes, Ordering::Relaxed);
@@ -152,8 +154,8 @@ impl Core {
         let (disk, counters) = (&*self.context.disk, self.server.scrub_counters());
         let small_files = mend_small_files(disk, &self.config.dir, false, counters);
         self.context.incarnations.unless_closed(small_files).await;
-        // The pass continues after an error here, so that it finds the log missing too if the whole
-        // directory is gone.
+        // Defer any error, so that the pass also detects the missing log if the whole directory is
+        // gone.
         let mended = self.snapshots.mend_current().await;
         if let Ok(Some(path)) = &mended {
             let file = path.display();
@@ -161,7 +163,8 @@ impl Core {
             counters.count_damage();
         }
         self.scrub_snapshot().await?;
-        // Segments that are created meanwhile wait for the next pass, or this one might never end.
+        // Segments created during this pass are left for the next one. Otherwise it might never
+        // end.
         for extent in self.log.extents() {
             if self.scrubs() {
                 self.scrub_segment(&extent).await?;
@@ -174,7 +177,7 @@ impl Core {
         let Some(file) = self.snapshots.current().and_then(|stored| stored.file) else {
             return Ok(());
         };
-        // A replaced snapshot is released at once, because its file takes disk space.
+        // Stop as soon as the snapshot is replaced, so that its disk space can be freed.
         let is_current = || {
             let current = self.snapshots.current().and_then(|stored| stored.file);
             current.is_some_and(|current| Arc::ptr_eq(&current, &file))
@@ -182,12 +185,13 @@ impl Core {
         let proceed = |bytes| async move { self.throttle(bytes).await && is_current() };
         match file.verify(&*self.context.disk, true, proceed).await {
             Err(StartError::Disk(error)) => Err(error),
-            // The file is marked if it is damaged.
+            // `verify` has marked the file if it is damaged.
             _ => Ok(()),
         }
     }
 
-    /// [`crate::log::LogStore::note_damage`] ignores a segment that was compacted meanwhile.
+    /// Verifies one segment. If it was compacted in the meantime,
+    /// [`crate::log::LogStore::note_damage`] ignores the report.
     async fn scrub_segment(&self, extent: &Extent) -> io::Result<()> {
         let damaged = |what: &str| {
             let what = format!("{}: {what}", extent.path.display());

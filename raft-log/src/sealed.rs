@@ -1,8 +1,9 @@
-//! Small text files: a title that names their version, lines, and a checksum as the last line.
+//! Small checksummed text files: a title line with the format version, content lines, and a final
+//! checksum line.
 //!
-//! Peers cannot supply these files, so each has a copy next to it, which is read if the original
-//! is damaged or missing. After a crash either file has the old or the new content, and both are valid
-//! outcomes of the interrupted write.
+//! Peers cannot supply these files, so each has a backup copy next to it, which is read if the
+//! original is damaged or missing. After a crash, each of the two has either the old or the new
+//! content, and both are valid outcomes of the interrupted write.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,20 +13,20 @@ use futures_util::future::join;
 
 use crate::disk::{self, Disk};
 
-/// No such file is longer.
+/// Maximum file size in bytes.
 const FILE_MAX: u64 = 1 << 20;
 
-/// The text of a file.
+/// Returns the file content for `title` and `lines`, with the checksum appended.
 pub fn seal(title: &str, lines: &str) -> String {
     let body = format!("{title}\n{lines}");
     let crc = crc32c::crc32c(body.as_bytes());
     format!("{body}crc32c {crc:08x}\n")
 }
 
-/// The lines between title and checksum.
+/// Validates a file's content and returns the lines between the title and the checksum.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// Fails if the checksum is invalid or the title does not match.
 pub fn open<'t>(title: &str, text: &'t [u8]) -> Result<std::str::Lines<'t>, &'static str> {
     let mut lines = verify(text)?.lines();
     if lines.next() != Some(title) {
@@ -34,7 +35,7 @@ pub fn open<'t>(title: &str, text: &'t [u8]) -> Result<std::str::Lines<'t>, &'st
     Ok(lines)
 }
 
-/// The text before the checksum.
+/// Verifies the checksum and returns the text before it.
 fn verify(text: &[u8]) -> Result<&str, &'static str> {
     let text = std::str::from_utf8(text).map_err(|_| "not text")?;
     let (body, crc) = text.rsplit_once("crc32c ").ok_or("no checksum")?;
@@ -49,15 +50,15 @@ fn copy_of(path: &Path) -> PathBuf {
     path.with_added_extension("copy")
 }
 
-/// Whether a file or its copy exists.
+/// Returns whether a file or its backup copy exists.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub async fn exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     Ok(disk.stat(path).await?.is_some() || disk.stat(&copy_of(path)).await?.is_some())
 }
 
-/// The content of a file, unless it is missing or damaged.
+/// Returns a file's content, or `None` if it is missing or damaged.
 async fn read_intact(disk: &dyn Disk, path: &Path, max: u64) -> io::Result<Option<Vec<u8>>> {
     use io::ErrorKind::{FileTooLarge, InvalidData, NotFound};
     match disk::read_all(disk, path, max).await {
@@ -67,10 +68,11 @@ async fn read_intact(disk: &dyn Disk, path: &Path, max: u64) -> io::Result<Optio
     }
 }
 
-/// Reads a file, or its copy if the file is damaged. If both are, [`open`] rejects the result.
+/// Reads a file, or its backup copy if the file is damaged. If both are damaged, [`open`] rejects
+/// the result.
 ///
 /// # Errors
-/// Those of [`disk::read_all`].
+/// Same as [`disk::read_all`].
 pub async fn read(disk: &dyn Disk, path: &Path, max: u64) -> io::Result<Vec<u8>> {
     for path in [path, &copy_of(path)] {
         if let Some(text) = read_intact(disk, path, max).await? {
@@ -80,25 +82,25 @@ pub async fn read(disk: &dyn Disk, path: &Path, max: u64) -> io::Result<Vec<u8>>
     disk::read_all(disk, path, max).await
 }
 
-/// [`disk::replace`] for a file and its copy.
+/// Replaces a file and its backup copy with [`disk::replace`].
 ///
 /// # Errors
-/// Those of the original.
+/// Fails only if the original cannot be replaced.
 pub async fn replace(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()> {
     let original = disk::replace(disk, path, text.clone());
     join(original, replace_copy(disk, path, text)).await.0
 }
 
-/// [`disk::replace_when_room`] for a file and its copy.
+/// Replaces a file with [`disk::replace_when_room`], and updates its backup copy.
 ///
 /// # Errors
-/// Those of the original.
+/// Fails only if the original cannot be replaced.
 pub async fn replace_when_room(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()> {
     let original = disk::replace_when_room(disk, path, text.clone());
     join(original, replace_copy(disk, path, text)).await.0
 }
 
-/// A copy that cannot be written is removed, since it is stale. [`mend`] creates it later.
+/// Replaces the backup copy. On failure, removes the stale copy, which [`mend`] recreates later.
 async fn replace_copy(disk: &dyn Disk, path: &Path, text: Bytes) {
     let copy = copy_of(path);
     if let Err(error) = disk::replace(disk, &copy, text).await {
@@ -107,10 +109,10 @@ async fn replace_copy(disk: &dyn Disk, path: &Path, text: Bytes) {
     }
 }
 
-/// Removes a file and its copy durably.
+/// Durably removes a file and its backup copy.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub async fn remove(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<()> {
     let path = dir.join(name);
     disk::remove_if_present(disk, &copy_of(&path)).await?;
@@ -118,21 +120,21 @@ pub async fn remove(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<()> {
     disk.sync_dir(dir).await
 }
 
-/// What [`mend`] has found.
+/// The result of [`mend`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Intact,
     /// The file or its copy was damaged, and was restored from the other one.
     Restored,
-    /// Both are damaged.
+    /// Both the file and its copy are damaged.
     Lost,
 }
 
-/// Restores a damaged file from its copy, or the copy from the file. With `is_idle` no other task
-/// writes the file, and a copy that is valid but stale is replaced as well.
+/// Restores a damaged file from its backup copy, or the copy from the file. Set `is_idle` if no
+/// other task writes the file. A valid but stale copy is then replaced as well.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub async fn mend(disk: &dyn Disk, path: &Path, is_idle: bool) -> io::Result<Condition> {
     if !exists(disk, path).await? {
         return Ok(Condition::Intact);

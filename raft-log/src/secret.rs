@@ -1,11 +1,14 @@
-//! What the members of a shard know and nobody else does: 32 random bytes, kept beside the log.
+//! The shard secret: 32 random bytes that only the shard's members know, stored next to the log.
 //!
-//! A shard that is rebuilt draws a new one. Whoever still has a former one was given up then, also if the survivor has
-//! never heard of it. The file goes on with the former ones. With them a member proves to those who were given up that
-//! the shard goes on without them. An attacker cannot.
+//! A rebuild generates a new secret. Any node that still uses a former one is thereby excluded,
+//! even if the survivor never knew of it. The file also holds the former secrets. With them a
+//! member can prove to an excluded node that the shard has continued without it, which an attacker
+//! cannot do.
 //!
-//! A node that joins is told the former ones with the present one. Earlier builds tell only which lines have ended
-//! (`Secret::line`). These are noted in another file, since earlier builds read nothing but secrets in this one.
+//! A joining node receives the former secrets along with the current one. Earlier builds only
+//! report which lineages have ended. (A lineage is the shard's history under one secret, identified
+//! by `Secret::line`.) Those ids are stored in a separate file, because earlier builds expect only
+//! secrets in this one.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,17 +21,17 @@ use crate::disk::Disk;
 use crate::error::StartError;
 use crate::sealed;
 
-/// Has a shard's secrets, beside its log.
+/// Name of the file next to the log that holds the shard's secrets.
 pub const SECRET_FILE: &str = "secret";
 const FILE_MAX: u64 = 1024;
 const TITLE: &str = "holdfast-secret 1";
-/// So many of a shard's former secrets are kept.
+/// Maximum number of former secrets that are kept.
 pub const FORMER_MAX: usize = 8;
-/// Has the lines that have ended.
+/// Name of the file that lists the ids of ended lineages.
 pub const ENDED: &str = "ended";
 const ENDED_MAX: u64 = 4096;
 const ENDED_TITLE: &str = "holdfast-ended 1";
-/// One of so many is the next secret of a shard that is rebuilt.
+/// Number of random candidates from which a rebuild chooses the next secret.
 #[cfg(not(madsim))]
 const DRAWN: usize = 1000;
 
@@ -42,8 +45,8 @@ impl std::fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// What shards formed before there were secrets go by. It keeps out attackers who do not know the
-    /// shard's name, and no others.
+    /// Returns the secret of a shard that was created before secrets were introduced. It only
+    /// protects against attackers who do not know the shard id.
     pub fn of_old_shard(shard: ShardId) -> Secret {
         let mut bytes = [0; 32];
         bytes[..20].copy_from_slice(&shard.0);
@@ -55,15 +58,15 @@ impl Secret {
         Secret(random())
     }
 
-    /// The simulator's connections prove nothing.
+    /// Returns a constant, because simulated connections are not authenticated.
     #[cfg(madsim)]
     pub fn draw() -> Secret {
         Secret([0; 32])
     }
 
-    /// The next one of a shard that is rebuilt. Its line is less than this one's, so that whoever
-    /// still goes by this one gives way on the cluster bus. And it is the greatest of many, since
-    /// the shard may be rebuilt again.
+    /// Generates the secret for a rebuild. Its lineage id is lower than this secret's, so that it
+    /// wins on the cluster bus against nodes that still use this one. The highest such id among
+    /// many candidates is chosen, to leave room for further rebuilds.
     #[cfg(not(madsim))]
     pub fn successor(&self) -> Secret {
         let line = self.line();
@@ -77,7 +80,8 @@ impl Secret {
         Secret::draw()
     }
 
-    /// A number that nobody can tell the secret from, for comparing it in the open: 56 bits, and not 0.
+    /// Returns the lineage id: a nonzero 56-bit hash that can be compared publicly without
+    /// revealing the secret.
     #[cfg(not(madsim))]
     pub fn line(&self) -> u64 {
         let digest = self.derive("holdfast line");
@@ -86,7 +90,7 @@ impl Secret {
         u64::from_le_bytes(line).max(1)
     }
 
-    /// Another secret that follows from this one, and does not tell it.
+    /// Derives a key for `purpose` that does not reveal this secret.
     #[cfg(not(madsim))]
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let text = [purpose.as_bytes(), &self.0].concat();
@@ -104,14 +108,14 @@ impl Secret {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
-    /// What its members prove to each other that they know.
+    /// The current secret, with which members authenticate each other.
     pub present: Secret,
-    /// What it was before each rebuild, the last one first. No more than [`FORMER_MAX`].
+    /// The secrets before each rebuild, newest first. At most [`FORMER_MAX`].
     pub former: Vec<Secret>,
 }
 
 impl Secrets {
-    /// Of a shard that was never rebuilt.
+    /// Returns the secrets of a shard that has never been rebuilt.
     pub fn first(present: Secret) -> Secrets {
         Secrets {
             present,
@@ -119,22 +123,22 @@ impl Secrets {
         }
     }
 
-    /// The present one, and then the others.
+    /// Iterates over the current secret, then the former ones.
     pub fn iter(&self) -> impl Iterator<Item = &Secret> {
         [&self.present].into_iter().chain(&self.former)
     }
 
-    /// Those of the shard once it is rebuilt.
+    /// Returns the secrets that the shard has after a rebuild.
     pub fn after_rebuild(self) -> Secrets {
         let present = self.present.successor();
         let former = self.iter().take(FORMER_MAX).cloned().collect();
         Secrets { present, former }
     }
 
-    /// Reads the secrets beside a log, if there are any.
+    /// Reads the secrets in `dir`, if there are any.
     ///
     /// # Errors
-    /// The disk's, and a damaged file.
+    /// Fails on a disk error or a damaged file.
     pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Secrets>, StartError> {
         let path = dir.join(SECRET_FILE);
         if disk.stat(&path).await?.is_none() {
@@ -148,10 +152,10 @@ impl Secrets {
         })
     }
 
-    /// Writes them beside a log.
+    /// Writes the secrets to `dir`.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on a disk error.
     pub async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         sealed::replace(disk, &dir.join(SECRET_FILE), Bytes::from(text_of(self))).await
     }
@@ -186,11 +190,11 @@ fn parse_one(digits: &str) -> Result<Secret, &'static str> {
     Ok(Secret(secret))
 }
 
-/// For hashing keys: bytes that all members of a shard have in common, and that clients cannot
-/// compute. `None`: the log in `dir` has no secret yet, or one that clients can guess.
+/// Returns a seed for hashing keys that all members of the shard share and clients cannot compute.
+/// Returns `None` if the log in `dir` has no secret yet, or only a guessable one.
 ///
 /// # Errors
-/// The disk's, and a damaged file.
+/// Fails on a disk error or a damaged file.
 pub async fn hash_secret(
     disk: &dyn Disk,
     dir: &Path,
@@ -201,10 +205,10 @@ pub async fn hash_secret(
     Ok(secret.map(|secret| secret.derive("holdfast hash")))
 }
 
-/// Reads which lines have ended, as other members have told; most have told none.
+/// Reads the ids of the lineages that other members have reported as ended. Usually there are none.
 ///
 /// # Errors
-/// The disk's, and a damaged file.
+/// Fails on a disk error or a damaged file.
 pub async fn read_ended(disk: &dyn Disk, dir: &Path) -> Result<BTreeSet<u64>, StartError> {
     let path = dir.join(ENDED);
     if disk.stat(&path).await?.is_none() {
@@ -229,12 +233,12 @@ fn parse_ended(text: &[u8]) -> Result<BTreeSet<u64>, &'static str> {
         .collect()
 }
 
-/// Random bytes from the operating system.
+/// Returns random bytes from the operating system.
 #[cfg(not(madsim))]
 pub fn random<const N: usize>() -> [u8; N] {
     use ring::rand::SecureRandom;
     let mut bytes = [0; N];
-    // It can fail only where the system has no random source at all: nothing safe can run there.
+    // This fails only if the system has no entropy source, in which case running would be insecure.
     if ring::rand::SystemRandom::new().fill(&mut bytes).is_err() {
         tracing::error!("the operating system gives no random bytes");
         std::process::abort();
@@ -242,7 +246,7 @@ pub fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// The secrets, once they are known: a node that has yet to join learns them from a member.
+/// Holds the secrets once they are known. A joining node obtains them from a member.
 pub type SecretCell = OnceLock<Secrets>;
 
 #[cfg(test)]
@@ -274,7 +278,7 @@ mod tests {
         }
     }
 
-    /// As many as are remembered fit into the file.
+    /// The maximum number of remembered lineages fits in the file.
     #[test]
     fn ended_lines_are_read_as_they_were_written() {
         let lines: BTreeSet<u64> = (0..64).map(|n| (1 << 56) - 1 - n).collect();
@@ -284,7 +288,7 @@ mod tests {
         assert!(parse_ended(&text[..text.len() / 2]).is_err());
     }
 
-    /// Its file would be too long for the next start.
+    /// Otherwise the file would exceed the size limit at the next startup.
     #[test]
     fn a_shard_that_was_rebuilt_often_forgets_its_first_secrets() {
         let present = Secret([99; 32]);
@@ -301,7 +305,7 @@ mod tests {
         assert!(text_of(&after).len() as u64 <= FILE_MAX);
     }
 
-    /// Clients that can compute it make many keys collide.
+    /// Clients that can compute the seed could cause mass hash collisions.
     #[cfg(not(madsim))]
     #[tokio::test]
     async fn keys_are_hashed_with_what_nobody_can_guess() {

@@ -1,8 +1,8 @@
-//! The process's Raft server: takes calls for all groups of this process.
+//! The Raft server, which handles RPCs for all groups of this process.
 //!
-//! Connections come from whoever listens on the port for other nodes ([`RaftServer::accept`]). Nothing
-//! behind the handshake is read before both sides have proven that they belong to the shard. What a
-//! member says is then still compared with what this node knows of it: [`Service::member`].
+//! The owner of the inter-node port passes connections to [`RaftServer::accept`]. Nothing after the
+//! handshake is read until both sides have proven that they belong to the shard. Each message is
+//! then also checked against what this node knows of its sender ([`Service::member`]).
 
 mod calls;
 mod entries;
@@ -44,19 +44,21 @@ pub use sender::is_superseded;
 
 /// How long [`RaftServer::stop`] waits for connections to end.
 const STOP_GRACE: Duration = Duration::from_millis(100);
-/// Connections that have proven themselves and wait to be served.
+/// Maximum number of authenticated connections waiting to be served.
 const PROVEN_MAX: usize = 64;
-/// So often the log says at most that a node may not join. Anybody can ask.
+/// Minimum interval between log messages about rejected joins, which anyone can trigger.
 #[cfg(not(madsim))]
 const REFUSED_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Connections of one shard that carry entries, or heartbeats. Of more the oldest is closed.
+/// Maximum number of entry connections, and of heartbeat connections, per shard. Beyond that, the
+/// oldest is closed.
 ///
-/// Whoever leads has one of each. It gives up one over which no answer comes, and makes another.
-/// Where the disk is full no answer comes before there is room, which may take days. A connection
-/// that has been given up does not end here before its answers are there.
+/// A leader has one of each, and replaces a connection that stops responding. On a full disk,
+/// responses are blocked until there is space, which may take days. Without a limit, abandoned
+/// connections would accumulate, since each stays open here until its responses are ready.
 const LINES_MAX: usize = 4;
 
-/// The process's Raft server: carries all groups of this process. A handle; clones are the same server.
+/// A handle to the Raft server that serves all groups of this process. Clones refer to the same
+/// server.
 #[derive(Clone)]
 pub struct RaftServer {
     shared: Arc<Shared>,
@@ -68,24 +70,27 @@ struct Shared {
     links: Arc<dyn Links>,
     #[cfg(not(madsim))]
     proven: mpsc::Sender<Proven>,
-    /// When the log said last that a node may not join.
+    /// When a rejected join was last logged.
     #[cfg(not(madsim))]
     refused: Mutex<Option<std::time::Instant>>,
-    /// Set when connections that carry entries are to end.
+    /// Set on shutdown, to close the entry and heartbeat connections.
     over: watch::Sender<bool>,
-    /// Those that do, or heartbeats, the oldest first. Each ends when its sender is dropped.
+    /// The open entry and heartbeat connections, oldest first. Dropping a sender closes its
+    /// connection.
     lines: Mutex<Vec<(ShardId, Speech, oneshot::Sender<()>)>>,
-    /// Where those go that carry what clients say. See [`RaftServer::clients`].
+    /// The channel for connections that carry forwarded client commands. See
+    /// [`RaftServer::clients`].
     clients: OnceLock<mpsc::Sender<Carried>>,
     takes_clients: AtomicBool,
     scrub: crate::scrub::Counters,
-    /// What nodes learn that call for [`RaftServer::CLUSTER`].
+    /// The secret given to nodes that connect for [`RaftServer::CLUSTER`].
     #[cfg(not(madsim))]
     cluster_secret: OnceLock<Secret>,
 }
 
 impl Shared {
-    /// Notes a connection. What is returned ends when later ones have taken its place.
+    /// Registers a connection. The returned receiver resolves when newer connections have displaced
+    /// it.
     fn note_line(&self, shard: ShardId, speech: Speech) -> oneshot::Receiver<()> {
         let (kept, replaced) = oneshot::channel();
         let lines = self.lines.lock();
@@ -136,12 +141,12 @@ impl Shared {
 
     async fn take_clients(&self, stream: Carried) {
         if let Some(clients) = self.clients.get() {
-            // Nobody takes them any more when the process ends.
+            // The receiver is gone if the process is shutting down.
             let _ = clients.send(stream).await;
         }
     }
 
-    /// Tells this node's operator of a node that may not join.
+    /// Logs a rate-limited warning about a node that was not allowed to join.
     #[cfg(not(madsim))]
     fn log_refused(&self, from: IpAddr, refusal: Refusal) {
         let why = match refusal {
@@ -178,14 +183,15 @@ fn router(shared: &Arc<Shared>) -> tonic::transport::server::Router {
 }
 
 impl RaftServer {
-    /// In place of a shard for [`RaftServer::connect`]: the other node may have no log.
+    /// A pseudo shard id for [`RaftServer::connect`], for reaching a node that may have no log.
     pub const CLUSTER: ShardId = ShardId([0xff; 20]);
 
     pub(crate) fn scrub_counters(&self) -> &crate::scrub::Counters {
         &self.shared.scrub
     }
 
-    /// A server without connections yet; see [`RaftServer::accept`]. `links` reaches other nodes.
+    /// Creates a server. Connections are passed to it with [`RaftServer::accept`]. `links` is used
+    /// to reach other nodes.
     #[cfg(not(madsim))]
     pub fn new(links: Arc<dyn Links>) -> RaftServer {
         let (proven, waiting) = mpsc::channel(PROVEN_MAX);
@@ -212,8 +218,8 @@ impl RaftServer {
         })
     }
 
-    /// A server of the simulator, where connections are not ours to accept: it listens at `addr`, and for those that
-    /// carry entries and heartbeats at the ports behind it.
+    /// Creates a server for the simulator, which uses its own listeners. It serves gRPC at `addr`,
+    /// and entries, heartbeats and forwarded commands on the following ports.
     #[cfg(madsim)]
     pub fn simulated(addr: SocketAddr, links: Arc<dyn Links>) -> RaftServer {
         let shared = Arc::new(Shared {
@@ -243,7 +249,8 @@ impl RaftServer {
         F: Future<Output = Result<(), tonic::transport::Error>> + Send + 'static,
     {
         let (stop, stopped) = oneshot::channel::<()>();
-        // Connections are told to go away when it stops; dropping it would leave them served.
+        // Use graceful shutdown to close the connections. Dropping the server would leave them
+        // running.
         let serve = serve(Box::pin(async move {
             let _ = stopped.await;
         }));
@@ -259,12 +266,12 @@ impl RaftServer {
         RaftServer { shared }
     }
 
-    /// Takes a connection to the port for other nodes that began with [`crate::MAGIC`], which has been
-    /// read. Returns when the other side has proven itself and is served, or was sent away. The caller
-    /// limits the time that this takes, and how many do it at once.
+    /// Authenticates a connection to the inter-node port, whose [`crate::MAGIC`] prefix has already
+    /// been read. Returns once the connection is being served or has been rejected. The caller must
+    /// apply a timeout and limit concurrency.
     ///
     /// # Errors
-    /// Why it was sent away.
+    /// Returns the reason for the rejection.
     #[cfg(not(madsim))]
     pub async fn accept(&self, stream: Carried, from: IpAddr) -> Result<(), String> {
         let known = |shard: &ShardId| {
@@ -299,7 +306,7 @@ impl RaftServer {
                 _,
             )) => Err("it names no shard".into()),
             Ok((handshake::Proven::Member(shard), stream)) => {
-                // Without a server nobody waits for the answer.
+                // If the server has stopped, the connection is simply dropped.
                 let _ = self.shared.proven.send(Proven { stream, shard }).await;
                 Ok(())
             }
@@ -313,7 +320,7 @@ impl RaftServer {
                 shared.take(stream, Speech::Heartbeats, Some(shard));
                 Ok(())
             }
-            // One that was removed learns so from its other connections.
+            // The peer is an excluded member. It learns that through its other connections.
             Ok((handshake::Proven::Clients(shard), _)) if shard == ShardId::default() => Ok(()),
             Ok((handshake::Proven::Clients(_), stream)) => {
                 self.shared.take_clients(stream).await;
@@ -328,8 +335,8 @@ impl RaftServer {
         }
     }
 
-    /// The connections of nodes that pass clients' commands on ([`Group::connect`]), while they are taken: see
-    /// [`RaftServer::take_clients`]. Once in the life of a server.
+    /// Returns the incoming connections of nodes that forward client commands ([`Group::connect`]),
+    /// which [`RaftServer::take_clients`] enables. Must be called at most once per server.
     pub fn clients(&self) -> mpsc::Receiver<Carried> {
         let (clients, waiting) = mpsc::channel(PROVEN_MAX);
         let is_first = self.shared.clients.set(clients).is_ok();
@@ -337,22 +344,24 @@ impl RaftServer {
         waiting
     }
 
-    /// Takes connections for clients' commands from now on, or none. At first none is taken.
+    /// Sets whether connections for forwarded client commands are accepted. Initially they are not.
     pub fn take_clients(&self, takes: bool) {
         self.shared.takes_clients.store(takes, Ordering::Relaxed);
     }
 
-    /// From now on [`RaftServer::clients`] also has the connections for [`RaftServer::CLUSTER`], of
-    /// nodes that might join a shard here.
+    /// Makes [`RaftServer::clients`] also yield connections for [`RaftServer::CLUSTER`], from nodes
+    /// that would be allowed to join a shard here.
     pub fn take_cluster(&self) {
         #[cfg(not(madsim))]
         self.shared.cluster_secret.get_or_init(Secret::draw);
     }
 
-    /// [`Group::connect`] to a node of any shard. Where this process is no member, it shows what a node shows that may join.
+    /// Like [`Group::connect`], for a node of any shard. If this process is not a member of that
+    /// shard, it authenticates with the credentials of a joining node.
     ///
     /// # Errors
-    /// As there. [`std::io::ErrorKind::Unsupported`] also if the node does not let this one in.
+    /// Same as [`Group::connect`]. Also returns [`std::io::ErrorKind::Unsupported`] if the node
+    /// denies access.
     pub async fn connect(&self, shard: ShardId, node: NodeId) -> std::io::Result<Carried> {
         let links = &*self.shared.links;
         match self.group(&shard) {
@@ -368,14 +377,15 @@ impl RaftServer {
         }
     }
 
-    /// Asks the node `via` whether this one may join a shard, and changes nothing.
+    /// Asks node `via` whether this node may join a shard, without changing anything.
     ///
     /// # Errors
-    /// [`ChangeError::Refused`], and [`ChangeError::Busy`] when nobody answers.
+    /// Returns [`ChangeError::Refused`] if it may not, and [`ChangeError::Busy`] if there is no
+    /// response.
     #[cfg(not(madsim))]
     pub async fn may_join(&self, shard: ShardId, via: &NodeId) -> Result<(), ChangeError> {
         let usual = crate::net::PLACE_LIMIT;
-        // By the shard that it is still in.
+        // Derive the timeout from the groups that this node currently belongs to.
         let limit = |core: &Arc<Core>| core.context.patience(usual);
         let limit = self.shared.groups().values().map(limit).max();
         let (links, limit) = (&*self.shared.links, limit.unwrap_or(usual));
@@ -386,13 +396,13 @@ impl RaftServer {
         }
     }
 
-    /// The simulator's nodes may.
+    /// Always succeeds in the simulator.
     #[cfg(madsim)]
     pub async fn may_join(&self, _shard: ShardId, _via: &NodeId) -> Result<(), ChangeError> {
         Ok(())
     }
 
-    /// The group of a shard, if this process is a member of it.
+    /// Returns the group of a shard, if this process is a member of it.
     pub fn group(&self, shard: &ShardId) -> Option<Group> {
         self.shared
             .groups()
@@ -401,7 +411,7 @@ impl RaftServer {
             .map(Group::from_core)
     }
 
-    /// All groups of this process, by shard id.
+    /// Returns all groups of this process, ordered by shard id.
     pub fn groups(&self) -> Vec<Group> {
         self.shared
             .groups()
@@ -422,7 +432,7 @@ impl RaftServer {
             .take();
         if let Some((stop, serving)) = stop {
             let _ = stop.send(());
-            // It takes nothing new from here on, but ends only with its last connection.
+            // The server now accepts no new requests, but runs until its last connection closes.
             let _ = tokio::time::timeout(STOP_GRACE, serving).await;
         }
     }
@@ -444,7 +454,7 @@ impl RaftServer {
     }
 }
 
-/// Takes connections in that carry entries or heartbeats.
+/// Accepts simulated connections of one kind at `addr`.
 #[cfg(madsim)]
 async fn accept(shared: Arc<Shared>, speech: Speech, addr: SocketAddr) {
     let listener = match tokio::net::TcpListener::bind(addr).await {

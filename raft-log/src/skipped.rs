@@ -1,7 +1,8 @@
-//! Entries that one node cannot apply, left out on an operator's word: offline, on the stopped node's directory.
+//! The list of entries that an operator has told a node to skip because it cannot apply them. The
+//! list is edited offline, in the stopped node's directory.
 //!
-//! The log knows nothing of what an entry means. It only keeps the list beside itself, so that the two live and die
-//! together; whoever applies entries reads it at the start ([`Skipped::read`]).
+//! This crate does not interpret entries. It only stores the list next to the log, so that both
+//! have the same lifetime. The application reads the list at startup ([`Skipped::read`]).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,15 +21,15 @@ pub const FILE: &str = "skipped";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-skipped 1";
 
-/// Indexes of entries that are left out on this node.
+/// Indexes of the entries that this node skips.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Skipped(pub BTreeSet<u64>);
 
 impl Skipped {
-    /// Reads the list beside the log in `dir`; most have none.
+    /// Reads the list in `dir`. A missing file, the usual case, is an empty list.
     ///
     /// # Errors
-    /// The disk's, and a damaged list.
+    /// Fails on a disk error or a damaged file.
     pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Skipped, StartError> {
         let path = dir.join(FILE);
         if !sealed::exists(disk, &path).await? {
@@ -42,10 +43,10 @@ impl Skipped {
         })
     }
 
-    /// Writes the list, durably. The node must be stopped.
+    /// Writes the list durably. The node must be stopped.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on a disk error.
     pub async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         let lines: String = self.0.iter().map(|n| format!("entry {n}\n")).collect();
         let text = sealed::seal(TITLE, &lines);
@@ -62,10 +63,11 @@ fn parse(text: &[u8]) -> Result<Skipped, &'static str> {
         .map(Skipped)
 }
 
-/// An entry of a stopped node's log, committed or not. `None` if the log has none of that index: it ends before it, or was cut behind it.
+/// Reads an entry, committed or not, from a stopped node's log. Returns `None` if `index` is past
+/// the end of the log or has been purged.
 ///
 /// # Errors
-/// There is no log, it is in use, or it is damaged.
+/// Fails if the log is missing, in use or damaged.
 pub async fn read_entry(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -76,7 +78,7 @@ pub async fn read_entry(
     Ok(found.first().map(shown))
 }
 
-/// An entry as others see it.
+/// Converts an entry to its public representation.
 pub(crate) fn shown(entry: &Entry) -> Committed {
     Committed {
         index: entry.id.index,
@@ -99,7 +101,7 @@ mod tests {
         assert!(parse(sealed::seal(TITLE, "entry x\n").as_bytes()).is_err());
     }
 
-    /// The node would stop again at the entry that it cannot apply.
+    /// Otherwise the node would stop again at the entry that it cannot apply.
     #[tokio::test]
     async fn the_list_outlives_a_power_failure() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));

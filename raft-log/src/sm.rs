@@ -1,5 +1,4 @@
-//! The state machine as openraft sees it: passes everything on to the [`App`], and keeps account of
-//! what was applied.
+//! The openraft state machine. It delegates to the [`App`] and tracks what has been applied.
 //!
 //! [`App`]: crate::App
 
@@ -21,24 +20,25 @@ use crate::snapshots::{Snapshots, Stored};
 use crate::types::{Committed, Member, Role, SnapshotInfo};
 use crate::watch;
 
-/// No more than about this much is given to the App at once.
+/// Approximate maximum size of a batch passed to the `App`.
 const APPLY_BYTES: u64 = 4 << 20;
 const APPLY_ENTRIES: usize = 4096;
 
-/// What was applied, for others to look at.
+/// The state machine's progress, shared with other tasks.
 pub struct Applied {
     state: Mutex<AppliedState>,
     pub index: watch::Sender<Option<u64>>,
-    /// A snapshot has come that the App has yet to load.
+    /// Notified when a snapshot has been received that the `App` has not loaded yet.
     pub unloaded: Notify,
 }
 
 #[derive(Default)]
 struct AppliedState {
     last: Option<LogId>,
-    /// The first applied entry of the newest leader seen.
+    /// The newest leader with an applied entry, and the index of its first entry.
     leader_term: Option<(LeaderId, u64)>,
-    /// Memberships in the order of the log; all since the last snapshot, at least the last one.
+    /// The applied memberships since the last snapshot, in log order. Always includes the latest
+    /// one.
     memberships: VecDeque<StoredMembership>,
 }
 
@@ -62,7 +62,8 @@ impl Applied {
         self.lock().last
     }
 
-    /// The index of the first entry that this leader committed, if it is applied.
+    /// Returns the index of `leader`'s first entry, if it is the newest leader with an applied
+    /// entry.
     pub fn first_index_of(&self, leader: LeaderId) -> Option<u64> {
         self.lock()
             .leader_term
@@ -70,7 +71,7 @@ impl Applied {
             .map(|(_, index)| index)
     }
 
-    /// The membership as of an entry that was applied.
+    /// Returns the membership in effect at the applied entry `index`.
     pub fn membership_at(&self, index: u64) -> Option<StoredMembership> {
         let state = self.lock();
         state
@@ -85,7 +86,7 @@ impl Applied {
         self.lock().memberships.back().cloned().unwrap_or_default()
     }
 
-    /// Memberships older than the one as of `index` are not asked for again.
+    /// Discards the memberships older than the one in effect at `index`.
     pub fn forget_before(&self, index: u64) {
         let mut state = self.lock();
         while state
@@ -99,17 +100,17 @@ impl Applied {
 }
 
 pub struct StateMachine {
-    /// openraft wants to share what it uses through `&mut` only: the lock is never taken.
+    /// The mutex only satisfies openraft's `Sync` bound. It is always accessed through `get_mut`.
     app: Mutex<Box<dyn DynApp>>,
     me: MemberId,
     role: Role,
     applied: Arc<Applied>,
     snapshots: Snapshots,
     log: LogStore,
-    /// Has come, and is yet to be loaded. openraft answers no vote and no entry while it waits for an installation.
-    /// Loading may take minutes, so that comes after it.
+    /// A snapshot that has been received but not loaded yet. openraft handles no votes or entries
+    /// during an installation, so loading, which may take minutes, is deferred until afterwards.
     coming: Option<(SnapshotMeta, SnapshotInfo)>,
-    /// Told of each entry that was applied: its leader, index and length.
+    /// Called for each applied entry with its leader id, index and payload length.
     pub on_applied: Box<dyn FnMut(LeaderId, u64, u64) + Send + Sync>,
 }
 
@@ -142,7 +143,7 @@ impl StateMachine {
             .as_mut()
     }
 
-    /// Begins a snapshot of the App.
+    /// Starts a snapshot of the `App`.
     pub async fn begin_snapshot(
         &mut self,
         path: std::path::PathBuf,
@@ -151,11 +152,11 @@ impl StateMachine {
         self.app().begin_snapshot(&path).await
     }
 
-    /// Has the App load the snapshot that has come, if it has not yet.
+    /// Makes the `App` load the pending snapshot, if there is one.
     pub async fn load(&mut self) -> io::Result<()> {
         if let Some((meta, info)) = self.coming.clone() {
             self.app().install_snapshot(info).await?;
-            // Not before: whoever looks next must meet the error, too.
+            // Clear it only on success, so that later callers also see a failure.
             self.coming = None;
             self.note_installed(&meta);
         }
@@ -256,10 +257,11 @@ impl RaftStateMachine<Types> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Stored,
     ) -> Result<(), io::Error> {
-        // Entries that contradict the snapshot have been cut from the log, but perhaps not on the disk yet. Should the
-        // snapshot be there first when the power fails, the two would contradict each other, and the node not start.
+        // Entries that conflict with the snapshot have been truncated, but perhaps not durably. If
+        // the snapshot became durable first and the power failed, the two would conflict and the
+        // node would not start.
         self.log.settle().await?;
-        // Durable as this node's own before anything builds on it.
+        // Adopt the snapshot durably before anything depends on it.
         let snapshot = loop {
             match self.snapshots.adopt(snapshot.clone()).await {
                 Err(e) if is_full(&e) => tokio::time::sleep(FULL_RETRY).await,
@@ -276,7 +278,8 @@ impl RaftStateMachine<Types> for StateMachine {
         self.coming = Some((meta.clone(), info));
         let mut voters = meta.last_membership.membership().voter_ids();
         if !voters.any(|voter| voter == self.me) {
-            // Nobody waits for its vote, and it must not get one before it has the data.
+            // Load immediately on a learner. No election needs its vote, and it must not be
+            // promoted before it has the data.
             return self.load().await;
         }
         self.applied.unloaded.notify_one();
@@ -297,8 +300,8 @@ fn to_openraft(stored: Stored) -> Snapshot<LeaderId, MemberId, Member, Stored> {
     }
 }
 
-/// Snapshots are made before openraft is told to look (`crate::drive`); this only shows the newest, so that
-/// it neither waits nor fails.
+/// Returns the newest existing snapshot to openraft. `crate::drive` creates snapshots before it
+/// triggers this builder, so building neither blocks nor fails.
 pub struct Builder {
     snapshots: Snapshots,
 }
@@ -350,7 +353,8 @@ mod tests {
         snapshots.complete(meta, path, checksum).await.unwrap()
     }
 
-    /// A leader's snapshot replaces entries of an earlier one. A node with both could not start again.
+    /// A leader's snapshot replaces an earlier leader's entries. A node with both on disk could not
+    /// restart.
     #[tokio::test]
     async fn a_snapshot_is_not_put_to_use_before_the_log_makes_room_for_it() {
         let (log_disk, disk) = (MemDisk::new(), MemDisk::new());
@@ -400,8 +404,8 @@ mod tests {
         assert!(snapshots.current().is_some());
     }
 
-    /// A snapshot says who the members were at its last entry. A node that begins with it would
-    /// count others.
+    /// A snapshot must record the membership as of its last entry. Otherwise a node that starts
+    /// from it would count the wrong voters.
     #[test]
     fn the_members_are_known_as_of_each_entry() {
         let applied = Applied::new();
@@ -414,7 +418,7 @@ mod tests {
         };
         assert_eq!([1, 2, 4, 5].map(known), [None, Some(2), Some(2), Some(5)]);
         assert_eq!([8, 9, 50].map(known), [Some(5), Some(9), Some(9)]);
-        // The next snapshot may still end with the one before the last change.
+        // The next snapshot may still end before the last membership change.
         applied.forget_before(8);
         assert_eq!([4, 8, 9].map(known), [None, Some(5), Some(9)]);
         applied.forget_before(50);

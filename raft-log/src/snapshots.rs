@@ -1,12 +1,13 @@
-//! A group's snapshot files at this node: at most one in use, and those that somebody still reads.
+//! A group's snapshot files on this node: at most one current snapshot, plus older ones that are
+//! still being read.
 //!
-//! `snapshots/current` names the snapshot in use; it is replaced atomically after the snapshot's own
-//! file is durable. A file that `current` does not name is left over and removed at start. Layout of
-//! `current`: a `SnapshotHeader` of the Raft protocol, then its crc32c in 4 bytes.
+//! `snapshots/current` names the current snapshot. It is replaced atomically once the snapshot file
+//! is durable. Any file that `current` does not name is a leftover, and is removed at startup.
+//! `current` contains a `SnapshotHeader` of the Raft protocol, followed by its 4-byte crc32c.
 //!
-//! A witness cuts its log without having a state. To openraft a log may be cut only behind a snapshot,
-//! so there a *marker* stands for one: a `current` without file, which never leaves the node and
-//! which no node installs.
+//! A witness compacts its log without having any application state. openraft compacts only up to a
+//! snapshot, so a witness uses a *marker* instead: a `current` without a snapshot file. A marker is
+//! never sent or installed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,17 +30,17 @@ use crate::types::{EntryId, SnapshotInfo};
 const DIR: &str = "snapshots";
 const CURRENT: &str = "current";
 const CURRENT_MAX: u64 = 1 << 20;
-/// Behind the number of a snapshot's file.
+/// Suffix of snapshot file names, after the file's number.
 const SUFFIX: &str = ".snapshot";
-/// What is wrong with a snapshot that ends before the log begins.
+/// Error text for a snapshot that ends before the log begins.
 const HAS_GAP: &str = "the log was cut behind a later snapshot than the one that is here, as in a \
                        copy that was made while the node ran. A part of the data is gone. If this \
                        directory is all that is left, keep it: a .snapshot file is an RDB file";
-/// How much of a snapshot is verified at once.
+/// Number of bytes read at a time when verifying a snapshot.
 const VERIFY_CHUNK: usize = 1 << 20;
 
-/// A snapshot in use. Clones are the same one; its file is removed when the last clone is dropped after
-/// a newer one has taken its place.
+/// A handle to a snapshot or marker. Its file is removed once a newer snapshot has replaced it and
+/// the last clone has been dropped.
 #[derive(Clone)]
 pub struct Stored {
     pub meta: SnapshotMeta,
@@ -49,18 +50,20 @@ pub struct Stored {
 pub struct File {
     pub path: PathBuf,
     pub len: u64,
-    /// crc32c of what was written. `None` if an early version wrote it.
+    /// crc32c of the content. `None` if an early version wrote the file.
     checksum: Option<u32>,
-    /// The disk gives back something else than what was written.
+    /// Whether the content read back differs from what was written.
     damaged: AtomicBool,
-    /// The snapshots to tell when nobody uses the file any more.
+    /// The snapshot store to notify when the file is no longer used.
     home: Arc<Inner>,
-    /// A `current` that did not become durable for sure names it: only the next start can tell whether it is needed.
+    /// Whether `current` may name this file after a write with an unknown outcome. If so, the file
+    /// is kept until the next startup.
     in_doubt: AtomicBool,
 }
 
 impl File {
-    /// All of it was read: whether it is what was written. If not, nobody uses it any more.
+    /// Returns whether `checksum`, computed over the whole file, matches. If not, marks the file as
+    /// damaged.
     pub fn check(&self, checksum: u32) -> bool {
         let is_whole = self.checksum.is_none_or(|written| written == checksum);
         if !is_whole {
@@ -69,11 +72,12 @@ impl File {
         is_whole
     }
 
-    /// Reads the file from the disk and compares its checksum. `proceed` is called with the length
-    /// of each chunk, and may wait or stop the verification.
+    /// Reads the file and verifies its checksum. `proceed` is called with the length of each chunk,
+    /// and may wait or stop the verification.
     ///
     /// # Errors
-    /// [`StartError::Corrupt`], and those of the disk.
+    /// Returns [`StartError::Corrupt`] if the file is damaged or missing. Also fails on a disk
+    /// error.
     pub async fn verify<F: Future<Output = bool>>(
         &self,
         disk: &dyn Disk,
@@ -123,15 +127,15 @@ impl Drop for File {
     }
 }
 
-/// A file that is being received. Unless it becomes a snapshot it goes when this is dropped: whoever sends it may give up at
-/// any moment, and the call that receives it ends then wherever it is.
+/// A guard for a file that is being received. Dropping it schedules the file for removal, because
+/// the receiving RPC can be cancelled at any await point.
 pub struct Unfinished {
     path: Option<PathBuf>,
     home: Arc<Inner>,
 }
 
 impl Unfinished {
-    /// A [`Stored`] answers for the file now.
+    /// Disarms the guard, once a [`Stored`] owns the file.
     pub fn finished(mut self) {
         self.path = None;
     }
@@ -144,7 +148,7 @@ impl Drop for Unfinished {
 }
 
 impl Stored {
-    /// What the snapshot is, if it is one and no marker.
+    /// Returns the snapshot's description, or `None` for a marker.
     pub fn info(&self) -> Option<SnapshotInfo> {
         let file = self.file.as_ref()?;
         let last = EntryId::from(self.meta.last_log_id.as_ref()?);
@@ -160,7 +164,8 @@ impl Stored {
         self.meta.last_log_id.map_or(0, |id| id.index)
     }
 
-    /// Whether one that covers as much is to take its place.
+    /// Returns whether the file is damaged. A snapshot with the same last index may then replace
+    /// it.
     pub fn is_damaged(&self) -> bool {
         let file = self.file.as_ref();
         file.is_some_and(|file| file.damaged.load(Ordering::Relaxed))
@@ -176,10 +181,10 @@ struct Inner {
 #[derive(Default)]
 struct State {
     current: Option<Stored>,
-    /// Nothing is adopted any more.
+    /// Whether the store is closed, after which no snapshot is adopted.
     is_closed: bool,
     unused: Vec<PathBuf>,
-    /// The number of the next file: above all that were found at the start.
+    /// The number of the next file, higher than any found at startup.
     next: u64,
 }
 
@@ -191,7 +196,7 @@ impl Inner {
     }
 }
 
-/// The snapshots of one group. A handle.
+/// A handle to one group's snapshots.
 #[derive(Clone)]
 pub struct Snapshots {
     disk: Arc<dyn Disk>,
@@ -200,15 +205,17 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Finds the snapshot in use. [`Snapshots::clean`] removes what is left over.
+    /// Opens the snapshot directory and finds the current snapshot. [`Snapshots::clean`] removes
+    /// leftover files.
     ///
     /// # Errors
-    /// [`StartError::Corrupt`] when `current` or the file that it names is not as it was written.
+    /// Returns [`StartError::Corrupt`] if `current` is damaged, or the file it names is missing or
+    /// has the wrong length.
     pub async fn open(disk: Arc<dyn Disk>, group_dir: &Path) -> Result<Snapshots, StartError> {
         let dir = group_dir.join(DIR);
         disk.create_dir_all(&dir).await?;
-        // The process before this one may have been killed between a rename and its sync. `current`
-        // is read all the same, and the log is cut behind what it says.
+        // The previous process may have been killed between a rename and its sync. `current` must
+        // be durable before the log is compacted based on it.
         disk.sync_dir(&dir).await?;
         let inner = Arc::new(Inner {
             state: Mutex::default(),
@@ -269,10 +276,10 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    /// Verifies the checksum of the snapshot in use.
+    /// Verifies the checksum of the current snapshot.
     ///
     /// # Errors
-    /// As [`File::verify`].
+    /// Same as [`File::verify`].
     pub async fn verify(&self) -> Result<(), StartError> {
         match self.current().and_then(|stored| stored.file) {
             Some(file) => file.verify(&*self.disk, false, |_| async { true }).await,
@@ -283,7 +290,7 @@ impl Snapshots {
     /// Quarantines all snapshots of a group that is not running.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn quarantine(disk: &dyn Disk, group_dir: &Path) -> io::Result<()> {
         let dir = group_dir.join(DIR);
         for entry in disk.list(&dir).await? {
@@ -295,8 +302,10 @@ impl Snapshots {
         disk.sync_dir(&dir).await
     }
 
+    /// Removes all quarantined snapshots.
+    ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn remove_quarantined(&self) -> io::Result<()> {
         remove_quarantined(&*self.disk, &self.dir).await
     }
@@ -304,7 +313,7 @@ impl Snapshots {
     /// Rewrites `current` from memory if it is damaged or missing. Returns its path in that case.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Fails on a disk error.
     pub async fn mend_current(&self) -> io::Result<Option<PathBuf>> {
         let _one = self.inner.adopting.lock().await;
         let Some(stored) = self.current().filter(|_| !self.is_closed()) else {
@@ -320,11 +329,12 @@ impl Snapshots {
         Ok(Some(path))
     }
 
-    /// Checks that the snapshot in use covers what was cut from the log: everything up to `purged`.
-    /// The log is cut only when that is so on the disk.
+    /// Checks that the current snapshot covers all purged entries, up to `purged`. This holds in an
+    /// intact directory, because the log is purged only after the snapshot is durable.
     ///
     /// # Errors
-    /// [`StartError::Corrupt`]: the two are of different moments. What is between them is gone.
+    /// Returns [`StartError::Corrupt`] if the snapshot and the log are from different points in
+    /// time. The entries between them are lost.
     pub fn check_reach(&self, purged: Option<LogId>) -> Result<(), StartError> {
         let covered = self.current().and_then(|stored| stored.meta.last_log_id);
         let index = |id: LogId| id.index;
@@ -342,15 +352,16 @@ impl Snapshots {
         &self.disk
     }
 
-    /// The snapshot in use.
+    /// Returns the current snapshot.
     pub fn current(&self) -> Option<Stored> {
         self.inner.lock().current.clone()
     }
 
-    /// A path for a new snapshot, which is removed at the next start unless [`Snapshots::adopt`]ed.
+    /// Returns a path for a new snapshot. The file is removed at the next startup unless it is
+    /// passed to [`Snapshots::adopt`].
     ///
-    /// None comes up twice. The snapshot that was there at the start may still be sent to a member
-    /// when many have taken its place, and its file is removed by its path then.
+    /// Paths are never reused. An old snapshot may still be in transfer after many newer ones have
+    /// replaced it, and its file is later removed by path.
     pub fn new_path(&self) -> PathBuf {
         let mut state = self.inner.lock();
         let number = state.next;
@@ -358,7 +369,8 @@ impl Snapshots {
         self.dir.join(format!("{number:08x}{SUFFIX}"))
     }
 
-    /// Sees to it that a file with this path goes unless it is finished.
+    /// Returns a guard that schedules the file at `path` for removal unless it is marked as
+    /// finished.
     pub fn unfinished(&self, path: &Path) -> Unfinished {
         Unfinished {
             path: Some(path.to_path_buf()),
@@ -366,10 +378,10 @@ impl Snapshots {
         }
     }
 
-    /// A complete and synced file with this checksum, not yet in use.
+    /// Wraps a complete, synced file with the given checksum as a snapshot that is not current yet.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on a disk error.
     pub async fn complete(
         &self,
         meta: SnapshotMeta,
@@ -392,10 +404,11 @@ impl Snapshots {
         })
     }
 
-    /// Puts a snapshot to use, and returns the one in use then: the one there is, if it covers more.
+    /// Makes `stored` the current snapshot, unless the existing one covers more, or as much and is
+    /// intact. Returns the resulting current snapshot.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on a disk error, or if the group has stopped.
     pub async fn adopt(&self, stored: Stored) -> io::Result<Stored> {
         let _one = self.inner.adopting.lock().await;
         if self.is_closed() {
@@ -410,14 +423,14 @@ impl Snapshots {
             return Ok(current);
         }
         if let Some(file) = &stored.file {
-            // Until the end is known. Whoever has sent the snapshot may give up before.
+            // Keep the file until the outcome is known, since this call may be cancelled.
             file.in_doubt.store(true, Ordering::Relaxed);
         }
         let data = encode_current(&stored);
         let replaced = disk::replace(&*self.disk, &self.dir.join(CURRENT), data.clone()).await;
         let is_known = match &replaced {
-            // It may be this file that fills the disk. If it stayed, there would be no room before
-            // the next start.
+            // This file may be what fills the disk. Keeping it would leave the disk full until the
+            // next startup.
             Err(error) if disk::is_full(error) => !self.may_be_current(&data).await,
             replaced => replaced.is_ok(),
         };
@@ -431,7 +444,7 @@ impl Snapshots {
         Ok(stored)
     }
 
-    /// Whether this may be the content of `current`.
+    /// Returns whether `current` may contain `data`.
     async fn may_be_current(&self, data: &[u8]) -> bool {
         match disk::read_all(&*self.disk, &self.dir.join(CURRENT), CURRENT_MAX).await {
             Ok(there) => there == data,
@@ -439,25 +452,27 @@ impl Snapshots {
         }
     }
 
-    /// Nothing in the directory changes any more, once this has returned.
+    /// Closes the store. Once this returns, it no longer modifies the directory.
     pub async fn close(&self) {
         let _one = self.inner.adopting.lock().await;
         self.inner.lock().is_closed = true;
     }
 
-    /// Whether the directory may be another group's, which gives its files the same names.
+    /// Returns whether the store is closed. The directory may then belong to another group that
+    /// uses the same file names.
     fn is_closed(&self) -> bool {
         self.inner.lock().is_closed
     }
 
-    /// Removes a file that did not become a snapshot: nobody may call it [`Snapshots::complete`] before.
+    /// Removes an unfinished snapshot file. It must not have been passed to
+    /// [`Snapshots::complete`].
     pub async fn discard(&self, path: &Path) {
         if !self.is_closed() {
             let _ = self.disk.remove(path).await;
         }
     }
 
-    /// Removes files that nobody uses. One that cannot be removed goes at the next start.
+    /// Removes unused files. Any that cannot be removed are left for the next startup.
     pub async fn clean(&self) {
         if self.is_closed() {
             return;
@@ -473,7 +488,7 @@ impl Snapshots {
     }
 }
 
-/// The number in the name of a snapshot's file.
+/// Parses the number from a snapshot's file name.
 fn number_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()
 }
@@ -505,7 +520,7 @@ fn parse(data: &Bytes) -> Result<SnapshotHeader, String> {
     SnapshotHeader::decode(data.slice(..body)).map_err(|e| e.to_string())
 }
 
-/// A header with what `meta` says, the rest empty.
+/// Returns a header with the fields from `meta`, and all others empty.
 pub fn header_of(meta: &SnapshotMeta) -> SnapshotHeader {
     SnapshotHeader {
         last: meta.last_log_id.as_ref().map(log_id_to_wire),
@@ -515,10 +530,10 @@ pub fn header_of(meta: &SnapshotMeta) -> SnapshotHeader {
     }
 }
 
-/// What a header says about its snapshot.
+/// Extracts the snapshot metadata from a header.
 ///
 /// # Errors
-/// It is malformed.
+/// Fails if the header is malformed.
 pub fn meta_from_header(header: &SnapshotHeader) -> Result<SnapshotMeta, String> {
     let last = header.last.clone().ok_or("covers nothing")?;
     let last = log_id_from_wire(last).map_err(|e| e.to_string())?;
@@ -556,7 +571,7 @@ mod tests {
         snapshots.complete(meta, path, checksum).await.unwrap()
     }
 
-    /// A snapshot was being received when the group stopped. That fails later, perhaps much later.
+    /// A snapshot was being received when the group stopped. That transfer may fail much later.
     #[tokio::test]
     async fn who_has_stopped_removes_nothing() {
         let disk = MemDisk::new();
@@ -575,7 +590,8 @@ mod tests {
         assert!(open().await.is_ok());
     }
 
-    /// It is removed when nobody reads it any more. That must not be the file of a later one.
+    /// An old snapshot is removed by path once its last reader is done, which must not delete a
+    /// newer file.
     #[tokio::test]
     async fn a_snapshot_that_is_still_being_sent_shares_its_path_with_none() {
         let disk = MemDisk::new();
@@ -598,7 +614,8 @@ mod tests {
         assert_eq!(found.map(|it| it.index()), Some(9));
     }
 
-    /// Whatever `current` may name after a failure is kept, and what it no longer names is removed.
+    /// A file that `current` may name after a failed write is kept. A file that it no longer names
+    /// is removed.
     #[tokio::test]
     async fn a_file_that_current_may_name_is_kept() {
         let disk = MemDisk::new();
@@ -624,13 +641,14 @@ mod tests {
         assert!(disk.content(&doubtful).is_none(), "it was not the one");
     }
 
-    /// It may be what fills the disk. The log would wait for room until the node is started again.
+    /// The snapshot may be what fills the disk. The log would then wait for space until the node is
+    /// restarted.
     #[tokio::test]
     async fn a_snapshot_goes_if_there_is_no_room_to_put_it_to_use() {
         let disk = MemDisk::new();
         let dir = Path::new("/group");
         let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
-        // There is no `current` yet, and then there is.
+        // First without an existing `current` file, then with one.
         for index in [5, 9] {
             let stored = written(&snapshots, index).await;
             let path = stored.file.as_ref().unwrap().path.clone();
@@ -644,8 +662,8 @@ mod tests {
         }
     }
 
-    /// The process is killed while it replaces `current`. The next one cuts the log behind what it
-    /// finds, and then the power fails.
+    /// The process is killed while replacing `current`. The next process compacts the log up to the
+    /// snapshot it finds, and then the power fails.
     #[tokio::test]
     async fn the_snapshot_that_a_start_finds_outlives_a_crash() {
         let dir = Path::new("/group");
@@ -672,8 +690,8 @@ mod tests {
         }
     }
 
-    /// The power fails while a snapshot takes the place of another one. The log is cut behind the one
-    /// that `current` names, so the file of that has to be there.
+    /// The power fails while one snapshot replaces another. The log is compacted up to the snapshot
+    /// that `current` names, so that file must exist.
     #[tokio::test]
     async fn a_power_failure_leaves_the_file_that_current_names() {
         let dir = Path::new("/group");
@@ -701,7 +719,7 @@ mod tests {
         }
     }
 
-    /// The log is cut behind it: a snapshot that covers less would leave a gap.
+    /// The log is compacted up to the damaged snapshot, so an older replacement would leave a gap.
     #[tokio::test]
     async fn a_damaged_snapshot_gives_way_to_one_that_covers_as_much() {
         let disk = Arc::new(MemDisk::new());
@@ -717,8 +735,8 @@ mod tests {
         }
     }
 
-    /// The call that receives a snapshot ends with its sender, also while `current` is replaced. The
-    /// disk may have done that all the same.
+    /// The receiving RPC can be cancelled while `current` is being replaced, and the replacement
+    /// may still complete.
     #[tokio::test]
     async fn a_file_is_kept_if_nobody_waits_until_current_names_it() {
         let disk = MemDisk::new();
@@ -736,7 +754,7 @@ mod tests {
         assert!(disk.content(&path).is_some());
     }
 
-    /// The log is cut behind it: without it there is a gap in the data.
+    /// The log is compacted up to the snapshot, so starting without it would lose data.
     #[tokio::test]
     async fn no_start_does_without_a_part_of_the_snapshot() {
         let disk = MemDisk::new();

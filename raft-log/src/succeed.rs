@@ -1,11 +1,12 @@
-//! Elects a leader as soon as that is allowed when the last one's connections have ended.
+//! Fast failover: starts an election as early as is safe after the leader's connections close.
 //!
-//! A silent leader may be busy, or the network slow. So a follower waits for longer than it has
-//! promised before it stands for election, and each for a time of its own. But a process that dies
-//! closes its connections, and everybody hears of it at once. If the leader says nothing more, the
-//! promises to it are all that an election has to wait for.
+//! A silent leader may just be busy, or the network slow. A follower therefore normally waits for a
+//! randomized timeout that is longer than its promise not to vote. A dying process, however, closes
+//! its connections, which all members notice immediately. If the leader then stays silent, an
+//! election only has to wait for those promises to expire.
 //!
-//! They are kept: the connections may have ended while the leader lives, and serves reads.
+//! The promises are still honored, because the leader may be alive and serving reads even though
+//! its connections have closed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,12 +21,13 @@ use crate::clock::{Moment, promised_now};
 use crate::group::Core;
 use crate::types::Role;
 
-/// The others' promises may last a little longer than this node's: it asks them so often.
+/// Retry interval for pre-votes, since other members' promises may expire slightly after this
+/// node's.
 const AGAIN: Duration = Duration::from_millis(10);
-/// One after the other: if two ask for votes at once, neither may get enough.
+/// Delay between successive candidates, to avoid a split vote.
 const APART: Duration = Duration::from_millis(50);
 
-/// Stands for election whenever the leader's connections have ended, and it is gone.
+/// Stands for election whenever the leader's connections close and the leader stays silent.
 pub async fn succeed(core: Arc<Core>) {
     loop {
         core.candidacy.left.notified().await;
@@ -36,8 +38,8 @@ pub async fn succeed(core: Arc<Core>) {
     }
 }
 
-/// Stands for election until somebody leads, or usual elections are due. `since` then the leader
-/// has said nothing.
+/// Stands for election until there is a leader or the regular election timeout takes over. `since`
+/// is when the leader's connection closed.
 async fn stand(core: &Core, since: Moment) {
     let modified = core
         .raft
@@ -55,12 +57,12 @@ async fn stand(core: &Core, since: Moment) {
         let stands = core.candidacy.may_stand()
             && !core.is_mute()
             && !core.removed.get()
-            // Another one that has begun may be about to win.
+            // Do not compete with another candidate, which may be about to win.
             && (vote == before || vote.node_id == core.config.me)
             && !core.candidacy.is_starved();
         match metrics.state {
             ServerState::Follower if stands => {
-                // The others say first whether they would vote for it. Nothing changes until then.
+                // Start with a pre-vote, which changes no state unless it succeeds.
                 if core.raft.trigger().elect(true).await.is_err() {
                     return;
                 }
@@ -73,7 +75,7 @@ async fn stand(core: &Core, since: Moment) {
 }
 
 impl Core {
-    /// How many others stand before this node when the leader is gone.
+    /// Returns how many other members stand for election before this node once the leader is gone.
     fn turn(&self) -> u32 {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();

@@ -1,11 +1,11 @@
-//! The moments at which a process does what it does again and again.
+//! A shared schedule for periodic work.
 //!
-//! To be woken up costs an idle process more than most of what it then does. So all of that is done
-//! at the same moments, the ticks.
+//! For an idle process, waking up costs more than most of the work it then does. All periodic work
+//! therefore runs at the same instants, called ticks.
 //!
-//! tokio keeps its timers in slots of 64 ms, counted from when the runtime was made. One that is
-//! due beyond the present slot wakes its thread up twice: when its slot begins, and when it is due.
-//! Only one that is due right when a slot begins does so once. So that is where the ticks are.
+//! tokio's timer wheel has 64 ms slots, counted from the creation of the runtime. A timer beyond
+//! the current slot wakes the thread twice: at the start of its slot, and at its deadline. Ticks
+//! are aligned to slot boundaries, so that each causes only one wakeup.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,33 +14,35 @@ use tokio::time::sleep;
 
 use crate::clock::{Clock, Moment};
 
-/// The time between two ticks: two of tokio's slots.
+/// The tick interval: two slots of tokio's timer wheel.
 pub const TICK: Duration = Duration::from_millis(128);
-/// Two ticks that are nearer to each other count as one: clocks may differ a little.
+/// A tick less than this far away counts as the current one, to tolerate small differences between
+/// clocks.
 const APART: Duration = Duration::from_millis(16);
-/// tokio rounds up to a whole millisecond. Ticks are so much before it: what passes between two
-/// looks at the clock must not put them behind it.
+/// How far ticks precede the slot boundary. tokio rounds deadlines up to a millisecond, so the
+/// delay between two clock reads must not push a tick past the boundary.
 const AHEAD: Duration = Duration::from_micros(200);
 
-/// When the first of tokio's slots began, as [`Moment::nanos`]; 0: that is not known.
+/// Start of tokio's first timer slot, as [`Moment::nanos`], or 0 if unknown.
 static BEGAN: AtomicU64 = AtomicU64::new(0);
 
-/// The time until the time of day, `unix`, is a multiple of a tick. Processes that [`begin`] at
-/// such moments tick together. So what one of them sends with a tick finds the others awake.
+/// Returns the time until the wall-clock time `unix` reaches a multiple of [`TICK`]. Processes that
+/// call [`begin`] at such an instant tick in phase, so a message sent on a tick finds its receiver
+/// awake.
 pub fn until_common(unix: Duration) -> Duration {
     let passed = unix.as_nanos() % TICK.as_nanos();
     TICK - Duration::from_nanos(passed as u64)
 }
 
-/// To be called right before the runtime is made whose tasks keep to the ticks. Without it, and
-/// after the machine was suspended, there are ticks as well, but each wakes the thread up twice.
+/// Aligns the ticks with tokio's timer wheel. Call this immediately before creating the runtime.
+/// Without it, or after a suspension, ticks still work, but each causes two wakeups.
 pub fn begin() {
     let began = Clock::here().now().before(AHEAD);
     BEGAN.store(began.nanos(), Ordering::Relaxed);
 }
 
-/// The time until the next moment that `period` divides. If that is a multiple of [`TICK`], it is
-/// the time until a tick.
+/// Returns the time until the next multiple of `period`. If `period` is a multiple of [`TICK`],
+/// that instant is a tick.
 pub(crate) fn until(now: Moment, period: Duration) -> Duration {
     let passed = now.nanos().saturating_sub(BEGAN.load(Ordering::Relaxed));
     let period = period.as_nanos() as u64;
@@ -58,16 +60,16 @@ pub async fn next() {
     doze(APART).await;
 }
 
-/// Something that is done with every first, second … tick.
+/// Schedules an action on every nth tick.
 #[derive(Debug, Default)]
 pub(crate) struct Cadence {
-    /// The tick that it was done with last.
+    /// The tick on which the action last ran.
     last: Moment,
 }
 
 impl Cadence {
-    /// Whether it is to be done at `now`, if there is to be a `pause` between two times. Ticks are
-    /// `period` apart, and the next one is `left` away.
+    /// Returns whether the action is due at `now`, given the interval `pause` between runs. Ticks
+    /// are `period` apart, and the next one is `left` away.
     pub(crate) fn is_due(
         &mut self,
         now: Moment,
@@ -76,8 +78,8 @@ impl Cadence {
         pause: Duration,
     ) -> bool {
         let next = now.after(left);
-        // Where clocks differ, a sleep may end a little early. Otherwise this is the last tick,
-        // however late: the next one must not be left out for that.
+        // Clock differences can end a sleep slightly before its tick. Otherwise attribute the call
+        // to the previous tick, however late it is, so that the next tick is not skipped.
         let tick = match left < period / 8 {
             true => next,
             false => next.before(period),
@@ -90,7 +92,7 @@ impl Cadence {
     }
 }
 
-/// As many ticks as `time` is long enough for, or `time` itself if it is shorter than one.
+/// Rounds `time` down to whole ticks, or returns it unchanged if it is shorter than one tick.
 pub fn whole(time: Duration) -> Duration {
     match u32::try_from(time.as_millis() / TICK.as_millis()) {
         Ok(ticks @ 1..) => TICK * ticks,
@@ -106,7 +108,8 @@ mod tests {
 
     const COUNT: u32 = 12;
 
-    /// One that was made without an interruption: how exact the ticks are depends on that.
+    /// Returns a runtime that was built without being preempted, which accurate tick alignment
+    /// requires.
     fn runtime() -> Runtime {
         loop {
             let before = Instant::now();
@@ -130,8 +133,8 @@ mod tests {
             (metrics.worker_park_count(0) - before, began.elapsed())
         });
         assert!(took > TICK * (COUNT - 1), "{took:?}");
-        // tokio also looks for events when a timer is set that is due before all others. A few ticks
-        // may cost more, where the machine was busy just then.
+        // tokio also polls for events when a new timer is the earliest one. On a busy machine, a
+        // few ticks may cost extra wakeups.
         assert!(woken < u64::from(COUNT) * 5 / 2, "{woken} times");
     }
 
@@ -145,7 +148,7 @@ mod tests {
         }
     }
 
-    /// The heartbeats of a leader that is busy do not become fewer.
+    /// A busy leader must not skip heartbeats.
     #[test]
     fn whoever_is_late_for_a_tick_leaves_out_none() {
         let ms = Duration::from_millis;

@@ -1,4 +1,4 @@
-//! What a group tells and is told: plain values.
+//! Plain data types of the public API: configuration, entries and status.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,52 +11,52 @@ use crate::health::Condition;
 
 use crate::ticks::TICK;
 
-/// What a member of the group keeps.
+/// The role of a group member, which determines what it stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// The state, built from the log: may lead and serve.
+    /// Stores the application state built from the log. May lead and serve clients.
     #[default]
     Data,
-    /// The log's tail only. It votes, and leads just long enough to bring a data node level.
+    /// Stores only the tail of the log. It votes, and leads only until a data node has caught up.
     Witness,
 }
 
-/// A member as the group's own log names it.
+/// A member's attributes, as recorded in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// The node. Its address may change at any time, and is no business of the log's.
+    /// The node's name. Its address may change at any time, and is not stored in the log.
     pub name: NodeId,
     pub role: Role,
-    /// The newest format level that it reads; see [`crate::Group::level`].
+    /// The highest format level that the member supports. See [`crate::Group::level`].
     pub level: u32,
 }
 
-/// Which entry: an index is given out once per term and leader, and once only among committed ones.
+/// Identifies a log entry. An index is unique per term and leader, and among committed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
-    /// Term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// Leader that proposed it.
+    /// The leader that proposed the entry.
     pub leader: MemberId,
-    /// Place in the log; the first entry of a group has index 0.
+    /// Position in the log. A group's first entry has index 0.
     pub index: u64,
 }
 
-/// An entry that a quorum holds durably: every later history contains it.
+/// An entry that is durable on a quorum, so that every later leader has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Place in the log; consecutive.
+    /// Position in the log. Indexes are consecutive.
     pub index: u64,
-    /// Term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// Leader that proposed it.
+    /// The leader that proposed the entry.
     pub leader: MemberId,
-    /// What was proposed; `None` for an entry of the group's own (start of a leadership, membership).
+    /// The proposed data, or `None` for an internal entry (start of a leadership, or membership).
     pub payload: Option<Bytes>,
 }
 
 impl Committed {
-    /// Which entry this is.
+    /// Returns the entry's id.
     pub fn id(&self) -> EntryId {
         EntryId {
             term: self.term,
@@ -66,33 +66,33 @@ impl Committed {
     }
 }
 
-/// One stretch of time in which this node may propose. A node that loses its leadership and wins it
-/// again has another one, with another id, even if that should be in the same term.
+/// Identifies a continuous period in which this node may propose. A node that loses and regains
+/// leadership gets a new id, even within the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeadershipId {
     pub term: u64,
-    /// Index of the entry that opened the leadership. All proposals of this leadership have higher indexes;
-    /// everything up to it was applied before the leadership was announced.
+    /// Index of the entry that opened the leadership. All proposals of this leadership have higher
+    /// indexes. All entries up to this one were applied before the leadership was announced.
     pub first_index: u64,
 }
 
 impl LeadershipId {
-    /// Whether a committed entry is a proposal of this leadership, made by `me`.
+    /// Returns whether a committed entry was proposed by `me` during this leadership.
     pub fn proposed(&self, me: MemberId, entry: &Committed) -> bool {
         entry.term == self.term && entry.leader == me && entry.index > self.first_index
     }
 }
 
-/// Whether this node leads.
+/// This node's leadership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// It does, and has applied everything committed before it did.
+    /// This node is leader, and has applied all previously committed entries.
     Leader(LeadershipId),
-    /// It does not, or no longer.
+    /// This node is not leader.
     Follower {
-        /// Who does, where that is known. It may be a witness, which serves nobody.
+        /// The leader, if known. It may be a witness, which serves no clients.
         leader: Option<NodeId>,
-        /// The newest term this node knows.
+        /// The highest term that this node has seen.
         term: u64,
     },
 }
@@ -106,19 +106,20 @@ impl Default for Leadership {
     }
 }
 
-/// A snapshot file together with what it covers. The file is kept as long as a clone of this lives.
+/// A snapshot file and the last entry that it covers. The file is kept as long as a clone of this
+/// value exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// The last entry whose effects it contains.
+    /// The last entry included in the snapshot.
     pub last: EntryId,
     pub path: PathBuf,
-    /// Its length in bytes.
+    /// File length in bytes.
     pub len: u64,
     pub(crate) keep: Keep,
 }
 
 impl SnapshotInfo {
-    /// A file that is no group's, and that nobody removes.
+    /// Describes a file that no group owns, and that is never removed automatically.
     pub fn of_file(path: PathBuf, len: u64, last: EntryId) -> SnapshotInfo {
         SnapshotInfo {
             last,
@@ -129,7 +130,7 @@ impl SnapshotInfo {
     }
 }
 
-/// Keeps a snapshot's file from removal.
+/// Prevents a snapshot file from being removed.
 #[derive(Clone, Default)]
 pub(crate) struct Keep(pub(crate) Option<std::sync::Arc<crate::snapshots::File>>);
 
@@ -147,48 +148,50 @@ impl PartialEq for Keep {
 
 impl Eq for Keep {}
 
-/// Settings of a group. [`GroupConfig::new`] gives the defaults.
+/// The settings of a group. [`GroupConfig::new`] provides the defaults.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     pub shard: ShardId,
     /// This node's cluster ID.
     pub name: NodeId,
-    /// This node's identity in the group: that of its log ([`crate::identity_of`]), or a new one.
+    /// This node's member id: the one stored with its log ([`crate::identity_of`]), or a new one.
     pub me: MemberId,
-    /// What this node keeps.
+    /// This node's role.
     pub role: Role,
-    /// The newest format level that this node reads.
+    /// The highest format level that this node supports.
     pub level: u32,
-    /// This node has been a member before, as its owner knows from elsewhere: if the log is not
-    /// there, it is lost, and the start fails with [`crate::StartError::Identity`].
+    /// Set if the caller knows that this node has been a member before. A missing log is then
+    /// considered lost, and startup fails with [`crate::StartError::Identity`].
     pub must_exist: bool,
-    /// Directory of the group's own files; created if need be.
+    /// Directory for the group's files. Created if missing.
     pub dir: PathBuf,
-    /// How often a leader tells the others that it is there. Less than `election_min`.
+    /// The leader's heartbeat interval. Must be less than `election_min`.
     pub heartbeat: Duration,
-    /// A follower that has heard no leader for `election_max`, and then for a random time between
-    /// these two, stands for election. `election_max` is also the lease that followers grant.
+    /// A follower stands for election after the leader has been silent for `election_max` plus a
+    /// random time between `election_min` and `election_max`. `election_max` is also the lease
+    /// duration that followers grant.
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,
-    /// How much earlier than the followers' the leader's own lease ends, for clocks that drift.
+    /// How much earlier the leader's lease ends than the followers' promises, to allow for clock
+    /// drift.
     pub lease_margin: Duration,
-    /// A voter that has been silent for so long has no vote until it is back, where the others are
-    /// better off without it.
+    /// A voter that is unresponsive for this long is demoted until it returns, if that improves the
+    /// shard's fault tolerance.
     pub absence_max: Duration,
-    /// A segment is closed when it is longer than this.
+    /// A new segment is started once the current one reaches this size.
     pub segment_bytes: u64,
-    /// When the log's files are longer than this, and than an eighth of the last snapshot, a new one
-    /// is taken and the log is cut behind it.
+    /// A snapshot is taken and the log compacted when the log exceeds both this size and an eighth
+    /// of the last snapshot's size.
     pub log_bytes_max: u64,
-    /// After a snapshot, this much of the log before it is kept for followers that are a little
-    /// behind. At most half of `log_bytes_max`.
+    /// Bytes of log retained before a snapshot, for slightly lagging followers. At most half of
+    /// `log_bytes_max`.
     pub log_bytes_keep: u64,
-    /// The newest entries are kept in memory as long as they have fewer bytes than this. Members
-    /// that are further behind get theirs from the disk, where the system still caches them.
+    /// Size of the in-memory cache of recent entries. Older entries for lagging members are read
+    /// from disk, usually from the page cache.
     pub cache_bytes: u64,
-    /// Bytes that were proposed but not yet committed; beyond it proposals are refused, which ends
-    /// the leadership. Whoever proposes should slow down long before.
+    /// Limit on proposed but uncommitted bytes. Beyond it, proposals are rejected, which ends the
+    /// leadership. Callers should apply backpressure well before that.
     pub backlog_bytes_max: u64,
     /// Bytes per second that the scrub reads during a pass. 0 disables it.
     pub scrub_rate: u64,
@@ -227,15 +230,16 @@ impl GroupConfig {
 }
 
 impl GroupConfig {
-    /// The time between two looks at things that no event announces. A heartbeat is due with every
-    /// first, second … of them. If `heartbeat` is a multiple of [`TICK`], it is that.
+    /// Returns the polling interval for conditions that no event signals. `heartbeat` is a multiple
+    /// of it. It equals [`TICK`] if `heartbeat` is a multiple of that.
     pub(crate) fn tick(&self) -> Duration {
         let ticks = self.heartbeat.as_millis().div_ceil(TICK.as_millis());
         self.heartbeat / u32::try_from(ticks).unwrap_or(u32::MAX).max(1)
     }
 
-    /// How long a leader's lease is when those who follow it elect nobody else for as long as their `promise`: as this
-    /// node does, if that is not known. Members may be configured differently, at least while they are restarted in turn.
+    /// Returns the leader's lease duration, given how long its followers `promise` not to vote for
+    /// another candidate. `None` assumes this node's own setting. Members may have different
+    /// settings, for example during a rolling restart.
     pub(crate) fn lease_under(&self, promise: Option<Duration>) -> Duration {
         let promise = promise.map_or(self.election_max, |promise| promise.min(self.election_max));
         let safe = 1.0 - self.lease_margin.as_secs_f64() / self.election_max.as_secs_f64();
@@ -243,68 +247,74 @@ impl GroupConfig {
     }
 }
 
-/// Whoever has not been heard for so long counts as silent. Heartbeats come twice in that time.
+/// A member counts as unresponsive after this long without contact. Spans two heartbeats.
 pub(crate) const SILENT: Duration = Duration::from_secs(2);
-/// The same for greetings. They come every two seconds, or five where another member does not answer.
+/// A member counts as down after this long without a greeting. Greetings are sent every two
+/// seconds, or every five while another member is unresponsive.
 const UNGREETED: Duration = Duration::from_secs(6);
-/// A member that lacks no more committed entries has caught up. It may have got them since it said so.
+/// A member that reported lagging by at most this many committed entries counts as caught up. It
+/// may have received them since.
 const LACKED_MAX: u64 = 1000;
 
 /// A member in [`GroupStatus`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     pub node: MemberId,
-    /// Its name and role.
+    /// The member's name and role.
     pub member: Member,
-    /// It votes; otherwise it only receives.
+    /// Whether the member is a voter rather than a learner.
     pub voter: bool,
-    /// On the leader: the index up to which its log is known to equal ours, durably.
+    /// The index up to which the member's durable log is known to match this node's. Leader only.
     pub matched: Option<u64>,
-    /// On the leader: how long ago it was last known to follow; no time for the leader itself.
+    /// Time since the member last acknowledged this leader, or zero for the leader itself. Leader
+    /// only.
     pub heard: Option<Duration>,
-    /// On the leader: it takes entries, and lacks only a few.
+    /// Whether the member accepts entries and is caught up. Leader only.
     pub keeps_up: bool,
-    /// What it last told this node of itself. Of this node it is what it would say now.
+    /// The member's latest greeting. For this node, the values that it would send now.
     pub greeted: Option<Greeting>,
 }
 
-/// Members tell each other every few seconds how far their logs reach.
+/// A member's report of its log position. Members exchange these every few seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Greeting {
-    /// How long ago.
+    /// Time since the greeting arrived.
     pub silent: Duration,
-    /// The index behind the last entry that the member held for good. 0: unknown, by an earlier version.
+    /// The index after the member's last durable, committed entry. 0 if an older version did not
+    /// report it.
     pub end: u64,
     /// How many committed entries the member lacked.
     pub lacked: u64,
 }
 
 impl MemberStatus {
-    /// On the leader: whether it was heard to follow lately, or is this node.
+    /// Returns whether the member has acknowledged this leader recently, or is this node. Leader
+    /// only.
     pub fn is_reachable(&self) -> bool {
         self.heard.is_some_and(|silent| silent < SILENT)
     }
 }
 
-/// How the group looks from this node.
+/// The group's status as seen from this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     pub role: Role,
     /// This node's health.
     pub condition: Condition,
-    /// What members have last said of themselves. [`GroupStatus::condition_of`] also considers what
-    /// this node observes.
+    /// The health that each member last reported. [`GroupStatus::condition_of`] combines it with
+    /// this node's own observations.
     pub reported: BTreeMap<MemberId, Condition>,
-    /// The time since this node last had contact with a quorum, as its leader or through its leader.
+    /// Time since this node last had contact with a quorum, either as leader or through its leader.
     pub quorum_silence: Option<Duration>,
-    /// That is longer than an election takes, or there was no such contact since the start.
+    /// Whether `quorum_silence` is longer than an election takes, or there has been no such contact
+    /// since startup.
     pub is_cut_off: bool,
-    /// Newest term.
+    /// The highest term that this node has seen.
     pub term: u64,
-    /// Leader, where known. None on a follower that has not heard it for two election time-outs,
-    /// and on a leader that no quorum has followed for three.
+    /// The leader, if known. `None` on a follower that has had no contact with it for two election
+    /// timeouts, and on a leader that has had no quorum for three.
     pub leader: Option<MemberId>,
-    /// Whether a quorum follows that leader, as far as this node hears.
+    /// Whether that leader has a quorum, as far as this node knows.
     pub is_followed: bool,
     /// Whether this node may propose now.
     pub leadership: Leadership,
@@ -313,47 +323,49 @@ pub struct GroupStatus {
     pub appended: Option<u64>,
     /// Index up to which this node's log is durable.
     pub flushed: Option<u64>,
-    /// A later membership than any in this node's log does not have this node: it was removed while it
-    /// was away. Its state is old, and it must join anew.
+    /// Whether this node was removed, by a membership newer than any in its log, while it was
+    /// offline. Its state is stale, and it must rejoin as a new member.
     pub removed: bool,
-    /// How long ago a leader's message came; `None` if none has since the start, or if this node leads.
+    /// Time since the last message from a leader. `None` if there has been none since startup, or
+    /// if this node is leader.
     pub led: Option<Duration>,
-    /// Index up to which a quorum holds the log, as far as this node knows.
+    /// The commit index, as far as this node knows.
     pub committed: Option<u64>,
-    /// Index up to which the [`crate::App`] has applied.
+    /// Index of the last entry that the [`crate::App`] has applied.
     pub applied: Option<u64>,
-    /// Index that the newest snapshot covers.
+    /// Index of the last entry covered by the newest snapshot.
     pub snapshot: Option<u64>,
-    /// A leader's snapshot has come, and the [`crate::App`] has yet to load it. It may first have to
-    /// do what it was told before. No entries are applied meanwhile.
+    /// Whether a snapshot from the leader is waiting for the [`crate::App`] to load it, possibly
+    /// after earlier work. No entries are applied in the meantime.
     pub snapshot_waits: bool,
-    /// Index up to which the log was cut.
+    /// Index up to which the log has been purged.
     pub purged: Option<u64>,
-    /// What is left of the lease; zero without one.
+    /// Remaining lease time, or zero without a lease.
     pub lease_remaining: Duration,
-    /// How often this process was kept from running for so long that it may have missed its leader's messages.
+    /// Number of times that this process was CPU-starved for long enough to miss its leader's
+    /// messages.
     pub starvations: u64,
-    /// Bytes of the log's files.
+    /// Total size of the log's files in bytes.
     pub log_bytes: u64,
-    /// Bytes proposed here and not yet committed.
+    /// Bytes proposed by this node and not yet committed.
     pub backlog_bytes: u64,
-    /// Why the log waits before it writes on (the disk is full), while it does.
+    /// The reason, while the log is stalled on a full disk.
     pub stalled: Option<String>,
-    /// Why the group has stopped for good, once it has.
+    /// The reason, if the group has failed permanently.
     pub failed: Option<String>,
     /// See [`crate::Group::is_repairing`].
     pub is_repairing: bool,
-    /// Of all groups of this process.
+    /// Scrub statistics for all groups of this process.
     pub scrub: crate::ScrubStats,
 }
 
 impl GroupStatus {
-    /// Everyone who votes, data nodes and witnesses.
+    /// Returns all voters, both data nodes and witnesses.
     pub fn all_voters(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|m| m.voter)
     }
 
-    /// The data nodes that vote.
+    /// Returns the voters that are data nodes.
     pub fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members
             .iter()
@@ -366,9 +378,10 @@ impl GroupStatus {
             .filter(|m| m.member.role == Role::Witness)
     }
 
-    /// How many more voters may fail at once, whichever they are, while the others can still commit and have the data.
+    /// Returns how many more voters, whichever they are, can fail while the rest still form a
+    /// quorum that includes a data node.
     ///
-    /// Only voters that could take over now count. Without a leader none does.
+    /// Only voters that could take over now are counted. Without a leader, the result is 0.
     pub fn spare_voters(&self) -> usize {
         let is_well = |member: &&MemberStatus| {
             self.leader.is_some() && self.condition_of(member).can_take_over()
@@ -381,7 +394,8 @@ impl GroupStatus {
             .min(with_data.saturating_sub(1))
     }
 
-    /// On the leader: how many voters follow, itself included. 0 on others.
+    /// Returns the number of reachable voters, including the leader itself. Returns 0 on a
+    /// follower.
     pub fn reachable_voters(&self) -> usize {
         match self.leadership {
             Leadership::Leader(_) => self.all_voters().filter(|m| m.is_reachable()).count(),
@@ -389,7 +403,8 @@ impl GroupStatus {
         }
     }
 
-    /// A member's health as this node sees it. The leader knows at once, others within seconds.
+    /// Returns a member's health as seen from this node. It is up to date on the leader, and may
+    /// lag by seconds on other nodes.
     pub fn condition_of(&self, member: &MemberStatus) -> Condition {
         let (is_up, keeps_up) = match self.leadership {
             Leadership::Leader(_) => (member.is_reachable(), member.keeps_up),
@@ -412,12 +427,12 @@ impl GroupStatus {
         observed.max(reported.unwrap_or_default())
     }
 
-    /// Whether this node has heard a leader lately.
+    /// Returns whether this node has recently received a message from a leader.
     pub fn is_led(&self) -> bool {
         self.led.is_some_and(|silent| silent < SILENT)
     }
 
-    /// Those that only receive.
+    /// Returns the non-voting members.
     pub fn learners(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|m| !m.voter)
     }
@@ -429,7 +444,7 @@ mod tests {
 
     const ME: MemberId = MemberId([1; 20]);
 
-    /// Who has promised less than this node may elect another leader by then.
+    /// A member with a shorter promise than this node's may elect another leader sooner.
     #[test]
     fn a_lease_ends_before_the_shortest_promise() {
         let (shard, name) = (ShardId([5; 20]), NodeId([7; 20]));
@@ -442,7 +457,8 @@ mod tests {
         }
     }
 
-    /// Those who stop nodes go by it. Witnesses can elect a leader, and have nothing of the data.
+    /// Operators use this count to decide whether a node can be stopped. Witnesses can elect a
+    /// leader, but hold no data.
     #[test]
     fn the_last_data_node_is_not_to_spare() {
         use Role::{Data, Witness};

@@ -1,7 +1,7 @@
-//! A value that many may look at and wait for to change.
+//! A single-producer, multi-consumer channel that retains the latest value.
 //!
-//! Like tokio's watch channel, but waiters wake in the order in which they began to wait, so that a
-//! simulation's second run equals its first; and reading clones, so nobody can hold the writer up.
+//! It differs from tokio's `watch` in two ways. Waiters wake in FIFO order, which keeps simulations
+//! deterministic. Reads clone the value, so a reader cannot block the writer by holding a borrow.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -26,21 +26,21 @@ impl<T> Shared<T> {
     }
 }
 
-/// The side that changes the value. Dropping it closes the channel.
+/// The sending half. Dropping it closes the channel.
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// The side that looks at the value, from any thread.
+/// The receiving half, usable from any thread.
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     seen: u64,
 }
 
-/// The sender is gone; the value will not change again.
+/// Error returned once the sender has been dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the watched value will not change again")]
 pub struct Closed;
 
-/// A new value to watch. The receiver has seen the first value.
+/// Creates a channel. The initial value counts as already seen by the receiver.
 pub fn channel<T: Clone>(value: T) -> (Sender<T>, Receiver<T>) {
     let shared = Arc::new(Shared(Mutex::new(State {
         value,
@@ -53,7 +53,7 @@ pub fn channel<T: Clone>(value: T) -> (Sender<T>, Receiver<T>) {
 }
 
 impl<T: Clone> Sender<T> {
-    /// Changes the value if `change` says that it did, and wakes whoever waits.
+    /// Modifies the value with `change`, and wakes all waiters if it returns `true`.
     pub fn send_if(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let waiters = {
             let mut state = self.0.lock();
@@ -69,7 +69,7 @@ impl<T: Clone> Sender<T> {
         true
     }
 
-    /// Sets the value, and wakes whoever waits if it differs from the last one.
+    /// Sets the value, and wakes all waiters if it has changed.
     pub fn set(&self, value: T) -> bool
     where
         T: PartialEq,
@@ -85,7 +85,7 @@ impl<T: Clone> Sender<T> {
         self.0.lock().value.clone()
     }
 
-    /// One more receiver, which has seen the value of now.
+    /// Creates a receiver for which the current value counts as already seen.
     pub fn subscribe(&self) -> Receiver<T> {
         let seen = self.0.lock().version;
         Receiver {
@@ -122,11 +122,11 @@ impl<T: Clone> Receiver<T> {
         self.shared.lock().value.clone()
     }
 
-    /// Waits for a value that this receiver has not seen, and returns the newest.
-    /// Cancelling it loses nothing.
+    /// Waits for a value that this receiver has not seen, and returns the latest one. This method
+    /// is cancel safe.
     ///
     /// # Errors
-    /// [`Closed`] once the sender is gone and its last value was seen.
+    /// Returns [`Closed`] once the sender has been dropped and its last value has been seen.
     pub async fn changed(&mut self) -> Result<T, Closed> {
         let mut waiter = Waiter {
             shared: &self.shared,
@@ -160,10 +160,10 @@ impl<T: Clone> Receiver<T> {
         Ok(value)
     }
 
-    /// Waits until the value satisfies `wanted`; the present one counts.
+    /// Waits until the value satisfies `wanted`, starting with the current value.
     ///
     /// # Errors
-    /// [`Closed`] if the sender goes before that.
+    /// Returns [`Closed`] if the sender is dropped first.
     pub async fn wait_for(&mut self, mut wanted: impl FnMut(&T) -> bool) -> Result<T, Closed> {
         let (mut value, version) = {
             let state = self.shared.lock();

@@ -1,7 +1,7 @@
-//! Two data nodes and a witness in the simulator: the data node that stayed away comes back when the
-//! other one is gone, and the witness alone knows what was committed meanwhile.
+//! A simulation of two data nodes and a witness. A partitioned data node returns after the other
+//! has died, when only the witness has the entries committed in the meantime.
 //!
-//! `cargo sim-test --test witness` runs it; `SEED=n` chooses the run.
+//! Run it with `cargo sim-test --test witness`. `SEED=n` selects the seed.
 #![cfg(madsim)]
 
 #[path = "it/common/mod.rs"]
@@ -45,7 +45,7 @@ impl Machine {
         }
     }
 
-    /// Starts it, after a power cut if it ran before.
+    /// Starts the node. If it has run before, first simulates a power failure.
     async fn start(&self) -> Arc<Node> {
         self.disk.crash(Crash::LoseUnsynced);
         let (n, role, disk, slot) = (self.n, self.role, self.disk.clone(), self.slot.clone());
@@ -74,12 +74,12 @@ impl Machine {
         self.slot.lock().unwrap().clone().unwrap()
     }
 
-    /// The machine's present life: a restart makes a new one.
+    /// Returns the machine's current handle, which changes with each restart.
     fn now(&self) -> NodeHandle {
         Handle::current().get_node(self.handle.id()).unwrap()
     }
 
-    /// Runs on the machine itself.
+    /// Runs `task` on this simulated machine.
     async fn on<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> T {
         self.now().spawn(task).await.unwrap()
     }
@@ -127,13 +127,13 @@ fn the_witness_brings_the_lagging_data_node_level() {
         machines[0].on(write(0)).await;
         until("b follows", LONG, || b.items().len() == 10).await;
 
-        // b is cut off; a and the witness go on.
+        // Partition b. a and the witness continue.
         let net = NetSim::current();
         net.clog_node(machines[1].handle.id());
         machines[0].on(write(10)).await;
         assert_eq!(b.items().len(), 10);
 
-        // a is gone for good, b is back: only the witness has the rest.
+        // Kill a and reconnect b. Only the witness has the entries that b missed.
         Handle::current().kill(machines[0].handle.id());
         net.unclog_node(machines[1].handle.id());
         let since = Instant::now();
@@ -149,7 +149,7 @@ fn the_witness_brings_the_lagging_data_node_level() {
         let node = b.clone();
         assert!(machines[1].on(async move { node.write("y").await }).await);
 
-        // The witness restarts, with its log; a comes back, and follows.
+        // Restart the witness with its log, then restart a, which becomes a follower.
         Handle::current().kill(machines[2].handle.id());
         Handle::current().restart(machines[2].handle.id());
         let _w = machines[2].start().await;

@@ -1,13 +1,14 @@
-//! The file `synced`: how far the log is durable, and the log's state at that point.
+//! The `synced` file, which records how far the log is durable and the log's state at that point.
 //!
-//! No later record vouches for the last batch. The watermark does, from outside the segment, so
-//! recovery notices a last batch that is damaged, zeroed or missing. It also preserves the vote and
-//! the last log id when the records that hold them are damaged.
+//! No later record confirms that the last batch was synced. The watermark confirms it from outside
+//! the segment, so recovery detects a last batch that is damaged, zeroed or missing. It also
+//! preserves the vote and the last log id when the records that hold them are damaged.
 //!
 //! The writer overwrites the file after each sync and before it acknowledges the batch, but syncs
-//! it only on open and close. So the watermark is never ahead of the log. It is exact after the process has
-//! died, and can be old or empty after a power failure. It has a fixed length within one sector, so
-//! no crash leaves it invalid. An invalid file is damage, and the end of the log is unverified then.
+//! it only on open and close. The watermark is therefore never ahead of the log. It is exact after
+//! a process crash, and can be stale or empty after a power failure. It has a fixed length within
+//! one sector, so no crash leaves it invalid. An invalid file counts as damage, and leaves the end
+//! of the log unverified.
 //!
 //! The content is one segment head ([`format`]). Its `synced` field is the offset, and its running
 //! checksum and state are those after the last record before that offset.
@@ -37,7 +38,8 @@ fn path(dir: &Path) -> PathBuf {
 }
 
 impl Watermark {
-    /// Returns `None` if the file is missing, invalid, or of another log.
+    /// Reads the watermark. Returns `None` if the file is missing, invalid, or belongs to another
+    /// log.
     pub async fn read(disk: &dyn Disk, owner: &Owner) -> io::Result<Option<Watermark>> {
         let path = path(&owner.dir);
         if disk.stat(&path).await?.is_none() {
@@ -49,10 +51,10 @@ impl Watermark {
         Ok(watermark.filter(is_ours))
     }
 
-    /// Checks the file itself.
+    /// Checks that the file is missing, empty or valid.
     ///
     /// # Errors
-    /// [`StartError::Corrupt`] if it has invalid content, and those of the disk.
+    /// Returns [`StartError::Corrupt`] if the content is invalid. Also fails on a disk error.
     pub async fn verify(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
         let file = path(dir);
         let has_content = disk.stat(&file).await?.is_some_and(|it| it.len > 0);
@@ -81,7 +83,7 @@ impl Watermark {
     }
 }
 
-/// Writes watermarks. A failure, such as a full disk, leaves none.
+/// Writes the watermark file. A failed write, for example on a full disk, leaves the file empty.
 #[derive(Default)]
 pub struct WatermarkFile(Option<Box<dyn DiskFile>>);
 

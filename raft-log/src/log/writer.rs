@@ -1,31 +1,32 @@
-//! The one writer of a log: takes everything that waits, writes it with one call, syncs once, and
-//! tells all who waited, in order.
+//! The log's single writer. It batches all queued commands into one write and one sync, then
+//! notifies the waiters in order.
 //!
-//! # Why no crash loses or invents anything
+//! # Crash safety
 //!
-//! 1. The log on disk only grows: votes, truncations and purges are records among the entries. What a
-//!    sequence of records means depends on nothing else, and the records on disk after a crash are
-//!    a prefix of those written (`recover` cuts a torn tail). So the state after a crash is one that
-//!    the log was in, and contains everything whose sync succeeded.
+//! 1. The log on disk is append-only: votes, truncations and purges are records among the entries.
+//!    The state is determined by the record sequence alone, and the records on disk after a crash
+//!    are a prefix of those written (`recover` truncates a torn tail). The recovered state is
+//!    therefore an earlier state of the log, and includes everything that was synced successfully.
 //! 2. Votes and entries are written in the order in which openraft submitted them, so an entry of a
-//!    term is durable only if the vote for it is.
-//! 3. A callback runs after the sync of its record. One for entries may wait, and be dropped when that
-//!    of later entries runs, which says as much.
-//! 4. A new segment is created (content, then name, durably) after the last sync of the one before,
-//!    and the identity file names it before anything is written to it beyond its head, but for
-//!    where the log was cut. If the crash comes in between, the segment holds its head or part of it,
-//!    and is taken or dropped. If neither the segment that the identity names nor a later one is
-//!    there, part of the log is lost.
-//! 5. A segment is removed after a purge record for all its entries is durable. The head of the
-//!    next one repeats everything else that it said.
-//! 6. After a failed sync nothing is known about what was written since the last good one. The writer
-//!    stops for good; only a restart goes on, which writes what it finds of the last batch again.
-//! 7. A full disk fails the write, before any sync. The same bytes are written to the same place until
-//!    there is room; nothing of it was acknowledged. In between the file is cut there. If the log is
-//!    to end meanwhile, it ends as by a crash. If it was cut at its front meanwhile, the record of that
-//!    is written first: the segments that can go may be what fills the disk. The same holds where
-//!    there is no room for a new segment. What there is of that is removed, durably, before the one
-//!    that was to end is written to once more.
+//!    term is durable only if the vote for that term is.
+//! 3. A callback runs after its record has been synced. An append callback may be deferred, and is
+//!    dropped if the callback of a later append supersedes it.
+//! 4. A new segment is created durably (content first, then directory entry) after the last sync of
+//!    its predecessor. The identity file is updated to name it before anything other than its head
+//!    or a purge record is written to it. After a crash in between, the segment holds all or part
+//!    of its head, and is kept or discarded accordingly. If neither the segment named in the
+//!    identity file nor a later one exists, part of the log has been lost.
+//! 5. A segment is removed only after a purge record covering all its entries is durable. The next
+//!    segment's head repeats the rest of its state.
+//! 6. After a failed sync, the state of everything written since the last successful sync is
+//!    unknown. The writer stops permanently. On restart, recovery rewrites what it finds of the
+//!    last batch.
+//! 7. A full disk fails the write before any sync, so nothing in the batch has been acknowledged.
+//!    The writer truncates the file to the start of the batch and retries the same bytes at the
+//!    same offset until they fit. A shutdown during that time is equivalent to a crash. If the log
+//!    is purged in the meantime, the purge record is written first, because the obsolete segments
+//!    may be what fills the disk. The same applies when there is no space for a new segment. A
+//!    partially created segment is durably removed before its predecessor is written to again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,22 +43,22 @@ use crate::disk::{self, Disk, DiskFile, is_full};
 use crate::planted::planted;
 use crate::raft::{Entry, LogId, Types, Vote};
 
-/// No more than this is written with one sync, if it comes in more than one piece.
+/// No further commands are added to a batch once it reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// Room for a short entry and what is written with it.
+/// Initial capacity of the batch buffer, enough for a short entry and its accompanying records.
 const FIRST_BYTES: usize = 1 << 10;
-/// Room is made in the file in pieces of this size. A sync is cheaper where the file has its
-/// blocks already, and the one that makes room takes longer.
+/// Preallocation step for segment files. A sync is cheaper when the file's blocks are already
+/// allocated, but the sync that follows a preallocation takes longer.
 const RESERVE_BYTES: u64 = 512 << 10;
-/// No room is made ahead for a longer batch: its bytes would go to the disk twice, which costs
-/// more than it saves.
+/// Largest batch that triggers preallocation. For a larger one, writing its byte range to disk
+/// twice would cost more than it saves.
 const RESERVED_FOR_MAX: usize = 128 << 10;
-/// How often a write is tried again while the disk is full.
+/// Retry interval for writes while the disk is full.
 pub const FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// What the writer is asked to do.
+/// A request to the writer.
 pub enum Command {
-    /// Entries, and the number of their place in the cache.
+    /// Appends entries. `seq` is the append's sequence number in the cache.
     Append {
         entries: Vec<Entry>,
         seq: u64,
@@ -73,11 +74,11 @@ pub enum Command {
     Purge {
         upto: LogId,
     },
-    /// Answers when everything before it is durable.
+    /// Responds once all earlier commands are durable.
     Flush {
         done: oneshot::Sender<()>,
     },
-    /// Ends the writer, and answers when the log may be opened again.
+    /// Stops the writer, and responds once the log can be reopened.
     Close {
         done: oneshot::Sender<()>,
     },
@@ -89,7 +90,7 @@ enum Done {
     Flush(oneshot::Sender<()>),
 }
 
-/// Changes of the map of entries, to be made once they are durable.
+/// An update to the entry index, applied once its record is durable.
 enum Change {
     Entry { index: u64, start: u64, end: u64 },
     Truncate(Option<LogId>),
@@ -103,17 +104,17 @@ pub struct Writer {
     commands: mpsc::UnboundedReceiver<Command>,
     segment_bytes: u64,
     identity: super::identity::Identity,
-    /// As of the last record written.
+    /// The log's state after the last encoded record.
     state: State,
     running: u32,
-    /// The same as of the last record before `offset`.
+    /// The running checksum after the last record before `offset`.
     flushed_running: u32,
     number: u64,
-    /// Of the records in this segment.
+    /// The salt of the current segment.
     salt: Salt,
-    /// Where the next record goes; everything before it is durable.
+    /// Offset of the next write. Everything before it is durable.
     offset: u64,
-    /// Up to here there is room in the segment's file.
+    /// End of the preallocated space in the segment file.
     reserved: u64,
     watermark: WatermarkFile,
     closing: Option<oneshot::Sender<()>>,
@@ -155,7 +156,7 @@ impl Writer {
         }
     }
 
-    /// Records durably how far the log reaches when it is opened.
+    /// Writes and syncs the watermark when the log is opened.
     pub async fn begin(&mut self) {
         self.write_watermark().await;
         self.watermark.sync().await;
@@ -181,14 +182,14 @@ impl Writer {
         };
         tracing::error!(shard = %self.owner.shard, "the log has failed and stops: {error}");
         self.shared.fail(error.to_string());
-        // Whoever closes the log may open it again at once.
+        // Release the lock first, because a caller that closes the log may reopen it immediately.
         let Writer {
             mut commands,
             _lock: lock,
             ..
         } = self;
         drop(lock);
-        // Nobody is told that something was flushed; everybody is told that it was not.
+        // Fail all queued commands, so that none is reported as flushed.
         commands.close();
         while let Some(command) = commands.recv().await {
             let refuse = || std::io::Error::new(error.kind(), error.to_string());
@@ -208,7 +209,8 @@ impl Writer {
         let mut dones = Vec::new();
         let mut changes = Vec::new();
         let mut flushed_seq = None;
-        // Of what has come by now: a later one may name an entry that is yet to be written.
+        // Read the commit id before draining the queue. A later value could refer to an entry that
+        // is not in this batch.
         let committed = self.shared.committed();
         let mut next = Some(first);
         while let Some(command) = next {
@@ -237,7 +239,7 @@ impl Writer {
                     self.state.last = after;
                     changes.push(Change::Truncate(after));
                 }
-                // It was written while there was no room for what came before.
+                // This purge was already written early, while the disk was full.
                 Command::Purge { upto } if self.state.purged >= Some(upto) => {}
                 Command::Purge { upto } => {
                     self.put(&mut buf, &Record::Purge(upto));
@@ -259,8 +261,9 @@ impl Writer {
                 None
             };
         }
-        // If not all of that is taken in yet, this log may end with entries that are about to be
-        // replaced. Those of one leader never replace each other.
+        // If the batch did not drain the queue, the log may end with entries that a queued command
+        // replaces. The commit id is then safe to record only if it is from the same leader as the
+        // last entry, since a leader never replaces its own entries.
         let is_whole = buf.len() < BATCH_BYTES;
         let last_leader = self.state.last.map(|last| last.leader_id);
         if let Some(id) = committed
@@ -279,7 +282,7 @@ impl Writer {
         };
         if let Err(e) = &result {
             let refuse = || std::io::Error::new(e.kind(), e.to_string());
-            // The error must be known before anybody can ask what is flushed.
+            // Record the failure before any waiter can query the flushed position.
             self.shared.fail(e.to_string());
             for done in dones {
                 match done {
@@ -287,7 +290,7 @@ impl Writer {
                     Done::Vote(done) => {
                         let _ = done.send(Err(refuse()));
                     }
-                    // Whoever waits learns of it as this is dropped.
+                    // Dropping the sender signals the failure to the waiter.
                     Done::Flush(_) => {}
                 }
             }
@@ -321,13 +324,13 @@ impl Writer {
         self.running = format::encode(buf, record, self.offset, self.running, self.salt);
     }
 
-    /// Writes at the end, and syncs. `changes` are those of the records in `buf`.
+    /// Appends `buf` to the segment and syncs it. `changes` are the index updates for its records.
     async fn write(&mut self, buf: BytesMut, changes: &mut [Change]) -> std::io::Result<()> {
         let mut data = buf.freeze();
         let file = self.shared.segment_file(self.number)?;
         let end = self.offset + data.len() as u64;
         if end > self.reserved && data.len() <= RESERVED_FOR_MAX {
-            // Where that cannot be had the file grows with each write.
+            // If preallocation fails, the file grows with each write instead.
             self.reserved = (end + RESERVE_BYTES).min(self.segment_bytes.max(end));
             let _ = file.reserve(self.reserved).await;
         }
@@ -335,7 +338,8 @@ impl Writer {
             match file.write_at(self.offset, data.clone()).await {
                 Ok(()) => break,
                 Err(e) if is_full(&e) => {
-                    // Whoever is about to make room may need a little of it first.
+                    // Release the unused space. A task that is about to free disk space may need
+                    // some first.
                     if file.set_len(self.offset).await.is_ok() {
                         self.reserved = self.offset;
                     }
@@ -357,7 +361,7 @@ impl Writer {
         Ok(())
     }
 
-    /// All records so far must be durable.
+    /// Writes the watermark. All records written so far must be durable.
     async fn write_watermark(&mut self) {
         // The watermark would expose this injected bug as damage, and hide the lost writes.
         if planted("ack_before_fsync") {
@@ -371,7 +375,7 @@ impl Writer {
         self.watermark.write(disk, dir, watermark).await;
     }
 
-    /// The state of the log after its last record.
+    /// Returns a segment head with the log's state after its last record.
     fn head(&self, number: u64, salt: Salt) -> SegmentHead {
         SegmentHead {
             shard: self.owner.shard,
@@ -383,10 +387,11 @@ impl Writer {
         }
     }
 
-    /// There is no room for `data`. If the log was cut meanwhile, writes the record of that before it,
-    /// and removes what can go. Returns `data` as it is to stand behind that record.
+    /// Handles a full disk while writing `data`. If the log has been purged in the meantime, writes
+    /// the purge record first and removes the obsolete segments. Returns `data` with its running
+    /// checksums updated to follow that record, or `None` if no record was written.
     ///
-    /// Otherwise the log would wait for what its own old segments take.
+    /// Without this, the log could wait forever for space that its own old segments occupy.
     async fn cut_first(
         &mut self,
         file: &dyn DiskFile,
@@ -404,7 +409,7 @@ impl Writer {
         file.sync().await?;
         match file.write_at(self.offset, buf.freeze()).await {
             Err(e) if is_full(&e) => {
-                // A part of it may be there.
+                // Part of the record may have been written.
                 self.reserved = self.reserved.max(self.offset + len);
                 return Ok(None);
             }
@@ -426,17 +431,17 @@ impl Writer {
         Ok(Some(behind.freeze()))
     }
 
-    /// There is no room to begin the next segment, or to name the one that has just begun. If the
-    /// log was cut meanwhile, notes that in the present one, and removes what can go. Otherwise
-    /// waits a moment.
+    /// Handles a full disk while creating the next segment or recording it in the identity file. If
+    /// the log has been purged in the meantime, writes the purge record to the current segment and
+    /// removes the obsolete segments. Otherwise waits briefly.
     ///
     /// # Errors
-    /// The disk's, and as [`Writer::wait_for_room`].
+    /// Fails on a disk error, or as [`Writer::wait_for_room`] does.
     async fn cut_or_wait(&mut self, error: std::io::Error) -> std::io::Result<()> {
         if self.shared.cut_meanwhile(self.number).is_none() {
             return self.wait_for_room(error).await;
         }
-        // Only the last segment may be written to, and a part of the next one may be there.
+        // Only the last segment may be written to, so remove any partially created next segment.
         let next = recover::segment_path(&self.owner.dir, self.number + 1);
         let removed = match self.disk.remove(&next).await {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e),
@@ -453,10 +458,10 @@ impl Writer {
         }
     }
 
-    /// Waits a moment, since the disk is full.
+    /// Reports the log as stalled on a full disk and sleeps for one retry interval.
     ///
     /// # Errors
-    /// The disk's: the log is to end.
+    /// Returns `error` if the log is shutting down.
     async fn wait_for_room(&mut self, error: std::io::Error) -> std::io::Result<()> {
         self.shared.stall(Some(error.to_string()));
         pause(FULL_RETRY).await;
@@ -466,8 +471,8 @@ impl Writer {
         }
     }
 
-    /// Makes known what is durable. Returns whether something was purged, and up to where the log was
-    /// durable before.
+    /// Publishes a durable batch to the store. Returns whether it contained a purge, and the
+    /// previous last durable index.
     fn publish(&mut self, changes: Vec<Change>, flushed_seq: Option<u64>) -> (bool, Option<u64>) {
         let mut purged = false;
         let number = self.number;
@@ -496,7 +501,7 @@ impl Writer {
         (purged, before)
     }
 
-    /// Removes segments that hold no entry any more, oldest first.
+    /// Removes the segments that no longer hold live entries, oldest first.
     async fn remove_segments(&mut self) -> std::io::Result<()> {
         let gone = self.shared.take_segments_before(self.number);
         let any = !gone.is_empty();
@@ -505,7 +510,7 @@ impl Writer {
         }
         if any {
             match self.disk.sync_dir(&self.owner.dir).await {
-                // Those that are there again after a crash go then.
+                // Segments that reappear after a crash are removed again.
                 Err(e) if is_full(&e) => tracing::debug!("old segments may come back: {e}"),
                 result => result?,
             }
@@ -513,11 +518,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Closes the segment and begins the next.
+    /// Finishes the current segment and starts the next one.
     async fn rotate(&mut self) -> std::io::Result<()> {
         let (segment, running) = loop {
             if self.reserved > self.offset {
-                // Only the last segment may end in anything but a record.
+                // Only the last segment may end with preallocated space.
                 let file = self.shared.segment_file(self.number)?;
                 file.set_len(self.offset).await?;
                 file.sync().await?;
@@ -549,27 +554,27 @@ impl Writer {
             }
         }
         self.shared.stall(None);
-        // All that the last one held may have been cut while there was no room for this one.
+        // The previous segment may have been purged entirely while there was no space for this one.
         self.remove_segments().await
     }
 }
 
-/// Sleeps on the writer's own thread.
+/// Blocks the writer's dedicated thread for `time`.
 #[cfg(not(madsim))]
 async fn pause(time: Duration) {
     std::thread::sleep(time);
 }
 
-/// Sleeps in the simulation.
+/// Sleeps in simulated time.
 #[cfg(madsim)]
 async fn pause(time: Duration) {
     madsim::time::sleep(time).await;
 }
 
-/// Starts the writer: on a thread of its own, which waits for the disk so that nobody else must.
+/// Starts the writer on a dedicated thread, so that no other thread blocks on its disk I/O.
 ///
 /// # Errors
-/// No thread could be made.
+/// Fails if the thread cannot be spawned.
 #[cfg(not(madsim))]
 pub fn spawn(writer: Writer) -> std::io::Result<()> {
     let name = format!("log-{}", &writer.owner.shard.to_string()[..8]);
@@ -579,10 +584,10 @@ pub fn spawn(writer: Writer) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Starts the writer as a task of the simulation.
+/// Starts the writer as a simulator task.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 #[cfg(madsim)]
 pub fn spawn(writer: Writer) -> std::io::Result<()> {
     madsim::task::spawn(writer.run());

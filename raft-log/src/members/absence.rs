@@ -1,12 +1,12 @@
-//! Members that stay away.
+//! Adjusts the voter set when members are absent for a long time.
 //!
 //! Absent voters count towards the size of a majority. With an even number of voters, the shard
-//! could lose one more if an absent voter did not count, so the leader takes its vote. That node
-//! stays a member, and gets a vote like any learner once it is back.
+//! tolerates one more failure if an absent voter does not count, so the leader demotes it. The node
+//! stays a member, and is promoted like any learner once it returns.
 //!
-//! Other voters may be removed meanwhile, until two are left. These can lose none. If one of them
-//! was lost for good, nobody could give the absent member a vote. So it gets one before it is back.
-//! That costs nothing, since two are a majority of three as well.
+//! Other voters may be removed in the meantime until only two remain, which tolerate no failure. If
+//! one of them were lost permanently, the absent member could never be promoted. It is therefore
+//! promoted before it returns. This costs nothing, since two voters are also a majority of three.
 
 use std::time::Duration;
 
@@ -18,19 +18,20 @@ use crate::error::ChangeError;
 use crate::group::{Core, Metrics};
 use crate::types::Role;
 
-/// Whom the leader misses.
+/// The unresponsive voter and learner that the leader is tracking.
 #[derive(Default)]
 pub(super) struct Missed {
     voter: Silent,
     learner: Silent,
 }
 
-/// A member that does not answer, and since when.
+/// An unresponsive member, and when it was first seen to be unresponsive.
 #[derive(Default)]
 struct Silent(Option<(MemberId, Moment)>);
 
 impl Silent {
-    /// Notes which one does not answer now. Returns it if it has not for as long as `limit`.
+    /// Records which member is unresponsive now. Returns that member if it has been so for at least
+    /// `limit`.
     fn note(&mut self, now: Moment, silent: Option<MemberId>, limit: Duration) -> Option<MemberId> {
         let known = self.0.filter(|(id, _)| Some(*id) == silent);
         self.0 = known.or(silent.map(|id| (id, now)));
@@ -40,20 +41,20 @@ impl Silent {
 }
 
 impl Core {
-    /// On the leader: a voter that has been away for long, and without which the others would still
-    /// be safe. `missed` is what the last call has noted.
+    /// Returns a long-absent voter that can safely be demoted. `missed` carries state between
+    /// calls. Leader only.
     pub(super) fn spare_voter(&self, metrics: &Metrics, missed: &mut Missed) -> Option<MemberId> {
         let membership = metrics.membership_config.membership();
         let silent = membership.voter_ids().find(|id| !self.answers(metrics, id));
         let limit = self.config.absence_max;
         let absent = missed.voter.note(self.clock.now(), silent, limit)?;
-        // Witnesses keep what a data node lacks only as long as that votes. So two others have to
-        // have it.
+        // Witnesses retain the entries that a data node lacks only while that node is a voter, so
+        // two other data nodes must have them.
         (self.holders(metrics, &absent) >= 2).then_some(absent)
     }
 
-    /// On the leader: a member without a vote that has been away for long, where two data nodes are
-    /// all that vote. `missed` as above.
+    /// Returns a long-absent learner to promote if the only voters are two data nodes. `missed`
+    /// carries state between calls. Leader only.
     pub(super) fn third_voter(&self, metrics: &Metrics, missed: &mut Missed) -> Option<MemberId> {
         let membership = metrics.membership_config.membership();
         let silent = membership
@@ -64,10 +65,11 @@ impl Core {
         self.needs_third_voter(metrics, &absent).then_some(absent)
     }
 
-    /// On the leader, after a voter's removal: the same without the wait. The absent member may have
-    /// lost its vote a moment ago, to a node that was meant to replace the removed one.
+    /// Promotes an absent learner immediately if a removal has left only two voters. The learner
+    /// may have just lost its vote to a node that was meant to replace the removed one. Leader
+    /// only.
     pub(super) async fn restore_third_voter(&self) -> Result<(), ChangeError> {
-        // The metrics show a change shortly after its commit.
+        // The metrics reflect a change only shortly after it is committed.
         self.doze(PAUSE).await;
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
@@ -85,7 +87,7 @@ impl Core {
         voters.count() == 2 && self.holders(metrics, absent) == 2
     }
 
-    /// How many data nodes that vote have the whole log. `absent` does not count.
+    /// Returns the number of responsive, caught-up data voters other than `absent`.
     fn holders(&self, metrics: &Metrics, absent: &MemberId) -> usize {
         let membership = metrics.membership_config.membership();
         let has_all = |id: &MemberId| {
@@ -96,7 +98,7 @@ impl Core {
         others.filter(has_all).count()
     }
 
-    /// On the leader: makes a voter a member that only receives.
+    /// Demotes a voter to a learner. Leader only.
     pub(super) async fn take_vote(
         &self,
         voter: MemberId,
@@ -115,8 +117,8 @@ impl Core {
         Ok(())
     }
 
-    /// On the leader: gives a vote to a member that is away. It may lack what witnesses have cut.
-    /// But the data nodes that vote have that. Without them the shard would stop in any case.
+    /// Promotes an absent learner. It may lack entries that witnesses have discarded, but the data
+    /// voters have those, and the shard would be unavailable without them anyway. Leader only.
     pub(super) async fn give_vote(
         &self,
         absent: MemberId,

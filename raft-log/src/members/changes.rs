@@ -1,7 +1,8 @@
-//! Whether the members are about to change, and which learners the leader refuses a vote.
+//! Tracks membership changes in progress, and the learners that the leader refuses to promote.
 //!
-//! Until openraft has taken a change in, nothing else says that it comes. Meanwhile the only voter
-//! must not trust itself, and no entry may be written that a new member does not read.
+//! A change is not visible anywhere else until openraft has appended it. During that time, a sole
+//! voter must not assume that it is a quorum, and no entry may be written that a new member cannot
+//! read.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,8 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use holdfast_ids::MemberId;
 
-/// Changes of the members that are under way. There may be several: a node asks to join while the
-/// leader makes another one a voter. The one that ends first says nothing of the others.
+/// The membership changes in progress. They are counted because several can overlap, for example
+/// when a node joins while the leader promotes another.
 #[derive(Debug, Default)]
 pub struct Changes {
     under_way: AtomicUsize,
@@ -18,20 +19,20 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// One more, until what this returns is dropped: also when whoever wanted it does not wait any
-    /// more.
+    /// Registers a change until the returned guard is dropped, which also covers cancellation of
+    /// the caller.
     #[must_use]
     pub fn begin(&self) -> Changing<'_> {
         self.under_way.fetch_add(1, Ordering::SeqCst);
         Changing(self)
     }
 
-    /// Whether there are any.
+    /// Returns whether any change is in progress.
     pub fn are_under_way(&self) -> bool {
         self.under_way.load(Ordering::SeqCst) > 0
     }
 
-    /// Replaces the set of learners that are refused a vote. Returns those that are new in it.
+    /// Replaces the set of learners that are refused promotion. Returns the newly added ones.
     pub fn set_refused(&self, learners: BTreeSet<MemberId>) -> Vec<MemberId> {
         let mut refused = self.refused();
         let new = learners.difference(&refused).copied().collect();

@@ -1,4 +1,4 @@
-//! Who leads next: a leader lets go for the member that can take its place.
+//! Leadership transfer: choosing a successor and handing leadership to it.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::raft::{LeaderId, LogId, Vote};
 use crate::types::{Leadership, Role};
 
 impl Core {
-    /// On the leader: the node that is best to lead instead. One that does not answer would only
-    /// stop the shard for a while. One that answers may still not reach the others, for as long as
-    /// a network is broken in one direction. Then another one is better.
+    /// Returns the best successor. Unresponsive members are skipped, since choosing one would only
+    /// stall the shard. A member that passes a trial election is preferred, because under an
+    /// asymmetric partition a responsive member may be unable to reach the others. Leader only.
     pub async fn next_leader(&self) -> Option<MemberId> {
         let mut possible = self.possible_leaders();
         // A member that is loading can be elected, but cannot serve until it has finished.
@@ -33,7 +33,7 @@ impl Core {
         }
     }
 
-    /// On the leader: any node that could lead instead.
+    /// Returns a random eligible successor. Leader only.
     pub fn any_next_leader(&self) -> Option<MemberId> {
         let possible = self.possible_leaders();
         let count = possible.len() as u64;
@@ -41,7 +41,7 @@ impl Core {
         possible.get(any as usize).map(|(id, _)| *id)
     }
 
-    /// The others that vote, keep data and answer, and how far each has the log.
+    /// Returns the other responsive data voters, each with its last matched log id.
     fn possible_leaders(&self) -> Vec<(MemberId, Option<LogId>)> {
         let metrics = self.metrics();
         let Some(replication) = &metrics.replication else {
@@ -60,18 +60,18 @@ impl Core {
             .collect()
     }
 
-    /// As [`Core::next_leader`], by its name.
+    /// Like [`Core::next_leader`], but returns the node name.
     pub async fn next_leader_name(&self) -> Option<NodeId> {
         let next = self.next_leader().await?;
         self.membership().get_node(&next).map(|member| member.name)
     }
 
-    /// Hands the leadership to a node, by its name.
+    /// Transfers leadership to the named node.
     pub async fn transfer_to(self: &Arc<Self>, name: NodeId) -> Result<(), ChangeError> {
         self.hand_over(self.id_of(name)?).await
     }
 
-    /// The member of that name, by this node's log.
+    /// Returns the id of the named member, according to this node's log.
     pub fn id_of(&self, name: NodeId) -> Result<MemberId, ChangeError> {
         let membership = self.membership();
         let found = membership.nodes().find(|(_, member)| member.name == name);
@@ -79,16 +79,16 @@ impl Core {
         found.ok_or_else(|| ChangeError::Refused("not a member".into()))
     }
 
-    /// Hands the leadership over. What has begun goes on to its end, also if nobody waits for it any more: half-way this node
-    /// neither serves nor lets another one lead.
+    /// Transfers leadership to `node`. The transfer runs to completion even if the caller is
+    /// cancelled, because in mid-transfer this node neither serves nor lets another node lead.
     pub async fn hand_over(self: &Arc<Self>, node: MemberId) -> Result<(), ChangeError> {
         let core = self.clone();
         let task = tokio::task::spawn(async move { core.hand_over_to(node).await });
         task.await.unwrap_or(Err(ChangeError::Stopped))
     }
 
-    /// On the leader: waits until no transfer is under way. Whoever asks for another one may stop
-    /// this node next. Amid a transfer that would leave the shard without a leader.
+    /// Waits until no transfer is in progress. The caller may stop this node next, which in
+    /// mid-transfer would leave the shard without a leader. Leader only.
     async fn until_settled(&self) -> Result<(), ChangeError> {
         let deadline = Instant::now() + STEP;
         loop {
@@ -112,7 +112,8 @@ impl Core {
         }
     }
 
-    /// False: another transfer has begun while this one waited for its successor.
+    /// Attempts one transfer. Returns `false` if another transfer started while this one was
+    /// waiting for its successor.
     async fn try_hand_over(&self, node: MemberId) -> Result<bool, ChangeError> {
         let start = self.metrics();
         let leader_term = start.vote.leader_id;
@@ -134,7 +135,7 @@ impl Core {
             let metrics = self.metrics();
             let end = Self::matched(&metrics, &node);
             let last = metrics.last_log_index.map_or(0, |last| last + 1);
-            // Nobody else can take over from a successor that has died.
+            // The successor must be alive, because no other member can complete the transfer.
             self.answers(&metrics, &node)
                 && match must_be_level {
                     true => end >= last,
@@ -155,10 +156,10 @@ impl Core {
             Ok(())
         };
         self.until_ready(node, STEP).await?;
-        // Nearly level while writes go on; then they stop.
+        // Let the successor nearly catch up before stopping writes.
         wait(false, STEP).await?;
         if self.metrics().vote.leader_id != leader_term {
-            // This node may lead again. The lease of that term would go on.
+            // This node may have been re-elected, and the new term's lease would stay valid.
             return Err(ChangeError::Busy("this leadership is over".into()));
         }
         let fence = {
@@ -168,7 +169,7 @@ impl Core {
             }
             shared.leaving = Some(leader_term);
             let seat = shared.seat.take();
-            // Once members have been told to let go, there is no lease: it ends before, for good.
+            // Revoke the lease permanently before the members are released from their promises.
             self.leases.read.revoke();
             seat
         };
@@ -176,7 +177,8 @@ impl Core {
         self.leadership
             .set(Leadership::Follower { leader: None, term });
         let give_up = |e: ChangeError| {
-            // A new leadership in the same term begins with a new entry. In a later one another transfer may be under way.
+            // Resuming leadership in the same term requires a new opening entry. Clear only this
+            // term's marker, since a later term may have its own transfer in progress.
             let mut shared = SharedState::lock(&self.shared);
             shared.leaving.take_if(|of| *of == leader_term);
             drop(shared);
@@ -184,7 +186,8 @@ impl Core {
             Err(e)
         };
         if let Some(seat) = &fence {
-            // Everything proposed enters the log, in order, before the successor takes over.
+            // Wait for all pending proposals to enter the log, in order, before the successor takes
+            // over.
             let deadline = Instant::now() + self.config.election_max * 3;
             while self.log_lacks(seat) && !seat.fence.is_broken() {
                 if Instant::now() > deadline {
@@ -225,16 +228,16 @@ impl Core {
             }
             let membership = now.membership_config.membership();
             let leader = leader.and_then(|leader| membership.get_node(&leader));
-            // A witness hands over in its turn.
+            // If a witness was elected, keep waiting: it transfers leadership to a data node.
             if leader.is_some_and(|leader| leader.role == Role::Data) {
                 return Ok(());
             }
             sleep(Duration::from_millis(5)).await;
         }
-        // openraft takes no more writes and sends no more heartbeats in this term. If the
-        // successor has died, nobody may be left to stand: a witness does not. So this node gives its vote
-        // for the next term to the successor, unasked, which ends the term, and is free to stand
-        // for the term after that.
+        // openraft accepts no more writes and sends no more heartbeats in this term. If the
+        // successor has died, there may be no other candidate, since a witness does not stand. This
+        // node therefore grants the successor an unsolicited vote for the next term. That ends the
+        // current term, and lets this node stand for the term after that.
         if self.metrics().vote.leader_id == leader_term {
             let next = LeaderId {
                 term: leader_term.term + 1,
@@ -255,7 +258,8 @@ impl Core {
         ))
     }
 
-    /// Stands for election again and again until this node leads or somebody new does.
+    /// Repeatedly stands for election until this node or another new leader is elected, or `limit`
+    /// elapses.
     pub async fn campaign(&self, limit: Duration) -> Result<(), ChangeError> {
         if self.config.role == Role::Witness {
             return Err(ChangeError::Refused("a witness leads no shard".into()));
@@ -285,7 +289,7 @@ impl Core {
                     "no majority has given this node its vote".into(),
                 ));
             }
-            // The pre-vote changes nothing as long as a majority is bound to a leader that it hears.
+            // The pre-vote has no effect while a majority is in contact with a leader.
             let may = !self.is_mute();
             let leads = metrics.state == ServerState::Leader;
             if may && !leads && self.raft.trigger().elect(true).await.is_err() {
@@ -295,7 +299,7 @@ impl Core {
         }
     }
 
-    /// Whether a proposal of this leadership has not yet been taken in.
+    /// Returns whether a proposal of this leadership has not entered the log yet.
     fn log_lacks(&self, seat: &crate::propose::Seat) -> bool {
         seat.fence.admitted() < seat.next
     }

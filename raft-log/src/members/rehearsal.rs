@@ -1,9 +1,9 @@
-//! Whether a member could take the leadership over now.
+//! Trial elections, which check whether a member could take over leadership now.
 //!
-//! openraft asks for each vote once. If that fails, the shard has no leader until somebody stands
-//! for election again. A member that was taken in a moment ago has no connections yet, and another
-//! one may not vote yet. So the leader has its successor ask for the votes before it lets go. The
-//! real ones are asked for over the same connections.
+//! openraft requests each vote only once. If that fails, the shard has no leader until the next
+//! election. A newly admitted member has no connections yet, and another member may not be allowed
+//! to vote yet. The leader therefore has its successor request trial votes before the transfer. The
+//! real vote requests then reuse the same connections.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,16 +19,17 @@ use crate::error::ChangeError;
 use crate::group::Core;
 use crate::raft::{LeaderId, Vote, id_bytes, log_id_to_wire, vote_to_wire};
 
-/// How long a voter may take to answer, with a new connection. Only a prompt answer counts. Where
-/// members are far from each other it has longer: see `Context::patience`.
+/// Timeout for a voter's response, including connection setup. Only a prompt response counts as a
+/// vote. `Context::patience` extends the timeout on high-latency networks.
 const ANSWER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Core {
-    /// On the leader: waits until a member could take over at once.
+    /// Waits until `node` could take over immediately. Leader only.
     ///
     /// # Errors
-    /// [`ChangeError::Busy`] says why it cannot; this node may lead no longer.
+    /// Returns [`ChangeError::Busy`] with the reason if `limit` elapses first. Also fails if this
+    /// node is no longer leader.
     pub async fn until_ready(&self, node: MemberId, limit: Duration) -> Result<(), ChangeError> {
         if node == self.config.me {
             return Ok(());
@@ -47,7 +48,8 @@ impl Core {
         }
     }
 
-    /// On the leader: the first of `nodes` that could take over now. All are asked at once.
+    /// Returns the first of `nodes` that could take over now. All are queried concurrently. Leader
+    /// only.
     pub async fn first_ready(&self, nodes: &[MemberId]) -> Option<MemberId> {
         let mut answers = FuturesOrdered::new();
         for node in nodes {
@@ -65,10 +67,10 @@ impl Core {
         self.may_take_over(node).await.ok().map(|()| node)
     }
 
-    /// On the leader: whether a member would be elected if this node let go.
+    /// Checks that `node` would be elected if this node transferred leadership. Leader only.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason why it would not.
     async fn may_take_over(&self, node: MemberId) -> Result<(), String> {
         let metrics = self.metrics();
         let member = metrics.membership_config.membership().get_node(&node);
@@ -80,14 +82,14 @@ impl Core {
             successor: id_bytes(&node),
         };
         let mut client = self.context.kept_client(node, name)?;
-        // It waits for the others meanwhile.
+        // Allow extra time, because the successor waits for the other voters.
         let limit = self.context.patience(ANSWER) * 2;
         match timeout(limit, client.pre_transfer(request)).await {
             Ok(Ok(reply)) => match reply.into_inner().refused {
                 why if why.is_empty() => Ok(()),
                 why => Err(why),
             },
-            // It is of an earlier version.
+            // The member runs an older version without this RPC.
             Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(()),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Err(_) => {
@@ -97,10 +99,11 @@ impl Core {
         }
     }
 
-    /// As successor: whether a majority would vote for this node if the leader let go.
+    /// Runs a trial election on the successor, to check that a majority would vote for it after a
+    /// transfer.
     ///
     /// # Errors
-    /// Who would not, and why.
+    /// Lists the voters that would not, with their reasons.
     pub async fn rehearse(self: &Arc<Self>) -> Result<(), String> {
         let (me, membership) = (self.config.me, self.membership());
         if !membership.voter_ids().any(|id| id == me) {
@@ -135,7 +138,7 @@ impl Core {
     }
 }
 
-/// Whether a voter would vote for this node if the leader let go.
+/// Checks that a voter would vote for this node after a leadership transfer.
 async fn ask(core: Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Result<(), String>) {
     let mut client = match core.context.kept_client(id, name) {
         Ok(client) => client,
@@ -163,7 +166,7 @@ async fn ask(core: Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Result<(
         core.context.kept.keep(id, client);
     }
     let answer = match answered {
-        // Clients wait for the real one.
+        // The response must be fast, because clients are blocked during the real election.
         Ok(Ok(_)) if began.elapsed() < core.config.election_min => Ok(()),
         Ok(Ok(_)) => Err("answers too late".to_owned()),
         Ok(Err(status)) => Err(status.message().to_owned()),

@@ -1,9 +1,9 @@
-//! Decides whether a learner that has caught up gets an additional vote, or another member's.
+//! Decides whether a caught-up learner becomes an additional voter or replaces an existing one.
 //!
-//! An additional vote beside a lost voter raises the quorum without adding a copy: with one of
-//! four voters lost, the shard needs all the others. So a learner takes over the vote of an absent
-//! voter, in one joint change. That voter stays a member, and is a learner like any other if it
-//! returns.
+//! Adding a voter while another is lost raises the quorum without adding a replica: with one of
+//! four voters lost, the shard needs all the others. A learner therefore takes over the vote of an
+//! absent voter, in one joint change. The replaced voter stays a member, and is an ordinary learner
+//! if it returns.
 //!
 //! A durable server also has a fixed number of votes ([`Links::max_voters`]). When all are taken, a
 //! learner replaces a voter that is no longer configured, or stays a learner.
@@ -21,7 +21,7 @@ use crate::clock::Moment;
 use crate::group::{Core, Metrics};
 use crate::types::Role;
 
-/// Why a witness gets no vote.
+/// Error text for a witness that cannot be promoted.
 pub(super) const NEEDS_DATA_NODE: &str = "a witness cannot replace a data node while only one \
     other node has the data, so it has no vote until that data node is back or replaced. If it was \
     meant to be a data node, empty its directory and start it without 'witness yes'";
@@ -29,23 +29,23 @@ pub(super) const NEEDS_DATA_NODE: &str = "a witness cannot replace a data node w
 /// What the leader does with a learner that has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seat {
-    /// It gets an additional vote.
+    /// Promote it as an additional voter.
     New,
-    /// It takes over this member's vote.
+    /// Promote it in place of this voter.
     Of(MemberId),
-    /// Nothing yet.
+    /// Leave it a learner for now.
     Wait,
-    /// Nothing: see [`NEEDS_DATA_NODE`].
+    /// Refuse to promote it. See [`NEEDS_DATA_NODE`].
     NeedsDataNode,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Presence {
-    /// It has answered since the learner caught up. An earlier answer proves nothing: a node can be
-    /// stopped, emptied and started as the learner within one heartbeat interval.
+    /// The voter has responded since the learner caught up. An earlier response proves nothing: a
+    /// node can be stopped, wiped and restarted as the learner within one heartbeat interval.
     Present,
     Unknown,
-    /// It has been silent for this long.
+    /// The voter has been unresponsive for this long.
     Absent(Duration),
 }
 
@@ -59,7 +59,8 @@ struct Voter {
     is_displaced: bool,
 }
 
-/// `may_displace`: the learner may take the vote of a displaced voter that still runs.
+/// Decides how to promote a learner with the given `role`. If `may_displace` is set, it may replace
+/// a displaced voter that is still running.
 fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<usize>) -> Seat {
     if voters.iter().any(|it| it.presence == Presence::Unknown) {
         return Seat::Wait;
@@ -75,8 +76,8 @@ fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<u
             return Seat::Wait;
         }
     }
-    // Witnesses keep the entries that a data node lacks only while that node votes. Without its
-    // vote, two other data nodes must have them.
+    // Witnesses retain the entries that a data node lacks only while that node is a voter. Before
+    // it is demoted, two other data nodes must have them.
     let leaves_two_copies = |old: &Voter, counts: fn(&Voter) -> bool| {
         let others = voters.iter().filter(|it| it.id != old.id);
         let copies = others.filter(|it| it.role == Role::Data && counts(it));
@@ -97,12 +98,12 @@ fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<u
     }
 }
 
-/// When each learner that answers was first seen to have caught up.
+/// When each responsive learner was first seen to have caught up.
 #[derive(Default)]
 pub(super) struct CaughtUp(BTreeMap<MemberId, Moment>);
 
 impl Core {
-    /// On the leader: the learners that have caught up, each with what is to become of it.
+    /// Returns the caught-up learners, each with its promotion decision. Leader only.
     pub(super) fn seats(&self, metrics: &Metrics, since: &mut CaughtUp) -> Vec<(MemberId, Seat)> {
         let membership = metrics.membership_config.membership();
         let learners = membership.learner_ids();
@@ -155,7 +156,7 @@ mod tests {
         MemberId([n; 20])
     }
 
-    /// Voters with these roles, of which those at the indexes `absent` are absent.
+    /// Returns voters with the given roles. `absent` lists the indexes of the absent ones.
     fn voters(roles: &[Role], absent: &[u8]) -> Vec<Voter> {
         let voter = |(n, role): (u8, &Role)| Voter {
             id: id(n),

@@ -1,4 +1,4 @@
-//! Connections that are kept for rare calls.
+//! Cached connections for infrequent RPCs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,19 +9,18 @@ use tonic::transport::Channel;
 
 use super::{Callee, Context};
 
-/// A connection to each member for rare calls: greetings, votes, and questions who it is.
+/// One cached connection per member for infrequent RPCs: greetings, votes and identity probes.
 ///
-/// Both sides prove themselves anew for each connection. That costs more than all else that an idle
-/// member does, and on a busy machine it takes longer than a member may to say whether it would
-/// vote.
+/// Each new connection requires mutual authentication. That costs more than everything else an idle
+/// member does, and on a busy machine it can exceed the pre-vote timeout.
 #[derive(Default)]
 pub struct Kept(Mutex<BTreeMap<MemberId, KeptClient>>);
 
 struct KeptClient {
     client: RaftServiceClient<Channel>,
-    /// The member has answered over it since it was last asked for a vote.
+    /// Whether the member has responded on this connection since the last vote request.
     answers: bool,
-    /// The next greeting goes over a new one.
+    /// Whether the next greeting should use a new connection.
     is_old: bool,
 }
 
@@ -30,7 +29,7 @@ impl Kept {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// To be called when a member has answered over a connection.
+    /// Caches a connection on which the member has just responded.
     pub fn keep(&self, member: MemberId, client: RaftServiceClient<Channel>) {
         let mut all = self.lock();
         let kept = KeptClient {
@@ -41,7 +40,7 @@ impl Kept {
         all.insert(member, kept);
     }
 
-    /// The same for a greeting, whose connection takes the place of an old one.
+    /// Like [`Kept::keep`], after a greeting. Also clears the renewal mark set by [`Kept::renew`].
     pub fn keep_greeted(&self, member: MemberId, client: RaftServiceClient<Channel>) {
         let kept = KeptClient {
             client,
@@ -51,8 +50,8 @@ impl Kept {
         self.lock().insert(member, kept);
     }
 
-    /// Has the next greeting of each member go over a new connection. Votes are asked for over the
-    /// present one until the member has answered there.
+    /// Makes the next greeting to each member use a new connection. Vote requests keep using the
+    /// current connection until the member has responded on the new one.
     pub fn renew(&self) {
         let mut all = self.lock();
         all.values_mut().for_each(|kept| kept.is_old = true);
@@ -62,31 +61,32 @@ impl Kept {
         self.lock().get(member).is_some_and(|kept| kept.is_old)
     }
 
-    /// The connection over which to ask a member for its vote, if it is known to answer there. If
-    /// it does not this time, the next vote is asked for over a new one.
+    /// Returns the cached connection for a vote request, if the last call on it got a response. If
+    /// this request gets none, the next one uses a new connection.
     pub(super) fn for_vote(&self, member: &MemberId) -> Option<RaftServiceClient<Channel>> {
         let mut all = self.lock();
         let kept = all.get_mut(member)?;
         std::mem::take(&mut kept.answers).then(|| kept.client.clone())
     }
 
-    /// To be called when a member has not answered: it may be elsewhere by now.
+    /// Drops the connection to a member that did not respond, since its address may have changed.
     pub fn forget(&self, member: &MemberId) {
         self.lock().remove(member);
     }
 
-    /// Closes the connections to all other members.
+    /// Closes the connections to the members for which `is_kept` returns `false`.
     pub fn retain(&self, is_kept: impl Fn(&MemberId) -> bool) {
         self.lock().retain(|member, _| is_kept(member));
     }
 }
 
 impl Context {
-    /// As [`Context::client`], with the same connection each time. Nothing else is sent over it.
-    /// So a call needs a limit to its time, and one without an answer calls for [`Kept::forget`].
+    /// Like [`Context::client`], but reuses the cached connection. That connection has no
+    /// keep-alive pings, so each call needs a timeout, and the caller must call [`Kept::forget`] if
+    /// it expires.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Context::client`].
     pub fn kept_client(
         self: &Arc<Self>,
         id: MemberId,
@@ -106,10 +106,10 @@ impl Context {
         Ok(client)
     }
 
-    /// The same for a greeting: see [`Kept::renew`].
+    /// Like [`Context::kept_client`], but uses a new connection after [`Kept::renew`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Context::client`].
     pub fn client_to_greet(
         self: &Arc<Self>,
         id: MemberId,
@@ -128,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// The member may be elsewhere by now, or the connection be dead.
+    /// After an unanswered call, the member may have moved or the connection may be dead.
     #[tokio::test]
     async fn a_vote_is_asked_for_only_where_the_last_question_was_answered() {
         let (kept, member) = (Kept::default(), MemberId([1; 20]));
@@ -139,7 +139,7 @@ mod tests {
         assert!(kept.for_vote(&member).is_none(), "it has yet to answer");
     }
 
-    /// A new one takes several round trips, and a leader may fail just then.
+    /// A new connection takes several round trips, and the leader may fail during that time.
     #[tokio::test]
     async fn votes_do_not_wait_until_an_old_connection_is_replaced() {
         let (kept, member) = (Kept::default(), MemberId([1; 20]));

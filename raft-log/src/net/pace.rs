@@ -1,4 +1,5 @@
-//! When entries and the news of commits leave for the other members: at once, or together with what follows them.
+//! Paces replication: decides whether entries and commit notifications are sent immediately or
+//! batched with later ones.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -18,45 +19,46 @@ use crate::log::LogStore;
 use crate::raft::{LeaderId, Types};
 use crate::types::Role;
 
-/// How long the news that entries are committed waits for further entries to go with.
+/// How long a commit notification waits for new entries to piggyback on.
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
-/// A member at which nobody reads hears of commits no more often than this while entries come. So
-/// it applies many at once, and wakes its executor up once for them.
+/// Minimum interval between commit notifications to a member without readers, while entries are
+/// being sent. The member then applies entries in batches, and wakes its executor once per batch.
 const COMMIT_LAG: Duration = Duration::from_millis(10);
-/// Where many clients write, the next entry follows a commit sooner than this.
+/// The leader counts as busy if a new entry follows a commit within this time.
 const BUSY: Duration = Duration::from_micros(120);
-/// While the data nodes commit without it, a witness gets entries so much later at most, and many
-/// at once.
+/// Maximum time for which entries to a witness are delayed and batched, while the data nodes can
+/// commit without it.
 const WITNESS_LAG: Duration = Duration::from_millis(20);
-/// Entries that are not committed after this time need the witness.
+/// Entries that are still uncommitted after this time are sent to the witness.
 const LATE: Duration = Duration::from_millis(4);
-/// If the next ones are late, too, it gets each entry at once for so long, and for twice as long
-/// each further time. A disk that stalls now and then is no reason to do without the delay.
+/// Initial period for which a witness receives entries without delay, after two consecutive late
+/// commits. It doubles with each further late commit. An occasional disk stall does not disable the
+/// delay.
 const FIRST_HASTE: Duration = Duration::from_millis(10);
 const LONGEST_HASTE: Duration = Duration::from_secs(1);
 
-/// The requests of one stream, as they leave.
+/// The paced requests of one append stream.
 pub(super) struct Requests<'s, S> {
     input: S,
     log: &'s LogStore,
     clock: Clock,
     /// The term that the stream belongs to.
     leader: Option<LeaderId>,
-    /// Nobody reads at the member.
+    /// Whether the member has no readers.
     unread: &'s AtomicBool,
-    /// Set if it is a witness.
+    /// Set if the member is a witness.
     witness: Option<(&'s Context, &'s Haste)>,
-    /// So many have been taken in.
+    /// Number of requests taken from `input`.
     taken: u64,
-    /// The last entry that they have brought, or the one before.
+    /// Index of the last request's last entry, or of its preceding entry if it had none.
     sent: Option<u64>,
-    /// The log had more than the last one could take.
+    /// Whether the log had more entries than fit in the last request.
     is_behind: bool,
-    /// When the member was last told of commits, while nobody reads there.
+    /// When a member without readers was last sent the commit index.
     told: Moment,
-    /// When there was a commit to tell, if no entries have come since.
+    /// When the last commit notification became available, if no entries have followed it.
     committed: Option<Moment>,
-    /// They came soon after the last one.
+    /// Whether entries followed the last commit within [`BUSY`].
     busy: bool,
 }
 
@@ -64,7 +66,6 @@ impl<'s, S> Requests<'s, S>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 {
-    /// None has left yet.
     pub fn new(
         input: S,
         log: &'s LogStore,
@@ -89,18 +90,18 @@ where
         }
     }
 
-    /// The next one, when it is to be sent.
+    /// Waits until the next request is due, and returns it.
     ///
-    /// After each commit openraft tells it to every follower, in a request of its own if there is
-    /// nothing else to send just then. Each request costs both sides as much as an entry does.
-    /// Where nobody reads, later entries and heartbeats bring the news early enough. So openraft is
-    /// not asked for requests to such a member before there are entries. For the others the news
-    /// waits a moment if entries are likely to follow, as they do while writes come in. Where none
-    /// has come soon after the last commit, nothing is waited for: a replica shows the write at
-    /// once.
+    /// openraft notifies every follower of each commit, in a separate request if there is nothing
+    /// else to send. Such a request costs both sides as much as an entry. For a member without
+    /// readers, later entries and heartbeats deliver the commit index soon enough, so openraft is
+    /// not polled until there are new entries. For other members, the notification is delayed
+    /// briefly if entries are likely to follow, as under a steady write load. If no entry closely
+    /// followed the last commit, it is sent immediately, so that the write is visible on the
+    /// replica without delay.
     ///
-    /// The first request of a stream is sent in any case: it may be there to find out what the
-    /// follower has. Whether there is a second one tells whether the stream goes on.
+    /// The first request of a stream is always sent, because it may be a probe of the follower's
+    /// log. The second is always polled, to find out whether the stream continues.
     pub async fn next(&mut self) -> Option<AppendEntriesRequest<Types>> {
         loop {
             if self.taken > 1 && self.unread.load(Ordering::Relaxed) {
@@ -148,10 +149,10 @@ where
         }
     }
 
-    /// openraft's next one; none once another term has begun.
+    /// Returns openraft's next request, or `None` once another term has begun.
     ///
-    /// openraft ends the stream then, too, but may not have done so yet. It would look in the next
-    /// leader's log for entries of its own, and find one that is shorter.
+    /// openraft also ends the stream at that point, but may not have done so yet. If polled, it
+    /// would look for its own entries in the next leader's log, which may be shorter.
     async fn take(&mut self) -> Option<AppendEntriesRequest<Types>> {
         let next = poll_fn(|cx| match self.log.leader() == self.leader {
             true => self.input.poll_next_unpin(cx),
@@ -172,7 +173,7 @@ where
     }
 }
 
-/// Returns when the log has more than the member was `sent`, or when somebody reads there.
+/// Waits until the log has entries after `sent`, or the member has readers.
 async fn until_more(log: &LogStore, sent: Option<u64>, unread: &AtomicBool) {
     let mut last = log.watch_last();
     let mut more = pin!(last.wait_for(|last| *last > sent));
@@ -184,12 +185,12 @@ async fn until_more(log: &LogStore, sent: Option<u64>, unread: &AtomicBool) {
 }
 
 impl Context {
-    /// Returns when new entries are to go to a witness, with what has come meanwhile.
+    /// Delays new entries for a witness, so that they are sent in batches.
     ///
-    /// Where the data nodes are a majority, each entry is committed when they have it. To have the
-    /// witness write every single one to its disk as well would cost as much as on a data node,
-    /// and help nobody. It gets them at once when a data node is missing or late, and is a moment
-    /// behind otherwise, as any follower may be.
+    /// If the data nodes form a majority, they commit each entry on their own. Syncing every entry
+    /// separately on the witness would cost as much as on a data node, for no benefit. The witness
+    /// receives entries immediately when a data node is missing or slow. Otherwise it lags
+    /// slightly, as any follower may.
     async fn linger(&self, haste: &Haste) {
         let end = || self.log.last().map_or(0, |id| id.index);
         let began = self.clock.now();
@@ -206,7 +207,7 @@ impl Context {
             let before = seen;
             seen = end();
             if seen == before {
-                // Nobody writes any more.
+                // Writes have stopped.
                 return;
             }
         }
@@ -218,8 +219,8 @@ impl Context {
         committed.map_or(0, |id| id.index)
     }
 
-    /// As leader: whether the data nodes that have all that is committed on their disks are a
-    /// majority.
+    /// Returns whether the data voters that have all committed entries on disk form a majority.
+    /// Leader only.
     fn commits_without_witnesses(&self) -> bool {
         let Some(metrics) = self.metrics.get() else {
             return false;
@@ -238,19 +239,20 @@ impl Context {
             let member = membership.get_node(id);
             member.is_some_and(|member| member.role == Role::Data) && matched >= committed
         };
-        // While the voters change there are two majorities.
+        // A joint configuration needs two majorities.
         let is_settled = membership.get_joint_config().len() == 1;
         let level = membership.voter_ids().filter(holds).count();
         is_settled && level * 2 > membership.voter_ids().count()
     }
 }
 
-/// When a witness gets each entry at once, since the data nodes have been slow to commit without it.
+/// Tracks the period during which a witness receives entries without delay, because the data nodes
+/// were slow to commit without it.
 #[derive(Default)]
 pub(super) struct Haste {
-    /// [`Moment::nanos`].
+    /// End of the current period, as [`Moment::nanos`].
     end: AtomicU64,
-    /// How long it lasts if the next entries are late, in nanoseconds.
+    /// Length of the period that the next late commit starts, in nanoseconds.
     next: AtomicU64,
 }
 
@@ -302,7 +304,7 @@ mod tests {
         indices.map(entry).collect()
     }
 
-    /// With these entries, and the news that so many are committed.
+    /// Returns a request with the given entries and commit index.
     fn request(indices: Range<u64>, committed: u64) -> AppendEntriesRequest<Types> {
         AppendEntriesRequest {
             vote: Vote {
@@ -353,7 +355,7 @@ mod tests {
         log.append(entries(0..1), IOFlushed::noop()).await.unwrap();
         send(request(0..1, 0));
         assert_eq!(sent(requests.next().await), (1, Some(0)));
-        // However long this test takes.
+        // Keep the last notification recent, however long the test takes.
         requests.told = clock.now().after(Duration::from_secs(3600));
         {
             let mut next = pin!(requests.next());
@@ -371,7 +373,7 @@ mod tests {
         log.append(entries(3..4), IOFlushed::noop()).await.unwrap();
         send(request(3..4, 2));
         assert_eq!(sent(requests.next().await), (1, Some(2)));
-        // Somebody begins to read while nothing is written.
+        // The member gains a reader while there are no writes.
         let mut next = pin!(requests.next());
         let mut cx = TaskContext::from_waker(Waker::noop());
         send(request(4..4, 3));
@@ -385,13 +387,13 @@ mod tests {
         let at = |ms: u64| Moment::of_nanos((1_000_000 + ms) * 1_000_000);
         let haste = Haste::default();
         assert!(!haste.is_on(at(0)));
-        // Now and then it stalls.
+        // Occasional stalls.
         for ms in [0, 5, 10, 15] {
             haste.on_late(at(ms));
             assert!(!haste.is_on(at(ms)));
             haste.on_time();
         }
-        // It is slow.
+        // A persistently slow disk.
         let mut now = 1000;
         for _ in 0..12 {
             haste.on_late(at(now));

@@ -1,4 +1,4 @@
-//! What openraft sends to one member: entries, heartbeats, votes, and snapshots.
+//! openraft's network interface to one member: entries, heartbeats, votes and snapshots.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,13 +42,13 @@ use crate::rt::PATIENCE;
 use crate::snapshots::{Stored, header_of};
 use crate::types::{Member, Role};
 
-/// After a stream of entries has failed, the next one begins so much later. openraft begins it at once, and would go on to
-/// do so without a pause for as long as a member is down.
+/// Delay before restarting a failed append stream. openraft retries immediately, and would spin for
+/// as long as a member is down.
 const STREAM_PAUSE: Duration = Duration::from_millis(50);
-/// When a stream of entries is given up because no answer comes, the next one has twice as long for
-/// its answers. That goes on up to so many times.
+/// Maximum number of times that the response timeout is doubled. It doubles whenever an append
+/// stream times out.
 const LONGER_MAX: u32 = 4;
-/// A member whose disk has no room for a snapshot is sent the next one so much later.
+/// Retry delay after a member rejects a snapshot for lack of disk space.
 const ROOM_PAUSE: Duration = Duration::from_secs(5);
 
 pub struct Factory(pub Arc<Context>);
@@ -91,30 +91,32 @@ impl RaftNetworkFactory<Types> for Factory {
     }
 }
 
-/// One connection to one member.
+/// A connection to one member.
 pub struct Peer {
     context: Arc<Context>,
-    /// The term for which openraft has asked for it.
+    /// The term for which openraft created this connection.
     leader: Option<LeaderId>,
-    /// No answer has come to the last stream of entries.
+    /// Whether the last append stream received no response.
     unanswered: AtomicBool,
-    /// So many streams were given up for that, one after the other.
+    /// Number of consecutive append streams that timed out.
     silences: AtomicU32,
-    /// Nobody reads at the member, by its last answer. Never at a witness.
+    /// Whether the member has no readers, according to its last response. Always true for a
+    /// witness.
     unread: AtomicBool,
     is_witness: bool,
-    /// Whether this witness gets each entry at once.
+    /// Whether this witness receives entries without delay.
     haste: Haste,
     target: MemberId,
     callee: Callee,
-    /// What the last stream of entries went over. Never locked.
+    /// The connection of the last append stream, kept for reuse. The mutex is only accessed through
+    /// `get_mut`.
     line: Mutex<Option<Line>>,
     under_way: UnderWay,
     client: Result<RaftServiceClient<Channel>, String>,
-    /// Where the client goes.
+    /// The address that `client` was created for.
     #[cfg(madsim)]
     place: Option<Place>,
-    /// If it is there for them.
+    /// Set if this connection is used for heartbeats.
     heartbeat: Option<Heartbeats>,
 }
 
@@ -124,7 +126,7 @@ impl Peer {
     }
 
     fn client(&mut self) -> Result<RaftServiceClient<Channel>, Unreachable<Types>> {
-        // The simulator's clients keep the address that they were made for.
+        // In the simulator, a client's address is fixed when it is created.
         #[cfg(madsim)]
         {
             let place = self.context.place_of(&self.callee.name);
@@ -136,15 +138,17 @@ impl Peer {
         self.client.clone().map_err(unreachable)
     }
 
-    /// For a transfer of the leadership: the member has answered over this connection a moment ago.
+    /// Returns the cached client for a leadership transfer. The member has just responded on that
+    /// connection.
     fn kept_client(&self) -> Result<RaftServiceClient<Channel>, Unreachable<Types>> {
         let client = self.context.kept_client(self.target, self.callee.name);
         client.map_err(unreachable)
     }
 
-    /// For asking for a vote. Whether it would vote, a member has to say within a third of an
-    /// election time-out. A new connection alone takes three round trips, or four with TLS. Where
-    /// members are far from each other, nobody would ever be elected over new ones.
+    /// Returns a client for a vote request, preferring the cached connection. A pre-vote must be
+    /// answered within a third of an election timeout, and connection setup alone takes three round
+    /// trips, or four with TLS. On a high-latency network, no election could succeed over new
+    /// connections.
     fn client_for_vote(&self) -> Result<RaftServiceClient<Channel>, Unreachable<Types>> {
         match self.context.kept.for_vote(&self.target) {
             Some(client) => Ok(client),
@@ -214,7 +218,7 @@ impl RaftNetworkV2<Types> for Peer {
             let route = context.route(Some(&self.target));
             if let Some(heartbeats) = &mut self.heartbeat {
                 let state = (input, heartbeats);
-                // The next heartbeat is due then.
+                // Time out when the next heartbeat is due.
                 let limit = option.hard_ttl();
                 let replies = stream::unfold(state, move |(mut input, heartbeats)| {
                     let route = route.clone();
@@ -260,9 +264,9 @@ impl RaftNetworkV2<Types> for Peer {
                 }
             });
             let mut exchange = Exchange::new(place, line, Box::pin(requests));
-            // Where the network is slow, or carries much else, the answer to a long request may
-            // take longer. The next stream begins with the same entries. With no more time than the
-            // last one it would end in the same way, and the member never catch up.
+            // On a slow or congested network, a large request can exceed the timeout. The next
+            // stream starts with the same entries, so without a longer timeout it would fail in the
+            // same way and the member would never catch up.
             let longer = silences.load(Ordering::Relaxed).min(LONGER_MAX);
             let patience = (context.election_max * 4).max(Duration::from_secs(1));
             let patience = patience * 2_u32.pow(longer);
@@ -306,7 +310,7 @@ impl RaftNetworkV2<Types> for Peer {
         })
     }
 
-    /// The member writes its vote down before it answers.
+    /// Requests a vote. The timeout is long because the member persists its vote before responding.
     async fn vote(
         &mut self,
         rpc: VoteRequest<Types>,
@@ -324,7 +328,8 @@ impl RaftNetworkV2<Types> for Peer {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // openraft counts from when it chose whom to vote for, and the disk may have taken long.
+        // openraft's election timer starts when it decides on a vote, but persisting that vote may
+        // have taken a long time.
         if self.context.log.has_just_voted(option.hard_ttl()) {
             return Err(unreachable("this node has just voted").into());
         }

@@ -1,4 +1,4 @@
-//! How a snapshot is sent, and what its receiver needs next.
+//! Sends snapshots, and tracks the log entries that their receivers need next.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,33 +18,35 @@ use tonic::transport::Channel;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::snapshots::{File, Stored};
 
-/// How much of a snapshot one message carries.
+/// Maximum number of snapshot bytes per message.
 const CHUNK: usize = 256 << 10;
-/// A member that was sent a snapshot asks for entries before this time is over.
+/// How long entries are retained after a snapshot transfer, until the receiver starts requesting
+/// them.
 const ASKED_SOON: Duration = Duration::from_secs(5);
-/// A snapshot of which nothing moved for this long is given up.
+/// A snapshot transfer is aborted after this long without progress.
 pub(super) const SNAPSHOT_STALL: Duration = Duration::from_secs(15);
-/// A witness may take this long to keep a snapshot that it has received.
+/// Timeout for a witness to store a received snapshot.
 const SNAPSHOT_KEEP: Duration = Duration::from_secs(600);
-/// A data node may take this long to install one. One that joins loads all its data before it
-/// answers. If it were sent another one meanwhile, it would load that next, and so on for ever. The
-/// connection's pings tell if it is gone.
+/// Timeout for a data node to install a snapshot. A joining node loads all its data before it
+/// responds. With a short timeout, it would be sent another snapshot in the meantime and never
+/// finish loading. Keep-alive pings detect a dead receiver.
 const SNAPSHOT_INSTALL: Duration = Duration::from_secs(24 * 3600);
 
-/// Members that are sent a snapshot need the entries behind it next. If these were cut meanwhile, a member would get one
-/// snapshot after the other, and never catch up.
+/// Tracks snapshot transfers, whose receivers next need the entries after the snapshot. If those
+/// were compacted in the meantime, a member would receive one snapshot after another and never
+/// catch up.
 #[derive(Default)]
 pub struct Needed(Arc<Mutex<Vec<NeededFrom>>>);
 
 struct NeededFrom {
-    /// What the snapshot covers.
+    /// Last index covered by the snapshot.
     index: u64,
-    /// Once it has been sent: until when the member may begin to ask for entries.
+    /// Set once the transfer has ended: the deadline for the member to start requesting entries.
     until: Option<Instant>,
 }
 
 impl Needed {
-    /// A snapshot is being sent, until what is returned is dropped.
+    /// Registers a snapshot transfer that lasts until the returned guard is dropped.
     pub(super) fn begin(&self, index: u64) -> impl Drop + use<> {
         struct Sending(Arc<Mutex<Vec<NeededFrom>>>, u64);
         impl Drop for Sending {
@@ -61,7 +63,8 @@ impl Needed {
         Sending(self.0.clone(), index)
     }
 
-    /// The last entry that no such member needs; `None` if there is no such member.
+    /// Returns the highest index that can be compacted without affecting a snapshot receiver, or
+    /// `None` if there is no receiver.
     pub fn upto(&self) -> Option<u64> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -70,13 +73,13 @@ impl Needed {
     }
 }
 
-/// What is left of a snapshot to send.
+/// The state of an outgoing snapshot stream.
 struct Sending {
     step: Step,
     open: Box<dyn DiskFile>,
-    /// Keeps the file from removal.
+    /// Prevents the file from being removed.
     file: Arc<File>,
-    /// Counts messages; `u64::MAX` once all are out.
+    /// Number of messages sent, or `u64::MAX` once all have been sent.
     sent: Arc<AtomicU64>,
 }
 
@@ -95,7 +98,8 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
         }
         Step::Data { offset, crc } if offset >= sending.file.len => {
             if !sending.file.check(crc) {
-                // As above.
+                // The file is damaged. Ending the stream without a checksum makes the receiver
+                // discard it.
                 return None;
             }
             Part::Checksum(crc)
@@ -103,7 +107,7 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
         Step::Data { offset, crc } => {
             let data = match sending.open.read_at(offset, CHUNK).await {
                 Ok(data) if !data.is_empty() => data,
-                // The receiver sees a stream without checksum, and installs nothing.
+                // The stream ends without a checksum, so the receiver installs nothing.
                 Ok(_) => return None,
                 Err(e) => {
                     tracing::warn!("reading a snapshot: {e}");
@@ -128,11 +132,11 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
 
 type Sent = Pin<Box<dyn Future<Output = Result<wire::SnapshotReply, Status>> + Send>>;
 
-/// Sends a snapshot's file, and returns the receiver's answer. A marker is never sent: whoever
-/// installed it would lose everything.
+/// Sends a snapshot file and returns the receiver's reply. A marker (a witness's snapshot without a
+/// file) is never sent, because installing it would erase the receiver's data.
 ///
 /// # Errors
-/// What went wrong.
+/// Fails if there is no file, the file cannot be opened, or the RPC fails or stalls.
 pub fn send_snapshot(
     disk: Arc<dyn Disk>,
     client: RaftServiceClient<Channel>,
@@ -185,7 +189,7 @@ pub fn send_snapshot(
     })
 }
 
-/// A stream with a name: the compiler cannot see through the generated client with a `dyn` one.
+/// A named stream type. With a `dyn` stream, the call to the generated client does not type-check.
 struct Chunks(BoxStream<'static, wire::SnapshotChunk>);
 
 impl Stream for Chunks {
@@ -211,7 +215,7 @@ fn call_with(mut client: RaftServiceClient<Channel>, chunks: Chunks) -> Call {
 mod tests {
     use super::*;
 
-    /// A member would get one snapshot after the other, and never catch up.
+    /// Otherwise a member would receive one snapshot after another and never catch up.
     #[test]
     fn entries_behind_a_snapshot_are_kept_until_its_receiver_has_asked_for_them() {
         let needed = Needed::default();

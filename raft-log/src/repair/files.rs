@@ -1,7 +1,8 @@
 //! Opens a member's log and snapshot, and salvages them if they are damaged.
 //!
-//! The file `damaged` is durable before anything is truncated, and stays until the repair is
-//! complete. It is a [sealed] file with these lines, of which the last two can be absent:
+//! The file `damaged` is made durable before anything is truncated, and stays until the repair is
+//! complete. It is a checksummed file ([sealed]) with these lines, of which the last two are
+//! optional:
 //!
 //! ```text
 //! what <file, offset and cause>
@@ -9,7 +10,7 @@
 //! last <term> <member> <index>
 //! ```
 //!
-//! Without `vote` the floor is unknown. The same holds if the file itself is damaged.
+//! Without `vote`, or if the file itself is damaged, the floor is unknown.
 
 use std::io;
 use std::path::Path;
@@ -35,18 +36,18 @@ const NO_PEER: &str = "No other member has a copy. Keep all files. Restore a bac
 /// A member's files, ready for use.
 pub struct Opened {
     pub log: LogStore,
-    /// The log was created just now.
+    /// Whether the log was newly created.
     pub fresh: bool,
     pub snapshots: Snapshots,
     pub damage: Option<Damage>,
-    /// Damage was found by this call, not by an earlier start.
+    /// Whether this call found the damage, rather than an earlier run.
     pub was_salvaged: bool,
 }
 
 /// Opens the log and verifies the snapshot. Damaged files are salvaged if peers can repair them.
 ///
 /// # Errors
-/// See [`StartError`]. It is `Corrupt` only if the member has no peer, or has lost its identity.
+/// See [`StartError`]. Returns `Corrupt` only if the member has no peers or has lost its identity.
 pub async fn open(
     disk: &Arc<dyn Disk>,
     owner: &Owner,
@@ -54,7 +55,8 @@ pub async fn open(
 ) -> Result<Opened, StartError> {
     let has_peers = has_met_others(&**disk, &owner.dir).await?;
     let opened = match Watermark::verify(&**disk, &owner.dir).await {
-        // A lone member has no better evidence than a log that ends with a complete record.
+        // A sole member cannot repair from peers, so it tolerates an invalid watermark if its log
+        // ends with a complete record.
         Err(error) if has_peers || !ends_cleanly(disk, owner).await? => Err(error),
         _ => open_intact(disk, owner, limits).await,
     };
@@ -82,7 +84,7 @@ async fn ends_cleanly(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, Start
     DamagedLog::open(&**disk, owner).await?.ends_cleanly().await
 }
 
-/// Whether only segments are damaged that the snapshot covers.
+/// Returns whether the damage is confined to segments that the snapshot covers.
 async fn is_harmless(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, StartError> {
     let log = DamagedLog::open(&**disk, owner).await?;
     if log.final_state().await?.is_none() {
@@ -94,7 +96,7 @@ async fn is_harmless(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, StartE
     }
 }
 
-/// The last entry of the snapshot, if there is an undamaged one.
+/// Returns the snapshot's last entry, or `None` if the snapshot is missing or damaged.
 async fn intact_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<LogId>, StartError> {
     match verified_snapshots(disk, dir).await {
         Ok(snapshots) => Ok(snapshots.current().and_then(|it| it.meta.last_log_id)),
@@ -142,7 +144,8 @@ async fn verified_snapshots(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Snapshot
     Ok(snapshots)
 }
 
-/// Records the floor, and then reduces the files to what is intact.
+/// Records the floor, then truncates the log to its valid prefix and quarantines a damaged
+/// snapshot.
 async fn truncate(
     disk: &Arc<dyn Disk>,
     owner: &Owner,
@@ -167,10 +170,10 @@ async fn truncate(
     log.truncate(covered).await
 }
 
-/// Describes the damage in the files of a stopped node, including that of an unfinished repair.
+/// Describes any damage in a stopped node's files, including damage whose repair is unfinished.
 ///
 /// # Errors
-/// There is no log, it is in use, or the disk fails.
+/// Fails if the log is missing or in use, or on a disk error.
 pub async fn find_damage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<String>, StartError> {
     match check(disk, dir).await {
         Ok(()) => Ok(read(&**disk, dir).await?.map(|damage| damage.what)),
@@ -186,11 +189,12 @@ async fn check(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError> {
     snapshots.check_reach(log.state().purged)
 }
 
-/// Truncates the damaged log of a stopped node, so that its shard can be [rebuilt](crate::rebuild).
-/// An intact log stays as it is.
+/// Truncates a stopped node's damaged log, so that its shard can be [rebuilt](crate::rebuild). An
+/// intact log is left unchanged.
 ///
 /// # Errors
-/// The snapshot is damaged, so that nothing would be left. Those of [`find_damage`].
+/// Fails if the snapshot is damaged, since no data would remain, and in the same cases as
+/// [`find_damage`].
 pub async fn salvage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError> {
     match check(disk, dir).await {
         Err(error @ StartError::Corrupt { .. }) => {
@@ -204,7 +208,7 @@ pub async fn salvage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError>
 /// Durably records that no repair is pending.
 ///
 /// # Errors
-/// Those of the disk.
+/// Fails on a disk error.
 pub async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     sealed::remove(disk, dir, FILE).await
 }

@@ -1,4 +1,4 @@
-//! What other members may call: a function for each call of the protocol's `RaftService`.
+//! The RPC handlers, one for each method of the protocol's `RaftService`.
 
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
@@ -60,7 +60,7 @@ impl RaftService for Service {
         let vote = vote_from_wire(header.vote.clone()).map_err(bad)?;
         believable(&core, from, &vote)?;
         counts(&core, &vote).await?;
-        // What has come of others, whose senders have gone.
+        // Remove partial files left by aborted transfers.
         core.snapshots.clean().await;
         let path = core.snapshots.new_path();
         let unfinished = core.snapshots.unfinished(&path);
@@ -217,7 +217,7 @@ impl RaftService for Service {
 }
 
 impl Service {
-    /// A vote for a member, or what it would be.
+    /// Handles a vote or pre-vote request.
     async fn answer_vote(
         &self,
         request: Request<wire::VoteRequest>,
@@ -235,8 +235,9 @@ impl Service {
         let last = rpc.last_log_id;
         let is_rehearsal = pre_vote && rpc.leadership_transfer;
         if rpc.leadership_transfer {
-            // The leader that lets go has written the end of its successor's log. This node may
-            // have promised something to a later one since: a term can have several leaders.
+            // The transferring leader wrote the last entry of its successor's log. Honor the
+            // transfer only if this node has not accepted a later leader since. A term can have
+            // several leaders.
             let by = last.map(|last| last.leader_id);
             let lets_go = core
                 .raft
@@ -257,7 +258,8 @@ impl Service {
                 ..wire::VoteReply::default()
             }));
         }
-        // Another election would make that vote worthless. Whoever has it is to have time to lead.
+        // Another election would waste the vote just granted. Give its recipient time to become
+        // leader.
         if pre_vote && core.log.has_just_voted(core.config.election_min) {
             return Err(Status::unavailable("has just voted"));
         }
@@ -271,7 +273,7 @@ impl Service {
     }
 }
 
-/// Which shard the connection of a request is for.
+/// Returns the shard for which the request's connection was authenticated.
 #[cfg(not(madsim))]
 fn shard_of<T>(request: &Request<T>) -> Option<ShardId> {
     request.extensions().get::<ShardId>().copied()
@@ -299,9 +301,10 @@ fn vote_reply(response: &VoteResponse<Types>) -> wire::VoteReply {
     }
 }
 
-/// What this node answers to a member that knows of this committed membership. A leader that has
-/// not got it is an old copy, from when it voted alone. It must not have the other one throw its
-/// log away: that may be all that is left of the shard. Another node may lead.
+/// Replaces a final answer with `NotLeader` if the requester knows a committed membership that this
+/// node lacks. This leader is then a stale copy from when it was the only voter. It must not make
+/// the requester delete its log, which may be the shard's only remaining copy. The real leader may
+/// be another node.
 fn unless_old(
     core: &Core,
     committed: Option<LogId>,
@@ -335,7 +338,8 @@ fn member_reply(result: Result<bool, ChangeError>) -> wire::MemberReply {
             reply.error = error;
             Outcome::Refused
         }
-        // It ends. The change may have happened, and whoever leads next says whether it has.
+        // This node is shutting down. The change may have taken effect, and the next leader can
+        // confirm that.
         Err(ChangeError::Stopped) => Outcome::NotLeader,
     };
     reply.outcome = outcome as i32;

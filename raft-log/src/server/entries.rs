@@ -1,4 +1,4 @@
-//! Takes entries and heartbeats in, and answers them.
+//! Handles incoming append requests and heartbeats.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use crate::raft::{
 };
 use crate::watch;
 
-/// So many requests of one stream of entries are taken in before the first is answered.
+/// Maximum number of unanswered requests in progress per append stream.
 const REQUESTS_MAX: usize = 64;
 
 type Replies = Pin<Box<dyn Stream<Item = Result<wire::AppendReply, Status>> + Send>>;
 
 impl Service {
-    /// Takes a stream of heartbeats in. One that has to wait for something does not hold up those behind it, but for
-    /// their answers.
+    /// Handles a stream of heartbeats concurrently. A blocked heartbeat delays only the responses
+    /// to later ones, not their processing.
     pub fn take_heartbeats(&self, proven: Option<ShardId>, requests: BoxedRequests) -> Replies {
         let service = self.clone();
         let replies = requests.map(move |request| {
@@ -41,7 +41,7 @@ impl Service {
         Box::pin(replies.buffered(HEARTBEATS_MAX))
     }
 
-    /// Takes one append or heartbeat in.
+    /// Handles one append request or heartbeat.
     pub async fn take_append(
         &self,
         proven: Option<ShardId>,
@@ -68,7 +68,7 @@ impl Service {
         })
     }
 
-    /// Takes a stream of entries in. Which member it is from, its first request tells.
+    /// Handles an append stream. Its first request identifies the sending member.
     pub fn take_entries(&self, proven: Option<ShardId>, mut requests: BoxedRequests) -> Replies {
         let service = self.clone();
         let replies = futures_util::stream::once(async move {
@@ -101,7 +101,8 @@ impl Service {
             let all = until_stopped(core.stopped.subscribe(), all);
             let replies = all.map(move |request: Result<wire::AppendRequest, Status>| {
                 let rpc = request.and_then(|request| {
-                    // The member may run twice, and this be the one that the others have given up.
+                    // The member may be running twice, and this instance may have been superseded
+                    // since the stream began.
                     if !core.context.incarnations.is_present(&from, incarnation) {
                         return Err(superseded());
                     }
@@ -160,16 +161,18 @@ fn append_from_wire(
     })
 }
 
-/// Takes a heartbeat, and says whether this node follows.
+/// Passes an append request or heartbeat to openraft, and returns whether this node follows the
+/// sender.
 ///
-/// openraft answers once everything that it has accepted is on the disk. A slow disk is no reason to take the lease from
-/// a leader that is followed: when the answer takes its time, the promise itself is looked at. It needs no disk, since a
-/// node that starts again votes for nobody until all promises of its earlier incarnation are over.
+/// openraft responds only once everything it has accepted is durable. A slow disk should not cost
+/// the leader its lease, so if a heartbeat response is delayed, the follower's promise is checked
+/// directly. The promise need not be durable, because a restarted node does not vote until all
+/// promises of its previous run have expired.
 ///
-/// There is one exception: a leader that hands over lets voters off their promises to it. Then the
-/// last vote on a voter's disk tells whether it has followed a later leader since. So a voter
-/// promises a leader nothing before its vote for that one is on the disk. openraft writes no vote
-/// while it stores a snapshot.
+/// There is one exception. A leadership transfer releases voters from their promises to that
+/// leader, and a voter relies on its persisted vote to tell whether it has followed a later leader
+/// since. A voter therefore makes no promise to a leader until its vote for that leader is durable.
+/// openraft writes no vote while it is storing a snapshot.
 async fn append(
     core: &Core,
     rpc: AppendEntriesRequest<Types>,
@@ -197,13 +200,13 @@ async fn append(
     Ok(response.into_stream_result(prev, last))
 }
 
-/// Takes entries in, and answers once they are on the disk.
+/// Appends entries, and responds once they are durable.
 async fn take_in(
     core: Arc<Core>,
     rpc: Result<AppendEntriesRequest<Types>, Status>,
 ) -> Result<wire::AppendReply, Status> {
     let rpc = rpc?;
-    // It may have heard that since the stream began.
+    // This node may have learned of its removal since the stream began.
     may_follow(&core)?;
     let prev = rpc.prev_log_id;
     let last = rpc.entries.last().map(|entry| entry.id).or(prev);
@@ -211,18 +214,19 @@ async fn take_in(
     Ok(append_reply(&core, response.into_stream_result(prev, last)))
 }
 
-/// Begins calls in the order in which they come, and returns their outcomes in it.
+/// Starts the calls in arrival order, and yields their results in that order.
 ///
-/// tokio interrupts a task that has done much, and may go on with its calls in another order.
-/// openraft refuses entries that overtake others, and the leader then has to find out anew what
-/// this node has. So no call is interrupted. Reading the requests still is.
+/// tokio's cooperative scheduling makes a busy task yield, after which its calls may resume in a
+/// different order. openraft rejects out-of-order entries, which forces the leader to probe this
+/// node's log again. The calls are therefore exempt from the coop budget. Reading the requests is
+/// not.
 fn in_order<F: Future>(calls: impl Stream<Item = F>) -> impl Stream<Item = F::Output> {
     #[cfg(not(madsim))]
     let calls = calls.map(tokio::task::coop::unconstrained);
     calls.buffered(REQUESTS_MAX)
 }
 
-/// Also says for how long this node elects nobody else, if it follows.
+/// Builds an append reply, including how long this node promises not to vote for another leader.
 fn append_reply(core: &Core, result: StreamAppendResult<Types>) -> wire::AppendReply {
     use wire::append_reply::Result as Reply;
     let result = match result {
@@ -249,7 +253,8 @@ fn matched(upto: Option<&LogId>) -> wire::Matched {
 mod tests {
     use super::*;
 
-    /// So many wait where a disk has stalled for a moment, and its next sync answers many at once.
+    /// Many requests queue up during a disk stall, and the next sync then completes them all at
+    /// once.
     #[tokio::test]
     async fn no_request_overtakes_another() {
         use tokio::sync::{mpsc, oneshot};

@@ -1,4 +1,4 @@
-//! A connection whose other end has proven itself, as tonic takes it.
+//! Adapts an authenticated connection for tonic.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,13 +9,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::links::Carried;
 
-/// A connection whose other end belongs to the shard.
+/// A connection whose peer is an authenticated member of `shard`.
 pub(super) struct Proven {
     pub stream: Carried,
     pub shard: ShardId,
 }
 
-/// Each request on the connection carries it.
+/// Attaches the shard id to each request on the connection.
 impl tonic::transport::server::Connected for Proven {
     type ConnectInfo = ShardId;
 

@@ -1,4 +1,4 @@
-//! Who a message is from, and whether what it says counts.
+//! Identifies the sender of a message, and checks whether the message may be acted on.
 
 use std::sync::Arc;
 
@@ -11,22 +11,23 @@ use crate::group::Core;
 use crate::incarnations::{Incarnation, Rejection, Shown};
 use crate::raft::{Malformed, Vote};
 
-/// No term jumps this far: with the highest one there would be no election ever again.
+/// Maximum accepted jump in the term. A forged maximal term would make further elections
+/// impossible.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// Says that a sender is an old copy of a member, or runs twice.
+/// Returns the status for a sender that is a stale copy or a duplicate instance of a member.
 pub fn superseded() -> Status {
     Status::already_exists("another start of this member is known")
 }
 
-/// Whether a status says so.
+/// Returns whether `status` was created by [`superseded`].
 pub fn is_superseded(status: &Status) -> bool {
     status.code() == tonic::Code::AlreadyExists
 }
 
 impl Service {
-    /// The group a message is for, and its sender, who is what it says to be: it speaks over a
-    /// connection of that shard, was not given up, and is no copy of the member.
+    /// Returns a message's group and its verified sender. The sender must use a connection
+    /// authenticated for that shard, and must be neither excluded nor a copy of the member.
     pub async fn member(
         &self,
         proven: Option<ShardId>,
@@ -35,7 +36,8 @@ impl Service {
         self.recognise(proven, route, None).await
     }
 
-    /// As [`Service::member`]; a member that has started is `shown`.
+    /// Like [`Service::member`]. `shown` is the incarnation history that a restarted member
+    /// presents.
     pub async fn recognise(
         &self,
         proven: Option<ShardId>,
@@ -54,7 +56,8 @@ impl Service {
                 started,
                 held,
             }) => {
-                // It is noted on the disk, though that may take longer than the member waits for this answer.
+                // Use a separate task, so that the incarnation is persisted even if the member's
+                // RPC times out first.
                 let (core, past) = (core.clone(), past.to_vec());
                 let meeting = tokio::task::spawn(async move {
                     let past = &past;
@@ -84,8 +87,7 @@ impl Service {
         }
     }
 
-    /// The group a message is for, and who says that it has sent it. Which start of that member it
-    /// is does not matter here.
+    /// Returns a message's group and its claimed sender, without checking the sender's incarnation.
     pub(super) fn addressed(
         &self,
         proven: Option<ShardId>,
@@ -114,7 +116,7 @@ impl Service {
     }
 }
 
-/// A vote that `from` sends must be its own, and of a term that can be.
+/// Checks that a vote sent by `from` is for `from` itself and has a plausible term.
 pub(super) fn believable(core: &Core, from: MemberId, vote: &Vote) -> Result<(), Status> {
     if vote.leader_id.node_id != from {
         return Err(bad(Malformed("a vote for somebody else")));
@@ -126,11 +128,13 @@ pub(super) fn believable(core: &Core, from: MemberId, vote: &Vote) -> Result<(),
     Ok(())
 }
 
-/// Before the others have recognised a voter that has started, its word counts for nothing: it may be a copy of the
-/// member, and the leader that it follows one whom nobody else follows any more.
+/// Checks whether this node may acknowledge `leader`.
 ///
-/// One that votes alone by its log needs nobody to recognise it. That there is this `leader` shows
-/// whether it is a copy.
+/// A restarted voter may not until the other members have accepted its incarnation. It could be a
+/// copy of the member, following a leader that the others have abandoned.
+///
+/// A node that is the only voter according to its log needs no acceptance. The existence of
+/// `leader` may instead prove that it is a stale copy.
 pub(super) async fn counts(core: &Core, leader: &Vote) -> Result<(), Status> {
     may_follow(core)?;
     core.repair.floor().map_err(Status::unavailable)?;
@@ -146,8 +150,8 @@ pub(super) async fn counts(core: &Core, leader: &Vote) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whoever was removed follows nobody. A leader that still counts it was given up as well, and may
-/// not reach those who could tell it.
+/// Fails if this node has been removed. A leader that still counts it as a member has been excluded
+/// as well, and may be unable to reach the members that know this.
 pub(super) fn may_follow(core: &Core) -> Result<(), Status> {
     match core.removed.get() {
         true => Err(Status::unavailable("was removed from the shard")),

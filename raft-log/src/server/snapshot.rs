@@ -1,4 +1,4 @@
-//! Receives a snapshot, and installs or keeps it.
+//! Receives a snapshot, and either installs it or, on a witness, only stores it.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,10 +15,10 @@ use crate::group::Core;
 use crate::raft::{Malformed, vote_from_wire, vote_to_wire};
 use crate::snapshots::Stored;
 
-/// There must be so much room behind a snapshot that has come.
+/// Free disk space required after a snapshot has been received.
 const ROOM_LEFT: u64 = 64 << 10;
 
-/// What its sender is told if a file cannot be written. Whoever has no room is asked again later.
+/// Converts a write error to a status. On `ResourceExhausted`, the sender retries after a delay.
 fn unwritten(error: io::Error) -> Status {
     match is_full(&error) {
         true => Status::resource_exhausted(error.to_string()),
@@ -26,7 +26,7 @@ fn unwritten(error: io::Error) -> Status {
     }
 }
 
-/// Receives a snapshot into `path`, complete and durable.
+/// Receives a snapshot into `path` and syncs it. Returns its checksum.
 pub(super) async fn receive(
     core: &Core,
     header: &wire::SnapshotHeader,
@@ -37,7 +37,7 @@ pub(super) async fn receive(
     let disk = core.snapshots.disk();
     let file = SnapshotWriter::create(&**disk, path).await;
     let mut file = file.map_err(unwritten)?;
-    // The log goes on meanwhile.
+    // Leave space for the log, which keeps growing in the meantime.
     let bytes = header.len.saturating_add(core.config.segment_bytes);
     if let Err(error) = file.check_room(bytes).await {
         tracing::warn!(shard = %core.config.shard, "a snapshot is not taken in: {error}");
@@ -58,13 +58,14 @@ pub(super) async fn receive(
         }
     }
     file.sync().await.map_err(unwritten)?;
-    // Others may have filled the disk meanwhile. To put this file to use takes a little room more.
-    // openraft would wait for that, and neither vote nor take entries as long as the file is there.
+    // The disk may have filled up in the meantime, and adopting the snapshot needs a little more
+    // space. openraft would wait for that space, and neither vote nor accept entries while this
+    // file exists.
     file.check_room(ROOM_LEFT).await.map_err(unwritten)?;
     Ok(file.checksum)
 }
 
-/// A snapshot waits for the App until this is dropped. So it is if its sender gives up.
+/// Counts a snapshot as waiting for the `App` until dropped, which also covers an aborted transfer.
 struct Waiting<'a>(&'a AtomicU64);
 
 impl Waiting<'_> {
@@ -80,16 +81,16 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Returns once the state machine has done all that it was told before.
+/// Waits until the state machine has finished all earlier work.
 ///
-/// openraft neither votes nor takes entries from when it is given a snapshot until the state machine
-/// has that. The App may be busy for minutes, as when it loads the snapshot before.
+/// Once openraft is given a snapshot, it neither votes nor accepts entries until the state machine
+/// has accepted it. The `App` may be busy for minutes, for example loading the previous snapshot.
 async fn until_idle(core: &Core) -> Result<(), Status> {
     let _waiting = Waiting::begin(&core.compaction.snapshots_waiting);
     let (tell, idle) = oneshot::channel();
     let asked = core.raft.external_state_machine_request(move |_| {
         Box::pin(async move {
-            // Whoever has sent the snapshot may have given up.
+            // The snapshot's sender may have aborted the RPC.
             let _ = tell.send(());
         })
     });
@@ -97,7 +98,7 @@ async fn until_idle(core: &Core) -> Result<(), Status> {
     idle.await.map_err(stopped)
 }
 
-/// Fails if the disk has filled up while a snapshot has waited for the App: see [`receive`].
+/// Fails if the disk filled up while the snapshot was waiting for the `App`. See [`receive`].
 async fn check_room_again(core: &Core, stored: &Stored) -> Result<(), Status> {
     let Some(file) = &stored.file else {
         return Ok(());
@@ -107,7 +108,7 @@ async fn check_room_again(core: &Core, stored: &Stored) -> Result<(), Status> {
     check_room(&*open, ROOM_LEFT).await.map_err(unwritten)
 }
 
-/// Installs a received snapshot, or keeps it if that is what is asked.
+/// Installs a received snapshot, or only stores it if `keep_only` is set.
 pub(super) async fn install(
     core: &Core,
     header: &wire::SnapshotHeader,
@@ -116,7 +117,7 @@ pub(super) async fn install(
     let vote = vote_from_wire(header.vote.clone()).map_err(bad)?;
     if header.keep_only {
         let kept = core.keep_snapshot(stored).await;
-        // If it is not kept, it may be what fills the disk.
+        // Remove a rejected snapshot promptly, since it may be what fills the disk.
         core.snapshots.clean().await;
         kept.map_err(stopped)?;
         return Ok(wire::SnapshotReply {
@@ -139,8 +140,9 @@ pub(super) async fn install(
         .install_full_snapshot(vote, snapshot)
         .await
         .map_err(stopped)?;
-    // This answer tells the leader that all that the snapshot covers is on this disk. openraft does
-    // not install it if the log has its entries. These may still be on their way to the disk.
+    // The reply tells the leader that everything the snapshot covers is durable here. openraft
+    // skips the installation if the log already has those entries, but they may not have been
+    // synced yet.
     core.log.settle().await.map_err(stopped)?;
     Ok(wire::SnapshotReply {
         vote: Some(vote_to_wire(&response.vote)),

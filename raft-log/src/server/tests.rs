@@ -1,4 +1,4 @@
-//! Requests of other nodes as a group gets them, some late or amid other work.
+//! Tests of how a group handles other nodes' requests, including delayed and concurrent ones.
 
 mod membership;
 mod snapshots;
@@ -20,7 +20,7 @@ use holdfast_proto::raft::raft_service_server::RaftService;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::RaftLogStorage;
 
-/// It says that it is of any shard, and cannot be reached.
+/// An unreachable node that is listed as belonging to every shard.
 const NEWCOMER: NodeId = NodeId([9; 20]);
 
 struct Nowhere;
@@ -47,7 +47,7 @@ impl Links for Nowhere {
     }
 }
 
-/// Starts a group, and gives what requests to it reach.
+/// Starts a group, and returns it together with its `Core`.
 async fn start(config: GroupConfig, disk: MemDisk, server: &RaftServer) -> (Group, Arc<Core>) {
     let shard = config.shard;
     let started = Group::start(config, Arc::new(disk), NoApp, server).await;
@@ -55,7 +55,7 @@ async fn start(config: GroupConfig, disk: MemDisk, server: &RaftServer) -> (Grou
     (started.expect("it starts"), core.expect("it takes part"))
 }
 
-/// Files that are removed take room on the disk as long as somebody has them open.
+/// Deleted files occupy disk space for as long as they are open.
 #[tokio::test]
 async fn nobody_holds_a_group_that_has_stopped() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -78,8 +78,8 @@ async fn nobody_holds_a_group_that_has_stopped() {
     server.stop().await;
 }
 
-/// It has been told to take over, and what it asks for comes late. Another node may lead by
-/// then, in the very term that the successor stands for.
+/// The successor's vote request is delayed after a leadership transfer. By then another node may be
+/// leader, in the same term that the successor is standing for.
 #[tokio::test]
 async fn a_late_successor_ends_no_promise_to_a_later_leader() {
     let shard = ShardId([1; 20]);
@@ -101,7 +101,7 @@ async fn a_late_successor_ends_no_promise_to_a_later_leader() {
         let server = RaftServer::new(Arc::new(Nowhere));
         let name = NodeId([3; 20]);
         let mut config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-        // No promise runs out meanwhile.
+        // Long timeouts, so that no promise expires during the test.
         config.election_min = Duration::from_secs(300);
         config.election_max = Duration::from_secs(600);
         let (group, core) = start(config, MemDisk::new(), &server).await;
@@ -164,7 +164,7 @@ async fn a_late_successor_ends_no_promise_to_a_later_leader() {
     }
 }
 
-/// Otherwise two nodes could lead: the one that was promised to be the only one for a while, and its successor.
+/// Otherwise there could be two leaders: the old one with a valid lease, and its successor.
 #[tokio::test]
 async fn no_vote_breaks_a_promise_also_after_a_restart() {
     let shard = ShardId([1; 20]);
@@ -182,11 +182,11 @@ async fn no_vote_breaks_a_promise_also_after_a_restart() {
         let server = RaftServer::new(Arc::new(Nowhere));
         let name = NodeId([3; 20]);
         let mut config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-        // No promise runs out meanwhile.
+        // Long timeouts, so that no promise expires during the test.
         config.election_min = Duration::from_secs(300);
         config.election_max = Duration::from_secs(600);
         let (group, core) = start(config, disk.clone(), &server).await;
-        // Of its own accord, and for whom the leader has named to follow it.
+        // Whether the node may vote in a normal election, and in a leadership transfer.
         let votes = || [false, true].map(|transfer| core.may_vote(transfer).is_ok());
         if !is_back {
             assert_eq!(votes(), [false; 2], "it knows no member");
@@ -238,7 +238,8 @@ async fn no_vote_breaks_a_promise_also_after_a_restart() {
     }
 }
 
-/// Otherwise whoever knows the secret of one shard could speak in another one, and each member for all.
+/// Otherwise one shard's secret would grant access to other shards, and a member could impersonate
+/// any other.
 #[tokio::test]
 async fn a_message_counts_in_its_own_shard_and_for_its_own_sender() {
     let [shard, another] = [1, 2].map(|n| ShardId([n; 20]));
@@ -278,14 +279,14 @@ async fn a_message_counts_in_its_own_shard_and_for_its_own_sender() {
     };
     let is_believed = |vote| sender::believable(&core, from, &vote).is_ok();
     assert!(is_believed(vote(1, from)) && !is_believed(vote(1, me)));
-    // There could be no election after the last term.
+    // The maximal term would make further elections impossible.
     assert!(is_believed(vote(1 << 20, from)) && !is_believed(vote(u64::MAX, from)));
     group.stop().await;
     server.stop().await;
 }
 
-/// openraft writes no vote while it stores a snapshot. After a crash the voter would go by the
-/// leader before, and vote for a successor of that one, whatever it has promised since.
+/// openraft writes no vote while it is storing a snapshot. After a crash, the voter would remember
+/// only the previous leader, and would vote for that leader's successor despite its newer promise.
 #[tokio::test]
 async fn a_voter_follows_nobody_before_its_disk_knows() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -368,11 +369,11 @@ async fn a_voter_follows_nobody_before_its_disk_knows() {
     server.stop().await;
 }
 
-/// The App was busy for long, and goes on while the disk has yet to write a vote. openraft's core
-/// reads nothing before that, and hears of each commit that is applied.
+/// The `App` resumes after a long pause while a vote write is pending. openraft's core receives a
+/// notification for each applied commit, but reads none until the vote is durable.
 #[tokio::test]
 async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
-    /// More than openraft's core has room for by default.
+    /// More than the default capacity of openraft's notification channel.
     const COMMITS: u64 = 66_000;
     const AT_ONCE: u64 = 25;
 
@@ -455,7 +456,8 @@ async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
     server.stop().await;
 }
 
-/// It has sent a greeting before it heard that it votes, which was read when it was to lead.
+/// The successor sent a greeting before it learned of its promotion, and the greeting arrived
+/// during the leadership transfer.
 #[tokio::test]
 async fn a_witness_does_not_stand_for_a_successor_that_has_everything() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -502,7 +504,7 @@ async fn a_witness_does_not_stand_for_a_successor_that_has_everything() {
     server.stop().await;
 }
 
-/// It never hears which format level is in force, which the node might not know.
+/// A witness does not know the active format level, which the joining node might not support.
 #[tokio::test]
 async fn a_witness_that_leads_takes_no_node_in() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -519,7 +521,7 @@ async fn a_witness_that_leads_takes_no_node_in() {
         loop {
             match core.step_add(other, Member::default(), false).await {
                 Err(ChangeError::Busy(why)) if why.contains("witness") => return,
-                // It has to be elected first.
+                // Retry until this node has been elected.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 Ok(_) => panic!("it is taken in"),
             }
@@ -531,7 +533,7 @@ async fn a_witness_that_leads_takes_no_node_in() {
     server.stop().await;
 }
 
-/// Nobody closes them but this side.
+/// Abandoned connections stay open unless the server closes them.
 #[tokio::test]
 async fn a_leader_that_connects_again_and_again_leaves_few_connections() {
     use tokio::io::AsyncReadExt;
@@ -561,7 +563,7 @@ async fn a_leader_that_connects_again_and_again_leaves_few_connections() {
     server.stop().await;
 }
 
-/// A member that cannot read an entry stops there.
+/// A member stops at the first entry that it cannot read.
 #[tokio::test]
 async fn the_log_has_a_form_that_all_members_read() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -589,7 +591,7 @@ async fn the_log_has_a_form_that_all_members_read() {
         loop {
             match core.step_add(other, member(4), false).await {
                 Err(ChangeError::Refused(why)) => return why,
-                // It has to be elected first.
+                // Retry until this node has been elected.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 Ok(_) => panic!("it is taken in"),
             }
@@ -609,7 +611,7 @@ async fn the_log_has_a_form_that_all_members_read() {
     server.stop().await;
 }
 
-/// Whoever rebuilds the state from them would go on without the first ones.
+/// Otherwise a reader that rebuilds its state would silently miss the purged entries.
 #[tokio::test]
 async fn nothing_is_read_behind_entries_that_were_cut() {
     let server = RaftServer::new(Arc::new(Nowhere));

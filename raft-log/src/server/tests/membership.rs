@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A broken network has held it up until the node has joined again.
+/// A network failure has delayed the removal request until after the node rejoined.
 #[tokio::test]
 async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
     use wire::member_reply::Outcome;
@@ -26,7 +26,7 @@ async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
     };
     let joined = async {
         while !has_joined() {
-            // It has to be elected first.
+            // Retry until this node has been elected.
             let _ = core.step_add(now, member.clone(), false).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -66,8 +66,8 @@ async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
     server.stop().await;
 }
 
-/// The others may have elected somebody whom it does not hear, and who has taken the node in.
-/// Whoever is told that it is no member throws its log away.
+/// The others may have elected a new leader that this node cannot reach, and that has admitted the
+/// requester. A `Removed` reply would make the requester delete its log.
 #[tokio::test]
 async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -79,7 +79,7 @@ async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
     group.initialize().await.expect("a new shard");
     let answer = async || core.step_add(other, Member::default(), true).await;
     let leads = async {
-        // It has to be elected first.
+        // Retry until this node has been elected.
         while answer().await != Err(ChangeError::Removed) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -93,7 +93,8 @@ async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
     server.stop().await;
 }
 
-/// It is from before the other one came, and leads until a leader or a greeting reaches it.
+/// The copy predates the other member's admission, and acts as leader until a real leader or a
+/// greeting reaches it.
 #[tokio::test]
 async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
     use wire::member_reply::Outcome;
@@ -106,7 +107,7 @@ async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
     let started = Group::start(config, Arc::new(MemDisk::new()), NoApp, &server).await;
     let group = started.expect("an empty log");
     group.initialize().await.expect("a new shard");
-    // It asks whether it is a member, and then to leave.
+    // The other node sends a join request to check its membership, then a leave request.
     let ask = async |committed: Option<LogId>| {
         let committed = committed.as_ref().map(log_id_to_wire);
         let route = Some(wire::Route {
@@ -138,7 +139,7 @@ async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
         [joined, left].map(|reply| reply.into_inner().outcome())
     };
     let leads = async {
-        // It has to be elected first.
+        // Retry until this node has been elected.
         while ask(None).await != [Outcome::Removed, Outcome::Done] {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -146,13 +147,13 @@ async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
     let leads = tokio::time::timeout(Duration::from_secs(10), leads).await;
     leads.expect("it leads");
     let newer = log_id(1, other, 9);
-    // Whoever asks goes on to the next one.
+    // `NotLeader` makes the requester try the next node.
     assert_eq!(ask(Some(newer)).await, [Outcome::NotLeader; 2]);
     group.stop().await;
     server.stop().await;
 }
 
-/// It asks a member that others have told of, which may only be away.
+/// The node asks a member that others have reported, and that may just be offline.
 #[tokio::test]
 async fn who_gets_no_answer_does_not_count_as_removed() {
     let server = RaftServer::new(Arc::new(Nowhere));

@@ -2,8 +2,9 @@
 
 use super::*;
 
-/// A member's disk is slow, and the leader has cut the entries that it has yet to confirm.
-/// Witnesses cut what all data nodes have confirmed. Nobody might have it after a crash.
+/// The member's disk is slow, and the leader has compacted entries that the member has not
+/// acknowledged yet. Witnesses discard what all data nodes have acknowledged, so a premature
+/// acknowledgement could lose the entries in a crash.
 #[tokio::test]
 async fn a_snapshot_is_confirmed_when_what_it_covers_is_on_the_disk() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -64,8 +65,8 @@ async fn a_snapshot_is_confirmed_when_what_it_covers_is_on_the_disk() {
     server.stop().await;
 }
 
-/// The power failed when a leader's snapshot was on the disk and the log not cut yet. The log
-/// ended with an entry that was never committed, of a later term than what the snapshot covers.
+/// The power failed after a leader's snapshot was stored, but before the log was purged. The log
+/// ends with an uncommitted entry of a later term than the snapshot's last entry.
 #[tokio::test]
 async fn a_log_that_ends_before_the_snapshot_goes_on_behind_it() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -117,8 +118,8 @@ async fn a_log_that_ends_before_the_snapshot_goes_on_behind_it() {
     server.stop().await;
 }
 
-/// The node's directory is a copy that was made while it ran: the snapshot first, and then the
-/// log, which had been cut behind a later one. The operator has to hear what to do.
+/// The directory was copied while the node was running: first the snapshot, then the log, which by
+/// then had been compacted up to a later snapshot. The error must tell the operator what to do.
 #[tokio::test]
 async fn a_log_that_begins_behind_the_snapshot_is_not_gone_on_with() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -138,8 +139,8 @@ async fn a_log_that_begins_behind_the_snapshot_is_not_gone_on_with() {
     server.stop().await;
 }
 
-/// It loads the snapshot before, for instance, and has missed much since. If the leader dies, the
-/// others may need its vote.
+/// The `App` may be loading an earlier snapshot, for example, while the node falls far behind. If
+/// the leader dies, the others may need this node's vote.
 #[tokio::test]
 async fn a_voter_votes_although_a_snapshot_comes_while_its_app_is_busy() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -203,8 +204,8 @@ async fn a_voter_votes_although_a_snapshot_comes_while_its_app_is_busy() {
     server.stop().await;
 }
 
-/// That may take minutes. openraft would wait for room then, which the snapshot itself takes, and
-/// neither vote nor take entries.
+/// The `App` may be busy for minutes. openraft would then wait for space that the snapshot itself
+/// occupies, and neither vote nor accept entries.
 #[tokio::test]
 async fn a_snapshot_gives_way_where_the_disk_is_full_once_the_app_is_idle() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -255,7 +256,7 @@ async fn a_snapshot_gives_way_where_the_disk_is_full_once_the_app_is_idle() {
     server.stop().await;
 }
 
-/// The witness would cut its log behind it.
+/// The witness would compact its log up to that snapshot.
 #[tokio::test]
 async fn a_witness_keeps_no_snapshot_of_what_may_not_be_committed() {
     let server = RaftServer::new(Arc::new(Nowhere));

@@ -1,4 +1,4 @@
-//! Groups on loopback, on tokio, that share a disk in memory.
+//! A test cluster of groups that run on tokio over loopback and share an in-memory disk.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,7 +32,8 @@ pub fn run(test: impl Future<Output = ()>) {
         .block_on(test);
 }
 
-/// A connection, as a node has it. One of an earlier version accepts it unencrypted, as within TLS.
+/// Wraps a TCP stream for a node. For an older version, uses the variant that stands for TLS, which
+/// it accepts without encryption.
 pub fn carried(stream: TcpStream, is_older: bool) -> Carried {
     match is_older {
         true => Carried::Other(Box::new(stream)),
@@ -40,17 +41,18 @@ pub fn carried(stream: TcpStream, is_older: bool) -> Carried {
     }
 }
 
-/// Purposes of connections that are sealed have this bit. Earlier versions know none of them.
+/// The bit in a handshake's purpose byte that requests encryption. Older versions reject such
+/// purposes.
 const SEALS: u8 = 16;
-/// How long a caller's first words are, behind the magic and without a user.
+/// Length of the caller's hello message, excluding the magic and the user name.
 const HELLO: usize = 74;
-/// How a node answers to a purpose that it does not know.
+/// A node's response to an unknown purpose byte.
 const UNKNOWN: u8 = 255;
 
 pub struct Cluster {
     pub disk: MemDisk,
     pub book: Book,
-    /// Nodes that start with a version that does not seal its connections.
+    /// Nodes that start as an older version without connection encryption.
     pub older: Mutex<BTreeSet<u8>>,
     addrs: Vec<SocketAddr>,
     tune: fn(&mut GroupConfig),
@@ -58,14 +60,14 @@ pub struct Cluster {
 
 pub const LONG: Duration = Duration::from_secs(30);
 
-/// For [`Cluster::new`]: logs that are soon cut.
+/// Settings for [`Cluster::new`] that make logs compact early.
 pub fn cut_early(config: &mut GroupConfig) {
     config.segment_bytes = 16 << 10;
     config.log_bytes_max = 64 << 10;
     config.log_bytes_keep = 16 << 10;
 }
 
-/// What comes at once through [`Cluster::relay_until_narrow`] may be as long as this.
+/// Largest read that passes through [`Cluster::relay_until_narrow`] once it drops large packets.
 const NARROW: usize = 4 << 10;
 
 impl Cluster {
@@ -82,8 +84,8 @@ impl Cluster {
         }
     }
 
-    /// The same, for nodes that have their own ways to the others: what [`Cluster::relay`] does
-    /// here counts only for those that are started here.
+    /// Returns a view of the cluster with its own address book. A [`Cluster::relay`] on the view
+    /// affects only the nodes started through it.
     pub fn apart(&self) -> Cluster {
         let book = Book::default();
         (0..)
@@ -106,12 +108,12 @@ impl Cluster {
         self.start_as(n, role, id(n)).await
     }
 
-    /// Starts a node under an identity of its own.
+    /// Starts a node with the given member id.
     pub async fn start_as(&self, n: u8, role: Role, me: MemberId) -> Result<Node, StartError> {
         self.start_on(&self.disk, n, role, me).await
     }
 
-    /// Starts a node on a disk of its own.
+    /// Starts a node on the given disk.
     pub async fn start_on(
         &self,
         disk: &MemDisk,
@@ -145,7 +147,7 @@ impl Cluster {
         self.older.lock().unwrap().contains(&n)
     }
 
-    /// Listens where the others look for the node, and hands connections to its server.
+    /// Listens on the node's address, and passes connections to its server.
     pub async fn serve(&self, n: u8) -> (RaftServer, Door) {
         let is_older = self.is_older(n);
         let server = RaftServer::new(Arc::new(Book {
@@ -178,8 +180,8 @@ impl Cluster {
         (server, Door(door))
     }
 
-    /// Has the others reach a node by way of a task, which ends with all connections. Each takes so many bytes a second to
-    /// the node.
+    /// Routes new connections to node `n` through a proxy that limits each to `rate` bytes per
+    /// second towards the node. Aborting the returned task closes them all.
     pub async fn relay(&self, n: u8, rate: usize) -> JoinHandle<()> {
         let to = self.addrs[n as usize];
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -211,9 +213,8 @@ impl Cluster {
         })
     }
 
-    /// Has the others reach a node by way of a task, until what is returned is called. From then on
-    /// they reach it directly, and nothing passes on the connections that they have. None of these
-    /// ends.
+    /// Routes connections to node `n` through a proxy. After the returned closure is called, the
+    /// existing connections stay open but carry no data, and new ones go directly to the node.
     pub async fn relay_until_silent(&self, n: u8) -> impl FnOnce() {
         let (silence, silent) = watch::channel(false);
         let to = self.addrs[n as usize];
@@ -238,8 +239,8 @@ impl Cluster {
         }
     }
 
-    /// Has the others reach a node by way of a task, until what is returned is called. From then on
-    /// long packets get lost there: a connection that brings one carries nothing more to the node.
+    /// Routes connections to node `n` through a proxy. After the returned closure is called, it
+    /// drops large packets: a connection that sends one delivers nothing more to the node.
     pub async fn relay_until_narrow(&self, n: u8) -> impl FnOnce() {
         let (narrow, is_narrow) = watch::channel(false);
         let to = self.addrs[n as usize];
@@ -277,21 +278,21 @@ impl Cluster {
         }
     }
 
-    /// Starts a node that joins the shard of the first one.
+    /// Starts a node and joins it to the first node's shard.
     pub async fn join(&self, n: u8, role: Role) -> Node {
         let node = self.start(n, role).await;
         node.group.join(&[name(0)]).await.unwrap();
         node
     }
 
-    /// A shard of one data node, which leads.
+    /// Creates a shard whose only data node is leader.
     pub async fn one(&self) -> Node {
         let a = self.start(0, Role::Data).await;
         a.begin_shard().await;
         a
     }
 
-    /// A shard of three nodes. The first one leads.
+    /// Creates a shard of three nodes, with the first as leader.
     pub async fn three(&self, third: Role) -> [Node; 3] {
         let a = self.one().await;
         let b = self.join(1, Role::Data).await;
@@ -302,7 +303,7 @@ impl Cluster {
 }
 
 impl Node {
-    /// Begins a shard with this node alone, and waits until it leads.
+    /// Initializes a shard with only this node, and waits until it is leader.
     pub async fn begin_shard(&self) {
         self.group.initialize().await.unwrap();
         until("the first node leads", LONG, || self.leadership().is_some()).await;

@@ -1,4 +1,5 @@
-//! A replicated list of texts, and a cluster of them.
+//! Shared test support: an application that replicates a list of strings, and helpers for running
+//! nodes.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 #[cfg(not(madsim))]
@@ -27,9 +28,9 @@ pub struct List {
     pub items: Vec<String>,
     pub last: Option<EntryId>,
     pub installed: usize,
-    /// Nothing is applied meanwhile.
+    /// While set, applying entries blocks.
     pub is_busy: bool,
-    /// No snapshot is loaded meanwhile.
+    /// While set, loading a snapshot blocks.
     pub is_loading: bool,
 }
 
@@ -104,17 +105,17 @@ pub fn config(n: u8, role: Role) -> GroupConfig {
     GroupConfig::new(SHARD, name(n), id(n), role, dir)
 }
 
-/// Where the nodes are.
+/// The address book of a test cluster.
 #[derive(Clone, Default)]
 pub struct Book {
     places: Arc<Mutex<BTreeMap<NodeId, Place>>>,
-    /// Who says that it is of the shard.
+    /// Nodes that are listed as belonging to the shard.
     pub known: Arc<Mutex<Vec<NodeId>>>,
-    /// Connections that were tried.
+    /// Number of connection attempts.
     pub dials: Arc<AtomicUsize>,
-    /// Its owner is of a version that does not seal its connections.
+    /// Whether the owning node is an older version without connection encryption.
     pub is_older: bool,
-    /// So long it takes to connect, since the nodes are far from each other.
+    /// Simulated connection setup latency.
     pub distance: Option<Duration>,
 }
 
@@ -172,7 +173,7 @@ impl Links for Book {
     }
 }
 
-/// The task that listens for a node.
+/// A node's listener task.
 #[cfg(not(madsim))]
 pub struct Door(pub tokio::task::JoinHandle<()>);
 
@@ -189,7 +190,7 @@ impl Node {
         self.list.lock().unwrap().items.clone()
     }
 
-    /// Behind the last entry applied.
+    /// Returns the index after the last applied entry.
     pub fn applied_end(&self) -> u64 {
         self.group.status().applied.map_or(0, |index| index + 1)
     }
@@ -201,7 +202,7 @@ impl Node {
         }
     }
 
-    /// Proposes, and waits until it is applied here.
+    /// Proposes `text`, and waits until it is applied on this node. Returns whether it was.
     pub async fn write(&self, text: &str) -> bool {
         let Some(leadership) = self.leadership() else {
             return false;
@@ -232,7 +233,7 @@ impl Node {
         false
     }
 
-    /// Writes `count` texts. Each has its number and `len` more bytes.
+    /// Writes `count` items, each consisting of its number and `len` bytes of padding.
     pub async fn write_many(&self, count: u32, len: usize) {
         for i in 0..count {
             assert!(self.write(&format!("{i}:{}", "p".repeat(len))).await);
@@ -243,7 +244,7 @@ impl Node {
         #[cfg(not(madsim))]
         {
             self.door.0.abort();
-            // The port is free once the task is gone.
+            // The port is free once the task has ended.
             let _ = self.door.0.await;
         }
         self.group.stop().await;
@@ -251,7 +252,7 @@ impl Node {
     }
 }
 
-/// Waits until it is so.
+/// Polls until `is` returns `true`. Panics after `limit`.
 pub async fn until(what: &str, limit: Duration, mut is: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + limit;
     while !is() {

@@ -1,4 +1,5 @@
-//! Damaged files: found at a start or by the scrub, and repaired from memory or from other members.
+//! Tests of damaged files, detected at startup or by the scrub, and repaired from memory or from
+//! other members.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ fn flip_at(disk: &MemDisk, path: &Path, offset: usize) {
     disk.set_content(path, content);
 }
 
-/// Flips a bit of `text` in the log of a node.
+/// Flips one bit of `text` in a node's log.
 fn flip(disk: &MemDisk, node: u8, text: &str) {
     let found = files(disk, node, "log").into_iter().find_map(|path| {
         let content = disk.content(&path)?;
@@ -50,7 +51,7 @@ fn scrub_often(config: &mut GroupConfig) {
     config.scrub_pause = Duration::from_millis(50);
 }
 
-/// Only the stopped leader has an intact copy of the write, so nobody else may lead.
+/// Only the stopped leader has an intact copy of the write, so no other node may become leader.
 #[test]
 fn a_damaged_last_entry_is_not_lost_in_an_election() {
     for damage in 0..3 {
@@ -66,7 +67,7 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
             match damage {
                 0 => {}
                 1 => lose_watermark(&cluster.disk, 1),
-                // What is left looks like a torn write.
+                // Make the damage look like a torn write.
                 _ => {
                     let segment = files(&cluster.disk, 1, "log").pop().unwrap();
                     let mut content = cluster.disk.content(&segment).unwrap();
@@ -77,7 +78,7 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
                 }
             }
 
-            // The damage is remembered across a restart, when the log looks intact.
+            // The pending repair must survive a restart, after which the log looks intact.
             cluster.start(1, Role::Data).await.stop().await;
             let b = cluster.start(1, Role::Data).await;
             let witness = cluster.start(2, Role::Witness).await;
@@ -97,7 +98,7 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
     }
 }
 
-/// A member that knows what it has lost still votes for a candidate that has it.
+/// A member that knows which entries it has lost still votes for a candidate that has them.
 #[test]
 fn a_damaged_snapshot_or_segment_is_repaired_while_the_witness_is_away() {
     for extension in ["snapshot", "log"] {
@@ -127,7 +128,7 @@ fn a_damaged_snapshot_or_segment_is_repaired_while_the_witness_is_away() {
     }
 }
 
-/// The valid prefix of its log says that it is the only voter.
+/// According to the valid prefix of its log, the founding member is the only voter.
 #[test]
 fn the_founder_does_not_lead_with_the_prefix_of_its_log() {
     run(async {
@@ -237,7 +238,7 @@ fn a_member_whose_peers_were_removed_does_not_wait_for_them() {
     });
 }
 
-/// It needs no peer, and keeps leading.
+/// The node repairs itself without a peer, and stays leader.
 #[test]
 fn the_scrub_replaces_damaged_files_of_a_running_data_node() {
     run(async {

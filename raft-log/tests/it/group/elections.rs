@@ -1,4 +1,4 @@
-//! Elections: after a leader has failed, with slow disks and distant members, and on request.
+//! Tests of elections: after a leader failure, with slow disks or high latency, and on request.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use holdfast_raft_log::{ChangeError, Role};
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// Whether it would vote, a member has to say in less time than a new connection takes.
+/// The pre-vote timeout is shorter than the time needed to open a new connection.
 #[test]
 fn a_leader_is_replaced_though_the_witness_is_far_away() {
     run(async {
@@ -26,8 +26,8 @@ fn a_leader_is_replaced_though_the_witness_is_far_away() {
     });
 }
 
-/// A connection takes several round trips, and an answer one more. The time-out for elections says
-/// how long these may be, and all others have to go by it.
+/// A connection takes several round trips, and a response one more. The election timeout bounds the
+/// expected latency, so all other timeouts must scale with it.
 #[test]
 fn a_member_that_is_far_away_takes_part_again_after_a_restart() {
     run(async {
@@ -53,8 +53,8 @@ fn a_member_that_is_far_away_takes_part_again_after_a_restart() {
     });
 }
 
-/// Three data nodes with the time-outs of the server. From now on their disks take so many
-/// milliseconds for a sync. The first node leads.
+/// Starts three data nodes with the server's timeouts, then slows their disk syncs to `sync_ms`.
+/// The first node is leader.
 async fn three_on_slow_disks(sync_ms: [u64; 3]) -> [Node; 3] {
     let cluster = Cluster::new(|config| {
         config.election_min = Duration::from_millis(150);
@@ -81,7 +81,8 @@ async fn three_on_slow_disks(sync_ms: [u64; 3]) -> [Node; 3] {
     [a, b, c]
 }
 
-/// A vote is on the disk before it is given, and that of a candidate before it asks for others.
+/// A voter persists its vote before granting it, and a candidate persists its own before requesting
+/// others.
 #[test]
 fn a_leader_is_replaced_though_all_disks_are_slow() {
     run(async {
@@ -99,7 +100,7 @@ fn a_leader_is_replaced_though_all_disks_are_slow() {
     });
 }
 
-/// The others hear the new leader before they stand for election themselves.
+/// The new leader's heartbeats reach the others before they start elections of their own.
 #[test]
 fn one_election_is_enough_though_all_disks_are_slow() {
     run(async {
@@ -127,7 +128,7 @@ fn a_voter_that_has_crashed_delays_no_election() {
     });
 }
 
-/// Its machine may have lost power, or a firewall have forgotten the connection.
+/// The voter's machine may have lost power, or a firewall may have dropped the connection.
 #[test]
 fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
     run(async {
@@ -151,7 +152,7 @@ fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
         disk.hold_syncs(true);
         a.stop().await;
         until("b stands for election", LONG, || term() > before).await;
-        // It asks c for its vote, and c writes it.
+        // Let b request c's vote, and c start writing it.
         tokio::time::sleep(Duration::from_millis(200)).await;
         silence();
         disk.hold_syncs(false);
@@ -164,7 +165,7 @@ fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
     });
 }
 
-/// A node that loads a snapshot for minutes is still one of the majority.
+/// A node that spends minutes loading a snapshot still counts towards the majority.
 #[test]
 fn a_member_whose_state_is_busy_votes() {
     run(async {
@@ -175,7 +176,7 @@ fn a_member_whose_state_is_busy_votes() {
             assert!(a.write(&format!("x{i}")).await);
         }
         a.stop().await;
-        // Before c, which has to be elected first to find out that it cannot serve.
+        // Elect b before c, which would discover only after its election that it cannot serve.
         assert_eq!(b.group.campaign(LONG).await, Ok(()));
         assert!(b.write("y").await);
         c.list.lock().unwrap().is_busy = false;
@@ -279,7 +280,7 @@ fn a_leader_whose_disk_hangs_has_another_one_lead() {
     });
 }
 
-/// Its connections end with it. One that is only silent is waited for twice as long.
+/// A dead leader's connections close. A merely silent leader is given twice as long.
 #[test]
 fn nobody_waits_longer_than_promised_for_a_leader_that_has_died() {
     run(async {
@@ -351,12 +352,12 @@ fn a_campaign_does_not_wait_for_a_timeout_but_for_the_promises_to_a_living_leade
             matches!(witness, Err(ChangeError::Refused(_))),
             "{witness:?}"
         );
-        // All at once, as a process that is killed: nothing is handed over.
+        // Stop abruptly, like a killed process, without a leadership transfer.
         let since = Instant::now();
         a.stop().await;
         assert_eq!(b.group.campaign(LONG).await, Ok(()));
         let took = since.elapsed();
-        // By itself it would stand after 7.6 s at the earliest.
+        // The regular election timeout would be at least 7.6 s.
         assert!(took < Duration::from_secs(7), "took {took:?}");
         assert!(b.leadership().is_some() && b.write("y").await);
         for node in [b, c] {
@@ -388,7 +389,7 @@ fn a_leadership_is_handed_over_and_members_come_and_go() {
         assert!(b.write("b").await);
         let d = cluster.join(3, Role::Data).await;
         until("d follows", LONG, || d.items().len() == 21).await;
-        // A follower passes it on, and has the outcome.
+        // A follower forwards the request to the leader, and returns the result.
         c.group.remove_member(name(0)).await.unwrap();
         assert_eq!(b.group.status().members.len(), 3);
         a.stop().await;

@@ -1,4 +1,4 @@
-//! What lets a leader answer reads: leases, and rounds of confirmations.
+//! Tests of the mechanisms that let a leader serve reads: leases and confirmation rounds.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use holdfast_raft_log::Role;
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// What reads wait for that trust no clock: a round of confirmations that begins at once.
+/// Reads that do not rely on clocks wait for a confirmation round, which starts immediately.
 #[test]
 fn a_quorum_confirms_when_it_is_asked_to() {
     run(async {
         let cluster = Cluster::new(|config| {
-            // So long that no heartbeat comes by itself meanwhile.
+            // Long enough that no periodic heartbeat is sent during the test.
             config.heartbeat = Duration::from_millis(1500);
             config.election_max = Duration::from_secs(8);
             config.election_min = Duration::from_secs(4);
@@ -41,7 +41,8 @@ fn a_quorum_confirms_when_it_is_asked_to() {
     });
 }
 
-/// As while they are restarted in turn with another setting: others may elect somebody long before this leader would.
+/// Settings can differ during a rolling restart, so other members may elect a new leader long
+/// before this one's own timeout.
 #[test]
 fn a_lease_is_no_longer_than_what_the_members_promise() {
     run(async {
@@ -62,7 +63,7 @@ fn a_lease_is_no_longer_than_what_the_members_promise() {
     });
 }
 
-/// Others may have elected a leader whom these two do not hear.
+/// The others may have elected a leader that these two nodes cannot reach.
 #[test]
 fn a_leader_without_its_quorum_tells_a_replica_nothing() {
     run(async {

@@ -1,4 +1,4 @@
-//! Groups on loopback, on tokio.
+//! Integration tests of groups that run on tokio over loopback.
 
 mod damage;
 mod elections;

@@ -1,4 +1,4 @@
-//! What becomes of proposals: their order, how they are applied, and when they are refused.
+//! Tests of proposals: ordering, application and rejection.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,7 +12,8 @@ use holdfast_raft_log::{App, Committed, Group, ProposeError, Role, SnapshotInfo,
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// Does what a rebuild does: reads the entries of the call at hand back from the log. Refuses the text `poison`.
+/// An app that reads each batch back from the log during `apply`, as a state rebuild does. It fails
+/// on the payload `poison`.
 struct Rereader {
     inner: ListApp,
     group: Arc<OnceLock<Group>>,
@@ -159,8 +160,7 @@ fn a_long_entry_reaches_a_member_behind_a_slow_network() {
     });
 }
 
-/// Long packets get lost on the leader's way to the others, and nobody tells its machine. Its
-/// heartbeats are short.
+/// Large packets from the leader are silently dropped, while its small heartbeats still arrive.
 #[test]
 fn a_leader_whose_entries_get_lost_is_replaced() {
     run(async {
@@ -203,7 +203,7 @@ fn a_refused_proposal_ends_the_leadership_and_leaves_no_gap() {
         let [a, b, c] = cluster.three(Role::Witness).await;
         let leadership = a.leadership().unwrap();
         let mut taken = 0;
-        // Nothing is awaited: nothing is committed meanwhile.
+        // The loop never yields, so nothing is committed while it runs.
         let refused = loop {
             match a
                 .group
@@ -239,7 +239,7 @@ fn a_refused_proposal_ends_the_leadership_and_leaves_no_gap() {
     });
 }
 
-/// The next one begins with an entry, which takes as long as the disk does.
+/// The next leadership starts with an opening entry, which must wait for the slow disk.
 #[test]
 fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
     run(async {
@@ -260,7 +260,7 @@ fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
     });
 }
 
-/// Clients wait for that many disks (`WAITAOF`).
+/// `WAITAOF` depends on the number of disks that have an entry.
 #[test]
 fn a_leader_knows_on_whose_disks_an_entry_is() {
     run(async {

@@ -1,4 +1,4 @@
-//! A shard that is rebuilt from one member, since a majority is gone for good.
+//! Tests of rebuilding a shard from one member after the permanent loss of its majority.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
         for node in [a, b, c] {
             node.stop().await;
         }
-        // Somebody learns the shard's secret, and is not taken in for want of a majority.
+        // A joining node obtains the shard's secret, but is not admitted because there is no
+        // majority.
         let b = cluster.start(1, Role::Data).await;
         let e = cluster.start(4, Role::Data).await;
         let secret = Path::new("/node4/secret");
@@ -56,7 +57,8 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
             .await
             .unwrap();
 
-        // The others are a majority of what they know of. What they elect must not overrule b.
+        // The others form a majority of the old membership. The leader they elect must not override
+        // b.
         let a = cluster.start(0, Role::Data).await;
         let c = cluster.start(2, Role::Data).await;
         until("they elect one of themselves", LONG, || {
@@ -76,7 +78,7 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
             assert!(matches!(refused, Err(ChangeError::Removed)), "{refused:?}");
             assert!(node.group.status().removed);
         }
-        // Nor can they talk a new member into throwing away what b counts on.
+        // Nor can they make a new member discard the log that b relies on.
         let d = cluster.start(3, Role::Data).await;
         d.group.join(&[name(1)]).await.unwrap();
         let stranger = [name(0)];
@@ -84,23 +86,23 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
         assert!(b.write("with d").await);
-        // It may come to lead, and has to know the others for what they are.
+        // d may become leader, so it must be able to recognize the excluded members.
         until("d knows that the shard was rebuilt", LONG, || {
             let lines = d.group.lines();
             lines.len() == 2 && lines == b.group.lines()
         })
         .await;
-        // Whoever knows only the former secret begins anew.
+        // A node that knows only the former secret must start over.
         let e = cluster.start(4, Role::Data).await;
         let refused = e.group.join(&[name(3)]).await;
         assert!(matches!(refused, Err(ChangeError::Removed)), "{refused:?}");
-        // It is the same when b has died, and d has all that is left.
+        // The same holds once b has died and d has the only remaining copy.
         b.stop().await;
         until("d hears nobody", LONG, || !d.group.status().is_led()).await;
         let nowhere = d.group.join(&stranger);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
-        // And when d has started anew, and nobody can tell it.
+        // It also holds after d restarts, with no member left to inform it.
         let lines = d.group.lines();
         d.stop().await;
         let d = cluster.start(3, Role::Data).await;
@@ -108,7 +110,8 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
         let nowhere = d.group.join(&stranger);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
-        // Nobody is there to tell a again that it was given up. c knows, and does not elect it.
+        // No node is left to tell the restarted a that it was excluded. c still knows, and does not
+        // vote for it.
         d.stop().await;
         a.stop().await;
         assert!(c.group.status().removed);
@@ -121,7 +124,8 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
     });
 }
 
-/// Their leader does not reach the shard. It would serve for as long as the other one follows.
+/// The excluded members' leader cannot reach the rebuilt shard, and would keep serving as long as
+/// its follower acknowledged it.
 #[test]
 fn who_was_given_up_follows_no_leader() {
     run(async {
@@ -145,7 +149,7 @@ fn who_was_given_up_follows_no_leader() {
             Some(_) => (&a, &ways_of_a, &c),
             None => (&c, &ways_of_c, &a),
         };
-        // Nobody listens there.
+        // Nothing listens on that port.
         ways.book.put(1, ([127, 0, 0, 1], 1).into());
         let b = cluster.start(1, Role::Data).await;
         until("the follower knows", LONG, || {

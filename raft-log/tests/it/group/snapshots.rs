@@ -1,4 +1,4 @@
-//! Logs that are cut, and the snapshots that take the place of what was cut.
+//! Tests of log compaction and snapshots.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
                 .propose(leadership, Bytes::from(format!("{i}:{}", "p".repeat(1000))))
                 .unwrap();
             if i % 100 == 99 {
-                // It is sent a snapshot if it is too far behind.
+                // Keep c caught up, or it would be sent a snapshot.
                 until("c has it", LONG, || {
                     let appended = a.group.status().appended;
                     a.items().len() == i + 1 && c.group.status().appended == appended
@@ -85,7 +85,7 @@ fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
         for node in [a, b, c, d] {
             node.stop().await;
         }
-        // What they cover is nowhere else.
+        // The snapshots must be durable, because the entries they cover have been compacted.
         cluster.disk.crash(Crash::LoseUnsynced);
         for snapshot in taken_and_received {
             let content = cluster.disk.content(&snapshot.path);
@@ -95,8 +95,8 @@ fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
     });
 }
 
-/// It is written to its end, and then there is no room for the log. If each waited for the other,
-/// the node would never go on.
+/// The snapshot is fully written, and then the log runs out of space. If each waited for the other,
+/// the node would deadlock.
 #[test]
 fn a_snapshot_gives_way_to_a_log_that_has_no_room() {
     run(async {
@@ -109,7 +109,7 @@ fn a_snapshot_gives_way_to_a_log_that_has_no_room() {
             let mut kinds = files.iter().filter_map(|path| path.extension());
             kinds.any(|kind| kind == "snapshot")
         };
-        // The log may be about to begin another file.
+        // Let any pending segment rotation finish.
         tokio::time::sleep(Duration::from_millis(200)).await;
         disk.hold_syncs(true);
         a.group.request_snapshot();
@@ -156,7 +156,7 @@ fn what_has_come_of_a_snapshot_is_removed_when_its_connection_ends() {
             assert!(Instant::now() < deadline);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // All of it comes, and waits for the disk.
+        // The whole snapshot arrives, and then waits for its sync.
         cluster.disk.hold_syncs(true);
         tokio::time::sleep(Duration::from_secs(2)).await;
         relay.abort();
@@ -172,7 +172,7 @@ fn what_has_come_of_a_snapshot_is_removed_when_its_connection_ends() {
     });
 }
 
-/// What one disk has damaged must not take the place of what other members still have.
+/// Data damaged on one disk must not replace the intact data of other members.
 #[test]
 fn a_damaged_snapshot_is_written_anew_and_given_to_nobody() {
     run(async {
@@ -242,8 +242,8 @@ fn the_witness_keeps_a_snapshot_for_a_data_node_that_stays_away() {
     });
 }
 
-/// Waits until the leader `a` has recognised the witness. One that votes refuses all snapshots before
-/// that, and it is given each only once.
+/// Waits until leader `a` has accepted the witness's incarnation. Until then a voting witness
+/// rejects all snapshots, and each is sent only once.
 async fn until_recognised(a: &Node, witness: u8) {
     until("the witness has shown itself", LONG, || {
         let members = a.group.status().members;
@@ -254,8 +254,8 @@ async fn until_recognised(a: &Node, witness: u8) {
     .await;
 }
 
-/// Its disk has room for the snapshots of a few shards, and little may be written in this one from
-/// then on.
+/// A witness has disk space for the snapshots of only a few shards, and this shard may see too few
+/// writes to trigger another compaction.
 #[test]
 fn a_witness_drops_a_snapshot_that_no_data_node_lacks_any_more() {
     run(async {
@@ -270,7 +270,7 @@ fn a_witness_drops_a_snapshot_that_no_data_node_lacks_any_more() {
         let kept = || c.group.latest_snapshot().is_some();
         until("the witness has a snapshot", LONG, kept).await;
         assert!(a.write("third").await);
-        // It looks several times meanwhile whether there is something to cut.
+        // Let several compaction checks run.
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(kept(), "b lacks what it covers");
         let b = cluster.start(1, Role::Data).await;
@@ -283,7 +283,7 @@ fn a_witness_drops_a_snapshot_that_no_data_node_lacks_any_more() {
     });
 }
 
-/// The log has no room, and waits for what the snapshot takes.
+/// The log is stalled, waiting for the space that the snapshot occupies.
 #[test]
 fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
     run(async {
@@ -304,7 +304,7 @@ fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
         until("the witness has a snapshot", LONG, kept).await;
         assert!(a.write("third").await);
 
-        // The log has room ahead, which is blank.
+        // Do not count the log's preallocated zeros.
         let used = disk.files().into_iter().map(|path| {
             let content = disk.content(&path).unwrap_or_default();
             let last = content.iter().rposition(|byte| *byte != 0);
@@ -325,7 +325,7 @@ fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
     });
 }
 
-/// It may take hours to send it to another member.
+/// Sending a snapshot to another member may take hours.
 #[test]
 fn the_file_of_a_former_snapshot_goes_with_its_last_reader() {
     run(async {
@@ -340,7 +340,7 @@ fn the_file_of_a_former_snapshot_goes_with_its_last_reader() {
         assert!(a.write("second").await);
         a.group.request_snapshot();
         until("a has another one", LONG, || newest().unwrap().path != path).await;
-        // It looks several times meanwhile whether there is something to remove.
+        // Let several cleanup checks run.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let is_there = || cluster.disk.files().contains(&path);
         assert!(is_there());
@@ -350,7 +350,7 @@ fn the_file_of_a_former_snapshot_goes_with_its_last_reader() {
     });
 }
 
-/// That takes hours over a slow network. The log would grow for as long.
+/// The transfer can take hours on a slow network, and the log would keep growing during that time.
 #[test]
 fn a_leader_cuts_its_log_while_a_witness_gets_a_snapshot() {
     run(async {
@@ -359,7 +359,7 @@ fn a_leader_cuts_its_log_while_a_witness_gets_a_snapshot() {
         assert!(a.write(&"x".repeat(1 << 20)).await);
         until("b follows", LONG, || b.items().len() == 1).await;
         b.stop().await;
-        // What is connected already is as fast as before.
+        // Existing connections are not throttled.
         let relay = cluster.relay(2, 64 << 10).await;
         let covered = || a.group.latest_snapshot().map(|newest| newest.last.index);
         for part in 0..2 {
@@ -368,7 +368,7 @@ fn a_leader_cuts_its_log_while_a_witness_gets_a_snapshot() {
                 let text = format!("{part}:{i}:{}", "p".repeat(1000));
                 assert!(a.write(&text).await);
             }
-            // The witness gets a megabyte, for which it needs twice as long.
+            // Sending the 1 MB snapshot to the witness takes twice this limit.
             let limit = Duration::from_secs(8);
             until("a has a newer snapshot", limit, || covered() > before).await;
         }
@@ -378,7 +378,8 @@ fn a_leader_cuts_its_log_while_a_witness_gets_a_snapshot() {
     });
 }
 
-/// It would go on to take room on the witness's disk, and much of a slow network.
+/// Continuing the transfer would waste the witness's disk space and the bandwidth of a slow
+/// network.
 #[test]
 fn a_witness_gets_no_more_of_a_snapshot_that_nobody_needs() {
     run(async {
@@ -389,7 +390,7 @@ fn a_witness_gets_no_more_of_a_snapshot_that_nobody_needs() {
         }
         until("b follows", LONG, || b.items().len() == 8).await;
         b.stop().await;
-        // What is connected already is as fast as before.
+        // Existing connections are not throttled.
         let relay = cluster.relay(2, 256 << 10).await;
         assert!(a.write("y").await);
         a.group.request_snapshot();
@@ -404,7 +405,7 @@ fn a_witness_gets_no_more_of_a_snapshot_that_nobody_needs() {
         until("the witness gets a snapshot", LONG, is_coming).await;
         let b = cluster.start(1, Role::Data).await;
         until("b is back", LONG, || b.items().len() == 9).await;
-        // All of it would take half a minute.
+        // The full transfer would take half a minute.
         let limit = Duration::from_secs(15);
         until("it gets no more of it", limit, || !is_coming()).await;
         for node in [a, b, c] {
@@ -414,7 +415,8 @@ fn a_witness_gets_no_more_of_a_snapshot_that_nobody_needs() {
     });
 }
 
-/// It would cut nothing from its log for as long, and its disk would fill up.
+/// Otherwise the fast witness could not compact its log during the slow transfer, and its disk
+/// would fill up.
 #[test]
 fn a_witness_gets_a_snapshot_though_another_one_is_behind_a_slow_network() {
     run(async {
@@ -427,7 +429,7 @@ fn a_witness_gets_a_snapshot_though_another_one_is_behind_a_slow_network() {
         }
         until("b follows", LONG, || b.items().len() == 8).await;
         b.stop().await;
-        // What is connected already is as fast as before. A snapshot takes half a minute.
+        // Existing connections are not throttled. A snapshot transfer takes half a minute.
         let relay = cluster.relay(2, 256 << 10).await;
         let covered = || {
             let kept = quick.group.latest_snapshot();
@@ -453,7 +455,7 @@ fn a_witness_cuts_its_log_while_writes_go_on() {
         let leadership = a.leadership().unwrap();
         let mut written = 0;
         until("the witness has cut its log", LONG, || {
-            // Not one look at the log finds it as long as the last one did.
+            // Keep writing, so that the log has grown at every compaction check.
             written += 1;
             a.group
                 .propose(leadership, Bytes::from("p".repeat(100)))
@@ -468,14 +470,14 @@ fn a_witness_cuts_its_log_while_writes_go_on() {
     });
 }
 
-/// Each one writes all of the data.
+/// Each snapshot writes the entire data set.
 #[test]
 fn no_snapshot_is_taken_before_much_was_written() {
     run(async {
         let cluster = Cluster::new(cut_early);
         let a = cluster.one().await;
         a.write_many(10, 1000).await;
-        // The log is looked at five times a second.
+        // The log size is checked five times per second.
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(a.group.latest_snapshot().is_none());
         a.write_many(80, 1000).await;

@@ -1,4 +1,4 @@
-//! How a node starts its group: for the first time, again, and in vain.
+//! Tests of group startup: first start, restart and failed start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ fn one_node_alone_writes_restarts_and_goes_on() {
     });
 }
 
-/// Can load no snapshot.
+/// An app that fails to load any snapshot.
 struct Unloadable(ListApp);
 
 impl App for Unloadable {
@@ -67,7 +67,7 @@ impl App for Unloadable {
     }
 }
 
-/// Whoever tries again at once finds it free.
+/// An immediate retry must not find the directory locked.
 #[test]
 fn a_start_that_fails_leaves_the_directory() {
     run(async {
@@ -101,7 +101,7 @@ fn a_start_that_fails_leaves_the_directory() {
     });
 }
 
-/// The same where no snapshot is the reason.
+/// The directory lock is also released when the failure is not caused by a snapshot.
 #[test]
 fn a_start_that_finds_a_damaged_file_leaves_the_directory() {
     run(async {

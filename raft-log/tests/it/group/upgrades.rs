@@ -1,4 +1,4 @@
-//! Members of earlier versions, and what changes once all are upgraded.
+//! Tests of mixed-version groups, and of features that activate once all members are upgraded.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use holdfast_raft_log::Role;
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// Witnesses log what clients write, too.
+/// Witnesses need salted segments too, because their logs also contain client data.
 #[test]
 fn all_members_go_on_in_log_files_with_a_salt() {
     run(async {
@@ -17,7 +17,7 @@ fn all_members_go_on_in_log_files_with_a_salt() {
         let [a, b, w] = cluster.three(Role::Witness).await;
         let leadership = a.leadership().unwrap();
         for node in 0..3 {
-            // Nothing else begins a second file so soon.
+            // Only the switch to salted segments creates a second segment this early.
             let file = format!("/node{node}/{:016x}.log", 1);
             until(&file, LONG, || {
                 let one_more = Bytes::from_static(b"x");
@@ -32,8 +32,8 @@ fn all_members_go_on_in_log_files_with_a_salt() {
     });
 }
 
-/// Members of an earlier version do not seal their connections. One that comes back when all
-/// others do may be a stranger who pretends to be one.
+/// Older versions do not encrypt their connections. Once all members do, an unencrypted peer may be
+/// an attacker posing as an older member.
 #[test]
 fn members_seal_their_connections_once_all_are_upgraded() {
     run(async {
@@ -41,8 +41,8 @@ fn members_seal_their_connections_once_all_are_upgraded() {
         cluster.older.lock().unwrap().extend([0, 1, 2]);
         let mut nodes = Vec::from(cluster.three(Role::Data).await);
         let mut written = Vec::new();
-        // Whoever has seen an older member goes on to hear such ones for a minute. So all are
-        // started twice.
+        // A node that has seen an older member accepts unencrypted connections for another minute,
+        // so restart each node twice.
         for (upgraded, n) in [(1, 0), (2, 1), (3, 2), (3, 0), (3, 1), (3, 2)] {
             nodes.remove(0).stop().await;
             cluster.older.lock().unwrap().remove(&n);
@@ -62,7 +62,8 @@ fn members_seal_their_connections_once_all_are_upgraded() {
             until("all have it", LONG, || nodes.iter().all(has_all)).await;
         }
         nodes.remove(0).stop().await;
-        // An older version cannot call the others: it does not encrypt, but this build would.
+        // Give the older node an empty address book. It is simulated by this build, which would
+        // encrypt its outgoing connections.
         let mut outdated = cluster.apart();
         outdated.book = Book::default();
         outdated.older.lock().unwrap().insert(0);
@@ -79,7 +80,8 @@ fn members_seal_their_connections_once_all_are_upgraded() {
     });
 }
 
-/// All others seal their connections once it is gone. But it may ask only then.
+/// The others require encryption once it is removed, but it may ask about its membership only after
+/// that.
 #[test]
 fn the_last_member_of_an_earlier_version_hears_that_it_was_removed() {
     run(async {

@@ -1,4 +1,4 @@
-//! Connections for what clients say.
+//! Tests of connections for forwarded client commands.
 
 use std::io::ErrorKind;
 
@@ -22,7 +22,7 @@ fn any_two_members_connect_for_clients() {
         let cluster = Cluster::new(|_| {});
         let nodes = cluster.three(Role::Witness).await;
         let [a, b, c] = &nodes;
-        // It does not serve clients of others.
+        // Forwarded connections are not enabled yet.
         let refused = b.group.connect(name(0)).await.err();
         assert_eq!(
             refused.map(|error| error.kind()),

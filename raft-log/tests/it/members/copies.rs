@@ -1,4 +1,4 @@
-//! Copies of a member's directory, which run beside the member or in its place.
+//! Tests of copies of a member's directory that run alongside the member or in its place.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ fn a_copy_of_a_member_stops_and_the_member_goes_on() {
         let b = cluster.start(1, Role::Data).await;
         assert!(a.write("y").await);
         until("b follows", LONG, || b.items().len() == 2).await;
-        // First it has been started as often as the member, then more often.
+        // The copy's start count first equals the member's, then exceeds it.
         for _ in 0..3 {
             let (server, door) = cluster.serve(3).await;
             let app = ListApp {
@@ -56,9 +56,9 @@ fn a_copy_of_a_member_stops_and_the_member_goes_on() {
                 let again = Group::start(config.clone(), Arc::new(old.clone()), list, &server);
                 let refused = again.await.err().unwrap();
                 assert!(refused.to_string().contains("old copy"), "{refused}");
-                // It may be all that is left of the shard.
+                // This directory may be the shard's only remaining copy.
                 assert!(refused.to_string().contains("rebuild-shard"), "{refused}");
-                // As if nobody had told it.
+                // Remove the marker, as if the copy had never been rejected.
                 old.remove(ended).await.unwrap();
             }
             let copy = Group::start(config, Arc::new(old.clone()), app, &server)
@@ -82,7 +82,7 @@ fn a_copy_of_a_member_stops_and_the_member_goes_on() {
     });
 }
 
-/// It has all that the member has, and its whole past. So it looks like the member's next start.
+/// The copy has the member's entire log and incarnation history, so it looks like a normal restart.
 #[test]
 fn a_copy_of_a_member_that_runs_stops_however_young_it_is() {
     run(async {
@@ -120,8 +120,8 @@ fn a_copy_of_a_member_that_runs_stops_however_young_it_is() {
     });
 }
 
-/// The directory was copied before it was a member's. So the two have one name, and each an
-/// identity of its own.
+/// The directory was copied before its node became a member, so the two nodes have the same name
+/// but different member ids.
 #[test]
 fn a_member_that_runs_is_not_replaced_by_another_node_of_its_name() {
     run(async {
@@ -144,7 +144,7 @@ fn a_member_that_runs_is_not_replaced_by_another_node_of_its_name() {
             "{joined:?}"
         );
 
-        // The member has not answered for a moment, as when it or its leader is new.
+        // Make the member briefly unresponsive, as when it or its leader has just started.
         relay.abort();
         until("b is silent", LONG, || {
             let members = a.group.status().members;
@@ -206,7 +206,7 @@ fn a_copy_that_was_taken_while_the_member_ran_stops() {
     });
 }
 
-/// A copy that was taken in between cannot be told from the member.
+/// A copy taken since the last report is indistinguishable from the member.
 #[test]
 fn members_say_every_moment_how_far_their_logs_reach_also_where_elections_take_long() {
     run(async {
@@ -230,13 +230,14 @@ fn members_say_every_moment_how_far_their_logs_reach_also_where_elections_take_l
     });
 }
 
-/// When it was taken the member was alone. So it asks nobody, and leads before it hears of others.
+/// The copy was taken while the member was alone, so it contacts no peers and becomes leader before
+/// it learns of the others.
 #[test]
 fn a_copy_from_before_the_others_came_does_not_end_their_leader() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let disk = MemDisk::new();
-        // Of two leaders in one term the one with the greater identity counts.
+        // Of two leaders in the same term, the one with the higher id wins.
         let a = cluster.start_on(&disk, 0, Role::Data, id(9)).await.unwrap();
         a.begin_shard().await;
         let old = MemDisk::new();
@@ -247,7 +248,7 @@ fn a_copy_from_before_the_others_came_does_not_end_their_leader() {
         until("b leads", LONG, || b.leadership().is_some()).await;
         let leadership = b.leadership();
 
-        // The others do not reach it before it leads.
+        // Keep the copy unreachable until it has become leader.
         cluster.book.put(0, ([127, 0, 0, 1], 1).into());
         let a = cluster.start_on(&old, 0, Role::Data, id(9)).await.unwrap();
         until("the copy leads", LONG, || a.leadership().is_some()).await;

@@ -1,4 +1,4 @@
-//! Leaders that hand over, or leave, although a possible successor cannot lead.
+//! Tests of leadership transfer and of leaders that leave, when a possible successor cannot lead.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ fn a_leader_leaves_though_another_data_node_is_down() {
         let w = cluster.join(3, Role::Witness).await;
         assert!(a.write("x").await);
         until("b has everything", LONG, || b.items() == a.items()).await;
-        // It is the first that comes to mind, and has everything.
+        // b would be the first choice of successor, and has the entire log.
         b.stop().await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let leadership = a.leadership();
@@ -39,8 +39,8 @@ fn a_leader_leaves_though_another_data_node_is_down() {
     });
 }
 
-/// A leader, another data node, and a witness. The second one answers, and lacks one entry for as
-/// long as its disk is held.
+/// Creates a shard with a leader, a second data node and a witness. The second data node responds,
+/// but lacks one entry while its disk's syncs are blocked.
 async fn shard_with_a_slow_disk(cluster: &Cluster) -> ([Node; 3], MemDisk) {
     let a = cluster.one().await;
     let disk = MemDisk::new();
@@ -73,7 +73,7 @@ fn a_leader_serves_again_whose_successor_failed_while_nobody_waited_for_it() {
     });
 }
 
-/// Whoever asks for the second one may stop the leader next.
+/// The caller of the second transfer may stop the leader next.
 #[test]
 fn a_second_transfer_waits_for_the_first_one() {
     run(async {
@@ -87,7 +87,7 @@ fn a_second_transfer_waits_for_the_first_one() {
             disk.hold_syncs(false);
         };
         let (second, ()) = tokio::join!(a.group.transfer_to(name(1)), release);
-        // On a busy machine the first one may have been given up.
+        // On a busy machine, the first transfer may have timed out.
         let is_over = matches!(second, Ok(()) | Err(ChangeError::NotLeader { .. }));
         assert!(is_over, "{second:?}");
         until("b leads", LONG, || b.leadership().is_some()).await;
@@ -98,7 +98,8 @@ fn a_second_transfer_waits_for_the_first_one() {
     });
 }
 
-/// Each first asks the successor whether it could lead, and finds no other transfer under way.
+/// Both transfers pass the initial check for a transfer in progress, because each first waits for a
+/// trial election.
 #[test]
 fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
     run(async {
@@ -120,8 +121,8 @@ fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
     });
 }
 
-/// It follows, has the whole log and a vote. But it reaches nobody who would vote for it, as when
-/// it was taken in a moment ago.
+/// The successor is a voter with the entire log, but cannot reach any other voter, like a newly
+/// admitted member.
 #[test]
 fn a_leader_stays_until_its_successor_can_be_elected() {
     run(async {
@@ -144,7 +145,7 @@ fn a_leader_stays_until_its_successor_can_be_elected() {
         );
         assert!(a.write("y").await);
 
-        // It waits for the successor, and lets go then.
+        // The leader waits until the successor is ready, then transfers leadership.
         let back = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             (cluster.relay(0, 50 << 20).await,)
@@ -159,7 +160,7 @@ fn a_leader_stays_until_its_successor_can_be_elected() {
     });
 }
 
-/// That one answers. But what it sends by itself reaches nobody, so it cannot be elected.
+/// The other data node responds, but its outgoing connections fail, so it cannot be elected.
 #[test]
 fn a_leader_leaves_though_another_data_node_reaches_nobody() {
     run(async {
@@ -174,7 +175,7 @@ fn a_leader_leaves_though_another_data_node_reaches_nobody() {
         let c = apart.join(2, Role::Data).await;
         assert!(a.write("x").await);
         a.group.until_ready(name(2), LONG).await.unwrap();
-        // Then c is the first that comes to mind.
+        // With equal logs, c is the first choice of successor.
         until("both have everything", LONG, || {
             let status = a.group.status();
             let mut members = status.members.iter();

@@ -1,4 +1,4 @@
-//! How a node becomes a member: again, with much data, and over a slow network.
+//! Tests of joining: rejoining, large data sets and slow networks.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn a_node_that_lost_its_log_joins_as_a_new_member() {
             .remove_dir_all(Path::new("/node2"))
             .await
             .unwrap();
-        // Under its old identity it is refused, with its empty log.
+        // With an empty log, the node is rejected under its old member id.
         let c = cluster.start(2, Role::Witness).await;
         assert!(a.write("y").await);
         c.stop().await;
@@ -37,7 +37,7 @@ fn a_node_that_lost_its_log_joins_as_a_new_member() {
             ids(&a) == [id(0), id(1), id(22)] && a.group.status().all_voters().count() == 3
         })
         .await;
-        // It counts: without b, the two of them commit.
+        // The new member is a voter: it forms a majority with a when b is down.
         b.stop().await;
         until("a leads", LONG, || a.leadership().is_some()).await;
         assert!(a.write("z").await);
@@ -52,7 +52,7 @@ fn a_node_that_starts_again_before_it_was_taken_in_can_still_join() {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
         let b = cluster.start(1, Role::Data).await;
-        // It is heard, and not taken in: a does not lead for the moment.
+        // The join request arrives but is not granted, because a is temporarily not leader.
         a.stop().await;
         let a = cluster.start(0, Role::Data).await;
         let via = [name(0)];
@@ -88,7 +88,8 @@ fn whoever_leads_completes_the_joining_of_a_node_that_does_not_ask_any_more() {
     });
 }
 
-/// It goes on asking, and has no log yet. So it is admitted again, under the same identity.
+/// The node keeps retrying its join and has no log yet, so it is readmitted under the same member
+/// id.
 #[test]
 fn a_node_that_is_taken_in_anew_does_not_count_as_removed() {
     run(async {
@@ -108,8 +109,8 @@ fn a_node_that_is_taken_in_anew_does_not_count_as_removed() {
     });
 }
 
-/// A script on the new member may keep it from its data, and it has no vote before it has these. The
-/// script is ended once the node knows that a snapshot waits.
+/// A running script on the new member can block the snapshot from loading, and so delay its
+/// promotion. The node kills the script once it sees that a snapshot is waiting.
 #[test]
 fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
     run(async {
@@ -127,7 +128,8 @@ fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
     });
 }
 
-/// Its log names it, and no other one does. The leader that took it in is gone with that entry.
+/// Only the node's own log lists it as a member. The leader that admitted it was lost before
+/// replicating that entry to the other voters.
 #[test]
 fn a_node_that_only_a_lost_leader_has_taken_in_learns_of_it() {
     run(async {
@@ -142,7 +144,8 @@ fn a_node_that_only_a_lost_leader_has_taken_in_learns_of_it() {
         until("d's log names it", LONG, || ids(&d).contains(&id(3))).await;
         joining.abort();
         a.stop().await;
-        // Otherwise it could still be taken in anew for two minutes, as far as it knows.
+        // Without a restart, d would assume for two minutes that a delayed join request could still
+        // readmit it.
         d.stop().await;
         let d = cluster.start(3, Role::Data).await;
         let b = cluster.start(1, Role::Data).await;
@@ -155,8 +158,8 @@ fn a_node_that_only_a_lost_leader_has_taken_in_learns_of_it() {
     });
 }
 
-/// Much is written until it has loaded much data. If that was cut from the log, it would get
-/// another snapshot, which takes as long, and so on.
+/// Many entries are written while the node loads a large snapshot. If they were compacted, it would
+/// need another snapshot that takes just as long, and so on.
 #[test]
 fn a_node_that_loads_much_data_needs_no_second_snapshot() {
     run(async {
@@ -164,14 +167,15 @@ fn a_node_that_loads_much_data_needs_no_second_snapshot() {
         let ([a, b, c], d, joining) = newcomer(&cluster, 1500).await;
         let covered = || a.group.latest_snapshot().map(|newest| newest.last.index);
         let loaded = covered();
-        // Twice as much as the log should take.
+        // Write twice the log's size limit.
         for i in 0..400 {
             assert!(a.write(&format!("later {i}:{}", "p".repeat(1000))).await);
         }
         until("a has a newer snapshot", LONG, || covered() > loaded).await;
-        // It looks several times meanwhile whether there is something to cut.
+        // Let several compaction checks run.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // The log stays long until d has loaded. Not every entry is a reason for a snapshot then.
+        // The log stays over its limit until d has finished loading. That must not trigger a
+        // snapshot for every entry.
         let mut taken = Vec::new();
         for i in 0..4 {
             assert!(a.write(&format!("short {i}")).await);
@@ -190,7 +194,7 @@ fn a_node_that_loads_much_data_needs_no_second_snapshot() {
     });
 }
 
-/// One request takes longer than a leader waits for an answer at first. The next one begins with
+/// One request takes longer than the leader's initial response timeout, and each retry starts with
 /// the same entries.
 #[test]
 fn many_entries_reach_a_member_behind_a_slow_network() {
@@ -209,7 +213,7 @@ fn many_entries_reach_a_member_behind_a_slow_network() {
     });
 }
 
-/// What is under way takes longer than a ping may usually take. Each further attempt would begin
+/// The in-flight data delays a ping beyond a typical keep-alive timeout, and each retry would start
 /// from scratch.
 #[test]
 fn a_snapshot_reaches_a_member_behind_a_slow_network() {
@@ -234,7 +238,7 @@ fn a_snapshot_reaches_a_member_behind_a_slow_network() {
     });
 }
 
-/// Others write to the same disk. Each attempt would fill it.
+/// Each attempt would fill the disk, which other writers share.
 #[test]
 fn a_snapshot_is_not_written_where_there_is_no_room_for_it() {
     run(async {

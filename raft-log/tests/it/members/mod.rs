@@ -1,5 +1,5 @@
-//! What happens to members: they lose their logs, are removed while they are away, or run twice.
-//! Here is what several subjects share.
+//! Integration tests of membership: members that lose their logs, are removed while offline, or run
+//! twice. This file holds the shared helpers.
 
 mod clients;
 mod copies;
@@ -24,8 +24,8 @@ fn voters(node: &Node) -> Vec<MemberId> {
     status.all_voters().map(|m| m.node).collect()
 }
 
-/// A shard with so many KB of data, and a node that joins it. The node loads a snapshot from before
-/// it came, and is not done with that while `is_loading` is set.
+/// Creates a shard with `data` KB of data, and a node that is joining it. The node is loading a
+/// snapshot that predates its admission, and stays blocked while `is_loading` is set.
 async fn newcomer(
     cluster: &Cluster,
     data: u32,
@@ -34,7 +34,8 @@ async fn newcomer(
     let a = &shard[0];
     a.write_many(data, 1000).await;
     a.group.request_snapshot();
-    // An earlier snapshot may have cut the log already, and this one must not name the newcomer.
+    // Wait for this snapshot, which must not list the new node. Compaction alone could be due to an
+    // earlier one.
     until("a's log is cut, and no snapshot is due", LONG, || {
         let status = a.group.status();
         status.snapshot == status.appended && status.purged.is_some() && status.log_bytes < 64 << 10

@@ -1,4 +1,4 @@
-//! Members that are removed while they are away, or before they know that they are members.
+//! Tests of members that are removed while offline, or before they know that they are members.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn a_member_that_was_removed_while_it_was_away_learns_of_it() {
         let removal = b.group.remove_member(name(2)).await;
         assert_eq!(removal, Err(ChangeError::Removed), "it has no say");
         assert_eq!(ids(&a), [id(0), id(2)]);
-        // With a gone its log is no longer the longest but one: it must not come to lead.
+        // Even with a gone, the removed node b must not become leader.
         a.stop().await;
         tokio::time::sleep(std::time::Duration::from_secs(2)).await;
         assert!(b.leadership().is_none() && c.leadership().is_none());
@@ -35,7 +35,8 @@ fn a_member_that_was_removed_while_it_was_away_learns_of_it() {
     });
 }
 
-/// The first attempt reaches nobody. Before the next one others remove the node, and it comes back.
+/// The first removal attempt gets no response. Before the retry, the node is removed by another
+/// request and rejoins.
 #[test]
 fn a_removal_that_takes_long_spares_a_member_that_has_joined_since() {
     run(async {
@@ -72,7 +73,7 @@ fn a_removal_that_takes_long_spares_a_member_that_has_joined_since() {
     });
 }
 
-/// All that its log names have left the shard since.
+/// All members listed in its log have since left the shard.
 #[test]
 fn a_member_that_was_removed_learns_of_it_from_those_that_came_later() {
     run(async {
@@ -97,7 +98,8 @@ fn a_member_that_was_removed_learns_of_it_from_those_that_came_later() {
     });
 }
 
-/// It goes on leading by its own account, and all that its log names have left since.
+/// The partitioned node still considers itself leader, and all other members in its log have since
+/// left.
 #[test]
 fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
     run(async {
@@ -142,14 +144,14 @@ fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
     });
 }
 
-/// Its log does not say yet that it is a member, and nobody sends it more.
+/// Its log does not list it as a member yet, and it receives no further entries.
 #[test]
 fn a_node_that_was_removed_while_it_learned_the_log_learns_of_it() {
     run(async {
         let cluster = Cluster::new(cut_early);
         let ([a, b, c], d, joining) = newcomer(&cluster, 200).await;
         joining.abort();
-        // What it has asked last is answered by then.
+        // Wait for its last join request to complete.
         tokio::time::sleep(Duration::from_millis(200)).await;
         a.group.remove_member(name(3)).await.unwrap();
         d.list.lock().unwrap().is_loading = false;
@@ -157,7 +159,7 @@ fn a_node_that_was_removed_while_it_learned_the_log_learns_of_it() {
             d.list.lock().unwrap().installed == 1
         })
         .await;
-        // It could still be taken in anew, as far as it knows.
+        // d must still assume that a delayed join request could readmit it.
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(!d.group.status().removed);
         d.stop().await;
@@ -170,8 +172,8 @@ fn a_node_that_was_removed_while_it_learned_the_log_learns_of_it() {
     });
 }
 
-/// Its disk has no room for the first snapshot. The shard would keep it as a member without a vote,
-/// and an operator who is told OK would take the other one for removed.
+/// The node has no disk space for its first snapshot. If these requests did nothing, it would stay
+/// a learner, and the operator would get OK for a removal that never happened.
 #[test]
 fn a_node_can_remove_others_and_leave_before_its_log_names_anybody() {
     run(async {
@@ -193,7 +195,7 @@ fn a_node_can_remove_others_and_leave_before_its_log_names_anybody() {
         })
         .await;
         joining.abort();
-        // What it has asked last is answered by then.
+        // Wait for its last join request to complete.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let c = cluster.join(2, Role::Data).await;
         until("b has heard of c", LONG, || b.group.has_member(name(2))).await;
@@ -208,7 +210,7 @@ fn a_node_can_remove_others_and_leave_before_its_log_names_anybody() {
     });
 }
 
-/// A witness alone has the log, and no data.
+/// The remaining witness would have the log but no data.
 #[test]
 fn the_last_data_node_of_a_shard_is_not_removed() {
     run(async {

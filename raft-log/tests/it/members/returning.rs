@@ -1,4 +1,4 @@
-//! Members that are away for a while: what becomes of their vote, and how they come back.
+//! Tests of members that are temporarily offline: what happens to their vote, and how they return.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -70,7 +70,8 @@ fn a_member_votes_that_missed_a_change_and_of_whose_members_none_is_left() {
     });
 }
 
-/// Nobody leads, and a node is asked that the log does not name. It takes its time.
+/// There is no leader, so the member checks its membership with a node that is not in its log. That
+/// node does not respond.
 #[test]
 fn a_member_greets_others_while_it_asks_whether_it_is_one() {
     run(async {
@@ -86,15 +87,15 @@ fn a_member_greets_others_while_it_asks_whether_it_is_one() {
         let _asked = asked.unwrap().unwrap();
         let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
         cluster.book.put(0, door.local_addr().unwrap());
-        // It gives the other one up after 5 s.
+        // The greeting must arrive before the membership check times out after 5 s.
         let greeted = tokio::time::timeout(Duration::from_secs(4), door.accept()).await;
         assert!(greeted.is_ok());
         c.stop().await;
     });
 }
 
-/// A shard of three has lost one. Its successor gets a vote, and fails at once. The two that are
-/// left would be no majority of four.
+/// A shard of three has lost a node. Its replacement is promoted and immediately fails. The
+/// remaining two would not be a majority of four.
 #[test]
 fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
     run(async {
@@ -111,7 +112,7 @@ fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
         d.stop().await;
         assert!(a.write("x").await);
 
-        // The first one is back, and the second one stays away. Both are members.
+        // c returns while its replacement d stays offline. Both are members.
         let c = cluster.start(2, Role::Data).await;
         until("three have a vote, and are there", LONG, || {
             voters(&a) == [id(0), id(1), id(2)] && ids(&a).len() == 4
@@ -125,7 +126,7 @@ fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
     });
 }
 
-/// It has lost its vote meanwhile, and all whom it knows have been replaced.
+/// The member was demoted while offline, and all the members it knew have been replaced.
 #[test]
 fn a_member_without_a_vote_comes_back_to_nodes_that_it_has_never_met() {
     run(async {
@@ -160,8 +161,8 @@ fn a_member_without_a_vote_comes_back_to_nodes_that_it_has_never_met() {
     });
 }
 
-/// Its vote has gone to another node, and a third one has left since. If one of the two voters is
-/// lost, the shard is to go on as soon as the absent member is back.
+/// The absent member's vote went to another node, and a third node has since left. If one of the
+/// two remaining voters is lost, the shard must resume as soon as the absent member returns.
 #[test]
 fn a_member_that_is_away_has_a_vote_where_only_two_others_have_one() {
     run(async {

@@ -1,4 +1,4 @@
-//! Voters that have not heard of their vote, and those that cannot be spared.
+//! Tests of voters that missed their own promotion, and of the spare voter count.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use holdfast_raft_log::disk::MemDisk;
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// Has node 1 join, and stops it before it hears that it votes.
+/// Joins node 1 to the shard, and stops it before it learns of its promotion.
 async fn promote_unheard(cluster: &Cluster, a: &Node) {
     let voters = a.group.status().all_voters().count();
     let b = cluster.start(1, Role::Data).await;
@@ -69,8 +69,8 @@ fn a_node_votes_that_all_stopped_before_it_heard_of_its_vote() {
     });
 }
 
-/// It answers, as one does that is back after a restart. If another one was stopped now, nothing
-/// would be committed before it has caught up.
+/// The voter responds but lags, as after a restart. If another voter were stopped now, nothing
+/// could be committed until it has caught up.
 #[test]
 fn a_voter_that_lacks_much_of_the_log_is_none_to_spare() {
     run(async {
@@ -97,7 +97,7 @@ fn a_voter_that_lacks_much_of_the_log_is_none_to_spare() {
     });
 }
 
-/// It answers, and lacks one entry only. But it would take no entry about the members either.
+/// The member responds and lacks only one entry, but could not accept a membership entry either.
 #[test]
 fn no_change_counts_on_a_member_whose_disk_is_full() {
     run(async {
@@ -123,7 +123,7 @@ fn no_change_counts_on_a_member_whose_disk_is_full() {
         })
         .await;
         assert_eq!(a.group.status().spare_voters(), 0);
-        // Without c nothing could be committed any more. It is asked for again and again.
+        // Without c, nothing could be committed, so the removal keeps being retried.
         let removal = a.group.remove_member(name(2));
         let ended = tokio::time::timeout(Duration::from_secs(1), removal).await;
         assert!(ended.is_err(), "{ended:?}");
