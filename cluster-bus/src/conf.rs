@@ -101,7 +101,7 @@ pub struct NodesConf {
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, &'static str> {
-    text.parse().map_err(|_| "not a number in range")
+    text.parse().map_err(|_| "not a number in the valid range")
 }
 
 /// Parses a claim; see the module documentation for the format.
@@ -209,7 +209,7 @@ impl NodesConf {
                 }
             } else if name.eq_ignore_ascii_case("slotsTaken") {
                 let claims: Option<Vec<SlotClaim>> = value.split(',').map(claim).collect();
-                self.taken.hear(&claims.ok_or("bad claim to slots")?);
+                self.taken.hear(&claims.ok_or("invalid slot claim")?);
             }
         }
         Ok(())
@@ -289,7 +289,8 @@ impl NodesConf {
             };
             list.push((
                 slot,
-                peer.parse().map_err(|_| "bad node id of an open slot")?,
+                peer.parse()
+                    .map_err(|_| "invalid node id for a migrating or importing slot")?,
             ));
             return Ok(());
         }
@@ -370,10 +371,7 @@ impl NodesConf {
             node.replica_of = Some(primary);
             node.shard = shard;
         }
-        (
-            table,
-            me.expect("parse has seen to it that one node is myself"),
-        )
+        (table, me.expect("parse ensures that one node is myself"))
     }
 }
 
@@ -411,7 +409,9 @@ impl ConfNode {
         self.tls_port = tls.unwrap_or(if tcp.is_some() { port } else { 0 });
         self.bus_port = match bus_port {
             Some(bus_port) => bus_port,
-            None => port.checked_add(10_000).ok_or("no room for a bus port")?,
+            None => port
+                .checked_add(10_000)
+                .ok_or("port is too high to derive a bus port")?,
         };
         Ok(())
     }

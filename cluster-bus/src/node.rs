@@ -341,7 +341,7 @@ impl Table {
             .unwrap_or(self.nodes.len());
         let ix = Ix(place as u32);
         let before = self.by_id.insert(node.id, ix);
-        assert!(before.is_none(), "a node name is in the table once");
+        assert!(before.is_none(), "node names in the table are unique");
         if place == self.nodes.len() {
             self.nodes.push(Some(node));
         } else {

@@ -89,7 +89,7 @@ impl SnapshotWriter {
 pub(crate) async fn check_room(file: &dyn DiskFile, bytes: u64) -> io::Result<()> {
     match file.room().await {
         Ok(Some(room)) if room < bytes => {
-            let what = format!("{bytes} bytes are needed on the disk, which has room for {room}");
+            let what = format!("{bytes} bytes of disk space are needed, but only {room} are free");
             Err(io::Error::new(io::ErrorKind::StorageFull, what))
         }
         // If the query failed, any real problem will surface on the next write.

@@ -115,7 +115,7 @@ impl Key {
         let nonce = self.next_nonce()?;
         self.on_record(content.len());
         let tag = (self.key).seal_in_place_separate_tag(nonce, Aad::from(head), content);
-        tag.map_err(|_| io::Error::other("a record cannot be sealed"))
+        tag.map_err(|_| io::Error::other("cannot encrypt a record"))
     }
 
     /// Decrypts `sealed` (the content followed by its tag) in place. A failure does not advance the
@@ -129,7 +129,7 @@ impl Key {
 }
 
 fn forged() -> io::Error {
-    let what = "a record that the other end has not sent";
+    let what = "a record failed authentication";
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -382,7 +382,7 @@ impl Unsealed {
 
     fn stream(&mut self) -> io::Result<Pin<&mut Carried>> {
         if (self.all_seal)() {
-            let why = "all members seal their connections by now";
+            let why = "all members now require encrypted connections";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
         }
         Ok(Pin::new(&mut self.stream))

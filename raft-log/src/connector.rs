@@ -75,7 +75,7 @@ where
             failure = Some(failed);
         }
     }
-    Err(failure.unwrap_or_else(|| io::Error::other("nobody knows where the node is").into()))
+    Err(failure.unwrap_or_else(|| io::Error::other("the address of the node is unknown").into()))
 }
 
 impl tower_service::Service<Uri> for Connector {
@@ -214,7 +214,7 @@ pub async fn ask_line(context: &Context, name: &NodeId) -> Option<u64> {
             Ok(line) => return Some(line),
             Err(Failure::Refused(Refusal::WrongSecret)) => {}
             Err(failure) => {
-                tracing::debug!(node = %name, "it does not say the shard's line: {failure}");
+                tracing::debug!(node = %name, "cannot query the shard's lineage: {failure}");
                 return None;
             }
         }

@@ -94,7 +94,7 @@ async fn forget_promises(core: Arc<Core>) {
     sleep(until.saturating_duration_since(promised_now())).await;
     if let Err(error) = core.promises.forget_earlier().await {
         // Harmless: the next start only waits longer than necessary before voting.
-        tracing::debug!(shard = %core.config.shard, "the length of promises is not noted: {error}");
+        tracing::debug!(shard = %core.config.shard, "cannot persist the promise duration: {error}");
     }
 }
 

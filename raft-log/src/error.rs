@@ -58,7 +58,7 @@ pub enum ProposeError {
     NotLeader,
     /// The uncommitted backlog would exceed `backlog_bytes_max`, or the proposal is larger than 64
     /// MiB. This ends the leadership.
-    #[error("too much waits to be committed")]
+    #[error("too much data is waiting to be committed")]
     Backlog,
     /// The group was stopped, or its disk failed.
     #[error("the log has stopped")]
@@ -91,7 +91,7 @@ pub enum ChangeError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The requested entries have been compacted. Restart from the newest snapshot.
-    #[error("the log was cut up to {upto}")]
+    #[error("the log was compacted up to {upto}")]
     Purged {
         /// Index of the last purged entry.
         upto: u64,

@@ -261,7 +261,7 @@ impl<'s, R: Stream<Item = AppendRequest> + Unpin> Exchange<'s, R> {
                 }
                 Poll::Ready(Ok(Some(Frame::Refusal(why)))) => break why,
                 Poll::Ready(Ok(Some(Frame::End) | None)) => {
-                    break "the member has ended the stream".into();
+                    break "the member closed the stream".into();
                 }
                 Poll::Ready(Err(error)) => break error.to_string(),
                 // The outbox has drained and more requests may be ready, so loop again.

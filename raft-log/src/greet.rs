@@ -208,10 +208,10 @@ async fn learn_secret(core: &Arc<Core>, due: &BTreeMap<MemberId, Member>) {
     let via: Vec<NodeId> = due.values().map(|member| member.name).collect();
     match timeout(SECRET, core.enroll(&via)).await {
         Ok(Ok(())) => {
-            tracing::info!(shard = %core.config.shard, "learnt the shard's secret")
+            tracing::info!(shard = %core.config.shard, "received the shard's secret")
         }
         Ok(Err(error)) => {
-            tracing::warn!(shard = %core.config.shard, "no member tells the shard's secret: {error}");
+            tracing::warn!(shard = %core.config.shard, "no member provided the shard's secret: {error}");
             sleep(SECRET).await;
         }
         Err(_) => {}
@@ -285,7 +285,7 @@ impl Core {
             self.raft.runtime_config().elect(false);
             tracing::warn!(
                 shard = %self.config.shard,
-                "this node was removed from its shard: it serves nothing until it has joined again"
+                "this node was removed from its shard: it serves no requests until it rejoins"
             );
         }
     }

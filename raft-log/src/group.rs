@@ -194,7 +194,7 @@ impl Core {
         let index = stored.index();
         if self.config.role != Role::Witness {
             return Err(io::Error::other(
-                "only a witness keeps a snapshot without installing it",
+                "only a witness stores a snapshot without installing it",
             ));
         }
         // The leader's commit index may be ahead. This node learns it with the next append or

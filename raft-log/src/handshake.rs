@@ -153,36 +153,37 @@ pub enum Proven {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The receiver is not a member of the shard.
-    #[error("the node there is no member of this shard")]
+    #[error("the remote node is not a member of this shard")]
     NotThisShard,
     /// The receiver is a member of the shard, but not the one that the caller addressed.
-    #[error("another member lives there")]
+    #[error("a different member is running at that address")]
     AnotherMember,
     /// The caller's user or password was not accepted.
     #[error(
-        "the node there does not take the password: check 'primaryauth' and 'primaryuser'. That user \
-         needs '+psync' there"
+        "the remote node rejected the password: check 'primaryauth' and 'primaryuser'. That user \
+         needs '+psync' on the remote node"
     )]
     WrongPassword,
     /// The caller does not know the shard's secret.
-    #[error("the member there does not know this node's shard secret")]
+    #[error("the remote member does not know this node's shard secret")]
     WrongSecret,
     /// The receiver is in protected mode, and the caller's user has no password.
     #[error(
-        "protected mode is on at the node there, and the user that this node logs in as needs no \
-         password: give that user one there ('requirepass' for the default user) and set \
-         'primaryauth' here, or turn 'protected-mode' off there"
+        "protected mode is enabled on the remote node, and the user that this node logs in as \
+         needs no password: set a password for that user there ('requirepass' for the default \
+         user) and set 'primaryauth' here, or disable 'protected-mode' there"
     )]
     Protected,
     /// The caller has a password but the receiver requires none, so the receiver could be an
     /// impostor.
     #[error(
-        "this node has a 'primaryauth', but the user that it logs in as needs no password: give that \
-         user one there ('requirepass' for the default user), or take 'primaryauth' away here"
+        "this node has a 'primaryauth', but the user that it logs in as needs no password: set a \
+         password for that user on the remote node ('requirepass' for the default user), or \
+         remove 'primaryauth' here"
     )]
     NoPassword,
     /// The receiver's version does not support the request.
-    #[error("the node there speaks another version")]
+    #[error("the remote node uses a different protocol version")]
     Unknown,
 }
 
@@ -227,7 +228,7 @@ pub enum Failure {
 
 impl From<ring::error::Unspecified> for Failure {
     fn from(_: ring::error::Unspecified) -> Self {
-        Failure::Io(io::Error::other("a key of the handshake is unusable"))
+        Failure::Io(io::Error::other("invalid handshake key"))
     }
 }
 
@@ -294,7 +295,7 @@ impl Session {
             .sealer()?
             .open_in_place(nonce(), Aad::empty(), &mut sealed)?;
         let answer = opened.first_chunk();
-        Ok(*answer.ok_or_else(|| io::Error::other("an answer of another length"))?)
+        Ok(*answer.ok_or_else(|| io::Error::other("unexpected reply length"))?)
     }
 
     /// Wraps `stream` to encrypt all further traffic.
@@ -444,7 +445,7 @@ pub async fn join(
     Refusal::check(stream.read_u8().await?)?;
     let count = usize::from(stream.read_u8().await?);
     if count > FORMER_MAX + 1 {
-        return Err(io::Error::other("more secrets than a shard has").into());
+        return Err(io::Error::other("too many shard secrets").into());
     }
     let mut secrets = Vec::with_capacity(count);
     for _ in 0..count {

@@ -47,12 +47,12 @@ pub const FILE: &str = "lives";
 /// Name of the marker file that bars a directory from the group. The file contains the reason.
 pub const SUPERSEDED: &str = "superseded";
 /// The error message for a stale or duplicated directory.
-pub const OLD_COPY: &str = "this directory is an old copy of a member's, or another process runs \
-                            with a copy of it. It has forgotten what the member has promised, and \
-                            must not take part. If another data node of the shard is well, empty \
-                            it, join as a new node by CLUSTER MEET and CLUSTER REPLICATE, and \
-                            CLUSTER FORGET the old one. If none is left, keep it: \
-                            'holdfast-server rebuild-shard' can make the shard anew from it";
+pub const OLD_COPY: &str = "this directory is an old copy of a member's directory, or another \
+     process is running with a copy of it. It lacks votes and entries that the member has \
+     acknowledged, and must not participate. If another data node of the shard is healthy, empty \
+     the directory, join as a new node with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER \
+     FORGET for the old ID. If none is left, keep it: 'holdfast-server rebuild-shard' can rebuild \
+     the shard from it";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-lives 1";
 /// Number of its own past nonces that a directory keeps. A peer that knows only an older
@@ -395,7 +395,7 @@ impl Incarnations {
             && let Err(error) = self.save().await
         {
             self.unsaved.store(true, Ordering::Relaxed);
-            tracing::warn!("how far the other members' logs reach is not noted on disk: {error}");
+            tracing::warn!("cannot persist the other members' log positions: {error}");
         }
     }
 
@@ -429,7 +429,7 @@ impl Incarnations {
         if let Err(error) = self.save().await {
             // Keep the incarnation in memory until this node restarts. A full disk must not prevent
             // elections.
-            tracing::warn!("the last start of member {member} is not noted on disk: {error}");
+            tracing::warn!("cannot persist the last start of member {member}: {error}");
         } else if let Some(known) = self.lock().get_mut(&member) {
             known.is_noted |= known.incarnation == incarnation;
         }
@@ -461,10 +461,10 @@ fn parse(text: &[u8]) -> Result<Content, &'static str> {
     let own = lines
         .next()
         .and_then(|line| line.strip_prefix("own ")?.parse().ok())
-        .ok_or("this node's own count is missing")?;
+        .ok_or("this node's own start counter is missing")?;
     let mut past = Vec::new();
     while let Some(nonce) = lines.peek().and_then(|line| line.strip_prefix("past ")) {
-        past.push(nonce.parse().map_err(|_| "a nonce that is no number")?);
+        past.push(nonce.parse().map_err(|_| "nonce is not a number")?);
         lines.next();
     }
     let member = |line: &str| {
@@ -485,7 +485,7 @@ fn parse(text: &[u8]) -> Result<Content, &'static str> {
         Some((id, known))
     };
     let known: Option<BTreeMap<_, _>> = lines.map(member).collect();
-    Ok((own, past, known.ok_or("a line that names no member")?))
+    Ok((own, past, known.ok_or("line without a member ID")?))
 }
 
 #[cfg(test)]

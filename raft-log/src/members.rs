@@ -60,9 +60,9 @@ const CHANGE: Duration = Duration::from_secs(60);
 const STRAY: Duration = Duration::from_secs(120);
 
 /// Error text for a removal whose target member has already been replaced by one of the same name.
-const REJOINED: &str = "the node has joined the shard again meanwhile";
+const REJOINED: &str = "the node has rejoined the shard in the meantime";
 /// Error text for a change that must wait until a data node is leader.
-const WITNESS_LEADS: &str = "a witness leads until a data node can";
+const WITNESS_LEADS: &str = "a witness is leading until a data node can take over";
 
 type WriteError = RaftError<Types, ClientWriteError<Types>>;
 
@@ -118,7 +118,7 @@ impl Draft {
         let settled = metrics.membership_config == metrics.committed_membership_config
             && membership.get_joint_config().len() == 1;
         if !settled {
-            return Err(ChangeError::Busy("another change is under way".into()));
+            return Err(ChangeError::Busy("another change is in progress".into()));
         }
         Ok(Draft {
             voters: membership.voter_ids().collect(),
@@ -152,12 +152,12 @@ pub async fn tend(core: Arc<Core>) {
         {
             tracing::warn!(
                 shard = %core.config.shard,
-                "the shard has {voters} voters and can lose {}: no more than with one voter less",
+                "the shard has {voters} voters and can lose {}, the same as with one voter fewer",
                 voters / 2 - 1
             );
         }
         if let Err(error) = core.tend_once(&mut missed, &mut caught_up).await {
-            tracing::debug!(shard = %core.config.shard, "the members stay as they are: {error}");
+            tracing::debug!(shard = %core.config.shard, "membership unchanged: {error}");
         }
     }
 }
@@ -187,7 +187,9 @@ impl Core {
             return Err(ChangeError::Busy("the leader has just been elected".into()));
         }
         if SharedState::lock(&self.shared).leaving == Some(leader_term) {
-            return Err(ChangeError::Busy("another node is to lead".into()));
+            return Err(ChangeError::Busy(
+                "leadership is being transferred to another node".into(),
+            ));
         }
         let length = self
             .config
@@ -226,7 +228,7 @@ impl Core {
         if missing.len() * 2 >= draft.voters.len() {
             // Neither this entry nor any later one could be committed.
             return Err(ChangeError::Busy(format!(
-                "the shard would be left without a majority that answers and is level; the others: {}",
+                "the shard would be left without a responsive, caught-up majority; the others: {}",
                 missing.join(", ")
             )));
         }
@@ -419,7 +421,7 @@ impl Core {
             self.leads()?;
             if Instant::now() > deadline {
                 return Err(ChangeError::Busy(
-                    "the new member's log is not level".into(),
+                    "the new member's log has not caught up".into(),
                 ));
             }
             sleep(Duration::from_millis(2)).await;
@@ -485,13 +487,13 @@ impl Core {
                     let before = *before;
                     if before == self.config.me {
                         return Err(ChangeError::Refused(
-                            "a node of this name leads the shard".into(),
+                            "a node with this ID leads the shard".into(),
                         ));
                     }
                     if self.runs(&before).await {
-                        let why = "a node of this name is a member, and answers. If two run \
-                                   with copies of one directory, empty that of this one, and \
-                                   join it as a new node";
+                        let why = "a node with this ID is a member, and answers. If two nodes run \
+                             with copies of the same directory, empty this node's directory and \
+                             join it as a new node";
                         return Err(ChangeError::Refused(why.into()));
                     }
                     draft.nodes.remove(&before);
@@ -505,8 +507,9 @@ impl Core {
                     let level = self.level.load(Ordering::SeqCst);
                     if reads < level {
                         return Err(ChangeError::Refused(format!(
-                            "the shard's log has format level {level}, and this node's version knows levels up to \
-                             {reads}: start it with the version that the other nodes of the shard have"
+                            "the shard's log has format level {level}, but this node's version \
+                             supports levels up to {reads}: start it with the version that the \
+                             other nodes of the shard run"
                         )));
                     }
                     return self.change(draft).await.map(|()| false);
@@ -597,17 +600,17 @@ impl Core {
             let next = self
                 .next_leader()
                 .await
-                .ok_or_else(|| ChangeError::Busy("no other data node that votes answers".into()))?;
+                .ok_or_else(|| ChangeError::Busy("no other voting data node responds".into()))?;
             self.hand_over(next).await?;
             return Err(ChangeError::Busy(
-                "handed over to another node first".into(),
+                "leadership was transferred to another node first".into(),
             ));
         }
         let leaves_two = voted && draft.voters.len() == 2 && draft.nodes.len() > 2;
         self.change(draft).await?;
         if leaves_two && let Err(error) = self.restore_third_voter().await {
             // The removal has succeeded regardless, and `tend` retries this step.
-            tracing::debug!(shard = %self.config.shard, "two voters are left: {error}");
+            tracing::debug!(shard = %self.config.shard, "two voters remain: {error}");
         }
         Ok(true)
     }
@@ -653,7 +656,7 @@ impl Core {
                 Err(e) => return Err(e),
             }
             if Instant::now() >= deadline {
-                return Err(ChangeError::Busy("not done within a minute".into()));
+                return Err(ChangeError::Busy("not completed within a minute".into()));
             }
             sleep(PAUSE).await;
         }

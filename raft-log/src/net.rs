@@ -153,7 +153,7 @@ impl Context {
         let channel = {
             let place = self
                 .place_of(&callee.name)
-                .ok_or("nobody knows where the node is")?;
+                .ok_or("the address of the node is unknown")?;
             let at = format!("http://{}:{}", place.host, place.port);
             endpoint(at, self.connect_limit(), pings)?.connect_lazy()
         };
@@ -242,7 +242,7 @@ impl Context {
 #[cfg(madsim)]
 pub async fn dial(links: &dyn Links, name: &NodeId, speech: Speech) -> io::Result<Carried> {
     let place = links.places(name).into_iter().next();
-    let place = place.ok_or_else(|| io::Error::other("nobody knows where the node is"))?;
+    let place = place.ok_or_else(|| io::Error::other("the address of the node is unknown"))?;
     let at = (place.host, place.port + speech.simulated_offset());
     let stream = tokio::net::TcpStream::connect(at).await?;
     Ok(Carried::Other(Box::new(crate::breaks::Frail::from(stream))))

@@ -92,7 +92,7 @@ fn parse(text: &[u8]) -> Result<Duration, &'static str> {
     let ms = sealed::open(TITLE, text)?.next().map(str::parse);
     match ms {
         Some(Ok(ms)) => Ok(Duration::from_millis(ms)),
-        _ => Err("no number of milliseconds"),
+        _ => Err("not a number of milliseconds"),
     }
 }
 

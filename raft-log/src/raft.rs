@@ -337,7 +337,7 @@ pub fn membership_from_wire(membership: wire::Membership) -> Result<Membership, 
         .collect();
     let members = members?;
     if configs.iter().flatten().any(|id| !members.contains_key(id)) {
-        return Err(Malformed("a voter that is no member"));
+        return Err(Malformed("a voter that is not a member"));
     }
     if configs.is_empty() && members.is_empty() {
         return Ok(Membership::default());

@@ -334,8 +334,8 @@ pub async fn rebuild(
     // not to continue with those members as if nothing had happened.
     let in_doubt = |error: StartError| {
         let why = format!(
-            "{error}. The shard may be rebuilt all the same: say this again before you start any \
-             node of it"
+            "{error}. The shard may have been rebuilt anyway: run this command again before you \
+             start any of its nodes"
         );
         refused(dir, why)
     };

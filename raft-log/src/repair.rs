@@ -43,7 +43,7 @@ use crate::raft::{
 };
 
 /// Error text for a member that cannot lead because its repair is pending.
-pub const REPAIRING: &str = "its damaged log is not repaired yet";
+pub const REPAIRING: &str = "its damaged log has not been repaired yet";
 /// A member id that is never assigned.
 const NOBODY: MemberId = MemberId([0; 20]);
 /// How often the progress of a repair is checked.
@@ -138,7 +138,7 @@ impl Repair {
     /// Fails if the floor is unknown. The member must then neither vote nor accept entries.
     pub fn floor(&self) -> Result<Option<Floor>, &'static str> {
         let state = self.lock();
-        let unknown = "its log is damaged: it waits to hear from all other members";
+        let unknown = "its log is damaged: it is waiting for responses from all other members";
         let floor = state.damage.as_ref().map(|it| it.floor.ok_or(unknown));
         floor.transpose()
     }
@@ -300,7 +300,9 @@ pub async fn run(core: &Arc<Core>) {
                 return;
             }
             Ok(false) => {}
-            Err(error) => tracing::debug!("the end of the repair is not recorded yet: {error}"),
+            Err(error) => {
+                tracing::debug!("completion of the repair has not been recorded yet: {error}")
+            }
         }
         core.doze(POLL).await;
     }

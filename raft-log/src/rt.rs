@@ -127,7 +127,7 @@ mod sim {
 
     impl std::fmt::Display for TimedOut {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("the time is over")
+            f.write_str("timed out")
         }
     }
 

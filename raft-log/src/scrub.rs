@@ -108,7 +108,7 @@ pub async fn run(core: Arc<Core>) {
                     passes.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(()) => {}
-                Err(error) => tracing::warn!("A pass of the scrub has failed: {error}"),
+                Err(error) => tracing::warn!("A scrub pass failed: {error}"),
             }
         }
         pause = (began.elapsed() * IDLE_FACTOR).max(core.config.scrub_pause);

@@ -30,7 +30,7 @@ pub fn seal(title: &str, lines: &str) -> String {
 pub fn open<'t>(title: &str, text: &'t [u8]) -> Result<std::str::Lines<'t>, &'static str> {
     let mut lines = verify(text)?.lines();
     if lines.next() != Some(title) {
-        return Err("a version that this program does not know");
+        return Err("unsupported format version");
     }
     Ok(lines)
 }
@@ -104,7 +104,7 @@ pub async fn replace_when_room(disk: &dyn Disk, path: &Path, text: Bytes) -> io:
 async fn replace_copy(disk: &dyn Disk, path: &Path, text: Bytes) {
     let copy = copy_of(path);
     if let Err(error) = disk::replace(disk, &copy, text).await {
-        tracing::debug!("a backup copy was not written: {error}");
+        tracing::debug!("failed to write a backup copy: {error}");
         let _ = disk.remove(&copy).await;
     }
 }

@@ -229,7 +229,7 @@ pub fn text_of_ended(lines: &BTreeSet<u64>) -> String {
 
 fn parse_ended(text: &[u8]) -> Result<BTreeSet<u64>, &'static str> {
     sealed::open(ENDED_TITLE, text)?
-        .map(|line| line.parse().map_err(|_| "a line that is no number"))
+        .map(|line| line.parse().map_err(|_| "a line is not a number"))
         .collect()
 }
 
@@ -240,7 +240,7 @@ pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     // This fails only if the system has no entropy source, in which case running would be insecure.
     if ring::rand::SystemRandom::new().fill(&mut bytes).is_err() {
-        tracing::error!("the operating system gives no random bytes");
+        tracing::error!("the operating system failed to provide random bytes");
         std::process::abort();
     }
     bytes

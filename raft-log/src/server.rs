@@ -129,7 +129,7 @@ impl Shared {
                 () = replaced => return,
             };
             if let Err(error) = ended {
-                tracing::debug!("a connection of a member has ended: {error}");
+                tracing::debug!("a member connection closed: {error}");
             }
             let groups = service.shared.groups();
             let of_it = groups
@@ -150,8 +150,12 @@ impl Shared {
     #[cfg(not(madsim))]
     fn log_refused(&self, from: IpAddr, refusal: Refusal) {
         let why = match refusal {
-            Refusal::WrongPassword => "it shows no password of a user who has '+psync' here",
-            Refusal::Protected => "protected mode is on, and its user needs no password here",
+            Refusal::WrongPassword => {
+                "it did not present the password of a user with '+psync' on this node"
+            }
+            Refusal::Protected => {
+                "protected mode is enabled, and its user needs no password on this node"
+            }
             _ => return,
         };
         let last = self.refused.lock();
@@ -256,7 +260,7 @@ impl RaftServer {
         }));
         let serving = tokio::task::spawn(async move {
             if let Err(e) = serve.await {
-                tracing::error!("the Raft server has ended: {e}");
+                tracing::error!("the Raft server stopped: {e}");
             }
         });
         *shared
@@ -304,7 +308,7 @@ impl RaftServer {
                 | handshake::Proven::Entries(RaftServer::CLUSTER)
                 | handshake::Proven::Heartbeats(RaftServer::CLUSTER),
                 _,
-            )) => Err("it names no shard".into()),
+            )) => Err("it did not specify a shard".into()),
             Ok((handshake::Proven::Member(shard), stream)) => {
                 // If the server has stopped, the connection is simply dropped.
                 let _ = self.shared.proven.send(Proven { stream, shard }).await;
@@ -460,7 +464,7 @@ async fn accept(shared: Arc<Shared>, speech: Speech, addr: SocketAddr) {
     let listener = match tokio::net::TcpListener::bind(addr).await {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!("no connections are taken in at {addr}: {error}");
+            tracing::error!("cannot listen at {addr}: {error}");
             return;
         }
     };

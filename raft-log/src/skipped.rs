@@ -58,7 +58,7 @@ fn parse(text: &[u8]) -> Result<Skipped, &'static str> {
     let lines = sealed::open(TITLE, text)?;
     let entry = |line: &str| line.strip_prefix("entry ").and_then(|n| n.parse().ok());
     lines
-        .map(|line| entry(line).ok_or("not an entry's index"))
+        .map(|line| entry(line).ok_or("not an entry index"))
         .collect::<Result<_, _>>()
         .map(Skipped)
 }

@@ -273,7 +273,9 @@ impl RaftStateMachine<Types> for StateMachine {
             return Ok(());
         }
         let Some(info) = snapshot.info() else {
-            return Err(io::Error::other("a marker is no snapshot"));
+            return Err(io::Error::other(
+                "a marker cannot be installed as a snapshot",
+            ));
         };
         self.coming = Some((meta.clone(), info));
         let mut voters = meta.last_membership.membership().voter_ids();

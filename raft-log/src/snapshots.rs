@@ -33,9 +33,9 @@ const CURRENT_MAX: u64 = 1 << 20;
 /// Suffix of snapshot file names, after the file's number.
 const SUFFIX: &str = ".snapshot";
 /// Error text for a snapshot that ends before the log begins.
-const HAS_GAP: &str = "the log was cut behind a later snapshot than the one that is here, as in a \
-                       copy that was made while the node ran. A part of the data is gone. If this \
-                       directory is all that is left, keep it: a .snapshot file is an RDB file";
+const HAS_GAP: &str = "the log was compacted past the snapshot in this directory, as happens when \
+     a running node's directory is copied. Part of the data is gone. If this directory is all \
+     that is left, keep it: a .snapshot file is an RDB file";
 /// Number of bytes read at a time when verifying a snapshot.
 const VERIFY_CHUNK: usize = 1 << 20;
 
@@ -246,7 +246,9 @@ impl Snapshots {
                 let file = dir.join(&header.snapshot_id);
                 match disk.stat(&file).await? {
                     Some(entry) if entry.len == header.len => {}
-                    Some(_) => return Err(corrupt(&file, "not as long as it was written")),
+                    Some(_) => {
+                        return Err(corrupt(&file, "length differs from the recorded length"));
+                    }
                     None => return Err(corrupt(&file, "the snapshot is gone")),
                 }
                 let home = snapshots.inner.clone();
@@ -482,7 +484,7 @@ impl Snapshots {
             if let Err(e) = self.disk.remove(&path).await
                 && e.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!("old snapshot not removed: {e}");
+                tracing::warn!("failed to remove an old snapshot: {e}");
             }
         }
     }

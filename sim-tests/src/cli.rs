@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 const HELP: &str = "\
 Usage: cargo sim [OPTION]...
 
-  --seed N           run one seed and say what came of it
+  --seed N           run one seed and print the result
   --seeds N          run N seeds, several at a time (default 20)
-  --from N           the first of them (default 1)
-  --soak TIME        run seeds for so long (90s, 30m, 8h)
+  --from N           first seed to run (default 1)
+  --soak TIME        run seeds for this duration (90s, 30m, 8h)
   --subject WHAT     log: one replicated log; node: the whole server (default: one seed in three is of the log)
-                     members: the server for longer, while the members of its shards change (one in ten)
+                     members: a longer server run with shard membership changes (one in ten)
                      plain: the server under durability async, with elections, files and migrations (one in seven)
-                     following: a durable shard that takes the place of a server outside of its cluster (one in 17)
-                     server: a durable server, with clients that know nothing of clusters (one in seven)
-  --jobs N           how many seeds at a time (default: the number of processors)
+                     following: a durable shard that replicates and then replaces an external server (one in 17)
+                     server: a durable server, with clients that are not cluster-aware (one in seven)
+  --jobs N           seeds to run in parallel (default: the number of CPUs)
   --planted          inject each known bug in turn, and count the seeds that catch it
   --sample N         inject N of the known bugs in turn, and stop at the first seed that catches each
                      (--seeds is the limit for each bug; default 160)
@@ -160,7 +160,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let mut value = || args.next().ok_or_else(|| format!("{arg} needs a value"));
-        let number = |text: &String| text.parse().map_err(|_| format!("{text} is no number"));
+        let number = |text: &String| text.parse().map_err(|_| format!("{text} is not a number"));
         match arg.as_str() {
             "--seed" => o.seed = Some(number(value()?)?),
             "--seeds" => o.seeds = Some(number(value()?)?),
@@ -170,11 +170,11 @@ fn parse(args: &[String]) -> Result<Options, String> {
             "--jobs" => o.jobs = (number(value()?)? as usize).max(1),
             "--soak" => {
                 let text = value()?;
-                o.soak = Some(duration(text).ok_or_else(|| format!("{text} is no time"))?);
+                o.soak = Some(duration(text).ok_or_else(|| format!("{text} is not a duration"))?);
             }
             "--subject" => {
                 let text = value()?;
-                o.subject = Some(subject(text).ok_or_else(|| format!("{text} is no subject"))?);
+                o.subject = Some(subject(text).ok_or_else(|| format!("{text} is not a subject"))?);
             }
             "--plant" => {
                 let name = value()?;

@@ -662,7 +662,7 @@ impl fmt::Display for Plan {
         }
         if self.subject == Subject::Following {
             let piece_ms = self.load_us / 1000;
-            writeln!(f, "  {piece_ms}ms for each piece of the copied file")?;
+            writeln!(f, "  {piece_ms}ms for each chunk of the copied file")?;
         }
         for planned in &self.changes {
             let after_ms = planned.after_us / 1000;

@@ -163,7 +163,7 @@ impl ClaimJob {
             (SlotRecord::Adopt { .. } | SlotRecord::Take { .. }, Ok(_), _) => self.finish(Ok(())),
             (SlotRecord::Abort { .. }, _, State::Aborting(_, reason)) => self.finish(Err(reason)),
             (SlotRecord::Abort { .. }, Ok(_), _) => {
-                self.finish(Err("The claim was given up by an operator".into()));
+                self.finish(Err("The claim was abandoned by an operator".into()));
             }
             _ => {}
         }

@@ -50,12 +50,12 @@ pub enum DecodeError {
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DecodeError::Truncated => write!(f, "slot state ends in the middle"),
-            DecodeError::TrailingBytes(n) => write!(f, "{n} bytes behind the slot state"),
+            DecodeError::Truncated => write!(f, "slot state is truncated"),
+            DecodeError::TrailingBytes(n) => write!(f, "{n} trailing bytes after the slot state"),
             DecodeError::Version(v) => write!(f, "slot state of unknown version {v}"),
-            DecodeError::BadSlots => write!(f, "slot state with an illegal set of slots"),
+            DecodeError::BadSlots => write!(f, "slot state with an invalid set of slots"),
             DecodeError::BadOrder => write!(f, "slot state with keys out of order"),
-            DecodeError::Contradiction => write!(f, "slot state contradicts itself"),
+            DecodeError::Contradiction => write!(f, "slot state is inconsistent"),
         }
     }
 }

@@ -117,7 +117,7 @@ impl GrantJob {
             (SlotRecord::Abort { .. }, Ok(_)) => {
                 if self.state == State::Deciding {
                     self.actions.push_back(GrantAction::Resume);
-                    let refused = Err("The hand-off was given up".to_string());
+                    let refused = Err("The hand-off was aborted".to_string());
                     self.actions.push_back(GrantAction::ReplyHandOff(refused));
                 }
                 self.finish(None);

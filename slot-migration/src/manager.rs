@@ -352,7 +352,7 @@ impl Migrations {
         }
         let mut running = self.claims.values();
         if running.any(|c| c.slots().first_common(&slots).is_some()) {
-            return Err("The slot is being taken over already".into());
+            return Err("The slot is already being taken over".into());
         }
         let id = self.next_claim_id();
         self.claims

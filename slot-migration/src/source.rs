@@ -119,7 +119,7 @@ impl SourceState {
 }
 
 const UNEXPECTED: &str = "Unexpected state machine transition";
-const ELSEWHERE: &str = "The target node is in another shard than this node has heard";
+const ELSEWHERE: &str = "The target node is not in the expected shard";
 const SILENT: &str = "Timed out after too long with no interaction";
 const LINK_LOST: &str = "Connection lost to target. Check CLUSTER GETSLOTMIGRATIONS on the target node for more information.";
 
@@ -427,7 +427,7 @@ impl SourceJob {
                     SourceState::Aborting(ending) => ending,
                     _ => {
                         // The abort was committed in response to the target's outcome query.
-                        self.message = "The target node gave up the job".into();
+                        self.message = "The target node aborted the job".into();
                         self.resume(now);
                         Ending::Failed
                     }
@@ -516,7 +516,8 @@ impl SourceJob {
         self.progress.bytes = self.streamed;
         if self.lag_bytes() > self.limits.backlog_bytes_max + self.largest {
             let message = format!(
-                "Connection lost to target. It took the writes too slowly: more than {} bytes on their way",
+                "Connection lost to target. It consumed the writes too slowly: more than {} bytes \
+                 in flight",
                 self.limits.backlog_bytes_max
             );
             self.fail(message, now);

@@ -183,30 +183,31 @@ impl fmt::Display for SlotError {
             SlotError::Open(s) => write!(f, "slot {s} is being moved manually"),
             SlotError::BeingImported(s) => write!(
                 f,
-                "slot {s} is already being imported: see CLUSTER GETSLOTMIGRATIONS and CLUSTER GETHELDSLOTS \
-                 on the shard that gets it"
+                "slot {s} is already being imported: see CLUSTER GETSLOTMIGRATIONS and CLUSTER \
+                 GETHELDSLOTS on the target shard"
             ),
             SlotError::SameShard => write!(f, "source and target are the same shard"),
             SlotError::DuplicateJob(j) => write!(f, "job {j} exists already"),
-            SlotError::UnknownJob(j) => write!(f, "job {j} is unknown or over"),
+            SlotError::UnknownJob(j) => write!(f, "job {j} is unknown or has ended"),
             SlotError::AlreadyHandedOff(j) => write!(f, "job {j} has been handed off"),
             SlotError::NotStaged(j) => write!(f, "job {j} is not completely staged"),
-            SlotError::AlreadyStaged(j) => write!(f, "job {j} is completely staged already"),
+            SlotError::AlreadyStaged(j) => write!(f, "job {j} is already completely staged"),
             SlotError::PutAside(s) => write!(
                 f,
-                "earlier keys of slot {s} are put aside on this shard: CLUSTER GETHELDSLOTS lists them"
+                "earlier keys of slot {s} are quarantined on this shard: CLUSTER GETHELDSLOTS \
+                 lists them"
             ),
             SlotError::HasKeys(s) => write!(
                 f,
-                "the target has keys of slot {s} already, from a move by hand that was not finished. Open the slot \
-                 again with CLUSTER SETSLOT on both sides, and finish that move"
+                "the target has keys of slot {s} already, from an unfinished manual migration. \
+                 Reopen the slot with CLUSTER SETSLOT on both sides, and finish that migration"
             ),
             SlotError::HoldsKeys(s) => write!(
                 f,
                 "the target has keys of slot {s} already. CLUSTER GETHELDSLOTS lists them there, \
-                 and CLUSTER DROPHELDSLOTS deletes them. If they are left from a move by hand, \
-                 they may be the only ones: open the slot again with CLUSTER SETSLOT on both \
-                 sides, and finish that move"
+                 and CLUSTER DROPHELDSLOTS deletes them. If they are left from a manual \
+                 migration, they may be the only copy: reopen the slot with CLUSTER SETSLOT on \
+                 both sides, and finish that migration"
             ),
             SlotError::NotOutranked(s) => {
                 write!(f, "no other shard has a newer claim to slot {s}")
@@ -822,7 +823,7 @@ impl ShardSlots {
         }
         if let Some(staging) = self.stagings.get(&job) {
             let owned = self.owned.first_in(&staging.slots);
-            assert_eq!(owned, None, "job {job} stages a slot that is owned already");
+            assert_eq!(owned, None, "job {job} stages a slot that is already owned");
         }
     }
 }

@@ -107,7 +107,7 @@ const ACK_BYTES: u64 = 32 << 10;
 const ACK_MS: u64 = 5;
 
 const UNEXPECTED: &str = "Unexpected state machine transition";
-const ELSEWHERE: &str = "The source node is in another shard than this node has heard";
+const ELSEWHERE: &str = "The source node is not in the expected shard";
 const LINK_LOST: &str = "Connection lost to source. Check CLUSTER GETSLOTMIGRATIONS on the source node for more information.";
 
 /// The state machine for one job, on the target's primary.
@@ -376,7 +376,7 @@ impl TargetJob {
                 self.send(LinkMessage::RequestFailover(self.shard), now);
             }
             (SlotRecord::Take { taken: 0, .. }, Ok(_)) => {
-                self.message = "The keys are put aside: see CLUSTER GETHELDSLOTS".into();
+                self.message = "The keys are quarantined: see CLUSTER GETHELDSLOTS".into();
                 self.end(Ending::Failed, now);
             }
             (SlotRecord::Adopt { .. } | SlotRecord::Take { .. }, Ok(_)) => {
@@ -414,7 +414,10 @@ impl TargetJob {
                     return;
                 }
                 if position.is_some_and(|p| p != executed) {
-                    self.fail("The stream does not end where the source says", now);
+                    self.fail(
+                        "The stream did not end at the offset reported by the source",
+                        now,
+                    );
                     return;
                 }
                 self.enter(TargetState::Completing, now);

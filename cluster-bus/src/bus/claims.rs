@@ -606,7 +606,7 @@ impl Bus {
             return warn!("{denied} for epoch {epoch}: I don't know its primary");
         };
         if self.is_led_by_log(primary) {
-            return warn!("{denied} for epoch {epoch}: its shard's log says who leads there");
+            return warn!("{denied} for epoch {epoch}: its shard's log decides leadership");
         }
         if !self.table.node(primary).has(flags::FAIL) && header.mflags & mflags::FORCE_ACK == 0 {
             return warn!("{denied} for epoch {epoch}: its primary is up");

@@ -74,11 +74,11 @@ impl Bus {
             return;
         }
         if !by_hand && self.has_just_returned(now) {
-            let why = "This node was absent, and has to hear the others first.";
+            let why = "This node was stalled and must wait for the other nodes to respond.";
             return self.log_no_failover(why, now);
         }
         if self.source.is_loading {
-            return self.log_no_failover("The primary's file is still being loaded.", now);
+            return self.log_no_failover("The primary's RDB file is still being loaded.", now);
         }
         if !by_hand && !self.has_recent_data(now) {
             let why = "Disconnected from primary for longer than allowed. Please check the \

@@ -64,8 +64,8 @@ impl Bus {
         let is_ahead = ahead_s >= CLOCK_AHEAD_S;
         if is_ahead && !node.clock_is_ahead {
             warn!(
-                "The clock of node {} ({}:{}) is {ahead_s} s ahead of this node's. Set the one that is \
-                 wrong: keys expire by the clock of their primary",
+                "The clock of node {} ({}:{}) is {ahead_s} s ahead of this node's. Correct the \
+                 wrong clock: keys expire by their primary's clock",
                 node.id, node.addr.ip, node.addr.port
             );
         }

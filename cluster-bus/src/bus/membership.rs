@@ -151,7 +151,7 @@ impl Bus {
             .filter(|(_, node)| node.has(flags::HANDSHAKE))
             .count();
         if handshakes >= HANDSHAKES_MAX || self.table.len() >= NODES_MAX {
-            warn!("Too many nodes or handshakes: {ip}:{bus_port} is not added");
+            warn!("Too many nodes or handshakes: not adding {ip}:{bus_port}");
             return None;
         }
         let id = loop {
@@ -187,10 +187,7 @@ impl Bus {
                 && link != link_id
                 && now.since(node.created) > self.handshake_timeout_ms()
             {
-                info!(
-                    "Making the link to node {} anew after a MEET from it",
-                    node.id
-                );
+                info!("Reconnecting to node {} after a MEET from it", node.id);
                 self.close_link(link, now);
             }
             return;

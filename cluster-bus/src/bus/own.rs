@@ -613,7 +613,7 @@ impl Bus {
             return;
         }
         info!(
-            "{} slot(s) of this node went to {}",
+            "{} slot(s) moved from this node to {}",
             slots.len(),
             self.titled(owner)
         );
@@ -652,7 +652,7 @@ impl Bus {
     /// slots are ignored until it has seen ours. It has accepted no writes to them since the grant.
     pub fn take_granted(&mut self, slots: &SlotSet, now: Now) -> bool {
         if !self.surely_leads(now) {
-            info!("No slots are taken while a replica may take this node's place");
+            info!("Not claiming slots while a replica may be replacing this node");
             return false;
         }
         for slot in slots.iter() {

@@ -338,7 +338,7 @@ impl Bus {
         self.note_stray(link, sender, header, body, now);
         if self.is_needed_again(sender, header, &body.extensions, now) {
             info!(
-                "Node {} was forgotten, but leads its shard now: taking it in again",
+                "Node {} was forgotten but now leads its shard: adding it again",
                 header.sender
             );
             self.forgotten.until.remove(&header.sender);
@@ -490,7 +490,7 @@ impl Bus {
         {
             let node = self.table.node_mut(ix);
             info!(
-                "Address updated for node {}, now {ip}, found by its name",
+                "Address updated for node {}, now {ip}, resolved from its hostname",
                 node.id
             );
             node.addr.ip = ip;

@@ -113,7 +113,7 @@ impl Bus {
         for link in links.filter(|_| limit != 0) {
             if self.links.get(&link).is_some_and(is_over) {
                 warn!(
-                    "Closing the cluster link of node {}: too much waits to be sent",
+                    "Closing the cluster link of node {}: send buffer limit exceeded",
                     self.table.node(ix).id
                 );
                 self.close_link(link, now);

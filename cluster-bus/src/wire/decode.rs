@@ -37,12 +37,13 @@ pub enum DropReason {
     UnknownSender,
     /// The sender is unknown and may not be admitted: see [`Membership`].
     #[error(
-        "its sender is of another cluster or durable server, or has another 'cluster-name' or 'durable-nodes'"
+        "the sender belongs to another cluster or durable server, or has another 'cluster-name' \
+         or 'durable-nodes'"
     )]
     NotOurs,
     /// An epoch is higher than any cluster could have reached by now. Accepting it could exhaust
     /// the epoch range.
-    #[error("an epoch that no cluster can have reached by now. Is a machine's clock wrong?")]
+    #[error("implausibly high epoch. Check the system clocks of the nodes")]
     EpochTooHigh,
 }
 

@@ -290,5 +290,5 @@ impl RdbIn for FileIn {
 }
 
 fn gone() -> Loaded {
-    Loaded::Failed(other("the reading thread has ended".into()))
+    Loaded::Failed(other("the reader thread has exited".into()))
 }

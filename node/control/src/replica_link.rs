@@ -270,7 +270,7 @@ impl Session {
                 continue;
             }
             if self.buf.len() > LINE_BYTES_MAX {
-                return Err(broken("The primary sends a line without an end"));
+                return Err(broken("The primary sent an unterminated line"));
             }
             self.read_more(stream).await?;
         }
@@ -345,7 +345,7 @@ impl Session {
             if let Some(meant) = meant.filter(|meant| is_unrelated(&answer, meant)) {
                 let LinkPlan { host, port, .. } = &self.plan;
                 return Err(broken(format!(
-                    "{host}:{port} is not the PRIMARY {meant} by what it says: {answer}"
+                    "{host}:{port} is not the PRIMARY {meant} according to its reply: {answer}"
                 )));
             }
             match answer.starts_with('-') {
@@ -442,7 +442,7 @@ impl Session {
                 Ok(bytes) => Length::Known(bytes),
                 Err(_) => {
                     return Err(broken(format!(
-                        "The primary's file has no length: '{head}'"
+                        "Invalid RDB length from the primary: '{head}'"
                     )));
                 }
             },
@@ -491,7 +491,7 @@ impl Session {
                 Ok(()) => whole.await,
                 Err(_) => whole.await,
             };
-            if let Some(error) = written.unwrap_or_else(|_| Some("the thread has ended".into())) {
+            if let Some(error) = written.unwrap_or_else(|_| Some("the thread has exited".into())) {
                 return Err(broken(format!(
                     "Write error or short write writing to the DB dump file needed for PRIMARY <-> REPLICA \
                      synchronization: {error}"
@@ -653,7 +653,8 @@ impl Session {
                 let Some(at) = at else {
                     // The primary will resend the failing command, so back off before reconnecting.
                     self.has_streamed = false;
-                    let reason = "The primary's stream cannot be executed: see the server's log";
+                    let reason =
+                        "Cannot apply the primary's replication stream: see the server log";
                     return Err(End::Broken(reason.into()));
                 };
                 if !self.plan.is_logged {

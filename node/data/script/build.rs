@@ -32,7 +32,7 @@ fn main() {
         let count = text.matches(from).count();
         assert!(
             count == 1,
-            "{file} of Lua has `{from}` {count} times, not once"
+            "Lua source file {file} contains `{from}` {count} times, expected once"
         );
         fs::write(&path, text.replace(from, to)).expect("room for the sources of Lua");
     }
@@ -58,7 +58,10 @@ fn copy_sources(out: &Path) -> PathBuf {
         .target("emscripten")
         .try_build(lua_src::Lua51);
     let copy = out.join("cpp_source");
-    assert!(copy.join("lua.h").exists(), "no sources of Lua: {built:?}");
+    assert!(
+        copy.join("lua.h").exists(),
+        "Lua sources not found: {built:?}"
+    );
     // Remove the `extern "C"` wrappers that `lua-src` added for C++.
     for header in ["lauxlib.h", "lua.h", "lualib.h"] {
         let path = copy.join(header);

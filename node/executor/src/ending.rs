@@ -185,7 +185,7 @@ impl Executor {
     pub(crate) fn crash_and_recover(&mut self, delay: Duration) {
         self.core.host.sleep(delay);
         let error = self.core.host.restart_process();
-        tracing::warn!("The server cannot be started anew: {error}");
+        tracing::warn!("The server cannot be restarted: {error}");
     }
 
     /// Writes and closes the persistence files. Returns whether the shutdown may proceed.

@@ -327,7 +327,7 @@ pub struct UnopenedLog;
 
 impl Journal for UnopenedLog {
     fn append(&mut self, _: &[u8]) -> JournalPos {
-        unreachable!("effects of a command, although the shard's log has yet to be opened")
+        unreachable!("a command produced effects before the shard's log was opened")
     }
 
     fn position(&self) -> JournalPos {

@@ -11,9 +11,9 @@ pub const LOADING: &str = "LOADING Valkey is loading the dataset in memory";
 pub const NO_PRIMARY: &str =
     "LOADING This node has not found the primary of its durable server yet";
 /// Reply to `PING` on a witness that is not a voter yet.
-pub const NO_VOTE: &str = "LOADING This witness does not vote in its durable server yet";
+pub const NO_VOTE: &str = "LOADING This witness is not a voter of its durable server yet";
 /// Reply to `PING` while a restarted node is catching up.
-pub const CATCHES_UP: &str = "LOADING This node is getting what its shard has written without it";
+pub const CATCHES_UP: &str = "LOADING This node is catching up with its shard";
 /// Error while a script has exceeded `busy-reply-threshold`.
 pub const BUSY_SCRIPT: &str =
     "BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";

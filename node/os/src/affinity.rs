@@ -32,9 +32,7 @@ pub fn prepare(config: &Config) {
     let places = names.map(|name| match config.get(&name) {
         "" => all,
         list => cpus(list).unwrap_or_else(|| {
-            tracing::warn!(
-                "'{name}' has no effect: '{list}' is no list of processors, such as 0-7:2,9"
-            );
+            tracing::warn!("'{name}' has no effect: '{list}' is not a CPU list, such as 0-7:2,9");
             all
         }),
     });
@@ -47,7 +45,7 @@ pub fn join(part: Part) {
         && let Err(error) = sched_setaffinity(None, &places[part as usize])
     {
         tracing::warn!(
-            "The threads of '{part:?}' run on other processors than configured: {error}"
+            "The threads of '{part:?}' could not be pinned to the configured CPUs: {error}"
         );
     }
 }

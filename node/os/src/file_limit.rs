@@ -57,8 +57,8 @@ pub fn raise(config: &mut Config) {
     let possible = allow_clients(clients);
     if possible < clients {
         tracing::warn!(
-            "You requested maxclients of {clients}, and this process may have {} files open. \
-             maxclients has been reduced to {possible}. For more clients raise the limit \
+            "You requested maxclients of {clients}, but this process is limited to {} open files. \
+             maxclients has been reduced to {possible}. To allow more clients, raise the limit \
              ('ulimit -n', or LimitNOFILE of a systemd service).",
             getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
         );

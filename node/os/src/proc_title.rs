@@ -107,10 +107,10 @@ impl ProcTitle {
     /// Fails if the arguments cannot be located or other threads exist.
     pub fn new(program: &str) -> io::Result<ProcTitle> {
         let stat = std::fs::read_to_string("/proc/self/stat")?;
-        let unknown = || io::Error::other("/proc/self/stat has not what is needed");
+        let unknown = || io::Error::other("/proc/self/stat lacks the required fields");
         let (threads, addresses) = parse_stat(&stat).ok_or_else(unknown)?;
         if threads != 1 {
-            return Err(io::Error::other("there are other threads already"));
+            return Err(io::Error::other("other threads are already running"));
         }
         let uses_env = copy_environment();
         Ok(ProcTitle {

@@ -39,7 +39,10 @@ pub fn open_to_others(path: &Path, mode: u32) {
     if let Some(given) = GIVEN.get() {
         let mode = mode & !given.as_raw_mode();
         if let Err(e) = std::fs::set_permissions(path, Permissions::from_mode(mode)) {
-            tracing::warn!("{} is for this user alone: {e}", path.display());
+            tracing::warn!(
+                "{} remains accessible only to this user: {e}",
+                path.display()
+            );
         }
     }
 }
@@ -55,11 +58,12 @@ pub fn close_secrets(logs: &Path) {
         match close(&path) {
             Ok(false) => {}
             Ok(true) => tracing::warn!(
-                "Other users of this machine could read the shard's secret, {}. Now they cannot",
+                "The shard's secret, {}, was readable by other users of this machine. Its \
+                 permissions have been restricted",
                 path.display()
             ),
             Err(e) => tracing::warn!(
-                "Other users of this machine may read the shard's secret, {}: {e}",
+                "The shard's secret, {}, may be readable by other users of this machine: {e}",
                 path.display()
             ),
         }

@@ -34,7 +34,7 @@ pub fn is_wanted(config: &Config) -> bool {
 pub fn start(options: &[String]) -> io::Result<ExitCode> {
     if options.first().is_some_and(|first| first == "-") {
         return Err(io::Error::other(
-            "its configuration came from the standard input, which it cannot read again",
+            "its configuration came from standard input, which it cannot read again",
         ));
     }
     let mut arguments = std::env::args_os();

@@ -59,11 +59,12 @@ pub fn reads_what_is_kept(config: &Config) -> io::Result<()> {
         if has_keys {
             // The file may also be a backup that this node made under `durability quorum`.
             return Err(io::Error::other(format!(
-                "{} holds keys, and there is no log in {}. 'durability quorum' reads nothing else. \
-                 If this node has lost its log, start with an empty directory, join the node with \
-                 CLUSTER MEET and CLUSTER REPLICATE, and CLUSTER FORGET the old one. If the keys \
-                 were saved under 'durability async', 'holdfast make-durable' takes them over for a \
-                 server without a cluster. Or move them away to begin without them",
+                "{} holds keys, but there is no log in {}, and 'durability quorum' reads only the \
+                 log. If this node has lost its log, start with an empty directory, join the node \
+                 with CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER FORGET for the old ID. \
+                 If the keys were saved under 'durability async', 'holdfast make-durable' \
+                 converts them for a server without a cluster. To start without them, move the \
+                 files away",
                 path.display(),
                 logs.display()
             )));

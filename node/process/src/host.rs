@@ -170,7 +170,10 @@ impl Host for StdHost {
             File::open(path).and_then(|file| disk::give_access(&file, &std::fs::metadata(other)?));
         match given {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!("{} is for this user alone: {e}", path.display());
+                tracing::warn!(
+                    "{} remains accessible only to this user: {e}",
+                    path.display()
+                );
             }
             _ => {}
         }
@@ -208,7 +211,7 @@ impl Host for StdHost {
 
     fn use_locale(&self, name: &str) {
         if let Err(reason) = collation::select(&collation::name(name)) {
-            tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
+            tracing::warn!("SORT and scripts fall back to bytewise string comparison: {reason}");
             collation::reset();
         }
     }

@@ -50,7 +50,7 @@ pub fn remove(config: &Config) {
         let bytes = std::fs::metadata(path).map_or(0, |meta| meta.size());
         match file::remove(path) {
             Ok(()) => tracing::info!(
-                "Removed {}, which a killed process had not finished: {bytes} bytes",
+                "Removed {}, left incomplete by a killed process: {bytes} bytes",
                 path.display()
             ),
             Err(e) => tracing::warn!("Can't remove {}: {e}", path.display()),

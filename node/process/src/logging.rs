@@ -265,7 +265,7 @@ impl Subscriber for Log {
 pub fn abort_on_panic() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        tracing::error!("=== HOLDFAST BUG: the process ends here: {info}");
+        tracing::error!("=== HOLDFAST BUG: terminating the process: {info}");
         before(info);
         std::process::abort();
     }));

@@ -120,7 +120,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
         Ok(Some(delay)) => {
             std::thread::sleep(delay);
             let error = begin_anew(&arguments);
-            tracing::error!("The program cannot begin anew: {error}");
+            tracing::error!("Failed to restart the server: {error}");
             ExitCode::FAILURE
         }
         Err(e) => {
@@ -274,7 +274,7 @@ fn start(
 /// accepted must still load.
 fn select_locale(configured: &str) {
     if let Err(reason) = collation::select(&collation::name(configured)) {
-        tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
+        tracing::warn!("SORT and scripts fall back to bytewise string comparison: {reason}");
     }
 }
 
@@ -284,7 +284,7 @@ fn proc_title(config: &Config, program: &str) -> Option<ProcTitle> {
         return None;
     }
     ProcTitle::new(program)
-        .inspect_err(|e| tracing::debug!("The title of the process stays: {e}"))
+        .inspect_err(|e| tracing::debug!("Failed to set the process title: {e}"))
         .ok()
 }
 

@@ -23,7 +23,8 @@ pub fn watch_signals(handle: ExecutorHandle) -> io::Result<()> {
                     SIGTERM => "SIGTERM",
                     SIGALRM => {
                         tracing::warn!(
-                            "Received SIGALRM. A debugger shows stack traces: none are made here"
+                            "Received SIGALRM. Stack traces are not logged: use a debugger to \
+                             obtain them"
                         );
                         continue;
                     }

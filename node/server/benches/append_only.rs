@@ -27,7 +27,7 @@ use support::process::proportional_bytes;
 use support::{is_wanted, loads, programs, progress, setting, until, valkey_server, version};
 
 fn main() {
-    println!("Holdfast beside {}", version(&valkey_server()));
+    println!("Holdfast vs. {}", version(&valkey_server()));
     let mut figures = Figures::default();
     if is_wanted("writes") {
         writes(&mut figures);
@@ -107,7 +107,7 @@ fn rewrite(figures: &mut Figures) {
     let keys = setting("KEYS", 5_000_000);
     let rate = setting("WRITES", 20_000) as f64;
     figures.table(&format!(
-        "BGREWRITEAOF of {} keys beside {} writes a second",
+        "BGREWRITEAOF of {} keys at {} writes per second",
         grouped(keys as f64),
         grouped(rate)
     ));
@@ -146,13 +146,11 @@ fn rewrite(figures: &mut Figures) {
         (our_time, our_ping, our_mib),
         (their_time, their_ping, their_mib),
     ] = sides;
-    figures.times("until the file is there", [our_time, their_time]);
+    figures.times("rewrite duration", [our_time, their_time]);
     figures.times("longest PING", [our_ping, their_ping]);
-    figures.row(
-        "memory above the resting one",
-        [our_mib, their_mib],
-        |mib| format!("{mib:.1} MiB"),
-    );
+    figures.row("memory above idle", [our_mib, their_mib], |mib| {
+        format!("{mib:.1} MiB")
+    });
 }
 
 /// Runs `BGREWRITEAOF` and returns its duration. Calls `look` on each poll for completion.

@@ -26,7 +26,7 @@ use support::{is_wanted, programs, progress, setting, until, valkey_server, vers
 const PAUSE: Duration = Duration::from_millis(200);
 
 fn main() {
-    println!("Holdfast beside {}", version(&valkey_server()));
+    println!("Holdfast vs. {}", version(&valkey_server()));
     let mut figures = Figures::default();
     if is_wanted("meet") {
         meet(&mut figures);
@@ -46,14 +46,14 @@ fn used(cluster: &Cluster) -> f64 {
 fn meet(figures: &mut Figures) {
     let count = setting("NODES", 100) as usize;
     let seconds = setting("REST_SECONDS", 20);
-    figures.table(&format!("Processor time of {count} nodes"));
+    figures.table(&format!("CPU time of {count} nodes"));
     let each = programs().map(|program| {
         progress(&format!("{count} nodes of {} meet", program.display()));
         met(program, count, seconds)
     });
     let of = |part: usize| [each[0][part], each[1][part]];
     figures.row("until all know each other", of(0), |s| format!("{s:.2} s"));
-    figures.row("at rest, a node", of(1), |part| {
+    figures.row("idle, per node", of(1), |part| {
         format!("{:.3} %", part * 100.0)
     });
 }
@@ -92,7 +92,7 @@ fn met(program: PathBuf, count: usize, seconds: u64) -> [f64; 2] {
 }
 
 fn move_slots(figures: &mut Figures) {
-    figures.table("Processor time of three nodes for a slot that moves");
+    figures.table("CPU time of three nodes per migrated slot");
     let ranges: [Vec<u16>; 2] = [(0..8192).collect(), (8192..16384).collect()];
     let scattered = [0, 1].map(|first| (first..16384).step_by(2).collect());
     for (name, slots) in [("ranges", ranges), ("every other slot", scattered)] {

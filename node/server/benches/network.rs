@@ -37,7 +37,7 @@ use support::loads::{local, work};
 use support::{is_wanted, setting, valkey_server, version};
 
 fn main() {
-    println!("Holdfast beside {}", version(&valkey_server()));
+    println!("Holdfast vs. {}", version(&valkey_server()));
     let mut ratios = Ratios::default();
     if is_wanted("mix") {
         mix(&mut ratios);

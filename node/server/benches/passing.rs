@@ -98,9 +98,6 @@ fn main() {
             passed.cpu / direct.cpu,
             passed.p50().saturating_sub(direct.p50()),
         );
-        println!(
-            "{name:<6}{cpu:.2} times the processor time, {} more\n",
-            ms(more),
-        );
+        println!("{name:<6}{cpu:.2} times the CPU time, {} more\n", ms(more),);
     }
 }

@@ -117,7 +117,13 @@ fn main() {
             values: valkey,
         },
     ];
-    let path = chart::bars("quorum", "Durable writes a second", "1/s", &groups, &series);
+    let path = chart::bars(
+        "quorum",
+        "Durable writes per second",
+        "1/s",
+        &groups,
+        &series,
+    );
     println!("chart: {}", path.display());
 }
 

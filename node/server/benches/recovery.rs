@@ -43,7 +43,7 @@ fn main() {
     let elapsed = begin.elapsed().as_secs_f64();
     let gib = log_bytes as f64 / (1u64 << 30) as f64;
     println!(
-        "log recovery: {gib:.2} GiB in {elapsed:.2} s, {:.2} s a GiB",
+        "log recovery: {gib:.2} GiB in {elapsed:.2} s, {:.2} s per GiB",
         elapsed / gib
     );
     drop(cluster);
@@ -56,7 +56,7 @@ fn main() {
     let full = process::resident_bytes(cluster.pid(witness));
     let data = process::resident_bytes(cluster.pid(primary));
     println!(
-        "witness memory: {:.1} MiB beside a data node of {:.0} MiB ({:.1} MiB at the beginning)",
+        "witness memory: {:.1} MiB next to a data node of {:.0} MiB ({:.1} MiB at the beginning)",
         mebi(full),
         mebi(data),
         mebi(empty)

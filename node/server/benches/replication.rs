@@ -39,7 +39,7 @@ use support::{
 type Part = fn(&mut Figures);
 
 fn main() {
-    println!("Holdfast beside {}", version(&valkey_server()));
+    println!("Holdfast vs. {}", version(&valkey_server()));
     let parts: [(&str, Part); 5] = [
         ("sync", sync),
         ("cpu", cpu),
@@ -147,7 +147,7 @@ fn sync(figures: &mut Figures) {
         [took, primary, replica]
     });
     let names = [
-        "until the replica is level",
+        "until the replica is in sync",
         "longest PING of the primary",
         "longest PING of the replica",
     ];
@@ -159,7 +159,7 @@ fn sync(figures: &mut Figures) {
 fn cpu(figures: &mut Figures) {
     const RATE: f64 = 50_000.0;
     let (rounds, requests) = (setting("ROUNDS", 3), setting("REQUESTS", 400_000));
-    figures.table("A replica's processor time for a write");
+    figures.table("Replica CPU time per write");
     let set = loads::work(&[("set", 1)], 64, 100_000);
     let mix = [
         ("set", 4),
@@ -217,7 +217,11 @@ fn replica_cpu_us(pair: &Pair, load: &Load, work: &Work, live: &mut Live) -> f64
     let outcome = run::run(&loads::plan(port, load, work), live).expect("the primary answers");
     let mut client = connect(port);
     client.ok("SET last 1");
-    assert_eq!(client.ask("WAIT 1 30000"), "1", "the replica is not level");
+    assert_eq!(
+        client.ask("WAIT 1 30000"),
+        "1",
+        "the replica is not in sync"
+    );
     let used = used().since(&before).total();
     used.as_secs_f64() * 1e6 / outcome.tally.done().max(1) as f64
 }
@@ -242,7 +246,7 @@ fn lag(figures: &mut Figures) {
     for is_busy in [false, true] {
         let others = if is_busy { RATE } else { 0.0 };
         figures.table(&format!(
-            "Lag of a replica beside {} other writes a second",
+            "Replica lag at {} other writes per second",
             grouped(others)
         ));
         progress("writing to one node, reading from the other");
@@ -345,7 +349,7 @@ fn handovers([mut primary, mut replica]: [u16; 2], command: &str) -> Vec<Duratio
 
 fn idle(figures: &mut Figures) {
     let seconds = setting("IDLE_SECONDS", 60);
-    figures.table("Processor time of a node without clients");
+    figures.table("CPU time of a node without clients");
     let shards = [durable_shard(), plain_shard(valkey_server())];
     // Let the newly formed clusters settle.
     sleep(Duration::from_secs(3));

@@ -43,7 +43,8 @@ pub enum Fault {
     /// The engine rejected the effects, so its state differs from that of the node that produced
     /// them.
     #[error(
-        "log entry {index} cannot be applied here: {error}. 'holdfast-server log-entry' shows it, and what can be done"
+        "log entry {index} cannot be applied here: {error}. Run 'holdfast-server log-entry' to \
+         inspect it and see the recovery options"
     )]
     Effects { index: u64, error: String },
 }

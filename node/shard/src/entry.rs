@@ -133,8 +133,8 @@ pub enum EntryError {
     UnknownKind,
     /// The entry was written by a newer version.
     #[error(
-        "it has format level {needs}, and this version knows levels up to {knows}: start this node with the version \
-         that the other nodes of its shard have (its data are as they were)"
+        "it has format level {needs}, but this version supports levels up to {knows}: start this \
+         node with the version that the other nodes of its shard have (its data is unchanged)"
     )]
     TooNew {
         /// The level required to read the entry.
@@ -143,7 +143,7 @@ pub enum EntryError {
         knows: Level,
     },
     /// The entry's level is not in force, so some members might be unable to read it.
-    #[error("an entry of format level {needs} cannot be written while level {level} is in force")]
+    #[error("an entry of format level {needs} cannot be written while level {level} is active")]
     NotInForce {
         needs: Level,
         /// The level in force.

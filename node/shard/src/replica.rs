@@ -149,7 +149,7 @@ pub struct NotServing;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     /// An entry does not start at the position where the previous one ended.
-    #[error("log entry {index} begins at position {start}, this node is at {at}")]
+    #[error("log entry {index} begins at position {start}, but this node is at {at}")]
     Gap {
         index: u64,
         /// The start position stored in the entry.
@@ -158,7 +158,7 @@ pub enum Broken {
         at: u64,
     },
     /// The entry that ends a unit refers to parts that are not in the log.
-    #[error("log entry {index} ends unit {unit}, of which parts are missing")]
+    #[error("log entry {index} ends unit {unit}, which has missing parts")]
     Unit { index: u64, unit: u64 },
     /// An entry cannot be decoded.
     #[error("log entry {index}: {error}")]

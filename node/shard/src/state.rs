@@ -110,7 +110,7 @@ impl ShardState {
         let ShardState { origin } = self;
         if name == AUX_ORIGIN.as_bytes() {
             let decoded = from_hex(value).and_then(|bytes| Origin::decode(&bytes));
-            *origin = Some(decoded.ok_or("whom the shard follows")?);
+            *origin = Some(decoded.ok_or("invalid record of the primary that the shard follows")?);
         }
         Ok(())
     }

@@ -48,5 +48,5 @@ fn the_generated_files_are_up_to_date() {
             is_old
         })
         .collect();
-    assert!(old.is_empty(), "written anew, build again: {old:?}");
+    assert!(old.is_empty(), "regenerated, build again: {old:?}");
 }

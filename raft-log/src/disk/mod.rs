@@ -74,7 +74,7 @@ pub struct DirEntry {
 
 #[expect(
     clippy::len_without_is_empty,
-    reason = "the length is asked of the disk; nobody asks whether a file is empty"
+    reason = "`len` performs I/O, and no caller needs `is_empty`"
 )]
 pub trait DiskFile: Send + Sync {
     /// Reads `len` bytes at `offset`. Returns fewer only at the end of the file.
@@ -216,7 +216,7 @@ pub async fn remove_temporary(disk: &dyn Disk, dir: &Path, file: Option<&OsStr>)
         let is_left = replaced_by(&entry.name)
             .is_some_and(|replaced| file.is_none_or(|file| file == replaced));
         if is_left && let Err(error) = disk.remove(&dir.join(&entry.name)).await {
-            tracing::warn!("a temporary file is not removed: {error}");
+            tracing::warn!("cannot remove a temporary file: {error}");
         }
     }
 }
@@ -287,7 +287,8 @@ pub async fn replace_when_room(disk: &dyn Disk, path: &Path, data: Bytes) -> io:
                 if !std::mem::replace(&mut is_told, true) {
                     let file = path.display();
                     tracing::warn!(
-                        "{file} is not written yet, and what depends on it waits: {error}"
+                        "{file} has not been written yet, and dependent operations are blocked: \
+                         {error}"
                     );
                 }
                 tokio::time::sleep(FULL_RETRY).await;

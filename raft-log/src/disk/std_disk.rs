@@ -353,7 +353,7 @@ impl Disk for StdDisk {
             // Dropping the future does not stop the blocking task, so check for cancellation
             // explicitly.
             let go_on = || match waiting.strong_count() {
-                0 => Err(io::Error::other("nobody waits for the file any more")),
+                0 => Err(io::Error::other("the file operation was cancelled")),
                 _ => Ok(()),
             };
             let sync_dir = |dir: &Path| sync_dir(dir, is_lenient);
@@ -429,7 +429,7 @@ mod tests {
         // `/dev/null` cannot be synced, so an error proves that the sync reached the kernel.
         let null = disk.open(Path::new("/dev/null"), OpenMode::ReadWrite).await;
         let refused = null.expect("open").sync().await;
-        refused.expect_err("it is not told to the disk");
+        refused.expect_err("the sync must reach the kernel");
 
         let parent = tempfile::tempdir().expect("a directory");
         let parent = parent.path();

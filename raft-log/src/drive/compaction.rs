@@ -185,7 +185,7 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
         // A multi-entry operation that began before the previous snapshot is still incomplete in
         // the log.
         core.snapshots.discard(&path).await;
-        return Err("it would cover no more than the last one".into());
+        return Err("it would cover no more entries than the previous snapshot".into());
     }
     let applied = core.applied.last();
     if applied.is_none_or(|applied| applied.index < last.index) {
@@ -267,7 +267,7 @@ async fn give_to(core: &Core, stored: &Stored, vote: Vote, node: MemberId, name:
     header.keep_only = true;
     let disk = core.snapshots.disk().clone();
     if let Err(e) = net::send_snapshot(disk, client, header, stored.clone()).await {
-        tracing::warn!(witness = %name, "the witness did not take the snapshot: {e}");
+        tracing::warn!(witness = %name, "the witness did not accept the snapshot: {e}");
     }
 }
 

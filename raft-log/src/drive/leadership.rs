@@ -106,7 +106,7 @@ impl Absent {
         self.0 = None;
         tracing::info!(
             shard = %core.config.shard, to = %core.name_of(&next),
-            "this node has been elected and is busy: another one is to lead"
+            "this node was elected but is busy: transferring leadership"
         );
         let core = core.clone();
         rt::spawn(async move { core.hand_over(next).await });

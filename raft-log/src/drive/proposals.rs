@@ -76,7 +76,7 @@ async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
             since = now;
             tracing::warn!(
                 shard = %core.config.shard, to = %core.name_of(&next),
-                "this node's disk does not take the log in: another one is to lead"
+                "this node's disk is not accepting log writes: transferring leadership"
             );
             let core = core.clone();
             rt::spawn(async move { core.hand_over(next).await });

@@ -28,7 +28,7 @@ pub(super) async fn witness(core: Arc<Core>) {
             if let Some(successor) = core.first_ready(&level).await {
                 tracing::info!(
                     shard = %core.config.shard, to = %core.name_of(&successor),
-                    "the witness hands over"
+                    "the witness is transferring leadership"
                 );
                 // Mark the leadership as being transferred from here on.
                 SharedState::lock(&core.shared).leaving = Some(core.metrics().vote.leader_id);

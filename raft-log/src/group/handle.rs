@@ -162,7 +162,7 @@ impl Group {
         let core = &self.core;
         if core.config.role == Role::Witness {
             return Err(ChangeError::Refused(
-                "a witness cannot begin a shard".into(),
+                "a witness cannot create a shard".into(),
             ));
         }
         if core.context.secrets.get().is_none() {

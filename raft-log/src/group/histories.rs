@@ -79,7 +79,7 @@ impl Core {
             // The write is retried on the next response from a member.
             Err(error) => tracing::warn!(
                 shard = %self.config.shard,
-                "which histories of the shard have ended is not noted on disk: {error}"
+                "cannot persist the shard's ended lineages: {error}"
             ),
         }
     }

@@ -122,7 +122,8 @@ async fn read_secrets(
         } else {
             tracing::warn!(
                 shard = %config.shard,
-                "the file with the shard's secret is gone: this node asks the other members for it"
+                "the file with the shard's secret is gone: requesting the secret from the other \
+                 members"
             );
         }
     }

@@ -179,22 +179,22 @@ impl Core {
         // been only on the old leader's disk when all nodes stopped, so it may arrive only after
         // the election.
         if self.membership().get_node(&self.config.me).is_none() && !self.repair.is_pending() {
-            return Err("has not the entry yet that makes it a member");
+            return Err("does not yet have the entry that makes it a member");
         }
         if !self.is_introduced() {
-            return Err("started a moment ago: the other members have yet to recognise it");
+            return Err("just started: the other members have not recognized it yet");
         }
         if transfer {
             return Ok(());
         }
         if self.is_mute() {
-            return Err("started a moment ago: may have promised a leader not to vote");
+            return Err("just started: may have promised a leader not to vote");
         }
         if self.candidacy.is_starved() {
-            return Err("did not run for a while: may have missed its leader's messages");
+            return Err("was stalled: may have missed its leader's messages");
         }
         if !self.leases.followed.remaining(self.clock.now()).is_zero() {
-            return Err("leads, and a quorum has followed it lately");
+            return Err("is the leader and was recently acknowledged by a quorum");
         }
         Ok(())
     }
@@ -214,12 +214,12 @@ impl Core {
         if starved && !self.candidacy.is_starved() {
             let before = self.candidacy.starvations.fetch_add(1, Ordering::Relaxed);
             let late_ms = took.saturating_sub(meant).as_millis();
-            tracing::debug!(shard = %self.config.shard, "{late_ms} ms late: suspects no leader for a while");
+            tracing::debug!(shard = %self.config.shard, "{late_ms} ms late: suspending leader failure detection temporarily");
             if before == 0 {
                 tracing::warn!(
                     shard = %self.config.shard,
-                    "This machine is busy: the node was kept from running for {late_ms} ms. 'durability_starvations' \
-                     in INFO counts how often that happens"
+                    "This machine is busy: the node was starved of CPU for {late_ms} ms. \
+                     'durability_starvations' in INFO counts these events"
                 );
             }
         }

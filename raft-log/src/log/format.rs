@@ -204,7 +204,7 @@ pub fn padded(body: usize) -> usize {
 pub fn peek_len(buf: &[u8]) -> Result<usize, Bad> {
     let header = buf.get(..HEADER).ok_or(Bad::Short)?;
     if u32_at(header, 0) != MAGIC {
-        return Err(Bad::Damaged("no record begins here"));
+        return Err(Bad::Damaged("no record at this offset"));
     }
     let body = u32_at(header, 4) as usize;
     if body > BODY_MAX {
@@ -390,7 +390,7 @@ fn put_body(buf: &mut BytesMut, record: &Record) {
 /// A cursor that consumes fields from a record body.
 struct Body(Bytes);
 
-const SHORT: &str = "the body ends too early";
+const SHORT: &str = "the record body is truncated";
 
 impl Body {
     fn take(&mut self, len: usize) -> Result<Bytes, &'static str> {
@@ -456,7 +456,7 @@ pub fn decode(kind: u8, body: Bytes) -> Result<Record, &'static str> {
         1 => {
             let version = body.u32()?;
             if ![VERSION_WITHOUT_SALT, VERSION].contains(&version) {
-                return Err("a version of the log's format that this program does not know");
+                return Err("unsupported log format version");
             }
             let shard = ShardId::from_slice(&body.take(20)?).map_err(|_| SHORT)?;
             let node = body.node()?;
@@ -495,7 +495,7 @@ pub fn decode(kind: u8, body: Bytes) -> Result<Record, &'static str> {
                 1 => normal(rest),
                 2 => {
                     let wire = holdfast_proto::raft::Membership::decode(rest)
-                        .map_err(|_| "a membership that does not parse")?;
+                        .map_err(|_| "malformed membership")?;
                     Payload::Membership(
                         membership_from_wire(wire).map_err(|malformed| malformed.0)?,
                     )
@@ -511,7 +511,7 @@ pub fn decode(kind: u8, body: Bytes) -> Result<Record, &'static str> {
         _ => return Err("a record of unknown kind"),
     };
     if !body.0.is_empty() {
-        return Err("the body is too long");
+        return Err("the record body is too long");
     }
     Ok(record)
 }

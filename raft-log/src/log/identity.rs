@@ -82,7 +82,7 @@ pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Start
 pub async fn expect(disk: &dyn Disk, dir: &Path) -> Result<Identity, StartError> {
     read(disk, dir).await?.ok_or_else(|| StartError::Identity {
         dir: dir.to_path_buf(),
-        what: "no log of a shard is here".into(),
+        what: "no shard log found".into(),
     })
 }
 

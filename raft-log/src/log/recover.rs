@@ -143,8 +143,8 @@ async fn create(
 ) -> Result<Opened, StartError> {
     if owner.must_exist {
         let what = format!(
-            "the log of node {} is gone. It must not vote again under this id: take a new id, join \
-             with it, and have the old one removed",
+            "the log of node {} is gone. It must not vote again under this ID: join with a new ID \
+             and remove the old one",
             owner.node
         );
         return Err(identity_error(owner, what));
@@ -268,7 +268,10 @@ async fn existing(
         return Err(identity_error(owner, what));
     }
     if identity.role != owner.role {
-        return Err(identity_error(owner, "belongs to a node of another role"));
+        return Err(identity_error(
+            owner,
+            "belongs to a node with a different role",
+        ));
     }
     let newest = numbers.last().copied();
     if newest.is_none_or(|newest| newest < identity.segment) {
@@ -314,7 +317,7 @@ async fn finish_tail(disk: &dyn Disk, log: &Replay<'_>, tail: Tail) -> std::io::
     let (synced, torn) = match tail {
         Tail::Records { synced, torn } => (synced, torn),
         Tail::TornHead(path) => {
-            tracing::warn!(file = %path.display(), "removed a segment whose creation was cut short");
+            tracing::warn!(file = %path.display(), "removed a segment whose creation was interrupted");
             disk.remove(&path).await?;
             return disk.sync_dir(&log.owner.dir).await;
         }
@@ -329,7 +332,7 @@ async fn finish_tail(disk: &dyn Disk, log: &Replay<'_>, tail: Tail) -> std::io::
     if let Some(what) = torn {
         tracing::warn!(
             file = %path.display(), offset = len, bytes = file_len - len,
-            "cut a torn tail: {what}"
+            "truncated a torn tail: {what}"
         );
     }
     if file_len > len {

@@ -148,7 +148,7 @@ impl<'a> Replay<'a> {
                     self.begin(&head, number).map_err(damaged)?;
                     segment.salt = head.salt;
                 }
-                _ if offset == 0 => return Err(damaged("no segment begins here")),
+                _ if offset == 0 => return Err(damaged("missing segment header")),
                 record => {
                     let applied = self.apply(record, number, offset, scanner.offset);
                     applied.map_err(damaged)?;
@@ -184,14 +184,14 @@ impl<'a> Replay<'a> {
             return Err("the segment belongs to another node or shard");
         }
         if head.number != number {
-            return Err("the segment has another number than its file");
+            return Err("the segment number does not match its file name");
         }
         if self.segments.is_empty() {
             // The head summarises the earlier segments, except for their entries. A later record
             // must say that those were compacted (`check_complete`).
             self.state = head.state.clone();
         } else if head.running != self.running || head.state != self.state {
-            return Err("the segment does not follow the one before it");
+            return Err("the segment does not follow the previous segment");
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl<'a> Replay<'a> {
         let has_entries = self.state.last.is_some_and(|last| last.index >= first);
         match self.segments.values().next() {
             Some(lowest) if has_entries && self.index.find(first).is_none() => {
-                let what = format!("the segment before it is missing: no entry {first}");
+                let what = format!("the previous segment is missing: no entry {first}");
                 Err(corrupt(&lowest.path, 0, what))
             }
             _ => Ok(()),
@@ -217,14 +217,14 @@ impl<'a> Replay<'a> {
         end: u64,
     ) -> Result<(), &'static str> {
         match record {
-            Record::Segment(_) => return Err("a segment within a segment"),
+            Record::Segment(_) => return Err("a segment header within a segment"),
             Record::Entry(entry) => {
                 let expected = self.state.last.as_ref().map_or(0, |last| last.index + 1);
                 if entry.id.index != expected {
                     return Err("an entry with the wrong index");
                 }
                 if self.state.last.as_ref() >= Some(&entry.id) {
-                    return Err("an entry of an older term than the one before it");
+                    return Err("an entry with an older term than the previous entry");
                 }
                 self.index.push(entry.id.index, segment, start, end);
                 self.state.last = Some(entry.id);
@@ -254,7 +254,7 @@ fn truncate(
     after: Option<LogId>,
 ) -> Result<(), &'static str> {
     if after < state.purged {
-        return Err("a truncation of what was cut before");
+        return Err("a truncation of entries that were already compacted");
     }
     index.truncate_from(after.as_ref().map_or(0, |id| id.index + 1));
     state.last = after;

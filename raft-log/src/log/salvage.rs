@@ -165,7 +165,7 @@ impl<'a> DamagedLog<'a> {
             return Ok(self.start_after(covered).await?);
         };
         if let Err(error) = quarantine_tail(disk, segment).await {
-            tracing::warn!("The damaged end of the log is not kept: {error}");
+            tracing::warn!("Failed to preserve the damaged end of the log: {error}");
         }
         segment.file.set_len(segment.len).await?;
         segment.file.sync().await?;

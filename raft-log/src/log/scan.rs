@@ -10,7 +10,7 @@ use super::index::Run;
 use crate::disk::{self, Disk, DiskFile, OpenMode};
 use crate::raft::Entry;
 
-pub const OUT_OF_ORDER: &str = "a record that does not follow the one before it";
+pub const OUT_OF_ORDER: &str = "a record that does not follow the previous record";
 /// Upper bound on the size of a segment head in bytes.
 pub const HEAD_MAX: usize = 256;
 /// Number of bytes read at a time.
@@ -231,7 +231,7 @@ impl<'a> Verifier<'a> {
                         self.scanner.salt = head.salt;
                         head.running
                     }
-                    _ => return Err(damaged("no segment begins here")),
+                    _ => return Err(damaged("missing segment header")),
                 },
             };
             if frame.running != format::chain(before, frame.crc) {
@@ -268,14 +268,16 @@ pub async fn read_run(
         let damaged = |what: &str| format!("damaged at offset {offset}: {what}");
         let frame = match format::frame(&buf, salt) {
             Ok(frame) => frame,
-            Err(Bad::Short) => return Err(damaged("the record is cut short")),
+            Err(Bad::Short) => return Err(damaged("the record is truncated")),
             Err(Bad::Damaged(what)) => return Err(damaged(what)),
         };
         let body = buf.slice(frame.body.clone());
         let record = format::decode(frame.kind, body).map_err(damaged)?;
         if let Record::Entry(entry) = record {
             if entry.id.index != next {
-                return Err(damaged("another entry than the one that was written there"));
+                return Err(damaged(
+                    "the entry differs from the one written at this position",
+                ));
             }
             if next >= from {
                 out.push(entry);

@@ -130,8 +130,8 @@ impl Shared {
         let mut mem = self.lock();
         if mem.stalled != what {
             match &what {
-                Some(what) => tracing::error!("the log waits for room: {what}"),
-                None => tracing::info!("the log goes on"),
+                Some(what) => tracing::error!("the log is waiting for disk space: {what}"),
+                None => tracing::info!("the log is writable again"),
             }
             mem.stalled = what;
         }
@@ -510,7 +510,7 @@ impl LogStore {
         let (done, wait) = oneshot::channel();
         self.send(Command::Flush { done })?;
         wait.await
-            .map_err(|_| io::Error::other("the log's writer is gone"))
+            .map_err(|_| io::Error::other("the log writer has exited"))
     }
 
     /// Returns whether the committed entry is durable. If so, nothing on disk conflicts with a
@@ -532,7 +532,7 @@ impl LogStore {
                 return settled;
             }
             if let Some(why) = self.stalled() {
-                let what = format!("the log waits for room: {why}");
+                let what = format!("the log is waiting for disk space: {why}");
                 return Err(io::Error::new(io::ErrorKind::StorageFull, what));
             }
         }
@@ -581,7 +581,7 @@ impl LogStore {
     fn send(&self, command: Command) -> io::Result<()> {
         self.commands
             .send(command)
-            .map_err(|_| io::Error::other("the log's writer is gone"))
+            .map_err(|_| io::Error::other("the log writer has exited"))
     }
 
     /// Reads the available entries in `from..to`, up to about `max_bytes` but at least one.
@@ -867,7 +867,7 @@ impl RaftLogStorage<Types> for LogStore {
         self.send(Command::Vote { vote: *vote, done })?;
         if !is_known {
             wait.await
-                .map_err(|_| io::Error::other("the log's writer is gone"))??;
+                .map_err(|_| io::Error::other("the log writer has exited"))??;
         }
         let mut mem = self.shared.lock();
         mem.state.vote = Some(*vote);
@@ -901,7 +901,7 @@ impl RaftLogStorage<Types> for LogStore {
             if let Some(gap) = gap_in(next, &entries) {
                 // Never allow a gap in the log, whatever the caller requests.
                 return Err(io::Error::other(format!(
-                    "entry {gap} cannot follow: the log ends before {next}"
+                    "cannot append entry {gap}: the log ends before {next}"
                 )));
             }
             let seq = mem.next_seq;

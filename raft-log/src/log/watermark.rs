@@ -95,7 +95,7 @@ impl WatermarkFile {
         if let Some(file) = &self.0
             && let Err(error) = file.write_at(0, watermark.encode()).await
         {
-            tracing::debug!("the log's watermark was not written: {error}");
+            tracing::debug!("failed to write the log's watermark: {error}");
             // A partial write would look like damage.
             let _ = file.set_len(0).await;
         }
@@ -105,7 +105,7 @@ impl WatermarkFile {
         if let Some(file) = &self.0
             && let Err(error) = file.sync().await
         {
-            tracing::debug!("the log's watermark was not synced: {error}");
+            tracing::debug!("failed to sync the log's watermark: {error}");
         }
     }
 }

@@ -180,7 +180,7 @@ impl Writer {
                 return;
             }
         };
-        tracing::error!(shard = %self.owner.shard, "the log has failed and stops: {error}");
+        tracing::error!(shard = %self.owner.shard, "the log has failed and is stopping: {error}");
         self.shared.fail(error.to_string());
         // Release the lock first, because a caller that closes the log may reopen it immediately.
         let Writer {
@@ -511,7 +511,9 @@ impl Writer {
         if any {
             match self.disk.sync_dir(&self.owner.dir).await {
                 // Segments that reappear after a crash are removed again.
-                Err(e) if is_full(&e) => tracing::debug!("old segments may come back: {e}"),
+                Err(e) if is_full(&e) => {
+                    tracing::debug!("removed segments may reappear after a crash: {e}")
+                }
                 result => result?,
             }
         }

@@ -111,7 +111,7 @@ impl Core {
         self.change(draft).await?;
         tracing::warn!(
             shard = %self.config.shard,
-            "node {} is away for long: it has no vote until it is back",
+            "node {} has been absent for too long: it is demoted to non-voter until it returns",
             name.unwrap_or_default()
         );
         Ok(())
@@ -130,7 +130,7 @@ impl Core {
         self.change(draft).await?;
         tracing::info!(
             shard = %self.config.shard,
-            "node {} has a vote although it is away: only two others have one",
+            "node {} is made a voter although it is absent: there are only two other voters",
             name.unwrap_or_default()
         );
         Ok(())

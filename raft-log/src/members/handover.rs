@@ -97,7 +97,7 @@ impl Core {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(ChangeError::Busy("a transfer is under way".into()));
+                return Err(ChangeError::Busy("a transfer is in progress".into()));
             }
             sleep(Duration::from_millis(2)).await;
         }
@@ -126,7 +126,7 @@ impl Core {
             Some(member) if voter && member.role == Role::Data => {}
             Some(_) => {
                 return Err(ChangeError::Refused(
-                    "only a data node that votes can lead".into(),
+                    "only a voting data node can lead".into(),
                 ));
             }
             None => return Err(ChangeError::Refused("not a member".into())),
@@ -147,7 +147,7 @@ impl Core {
             while !is_ready(must_be_level) {
                 if Instant::now() > deadline {
                     return Err(ChangeError::Busy(
-                        "the successor does not answer, or its log is not level".into(),
+                        "the successor does not answer, or its log has not caught up".into(),
                     ));
                 }
                 self.leads()?;
@@ -160,7 +160,7 @@ impl Core {
         wait(false, STEP).await?;
         if self.metrics().vote.leader_id != leader_term {
             // This node may have been re-elected, and the new term's lease would stay valid.
-            return Err(ChangeError::Busy("this leadership is over".into()));
+            return Err(ChangeError::Busy("this leadership term has ended".into()));
         }
         let fence = {
             let mut shared = SharedState::lock(&self.shared);
@@ -192,7 +192,9 @@ impl Core {
             while self.log_lacks(seat) && !seat.fence.is_broken() {
                 if Instant::now() > deadline {
                     seat.fence.break_off();
-                    return give_up(ChangeError::Busy("proposals are not taken in".into()));
+                    return give_up(ChangeError::Busy(
+                        "pending proposals were not appended to the log in time".into(),
+                    ));
                 }
                 sleep(Duration::from_millis(1)).await;
             }
@@ -202,7 +204,7 @@ impl Core {
             return give_up(e);
         }
         if SharedState::lock(&self.shared).leaving != Some(leader_term) {
-            return Err(ChangeError::Busy("this leadership is over".into()));
+            return Err(ChangeError::Busy("this leadership term has ended".into()));
         }
         if self.raft.trigger().transfer_leader(node).await.is_err() {
             return Err(ChangeError::Stopped);
@@ -262,13 +264,13 @@ impl Core {
     /// elapses.
     pub async fn campaign(&self, limit: Duration) -> Result<(), ChangeError> {
         if self.config.role == Role::Witness {
-            return Err(ChangeError::Refused("a witness leads no shard".into()));
+            return Err(ChangeError::Refused("a witness cannot lead a shard".into()));
         }
         if self.repair.is_pending() {
             return Err(ChangeError::Refused(crate::repair::REPAIRING.into()));
         }
         if !self.votes() {
-            return Err(ChangeError::Refused("this node does not vote".into()));
+            return Err(ChangeError::Refused("this node is not a voter".into()));
         }
         let deadline = Instant::now() + limit;
         let before = self.metrics().vote.leader_id;
@@ -286,7 +288,7 @@ impl Core {
             }
             if Instant::now() >= deadline {
                 return Err(ChangeError::Busy(
-                    "no majority has given this node its vote".into(),
+                    "this node did not receive a majority of votes".into(),
                 ));
             }
             // The pre-vote has no effect while a majority is in contact with a leader.

@@ -74,7 +74,7 @@ impl Core {
     async fn may_take_over(&self, node: MemberId) -> Result<(), String> {
         let metrics = self.metrics();
         let member = metrics.membership_config.membership().get_node(&node);
-        let name = member.ok_or("it is no member")?.name;
+        let name = member.ok_or("it is not a member")?.name;
         let request = wire::TransferRequest {
             route: Some(self.context.route(Some(&node))),
             from_leader: Some(vote_to_wire(&metrics.vote)),
@@ -107,7 +107,7 @@ impl Core {
     pub async fn rehearse(self: &Arc<Self>) -> Result<(), String> {
         let (me, membership) = (self.config.me, self.membership());
         if !membership.voter_ids().any(|id| id == me) {
-            return Err("it does not know yet that it votes".to_owned());
+            return Err("it does not know yet that it is a voter".to_owned());
         }
         if self.repair.is_pending() {
             return Err(crate::repair::REPAIRING.to_owned());

@@ -274,7 +274,7 @@ impl RaftNetworkV2<Types> for Peer {
             let mut trouble = Box::pin(async move {
                 tokio::select! {
                     biased;
-                    _ = missed.changed() => "entries to send have been cut from the log".to_owned(),
+                    _ = missed.changed() => "entries to send have been purged from the log".to_owned(),
                     limit = under_way.silence(clock, patience), if !planted("silence_believed") => {
                         silences.fetch_add(1, Ordering::Relaxed);
                         context.acks.doubt(target);

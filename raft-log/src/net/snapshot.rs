@@ -147,7 +147,7 @@ pub fn send_snapshot(
         let file = stored
             .file
             .clone()
-            .ok_or_else(|| Status::not_found("this witness has no snapshot to give"))?;
+            .ok_or_else(|| Status::not_found("this witness has no snapshot to send"))?;
         header.len = file.len;
         let until_answered = match header.keep_only {
             true => SNAPSHOT_KEEP,
@@ -179,7 +179,7 @@ pub fn send_snapshot(
                 Err(_) => {
                     let now = sent.load(Ordering::Relaxed);
                     if now == seen {
-                        let why = format!("nothing moved for {limit:?}");
+                        let why = format!("no progress for {limit:?}");
                         return Err(Status::deadline_exceeded(why));
                     }
                     seen = now;

@@ -69,7 +69,7 @@ pub async fn open(
     }
     tracing::error!(
         shard = %owner.shard,
-        "{error}. This node repairs its log, and cannot lead until it has all entries again. \
+        "{error}. This node is repairing its log and cannot lead until it has all entries again. \
          Check the disk"
     );
     truncate(disk, owner, &error).await?;

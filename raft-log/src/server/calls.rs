@@ -140,7 +140,7 @@ impl RaftService for Service {
         let member = request.member.ok_or(bad(Malformed("no member")))?;
         let (node, member) = member_from_wire(member).map_err(bad)?;
         if node != from {
-            return Err(bad(Malformed("a node asks for another one")));
+            return Err(bad(Malformed("a request on behalf of a different node")));
         }
         let committed = opt_log_id(request.committed).map_err(bad)?;
         let step = core.step_add(node, member, request.has_log).await;
@@ -210,7 +210,7 @@ impl RaftService for Service {
         let proven = shard_of(&request);
         let (core, from) = self.addressed(proven, request.get_ref())?;
         if core.log.watch_failed().get().is_some() {
-            return Err(Status::unavailable("takes part no more"));
+            return Err(Status::unavailable("no longer participates in the shard"));
         }
         Ok(Response::new(core.context.route(Some(&from))))
     }
@@ -230,7 +230,7 @@ impl Service {
         let mut rpc = vote_request(request)?;
         believable(&core, from, &rpc.vote)?;
         if core.standing(&from, known) == Standing::Removed {
-            return Err(Status::permission_denied("no member of the shard any more"));
+            return Err(Status::permission_denied("no longer a member of the shard"));
         }
         let last = rpc.last_log_id;
         let is_rehearsal = pre_vote && rpc.leadership_transfer;
@@ -245,7 +245,7 @@ impl Service {
             rpc.leadership_transfer = lets_go.await.map_err(stopped)?;
         }
         if is_rehearsal && !rpc.leadership_transfer {
-            let why = "has heard a later leader than the one that hands over";
+            let why = "has seen a newer leader than the one transferring leadership";
             return Err(Status::unavailable(why));
         }
         core.may_vote(rpc.leadership_transfer)

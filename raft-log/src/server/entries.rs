@@ -151,7 +151,7 @@ fn append_from_wire(
     let prev_log_id = opt_log_id(request.prev)?;
     let next = prev_log_id.map_or(0, |prev| prev.index + 1);
     if gap_in(next, &entries).is_some() {
-        return Err(Malformed("entries that do not follow one another"));
+        return Err(Malformed("non-consecutive entries"));
     }
     Ok(AppendEntriesRequest {
         vote: vote_from_wire(request.vote)?,

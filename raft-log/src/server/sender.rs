@@ -17,7 +17,7 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// Returns the status for a sender that is a stale copy or a duplicate instance of a member.
 pub fn superseded() -> Status {
-    Status::already_exists("another start of this member is known")
+    Status::already_exists("another incarnation of this member is known")
 }
 
 /// Returns whether `status` was created by [`superseded`].
@@ -75,12 +75,12 @@ impl Service {
         match known {
             Ok(()) => Ok((core, from)),
             Err(Rejection::Unintroduced) => Err(Status::unavailable(
-                "this member has started again and has yet to show itself",
+                "this member has restarted and has not been verified yet",
             )),
             Err(Rejection::Superseded) => {
                 tracing::warn!(
                     shard = %core.config.shard, node = %core.name_of(&from), member = %from,
-                    "refused a member that is an old copy of itself, or runs twice"
+                    "refused a member that is an old copy of itself, or is running twice"
                 );
                 Err(superseded())
             }
@@ -99,17 +99,18 @@ impl Service {
             .map_err(|_| bad(Malformed("a node id has 20 bytes")))?;
         if !cfg!(madsim) && proven != Some(shard) {
             return Err(Status::permission_denied(
-                "a connection of another shard, or given up when the shard was rebuilt without it",
+                "the connection belongs to another shard, or to a member excluded when the shard \
+                 was rebuilt",
             ));
         }
         let core = self.shared.groups().get(&shard).cloned();
         let core = core.ok_or_else(|| Status::not_found("not a member of that shard"))?;
         if !route.to.is_empty() && route.to[..] != core.config.me.0 {
-            return Err(Status::not_found("another member lives here"));
+            return Err(Status::not_found("this node hosts a different member"));
         }
         if core.excluded.0.contains(&from) {
             return Err(Status::permission_denied(
-                "given up when the shard was rebuilt without it",
+                "excluded when the shard was rebuilt",
             ));
         }
         Ok((core, from))
@@ -119,11 +120,11 @@ impl Service {
 /// Checks that a vote sent by `from` is for `from` itself and has a plausible term.
 pub(super) fn believable(core: &Core, from: MemberId, vote: &Vote) -> Result<(), Status> {
     if vote.leader_id.node_id != from {
-        return Err(bad(Malformed("a vote for somebody else")));
+        return Err(bad(Malformed("a vote for another member")));
     }
     let known = core.metrics().current_term;
     if vote.leader_id.term > known.saturating_add(TERMS_AHEAD_MAX) {
-        return Err(bad(Malformed("a term that no election has led to")));
+        return Err(bad(Malformed("an implausibly high term")));
     }
     Ok(())
 }
@@ -144,7 +145,7 @@ pub(super) async fn counts(core: &Core, leader: &Vote) -> Result<(), Status> {
     }
     if core.votes() && !core.is_introduced() {
         return Err(Status::unavailable(
-            "started a moment ago: the other members have yet to recognise it",
+            "just started: the other members have not recognized it yet",
         ));
     }
     Ok(())

@@ -40,7 +40,7 @@ pub(super) async fn receive(
     // Leave space for the log, which keeps growing in the meantime.
     let bytes = header.len.saturating_add(core.config.segment_bytes);
     if let Err(error) = file.check_room(bytes).await {
-        tracing::warn!(shard = %core.config.shard, "a snapshot is not taken in: {error}");
+        tracing::warn!(shard = %core.config.shard, "rejected a snapshot: {error}");
         return Err(unwritten(error));
     }
     loop {
@@ -49,12 +49,12 @@ pub(super) async fn receive(
             Some(Part::Data(data)) => file.append(data).await.map_err(unwritten)?,
             Some(Part::Checksum(expected)) => {
                 if expected != file.checksum || file.len != header.len {
-                    return Err(Status::data_loss("the snapshot was damaged on its way"));
+                    return Err(Status::data_loss("the snapshot was damaged in transit"));
                 }
                 break;
             }
             Some(Part::Header(_)) => return Err(bad(Malformed("a second header"))),
-            None => return Err(Status::cancelled("the snapshot ended too early")),
+            None => return Err(Status::cancelled("the snapshot is truncated")),
         }
     }
     file.sync().await.map_err(unwritten)?;

@@ -117,7 +117,7 @@ pub fn forgotten(writes: &[Write], takeovers: &[Takeover], returns: &[Takeover])
         if let Some(first) = lost.first() {
             let (machine, count, at_ms) = (back.machine, lost.len(), back.at_us / 1000);
             wrong.push(format!(
-                "n{machine} has started again at {at_ms}ms without {count} writes that it had acknowledged, \
+                "n{machine} restarted at {at_ms}ms without {count} writes that it had acknowledged, \
                  the first is {first}"
             ));
         }
@@ -164,7 +164,7 @@ fn promised(promise: Promise, write: &Write, takeovers: &[Takeover]) -> Option<&
     let leader = of_shard().rfind(|t| t.at_us <= write.acked_us);
     let is_replaced = leader.is_some_and(|leader| leader.machine != write.machine);
     let is_lost = is_replaced || of_shard().any(lacks);
-    (!is_lost).then_some("a replica had it, and so had all that took over")
+    (!is_lost).then_some("it reached a replica and every node that took over")
 }
 
 #[cfg(test)]

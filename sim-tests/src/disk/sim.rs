@@ -137,7 +137,7 @@ fn pass(us: u64) -> impl Future<Output = ()> + Send {
 }
 
 fn dead() -> io::Error {
-    io::Error::other("this handle is of a process that has ended")
+    io::Error::other("this handle belongs to a process that has ended")
 }
 
 struct SimFile {

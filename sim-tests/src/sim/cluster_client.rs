@@ -340,7 +340,7 @@ impl Service for Clients {
                 inner.owner.remove(&(client, object));
                 drop(inner);
                 self.world.note(format_args!(
-                    "strange answer to {op:?}: {:.120}",
+                    "unexpected reply to {op:?}: {:.120}",
                     text(last)
                 ));
                 Outcome::Unknown

@@ -378,7 +378,8 @@ impl World {
         let since = Instant::now();
         while !Handle::current().is_exit(id) {
             if since.elapsed() > END_LIMIT {
-                let what = format!("n{node} was told to end, and still runs {END_LIMIT:?} later");
+                let what =
+                    format!("n{node} was asked to shut down, but still runs {END_LIMIT:?} later");
                 self.record.problem(self.now_us(), what);
                 return false;
             }

@@ -269,7 +269,7 @@ fn a_claim_ends_as_the_log_says() {
             Some(true),
         ),
         (
-            "given up by an operator",
+            "abandoned by an operator",
             &|it| it.on_applied(&ABORT, &applied(&ABORT)),
             Some(false),
         ),

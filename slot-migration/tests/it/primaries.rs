@@ -219,7 +219,10 @@ fn an_older_hand_over_that_nobody_asks_for_is_given_up() {
 fn a_claim_takes_slots_with_the_sources_leave() {
     let mut it = primary(false, &[]);
     let id = it.claim(slot(7), SOURCE, at(0)).expect("a primary");
-    assert!(it.claim(slot(7), SOURCE, at(0)).is_err(), "it is under way");
+    assert!(
+        it.claim(slot(7), SOURCE, at(0)).is_err(),
+        "it is in progress"
+    );
     let other = it.claim(slot(8), SOURCE, at(0)).expect("another slot");
     assert_ne!(id, other);
     assert_eq!(it.claim_slots(id), Some(&slot(7)));

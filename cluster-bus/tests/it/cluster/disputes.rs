@@ -992,6 +992,6 @@ fn only_leaders_with_a_quorum_say_who_has_keys() {
         let claims = world.buses[1].claims_of_leaders(world.now);
         let owner = claims.get(5).map(|claim| claim.owner);
         assert_eq!(owner, followed.then(|| shard(0)));
-        assert!(claims.get(100).is_none(), "its own are no news");
+        assert!(claims.get(100).is_none(), "its own claims are excluded");
     }
 }

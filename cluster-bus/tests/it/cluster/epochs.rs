@@ -118,7 +118,7 @@ fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
     assert_eq!(
         world.buses[1].myself().epoch,
         epochs[1],
-        "the test shows nothing"
+        "the epochs must be equal for this test"
     );
 }
 

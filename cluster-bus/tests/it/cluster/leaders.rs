@@ -619,7 +619,7 @@ fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
     for n in 0..4 {
         let bus = &world.buses[n];
         assert!(!bus.is_ok() && bus.node(&name(4)).unwrap().failed, "{n}");
-        assert!(bus.serves(), "what its own quorum holds it serves");
+        assert!(bus.serves(), "it still serves its own slots");
         assert!(bus.node(&name(5)).unwrap().failed);
     }
     assert!(world.buses[5].serves());
@@ -728,7 +728,7 @@ fn all_nodes_say_that_a_shard_has_lost_its_quorum() {
         require_full_coverage: false,
         ..quorum(0)
     });
-    assert!(world.buses[0].is_well(), "parts of it are enough");
+    assert!(world.buses[0].is_well(), "partial coverage is enough");
     let now = world.now;
     world.buses[4].set_followed(true, now);
     world.run(300);
@@ -765,7 +765,7 @@ fn a_shard_hears_who_has_followed_a_primary_that_it_cannot_reach() {
     assert_eq!(
         world.buses[0].myself().epoch,
         epoch,
-        "the news is no dispute about its own slots"
+        "the UPDATE does not dispute its own slots"
     );
 }
 
@@ -777,9 +777,9 @@ fn only_a_node_that_answers_is_of_another_shard() {
     let is_elsewhere = |world: &World| world.buses[2].is_elsewhere(&name(0), &shard(0));
     let now = world.now;
     world.buses[0].reset(None, shard(7), now);
-    assert!(!is_elsewhere(&world), "nobody has heard of it");
+    assert!(!is_elsewhere(&world), "the reset has not propagated yet");
     world.run(3000);
     assert!(is_elsewhere(&world));
     world.kill(0);
-    assert!(!is_elsewhere(&world), "it may go back unheard");
+    assert!(!is_elsewhere(&world), "it may have moved back unnoticed");
 }

@@ -271,7 +271,7 @@ fn a_primary_that_is_cut_off_goes_by_the_clock() {
     }
     assert!(!world.buses[0].serves());
     let suspects = world.buses[0].nodes().iter().any(|node| node.suspect);
-    assert!(!suspects, "it knows too little of them");
+    assert!(!suspects, "stalls do not count toward suspicion");
 }
 
 /// No other node can have taken its slots. The view is republished because the executor may have
@@ -347,7 +347,7 @@ fn a_forgotten_node_stays_away_for_a_while() {
     let knows = |world: &World, n: usize| world.buses[n].node(&name(3)).is_some();
     for _ in 0..UNTIL_IT_ASKS_MS / 100 {
         world.run(100);
-        assert!(!knows(&world, 0), "whatever the others tell of it");
+        assert!(!knows(&world, 0), "regardless of gossip");
     }
     // The other nodes learn of the `FORGET` through a ping extension.
     assert!(!knows(&world, 1) && !knows(&world, 2));

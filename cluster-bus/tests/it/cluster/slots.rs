@@ -513,7 +513,7 @@ fn add_slots_of_a_lost_node(starts_again: bool) {
     world.restart(1);
     world.run(15_000);
     let knows = |n: usize| world.buses[n].node(&name(0)).is_some();
-    assert!(knows(1) && knows(2), "node 1 has told of it");
+    assert!(knows(1) && knows(2), "node 1 gossiped about it");
     world.agreed(5, 2);
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
@@ -644,7 +644,10 @@ fn a_durable_node_takes_no_slots_for_a_leader_that_it_has_not_heard() {
     world.restart(1);
     set_self(&mut world, 1, 0, ShardRole::Replica, half(true));
     world.run(15_000);
-    assert!(world.buses[3].node(&name(0)).is_some(), "it has told of it");
+    assert!(
+        world.buses[3].node(&name(0)).is_some(),
+        "it was discovered through gossip"
+    );
     assert_eq!([2, 3].map(|n| world.owner(n, 5)), [Some(3); 2]);
 }
 

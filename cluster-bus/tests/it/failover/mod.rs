@@ -262,7 +262,7 @@ fn an_election_begins_at_once_if_all_replicas_know_of_the_failure() {
     }
     // The fixed delay alone would be half a second.
     world.run(300);
-    assert_eq!(world.owner(1, 0), Some(3), "of equals the smaller name");
+    assert_eq!(world.owner(1, 0), Some(3), "ties go to the smaller node ID");
 }
 
 #[test]

@@ -82,13 +82,14 @@ impl Config {
             (
                 "replicaof",
                 !self.get("replicaof").is_empty(),
-                "replicaof needs durability async: the replicas of a quorum's shard read its log",
+                "replicaof needs durability async: under durability quorum, replicas follow the \
+                 shard's log",
             ),
             (
                 "tls-replication",
                 is_bare && self.yes("tls-replication"),
-                "tls-replication needs tls-cluster under durability quorum: the shard's log has \
-                 all data, and goes over the port for other nodes",
+                "tls-replication needs tls-cluster under durability quorum: the shard's log \
+                 contains all data and is replicated over the cluster bus port",
             ),
         ];
         let idle = guards.into_iter().filter(|(_, is_set, _)| *is_set);
@@ -102,11 +103,11 @@ impl Config {
         if self.get("durability") == "quorum" {
             let why = match d.name {
                 "save" if !value.is_empty() => {
-                    "the shard's log keeps the data. BGSAVE makes a file for a backup"
+                    "data is persisted in the shard's log. Use BGSAVE to create a backup file"
                 }
-                "appendonly" if value == "yes" => "the shard's log keeps the data",
+                "appendonly" if value == "yes" => "data is persisted in the shard's log",
                 "cluster-replica-no-failover" if value == "yes" => {
-                    "any node that has the data may have to lead the shard"
+                    "any data node may have to lead the shard"
                 }
                 _ => return idle_warning(d, value),
             };

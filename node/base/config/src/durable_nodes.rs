@@ -10,16 +10,16 @@ const BUS_PORT_OFFSET: u16 = 10_000;
 
 /// The error for a list of two nodes.
 const TWO: &str = "durable-nodes needs a third node, such as one with 'witness yes', which needs \
-                   little memory and disk: two nodes alone would stop whenever one of them is away";
+     little memory and disk: with only two nodes, the server is unavailable whenever one is down";
 
 /// The error for joining or leaving a durable server at run time.
-const FIXED: &str = "a running node can only get another list of three nodes or more in place of \
-                     the one that it has";
+const FIXED: &str =
+    "a running node can only replace its list with another list of three nodes or more";
 
 /// The error for a new list that shares no node with the current one, and so may describe a
 /// different server.
-const FOREIGN: &str = "the new list has to share a place with the present one, written in the same \
-                       way. Replace one node after the other";
+const FOREIGN: &str = "the new list must share an address with the current list, spelled \
+     identically. Replace nodes one at a time";
 
 /// The address of a node. Its `Debug` output is part of [`Config::admission_digest`] and must not
 /// change.
@@ -85,8 +85,8 @@ pub fn read(value: &str) -> Result<Vec<NodePlace>, String> {
     let place = |word| {
         place_of(word).ok_or_else(|| {
             format!(
-                "durable-nodes: '{word}' is not HOST:PORT, or HOST:PORT@BUSPORT where the port for \
-                 nodes is not the other one plus {BUS_PORT_OFFSET}"
+                "durable-nodes: '{word}' is not HOST:PORT, or HOST:PORT@BUSPORT if the bus port \
+                 is not PORT plus {BUS_PORT_OFFSET}"
             )
         })
     };
@@ -95,7 +95,7 @@ pub fn read(value: &str) -> Result<Vec<NodePlace>, String> {
         .map(place)
         .collect::<Result<_, _>>()?;
     if places.iter().collect::<BTreeSet<_>>().len() < places.len() {
-        return Err("durable-nodes names a node twice".into());
+        return Err("durable-nodes lists a node twice".into());
     }
     match places.len() {
         2 => Err(TWO.into()),

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 const INCLUDE_DEPTH_MAX: usize = 16;
 
 /// The error for `loadmodule` and `MODULE LOAD`.
-pub const NO_MODULES: &str = "Holdfast loads no modules: foreign code in its process could stall it, and break what it promises of \
-                              durability";
+pub const NO_MODULES: &str = "Holdfast loads no modules: third-party code could stall the process \
+     and break its durability guarantees";
 
 /// Validates the directives that refer to commands, since this crate does not know the command
 /// table.
@@ -59,7 +59,7 @@ impl fmt::Display for ConfigError {
                 writeln!(f, ">>> '{}'", self.text)?;
             }
             (None, _) => {
-                writeln!(f, "Reading the arguments of the command line")?;
+                writeln!(f, "Reading the command-line arguments")?;
                 writeln!(f, ">>> '{}'", self.text)?;
             }
         }

@@ -68,7 +68,7 @@ pub struct Consumer<T> {
 /// # Panics
 /// Panics if `room` is not a power of two.
 pub fn ring<T>(room: usize) -> (Producer<T>, Consumer<T>) {
-    assert!(room.is_power_of_two(), "{room} is no power of two");
+    assert!(room.is_power_of_two(), "{room} is not a power of two");
     let ring = Arc::new(Ring {
         places: (0..room)
             .map(|_| UnsafeCell::new(MaybeUninit::uninit()))

@@ -374,7 +374,8 @@ impl Door {
         #[cfg(not(madsim))]
         if head == holdfast_raft_log::MAGIC {
             let shards = self.shards.get();
-            let shards = shards.ok_or_else(|| io::Error::other("this node is in no shard yet"))?;
+            let shards =
+                shards.ok_or_else(|| io::Error::other("this node is not in a shard yet"))?;
             return shards
                 .accept(stream.into(), peer)
                 .await
@@ -429,7 +430,9 @@ pub(super) async fn accept(listener: TcpListener, door: Door) {
                         Ok(Err(error)) => {
                             debug!("Error accepting cluster node connection from {peer}: {error}");
                         }
-                        Err(_) => debug!("Closing a connection from {peer} that says nothing"),
+                        Err(_) => {
+                            debug!("Closing an idle connection from {peer}: no data received")
+                        }
                     }
                 }));
             }

@@ -620,7 +620,7 @@ impl BusNode {
             let told = self.unsaved_since.map(|at| at.elapsed());
             if told.is_none_or(|ago| ago > UNSAVED_LOG_INTERVAL) {
                 self.unsaved_since = Some(Instant::now());
-                warn!("The cluster config file is not written yet: {error}");
+                warn!("The cluster config file has not been written yet: {error}");
             }
             return Ok(());
         }
@@ -663,7 +663,7 @@ impl BusNode {
         if !self.bus.config().saves_if_possible
             && let Err(error) = self.save_conf().await
         {
-            warn!("No slots are taken while the cluster config file cannot be written: {error}");
+            warn!("Not claiming slots while the cluster config file cannot be written: {error}");
             return false;
         }
         let now = self.now();
@@ -677,8 +677,8 @@ impl BusNode {
         if told.is_none_or(|ago| ago >= DROP_LOG_INTERVAL) {
             self.distrusted = Some(Instant::now());
             warn!(
-                "No TLS with the cluster node at {what}. Both nodes need the same 'tls-cluster', \
-                 and each has to know the authority of the other one's certificate \
+                "No TLS with the cluster node at {what}. Both nodes need the same 'tls-cluster' \
+                 setting, and each must trust the CA of the other's certificate \
                  ('tls-ca-cert-file')"
             );
         }

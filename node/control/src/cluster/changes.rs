@@ -17,25 +17,25 @@ pub(super) const INTRODUCTION_MS: u64 = 5000;
 const SETSLOT_TIMEOUT_MS: u64 = 2000;
 /// Error text: a non-durable node cannot import a slot from a durable owner.
 const HAS_LOG: &str =
-    "is under 'durability quorum', and this node is not: it could not keep the slot";
+    "is under 'durability quorum' and this node is not, so it could not keep the slot";
 /// Error text: a slot cannot be imported while stale keys remain in it.
-const HAS_OLD_KEYS: &str = "was this shard's before. Keys from then are left here, and are about \
-                            to be deleted: try again in some seconds";
+const HAS_OLD_KEYS: &str = "previously belonged to this shard, and its old keys are about to be \
+     deleted: try again in a few seconds";
 /// Error text: a non-durable node cannot take a slot while it may have been failed over.
-const MAY_BE_REPLACED: &str = "This node has just started, or reaches too few primaries, or did \
-                               so a moment ago, or a replica is about to take its place. Others \
-                               may have elected one: try again in some seconds. If they are lost \
-                               for good, say CLUSTER FORGET for them";
+const MAY_BE_REPLACED: &str = "This node has just started, cannot reach enough primaries (or \
+     recently could not), or is about to be replaced by a replica. A failover may have occurred: \
+     try again in a few seconds. If the unreachable nodes are permanently lost, run CLUSTER \
+     FORGET for them";
 /// Error text: a durable shard cannot take slots that only appear to be unassigned.
-const MAY_HAVE_SLOTS: &str = "has not said yet which slots it has, or has just come: try again in \
-                              some seconds. If it is down, add the slots on an older shard, which \
-                              knows. If it is lost for good, say CLUSTER FORGET for it";
+const MAY_HAVE_SLOTS: &str = "has just joined or has not reported its slots yet: try again in a \
+     few seconds. If it is down, add the slots on an older shard that knows their owners. If it \
+     is lost permanently, run CLUSTER FORGET for it";
 /// Error text: a durable shard cannot replace the primary that it follows while another successor
 /// may exist.
-const MAY_HAVE_SUCCESSOR: &str = "This node has just started, or hears too few primaries, or did \
-                                  so a moment ago. They may have elected a replica of the one \
-                                  that this shard follows: try again in some seconds. If they are \
-                                  lost for good, say CLUSTER FORGET for them";
+const MAY_HAVE_SUCCESSOR: &str = "This node has just started, or cannot reach enough primaries \
+     (or recently could not). They may have promoted a replica of the primary that this shard \
+     follows: try again in a few seconds. If they are permanently lost, run CLUSTER FORGET for \
+     them";
 /// How long to wait for replies from the other primaries before such a takeover.
 const ANSWERS_MS: u64 = 2000;
 /// Default offset of the bus port from the client port.
@@ -99,7 +99,7 @@ pub(super) fn follow_command(bus: &mut Bus, argv: &[Bytes], now: Now) {
         {
             match bus.fail_over(Failover::Force, now) {
                 Ok(()) => info!("Forced failover primary request accepted."),
-                Err(error) => info!("The primary's request to take over is refused: {error}"),
+                Err(error) => info!("Refused the primary's failover request: {error}"),
             }
         }
         _ => {}
@@ -175,13 +175,11 @@ impl ClusterCtl {
                     ),
                 );
             }
-            Err(MeetError::Full) => {
-                error(reply, "Too many nodes, or too many handshakes at one time")
-            }
+            Err(MeetError::Full) => error(reply, "Too many nodes or concurrent handshakes"),
             Err(MeetError::Server(node)) => error(
                 reply,
                 format_args!(
-                    "Node {node} of this shard is still one of a durable server: restart it with \
+                    "Node {node} of this shard is still part of a durable server: restart it with \
                      'cluster-enabled yes' first"
                 ),
             ),
@@ -275,8 +273,8 @@ impl ClusterCtl {
         // The serving shard would have to give up the slots in its log and quarantine their keys.
         if let Some((slot, node)) = bus.served_elsewhere(&slots, call.now) {
             let why = format!(
-                "Slot {slot} is still served by node {node}. Give it up there with CLUSTER DELSLOTS or, if its shard \
-                 is lost, stop that node first"
+                "Slot {slot} is still served by node {node}. Release it there with CLUSTER \
+                 DELSLOTS or, if its shard is lost, stop that node first"
             );
             return fail(reply, why);
         }
@@ -384,8 +382,9 @@ impl ClusterCtl {
         if shard.is_quorum() && !mine.is_empty() {
             if let Some((slot, node)) = bus.handed_to(&mine) {
                 let why = format!(
-                    "Slot {slot} has been handed to node {node}, which is about to serve it. If its whole shard is lost \
-                     for good, CLUSTER FORGET its nodes first"
+                    "Slot {slot} has been handed off to node {node}, which is about to serve it. \
+                     If its whole shard is permanently lost, run CLUSTER FORGET for its nodes \
+                     first"
                 );
                 return fail(reply, why);
             }
@@ -521,7 +520,7 @@ impl ClusterCtl {
             return fail(reply, "Target node is not a master");
         }
         if node.witness {
-            return fail(reply, "Target node is a witness: it keeps no data");
+            return fail(reply, "Target node is a witness: it stores no data");
         }
         if !quorum && !migrating && node.quorum {
             // This node would claim the slot as soon as the durable owner hands it to any node.
@@ -574,7 +573,7 @@ impl ClusterCtl {
             return fail(reply, "Target node is not a master");
         }
         if node.witness {
-            return fail(reply, "Target node is a witness: it keeps no data");
+            return fail(reply, "Target node is a witness: it stores no data");
         }
         if mine && !node.myself && call.keys_in_slot != 0 {
             let why = "to a different node while I still hold keys for this hash slot.";
@@ -737,8 +736,9 @@ impl ClusterCtl {
         }
         if shard.follows() {
             if force || takeover {
-                let why = "The primary has to say where its stream ends. If it is lost for good, \
-                           say REPLICAOF NO ONE here, CLUSTER FORGET for it, and CLUSTER ADDSLOTS";
+                let why = "The primary must report its final replication offset. If it is lost \
+                     permanently, run REPLICAOF NO ONE here, then CLUSTER FORGET for it, then \
+                     CLUSTER ADDSLOTS";
                 return fail(reply, why);
             }
             let token = self.new_token();
@@ -826,10 +826,10 @@ impl ClusterCtl {
 pub fn own_slots(bus: &mut Bus, slots: SlotSet, now: Now) -> Result<ShardRequest, String> {
     if let Some((slot, node)) = bus.served_elsewhere(&slots, now) {
         return Err(format!(
-            "Slot {slot} is still served by node {node}. Move it with CLUSTER MIGRATESLOTS there, or give it up \
-             there with CLUSTER DELSLOTS. If nobody leads its shard any more, 'holdfast-server \
-             rebuild-shard' there can make that anew. To give up its keys instead, say \
-             CLUSTER FORGET for all of its nodes"
+            "Slot {slot} is still served by node {node}. Move it with CLUSTER MIGRATESLOTS there, \
+             or release it there with CLUSTER DELSLOTS. If its shard can no longer elect a \
+             leader, run 'holdfast-server rebuild-shard' there to rebuild it. To discard its keys \
+             instead, run CLUSTER FORGET for all of its nodes"
         ));
     }
     let taken = bus.draw_slot_epoch();

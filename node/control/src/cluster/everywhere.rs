@@ -9,8 +9,8 @@ use holdfast_resp::write;
 use std::collections::BTreeSet;
 
 /// Error text: there is no shard to join.
-const KNOWS_NONE: &str = "This witness knows no durable shard with slots. Introduce it to one of \
-                          the cluster's nodes with CLUSTER MEET";
+const KNOWS_NONE: &str = "This witness does not know any durable shard with slots. Connect it to \
+     a cluster node with CLUSTER MEET";
 
 /// A pending `REPLICATE ALL` command.
 #[derive(Debug)]

@@ -8,10 +8,10 @@ use holdfast_ids::NodeId;
 use holdfast_resp::write;
 
 /// Error text: the node did not report its durability mode in time.
-const NOT_INTRODUCED: &str = "has not said in time whether it is under 'durability quorum': try \
-                              again, and if that does not help, see whether it can be reached";
+const NOT_INTRODUCED: &str = "did not report in time whether it is under 'durability quorum': try \
+     again, and if the error persists, check that it is reachable";
 /// Error text: a slot cannot migrate to a non-durable node.
-const NO_LOG: &str = "is not under 'durability quorum': it could not keep the slot";
+const NO_LOG: &str = "is not under 'durability quorum', so it could not keep the slot";
 
 /// Interval between pings to all nodes while looking for an unknown node.
 const ASK_MS: u64 = 500;
@@ -37,8 +37,8 @@ impl ClusterCtl {
                 return done(reply);
             }
             [no, one] if is_no_one(no, one) && shard.follows() => {
-                let why = "A durable shard stops following by REPLICAOF NO ONE. It keeps the data \
-                           until FLUSHALL";
+                let why = "Use REPLICAOF NO ONE to stop a durable shard from following a primary. \
+                     It keeps the data until FLUSHALL";
                 return fail(reply, why);
             }
             [no, one] if is_no_one(no, one) => {
@@ -224,7 +224,7 @@ fn replicated(
     }
     if node.witness {
         return Some(Err(format!(
-            "Node {} is a witness and leads no shard",
+            "Node {} is a witness and does not lead a shard",
             node.id
         )));
     }
@@ -257,7 +257,8 @@ fn introduced(
             // A non-durable target's claim would not override this shard's log, and the target
             // would then delete the keys that it had received.
             false => Err(format!(
-                "Node {to} {NO_LOG}. If it is open there, say CLUSTER SETSLOT {slot} STABLE there"
+                "Node {to} {NO_LOG}. If the slot is open there, run CLUSTER SETSLOT {slot} STABLE \
+                 on that node"
             )),
         }),
     }
@@ -268,8 +269,8 @@ fn introduced(
 fn follow_plainly(bus: &Bus, leads: bool, to: NodeId) -> Result<(ShardRequest, Then), String> {
     if !leads {
         return Err(format!(
-            "Node {to} is not under 'durability quorum'. A durable shard can follow it as a whole: \
-             say so on its primary"
+            "Node {to} is not under 'durability quorum'. Only a whole durable shard can follow \
+             it: run this command on the shard's primary"
         ));
     }
     if !bus.myself().slots.is_empty() {

@@ -126,7 +126,7 @@ pub struct Shard {
 }
 
 fn elsewhere() -> io::Error {
-    io::Error::other("this node has gone to another shard")
+    io::Error::other("this node has moved to another shard")
 }
 
 fn gone(_: ExecutorGone) -> io::Error {
@@ -184,7 +184,7 @@ impl Shard {
     async fn take_turn(&self) -> io::Result<MutexGuard<'_, LeftAlone>> {
         let mut turn = self.turn.lock().await;
         // This value remains if the task is cancelled while it handles the batch.
-        let unknown = LeftAlone::Failed("it is not known what became of an entry".into());
+        let unknown = LeftAlone::Failed("the outcome of a log entry is unknown".into());
         let before = std::mem::replace(&mut *turn, unknown);
         let why = match before {
             LeftAlone::Nothing => None,
@@ -454,7 +454,7 @@ impl ShardApp {
             match holdfast_raft_log::hash_secret(&*self.shard.disk, &dir, self.shard.shard).await {
                 // Retry, as when a snapshot cannot be opened.
                 Err(StartError::Disk(error)) if is_full(&error) => {
-                    warn!("The shard's secret waits to be read: {error}");
+                    warn!("Cannot read the shard's secret yet: {error}");
                     tokio::time::sleep(OPEN_RETRY).await;
                 }
                 read => break read.map_err(io::Error::other)?,
@@ -491,7 +491,9 @@ impl App for ShardApp {
 
     async fn begin_snapshot(&mut self, path: PathBuf) -> io::Result<SnapshotTask> {
         let begun = self.shard.run(BeginShardSnapshot).await?;
-        begun.ok_or_else(|| io::Error::other("nothing new to snapshot, or one is under way"))?;
+        begun.ok_or_else(|| {
+            io::Error::other("nothing new to snapshot, or a snapshot is in progress")
+        })?;
         Ok(Box::pin(self.shard.clone().write_snapshot(path)))
     }
 

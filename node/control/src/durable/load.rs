@@ -39,7 +39,7 @@ async fn open(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
     loop {
         match disk.open(path, OpenMode::Read).await {
             Err(error) if is_full(&error) => {
-                warn!("A snapshot waits to be opened: {error}");
+                warn!("Cannot open a snapshot, retrying: {error}");
                 tokio::time::sleep(OPEN_RETRY).await;
             }
             opened => return opened,
@@ -159,13 +159,13 @@ pub async fn load(
     while engine.load_settle() {
         tokio::task::yield_now().await;
     }
-    let position = position.ok_or_else(|| corrupt(info, offset, "no position in it"))?;
-    let slots = slots.ok_or_else(|| corrupt(info, offset, "no shard slots in it"))?;
+    let position = position.ok_or_else(|| corrupt(info, offset, "missing log position"))?;
+    let slots = slots.ok_or_else(|| corrupt(info, offset, "missing shard slots"))?;
     if slots.shard() != shard {
         return Err(corrupt(
             info,
             offset,
-            &format!("it is of shard {}", slots.shard()),
+            &format!("it belongs to shard {}", slots.shard()),
         ));
     }
     let mut replica = Replica::restored(me, slots, JournalPos(position), Some(info.last))

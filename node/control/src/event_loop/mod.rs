@@ -288,7 +288,7 @@ impl Control {
                 // A node of a durable server would serve all keys if elected, not just its shard's
                 // slots.
                 return Err(ControlError::Config(
-                    "The shard of this node is one of several in a cluster by now: start it with \
+                    "This node's shard is now one of several in a cluster: start it with \
                      'cluster-enabled yes'"
                         .into(),
                 ));
@@ -365,7 +365,7 @@ impl Control {
             tokio::spawn(async move {
                 match quorum::hand_over(&executor, &turn, &group, replica).await {
                     Ok(()) => info!("Handed the shard over to {replica}"),
-                    Err(error) => warn!("The shard was not handed over to {replica}: {error}"),
+                    Err(error) => warn!("Failed to hand the shard over to {replica}: {error}"),
                 }
             });
         }
@@ -428,8 +428,8 @@ impl Control {
                 // There is no successor, or this node is no longer the leader.
                 Ok(None | Some((_, Err(raft::ChangeError::NotLeader { .. })))) => {}
                 Ok(Some((next, Ok(())))) => info!("Handed the shard over to {next}"),
-                Ok(Some((_, Err(error)))) => warn!("The shard was not handed over: {error}"),
-                Err(_) => warn!("The shard was not handed over in time"),
+                Ok(Some((_, Err(error)))) => warn!("Failed to hand the shard over: {error}"),
+                Err(_) => warn!("Timed out handing the shard over"),
             }
         }
         // `member` is `None` while a task that changes this node's shard is closing its group and
@@ -453,7 +453,7 @@ impl Control {
 pub(crate) async fn close_in_time(closed: impl Future<Output = ()>) -> bool {
     let is_closed = tokio::time::timeout(CLOSE_LIMIT, closed).await.is_ok();
     if !is_closed {
-        warn!("The log was not closed in time. Does its disk hang?");
+        warn!("Timed out closing the log. The disk may be stalled");
     }
     is_closed
 }

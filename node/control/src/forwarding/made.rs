@@ -77,8 +77,8 @@ async fn make(
                         && link.is_for_forwarding()
                     {
                         tracing::info!(
-                            "{node} takes no commands of this node's clients. In a cluster it needs \
-                             'cluster-pass-on yes' as well. ({error})"
+                            "{node} does not accept forwarded commands from this node. In a \
+                             cluster it also needs 'cluster-pass-on yes'. ({error})"
                         );
                     }
                     driver.take(link, stream).await;

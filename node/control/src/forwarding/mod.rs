@@ -62,7 +62,8 @@ impl Nodes {
         if link.is_for_asking() {
             return self.server.connect(RaftServer::CLUSTER, node).await;
         }
-        let is_plain = || io::Error::new(io::ErrorKind::Unsupported, "it is in no durable shard");
+        let is_plain =
+            || io::Error::new(io::ErrorKind::Unsupported, "it is not in a durable shard");
         if let Some(group) = self.group.get() {
             return group.connect(node).await;
         }

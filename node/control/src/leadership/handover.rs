@@ -112,8 +112,8 @@ impl Control {
                     let _ = timeout(CLAIM_LIMIT, claimed).await;
                     sleep(GRACE).await;
                 }
-                Ok(Some((_, Err(error)))) => warn!("The shard was not handed over: {error}"),
-                Err(_) => warn!("The shard was not handed over in time"),
+                Ok(Some((_, Err(error)))) => warn!("Failed to hand the shard over: {error}"),
+                Err(_) => warn!("Timed out handing the shard over"),
             }
             // If the executor has stopped, the process is exiting anyway.
             let _ = executor.run_now(EndHandOver()).await;

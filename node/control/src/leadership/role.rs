@@ -65,7 +65,7 @@ impl Control {
                     });
                     return Ok(());
                 }
-                info!("Witness of shard {} again", group.shard());
+                info!("Resumed as witness of shard {}", group.shard());
                 self.witness.insert(group.shard(), group);
                 self.tune_groups();
                 self.replace_failed()?;
@@ -151,7 +151,8 @@ impl Control {
     pub(crate) fn on_silence(&mut self, silent: Duration) {
         if !self.settings.quorum {
             warn!(
-                "No client was served for {} ms: this node is silent on the cluster bus until one is",
+                "No client has been served for {} ms: suspending cluster bus messages until \
+                 clients are served again",
                 silent.as_millis()
             );
             self.watchdog.serves_nobody = true;
@@ -171,7 +172,7 @@ impl Control {
             );
             match group.transfer_to(next).await {
                 Ok(()) => info!("Handed the shard over to {next}"),
-                Err(error) => warn!("The shard was not handed over to {next}: {error}"),
+                Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
             }
         });
     }
@@ -220,7 +221,7 @@ impl Control {
                 if let Some(next) = group.next_leader().await
                     && let Err(error) = group.transfer_to(next).await
                 {
-                    info!("{next} has yet to hear that the shard was rebuilt: {error}");
+                    info!("{next} has not yet been notified that the shard was rebuilt: {error}");
                 }
             });
         }
@@ -235,9 +236,10 @@ impl Control {
         self.role.gives_way = true;
         let group = member.group.clone();
         let why = format!(
-            "the shard was rebuilt from another node, too, and goes on with node {rival}. This node stops, lest there be \
-             two shards with the same slots. To go on with the other one, empty this directory, and join it by CLUSTER \
-             MEET and CLUSTER REPLICATE. To go on with this one, stop the other one for good, and say \
+            "the shard was rebuilt from another node as well, and continues with node {rival}. \
+             This node is stopping to prevent two shards from serving the same slots. To continue \
+             with the other node, empty this directory and rejoin with CLUSTER MEET and CLUSTER \
+             REPLICATE. To continue with this node, stop the other one permanently and run \
              'holdfast-server rebuild-shard' here again"
         );
         // The control loop sees this as an ordinary group failure.

@@ -63,12 +63,11 @@ const NEWS_LIMIT: Duration = Duration::from_secs(60);
 const NEWS_POLL: Duration = Duration::from_millis(20);
 /// Error hint: the ACL permissions that the `primaryauth` user needs in addition to those for
 /// replication.
-const RIGHTS: &str = "The user of 'primaryauth' there needs +client|pause, +client|unpause, \
-                      +info and +cluster|nodes";
+const RIGHTS: &str = "The 'primaryauth' user needs +client|pause, +client|unpause, +info and \
+     +cluster|nodes on that node";
 /// Error text: a durable shard cannot replace another durable shard.
-const HAS_LOG: &str = "The primary that this shard follows leads a durable shard itself. Say \
-                       REPLICAOF NO-ONE FORCE and FLUSHALL here, and have its slots come by \
-                       CLUSTER MIGRATESLOTS";
+const HAS_LOG: &str = "The primary that this shard follows leads a durable shard itself. Run \
+     REPLICAOF NO-ONE FORCE and FLUSHALL here, then move its slots with CLUSTER MIGRATESLOTS";
 
 fn refused(why: impl ToString) -> ShardError {
     ShardError::Refused(why.to_string())
@@ -124,7 +123,7 @@ pub async fn succeed(
             (Some(place), true) => break place,
             (None, _) => {
                 return Err(refused(
-                    "This shard is not connected with its primary, or does not have its data yet",
+                    "This shard is not connected to its primary, or does not have its data yet",
                 ));
             }
             // Without a quorum, the old primary's clients would stay paused until it returns.
@@ -144,7 +143,7 @@ pub async fn succeed(
     }
     old.begin_pause().await.map_err(|why| {
         refused(format!(
-            "{host}:{port} does not pause its clients: {why}. {RIGHTS}"
+            "{host}:{port} did not pause its clients: {why}. {RIGHTS}"
         ))
     })?;
     let (record, slots) = match propose(executor, &mut old, directory, taken).await {
@@ -155,7 +154,7 @@ pub async fn succeed(
         }
     };
     committed(executor, waiters, &mut old, record).await?;
-    info!("This shard has taken slots {slots} over from {host}:{port}");
+    info!("This shard has taken over slots {slots} from {host}:{port}");
     tokio::spawn(old.give_way(slots));
     Ok(())
 }
@@ -182,8 +181,8 @@ async fn committed(
             // would have been delivered by now.
             Err(_) => {
                 return Err(ShardError::Uncertain(
-                    "this shard has had another leader since, which went on with it or not: see \
-                     CLUSTER NODES"
+                    "this shard's leader has changed since, and the takeover may or may not have \
+                     completed: see CLUSTER NODES"
                         .into(),
                 ));
             }
@@ -196,7 +195,7 @@ async fn committed(
             Err(_) => began.elapsed() < NEWS_LIMIT,
         };
         if is_awaited && let Err(why) = old.pause().await {
-            warn!("The old primary's clients wait no longer: {why}");
+            warn!("The old primary's clients are no longer paused: {why}");
         }
     }
 }
@@ -224,7 +223,7 @@ async fn propose(
             // Slot migrations continue while clients are paused. One may have added keys after the
             // final offset, or moved slots to a third node.
             if old.offer(directory).await?.0 != standing {
-                return Err("Slots have just come to the primary, or left it. Try again".into());
+                return Err("The primary's slots have just changed. Try again".into());
             }
             let taken = taken.max(directory.get().next_epoch);
             let tried = executor.run(SucceedPrimary(paused, slots.clone(), taken));
@@ -310,20 +309,20 @@ impl OldPrimary {
         let standing = self.standing().await.map_err(|why| {
             let next = match why.starts_with("NOPERM ") {
                 true => RIGHTS,
-                false => "If the primary is in no cluster, say REPLICAOF NO ONE here",
+                false => "If the primary is not in a cluster, run REPLICAOF NO ONE here",
             };
             format!("{why}. {next}")
         })?;
         if !standing.leads {
             return Err(
-                "The node that this shard follows is no primary any more. Try again".into(),
+                "The node that this shard follows is no longer a primary. Try again".into(),
             );
         }
         if standing.moves {
-            return Err("Slots of the primary are on their way to or from another node".into());
+            return Err("Slots of the primary are being migrated to or from another node".into());
         }
         let slots = SlotRanges::new(&standing.slots)
-            .map_err(|why| format!("The primary's slots cannot be taken: {why}"))?;
+            .map_err(|why| format!("Cannot take over the primary's slots: {why}"))?;
         let (directory, node) = (directory.get(), NodeId::parse(standing.node.as_bytes()));
         let is_its = |slot: &u16| {
             let owner = directory.owner(*slot);
@@ -332,8 +331,8 @@ impl OldPrimary {
         if let Some(slot) = slots.iter().find(|slot| !is_its(slot)) {
             // The slot's owner in this cluster would lose its keys.
             return Err(format!(
-                "Slot {slot} is not the primary's here. If that is in another cluster, say \
-                 REPLICAOF NO ONE, and CLUSTER ADDSLOTS for slots without an owner"
+                "Slot {slot} is not the primary's in this cluster. If the primary is in another \
+                 cluster, run REPLICAOF NO ONE, then CLUSTER ADDSLOTS for the unassigned slots"
             ));
         }
         Ok((standing, slots))
@@ -377,7 +376,7 @@ impl OldPrimary {
     /// Lifts the pause. If the command fails, clients resume when the pause expires.
     async fn resume(&mut self) {
         if let Err(why) = self.ask(&["CLIENT", "UNPAUSE"]).await {
-            warn!("The old primary's clients wait for some seconds more: {why}");
+            warn!("The old primary's clients remain paused for a few more seconds: {why}");
         }
     }
 
@@ -385,14 +384,20 @@ impl OldPrimary {
     /// earlier, or a new leader of this shard that is also replacing the primary.
     async fn let_go(&mut self, executor: &ExecutorHandle) {
         if self.may_be_paused {
-            warn!("The old primary's clients wait on: somebody else may have paused them before");
+            warn!(
+                "The old primary's clients remain paused: another client may have paused them \
+                 earlier"
+            );
             return;
         }
         let leads = executor.read_now(|ex| ex.core.shard.journal.lease_valid());
         if matches!(timeout(RENEWAL, leads).await, Ok(Ok(true))) {
             return self.resume().await;
         }
-        warn!("The old primary's clients wait for some seconds more: this shard has no quorum");
+        warn!(
+            "The old primary's clients remain paused for a few more seconds: this shard has no \
+             quorum"
+        );
     }
 
     /// Returns the primary's replication ID and current offset.
@@ -404,13 +409,13 @@ impl OldPrimary {
                 id: id.to_owned(),
                 offset,
             }),
-            _ => Err("The primary does not say where its stream ends".into()),
+            _ => Err("The primary did not report its final replication offset".into()),
         }
     }
 
     async fn standing(&mut self) -> Result<Standing, String> {
         let nodes = self.ask(&["CLUSTER", "NODES"]).await?;
-        Standing::read(&nodes).ok_or_else(|| "The primary does not say which slots it has".into())
+        Standing::read(&nodes).ok_or_else(|| "The primary did not report its slots".into())
     }
 
     /// Waits until the old primary knows that this shard owns its slots, then unpauses its clients
@@ -432,7 +437,7 @@ impl OldPrimary {
                 };
                 let Err(why) = released else { return };
                 if !std::mem::replace(&mut is_told, true) {
-                    warn!("The old primary was not heard to give way, and is asked again: {why}");
+                    warn!("The old primary did not confirm that it stepped down, retrying: {why}");
                 }
                 sleep(RENEWAL).await;
                 // The old primary may be blocked on its disk, unable to answer yet still accepting
@@ -441,7 +446,10 @@ impl OldPrimary {
             }
         };
         if timeout(NEWS_LIMIT, released).await.is_err() {
-            warn!("The old primary does not hear who has its slots. Is its cluster port reached?");
+            warn!(
+                "The old primary has not learned the new owner of its slots. Check that its \
+                 cluster bus port is reachable"
+            );
         }
     }
 
@@ -458,7 +466,9 @@ impl OldPrimary {
             if has_heard {
                 return match self.ask(&["CLIENT", "UNPAUSE"]).await {
                     Err(why) if why.starts_with("NOPERM ") => {
-                        warn!("The old primary's clients wait for a minute: {why}. {RIGHTS}");
+                        warn!(
+                            "The old primary's clients remain paused for a minute: {why}. {RIGHTS}"
+                        );
                         Ok(())
                     }
                     answer => answer.map(drop),

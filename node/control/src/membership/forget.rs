@@ -147,7 +147,7 @@ async fn ask(
         match why.strip_prefix("ERR ").unwrap_or(&why) {
             UNKNOWN => {
                 warn!(
-                    "Shard {shard} runs an earlier version: say CLUSTER FORGET {node} there, too"
+                    "Shard {shard} runs an earlier version: run CLUSTER FORGET {node} there, too"
                 );
                 break;
             }
@@ -158,7 +158,7 @@ async fn ask(
             }
             why => {
                 return Err(ShardError::Uncertain(format!(
-                    "shard {shard} has not removed the node yet ({why}); say CLUSTER FORGET again"
+                    "shard {shard} has not removed the node yet ({why}); run CLUSTER FORGET again"
                 )));
             }
         }

@@ -372,8 +372,10 @@ impl Control {
             Step::Found => {
                 let all = SlotSet::from_ranges([(0, SLOTS - 1)]);
                 match own_slots(&mut host.node.bus, all, now) {
-                    Ok(request) => (request, "Founding the durable server"),
-                    Err(why) => return warn!("This node cannot found its durable server: {why}"),
+                    Ok(request) => (request, "Bootstrapping the durable server"),
+                    Err(why) => {
+                        return warn!("This node cannot bootstrap its durable server: {why}");
+                    }
                 }
             }
             Step::Join { shard, primary } => {
@@ -384,7 +386,7 @@ impl Control {
                 )
             }
             Step::Remove(node) => {
-                info!("Removing node {node}: another one has its place");
+                info!("Removing node {node}: it has been replaced");
                 (
                     ShardRequest::RemoveMember(node),
                     "Removing the replaced node",
@@ -530,24 +532,24 @@ fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<Str
     match (view.standing, step) {
         (Standing::Starting, _) => None,
         (Standing::Member, _) if answering * 2 <= view.wanted => Some(format!(
-            "Waiting for the durable server: {answering} of its {} nodes answer",
+            "Waiting for the durable server: {answering} of its {} nodes respond",
             view.wanted
         )),
         (Standing::Member, _) if is_formed => None,
         (Standing::Member, _) if !view.has_vote => Some(
-            "Waiting for a vote in the durable server. If that takes long, the log of the primary \
-             says why"
+            "Waiting to become a voter of the durable server. If this takes long, check the \
+             primary's log"
                 .into(),
         ),
         (Standing::Member, _) => Some(
-            "Waiting for the durable server: its other nodes have yet to join. If that takes long, \
-             their logs say why"
+            "Waiting for the durable server: its other nodes have yet to join. If this takes \
+             long, check their logs"
                 .into(),
         ),
         (_, Step::Wait) => Some(waits_for(view, &bus.myself(), forming)),
-        (_, Step::Join { .. }) => Some(
-            "Joining the durable server. If that takes long, the log of this node says why".into(),
-        ),
+        (_, Step::Join { .. }) => {
+            Some("Joining the durable server. If this takes long, check this node's log".into())
+        }
         _ => None,
     }
 }
@@ -556,13 +558,13 @@ fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<Str
 fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
     if let Some((one, other)) = named_twice(&forming.found) {
         return format!(
-            "Waiting for the durable server: 'durable-nodes' names one node twice, as {one} and as \
-             {other}"
+            "Waiting for the durable server: 'durable-nodes' lists the same node twice, as {one} \
+             and as {other}"
         );
     }
     if view.standing == Standing::Removed && view.known >= view.wanted {
-        return "This node was removed from its durable server, which has all of its nodes without it. Stop \
-                it if another one has its place. It can join again once one of them is lost"
+        return "This node was removed from its durable server, which is complete without it. Stop \
+             this node if it has been replaced. It can rejoin once another member is lost"
             .into();
     }
     let answering = view.others.len() + 1;
@@ -577,8 +579,8 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
         let missing = forming.found.iter().filter(|it| !is_there(it));
         let missing: Vec<String> = missing.map(|(place, _)| place.to_string()).collect();
         return format!(
-            "Waiting for the durable server: {answering} of its {} nodes answer, have the same \
-             'durable-nodes' and 'cluster-name', and are not in another server or a cluster. \
+            "Waiting for the durable server: {answering} of its {} nodes respond, have the same \
+             'durable-nodes' and 'cluster-name', and are not part of another server or a cluster. \
              Missing: {}",
             view.wanted,
             missing.join(", ")
@@ -587,11 +589,12 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
     let member = view.others.iter().find(|it| !is_free(it.membership));
     match member {
         Some(node) => format!(
-            "Waiting for the durable server: node {} at {}:{} is starting, or has been in one that \
-             lacks a majority. If that is lost for good, see docs/recovery.md",
+            "Waiting for the durable server: node {} at {}:{} is starting, or belonged to a \
+             durable server that has no majority. If that majority is permanently lost, see \
+             docs/recovery.md",
             node.id, node.ip, node.port
         ),
-        None => "Waiting for the durable server: another node is about to found it".into(),
+        None => "Waiting for the durable server: another node is about to bootstrap it".into(),
     }
 }
 

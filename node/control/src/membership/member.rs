@@ -234,7 +234,7 @@ impl Context {
         let skipped = Skipped::read(&*self.disk, &self.dir(shard)).await?;
         if !skipped.0.is_empty() {
             warn!(
-                "Entries of shard {shard} are left out on this node: {:?}",
+                "This node skips log entries of shard {shard}: {:?}",
                 skipped.0
             );
         }
@@ -329,7 +329,7 @@ impl Context {
             if !is_damaged && !self.server.groups().iter().any(serves) {
                 return Err(format!("shard {shard}: {why}"));
             }
-            error!("This witness is missing from shard {shard} for now: {why}");
+            error!("This witness is temporarily not participating in shard {shard}: {why}");
             groups.remove(&shard);
             let context = self.clone();
             spawn(async move {
@@ -395,7 +395,9 @@ impl Context {
                     let _ = self.events.send(returned).await;
                     return;
                 }
-                Err(error) => warn!("This witness is still missing from shard {shard}: {error}"),
+                Err(error) => {
+                    warn!("This witness is still not participating in shard {shard}: {error}")
+                }
             }
             pause = (pause * 2).min(WITNESS_RETRY_MAX);
         }
@@ -501,8 +503,8 @@ pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), 
 
 /// Error text: the shard is still sending its data. The leader will promote this node to voter
 /// without another request.
-const GOES_ON: &str = "it goes on to send its data. INFO durability of its primary shows how much of \
-                       the log this node has, and when it is a voter";
+const GOES_ON: &str = "it is still sending its data. INFO durability on its primary shows how \
+     much of the log this node has and when it becomes a voter";
 
 /// Returns whether this node is a member of the group, according to its local state.
 fn is_member(group: &Group) -> bool {
@@ -636,10 +638,10 @@ async fn has_handed_over(state: &Shard, group: &Group, leadership: Leadership) -
     };
     match group.transfer_to(next).await {
         Ok(()) => {
-            info!("Handed the shard over to {next}, since this node has to load its data anew");
+            info!("Handed the shard over to {next} because this node must reload its data");
             return true;
         }
-        Err(error) => warn!("The shard was not handed over to {next}: {error}"),
+        Err(error) => warn!("Failed to hand the shard over to {next}: {error}"),
     }
     false
 }

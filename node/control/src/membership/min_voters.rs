@@ -24,8 +24,8 @@ pub(crate) const DIRECTIVE: &str = "durability-min-voters";
 fn check_target(shard: &str, voters: usize, min: usize) -> Result<(), String> {
     match voters < min {
         true => Err(format!(
-            "Slots cannot move to {shard}: '{DIRECTIVE}' is {min}, and its voters are {voters}. Add \
-             its replicas and witness first"
+            "Slots cannot move to {shard}: '{DIRECTIVE}' is {min}, but its voter count is \
+             {voters}. Add its replicas and witness first"
         )),
         false => Ok(()),
     }

@@ -73,7 +73,8 @@ pub async fn watch(group: Group) {
             unled = if is_led { 0 } else { unled + 1 };
             if unled == UNLED {
                 warn!(
-                    "Shard {} has no leader that this node hears. A new one needs a majority of the voters",
+                    "Shard {} has no leader that this node can reach. Electing one requires a \
+                     majority of the voters",
                     group.shard()
                 );
             }
@@ -91,14 +92,15 @@ pub async fn watch(group: Group) {
         let shard = group.shard();
         match now {
             Reserve::Lost => warn!(
-                "Shard {shard} has lost its quorum: no write is acknowledged until enough voters are back. Silent: {}",
+                "Shard {shard} has lost its quorum: no writes are acknowledged until enough \
+                 voters return. Not responding: {}",
                 silent(&status.members)
             ),
             Reserve::None => warn!(
-                "Shard {shard} can lose no further voter: writes would stop. Silent: {}",
+                "Shard {shard} can lose no further voter: writes would stop. Not responding: {}",
                 silent(&status.members)
             ),
-            Reserve::Thin => info!("Shard {shard} has its quorum again"),
+            Reserve::Thin => info!("Shard {shard} has regained its quorum"),
             Reserve::Some => info!("Shard {shard} can lose a voter again"),
         }
     }

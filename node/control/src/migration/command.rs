@@ -26,7 +26,7 @@ const LEASE_WAIT: Duration = Duration::from_millis(10);
 
 /// The error returned when sending is aborted because leadership may have been lost.
 const REPLACED: &str =
-    "IOERR another node may lead this shard by now. The keys may be on both sides";
+    "IOERR another node may now lead this shard. The keys may exist on both nodes";
 
 /// Executes a `MIGRATE` command. `db` is the client's selected database.
 pub async fn run(
@@ -59,7 +59,7 @@ pub async fn run(
                 Ok(Err(Hindrance::Moved)) => {
                     write::error(&mut answer, b"TRYAGAIN The keys have moved to another node");
                 }
-                Ok(Err(_)) => write::error(&mut answer, b"ERR This node has lost its office"),
+                Ok(Err(_)) => write::error(&mut answer, b"ERR This node has lost its leadership"),
                 Ok(Ok(dumped)) if dumped.is_empty() => write::simple(&mut answer, "NOKEY"),
                 Ok(Ok(dumped)) => {
                     let sending = send(&command, &dumped, asking, &sockets);

@@ -120,7 +120,7 @@ pub fn migrate_slots(
         };
         if peer.shard_is_guessed {
             return Err(format!(
-                "ERR Node {text} has not said yet of which shard it is: try again in a moment"
+                "ERR Node {text} has not reported its shard yet: try again in a moment"
             ));
         }
         moves.push(Move {

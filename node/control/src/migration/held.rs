@@ -63,7 +63,9 @@ pub async fn give_up(executor: &ExecutorHandle, waiters: &Waiters, claims: Vec<b
     });
     for record in records.await.ok().flatten().unwrap_or_default() {
         if let Err(error) = commit(executor, waiters, record).await {
-            return info!("Slots that were given to other shards are not put aside yet: {error}");
+            return info!(
+                "Slots reassigned to other shards have not been quarantined yet: {error}"
+            );
         }
     }
 }
@@ -75,8 +77,8 @@ pub fn warn_of_aside(name: JobId, slots: &SlotRanges, owner: ShardId) {
         false => format!("shard {owner}"),
     };
     warn!(
-        "Slots {slots} were found to be those of {owner}. Their keys are put aside here as {name}: \
-         see CLUSTER GETHELDSLOTS"
+        "Slots {slots} turned out to belong to {owner}. Their keys are quarantined here as \
+         {name}: see CLUSTER GETHELDSLOTS"
     );
 }
 
@@ -165,8 +167,8 @@ async fn execute(
     let it = JobId::parse(name).and_then(|name| held.iter().find(|it| it.name == name));
     let it = it.ok_or_else(|| {
         refused(format!(
-            "No held slots of the name {text}. If their keys were put aside since, they have a new \
-             one: see CLUSTER GETHELDSLOTS"
+            "No held slots named {text}. If their keys have since been quarantined, they have a \
+             new name: see CLUSTER GETHELDSLOTS"
         ))
     })?;
     let job = it.name;
@@ -191,7 +193,10 @@ async fn execute(
                 }
             };
             commit(&cx.executor, &cx.waiters, record).await?;
-            info!("Slots {} are this shard's by command", it.slots);
+            info!(
+                "Slots {} were adopted by this shard on user request",
+                it.slots
+            );
         }
         "dropheldslots" => {
             may_drop(it, cx)?;
@@ -200,7 +205,7 @@ async fn execute(
                 Reason::PutAside | Reason::InDoubt | Reason::Rebuilt => drop_job(cx, it).await?,
             }
             info!(
-                "{} held keys of slots {} were dropped by command",
+                "{} held keys of slots {} were dropped on user request",
                 it.keys, it.slots
             );
         }
@@ -208,7 +213,7 @@ async fn execute(
             let file = args.get(1).map(|file| String::from_utf8_lossy(file));
             let file = file.unwrap_or_default();
             if file.is_empty() || Path::new(&*file).file_name() != Some(file.as_ref().as_ref()) {
-                return Err(refused("The file must be a name without a path"));
+                return Err(refused("The file name must not contain a path"));
             }
             let path = cx.dir.join(&*file);
             export(cx, it, &path)
@@ -260,7 +265,7 @@ async fn drop_foreign(cx: &HeldContext, slots: &SlotRanges) -> Result<(), ShardE
             }
             DropStep::Later => {
                 return Err(refused(
-                    "Writes or changes of slots are waiting on this shard. Try again later",
+                    "Writes or slot changes are pending on this shard. Try again later",
                 ));
             }
             DropStep::Done => return Ok(()),
@@ -274,8 +279,8 @@ fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     let owned = |slot: u16| Some((slot, cx.directory.owner(slot)?.node));
     if let Some((slot, node)) = held.slots.iter().find_map(owned) {
         return Err(refused(format!(
-            "Slot {slot} is owned by node {node}. Say CLUSTER DELSLOTS there and here first or, if its shard is lost for \
-             good, CLUSTER FORGET for its nodes"
+            "Slot {slot} is owned by node {node}. First run CLUSTER DELSLOTS there and here or, \
+             if its shard is permanently lost, CLUSTER FORGET for its nodes"
         )));
     }
     // A forgotten node may still serve the slots, or their shard may not have elected a leader yet.
@@ -285,14 +290,14 @@ fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     };
     if let Some((slot, node)) = cx.others.iter().find_map(claimed) {
         return Err(refused(format!(
-            "Slot {slot} is still served by node {node}. Say CLUSTER DELSLOTS there first or, if its \
-             shard is lost for good, CLUSTER FORGET for all of its nodes"
+            "Slot {slot} is still served by node {node}. First run CLUSTER DELSLOTS there or, if \
+             its shard is permanently lost, CLUSTER FORGET for all of its nodes"
         )));
     }
     match cx.awaited {
         Some(node) => Err(refused(format!(
-            "Node {node} may have these slots, and has not said so yet. Try again in some seconds. If it is lost for \
-             good, say CLUSTER FORGET for it"
+            "Node {node} may own these slots but has not reported its slots yet. Try again in a \
+             few seconds. If it is lost permanently, run CLUSTER FORGET for it"
         ))),
         None => Ok(()),
     }
@@ -320,28 +325,29 @@ fn may_drop(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     };
     if in_doubt && let Some(peer) = directory.unplaced() {
         return Err(refused(format!(
-            "Node {} has not said yet of which shard it is. It may be the one that decides about these slots: wait for \
-             it, or say CLUSTER FORGET if it is lost for good",
+            "Node {} has not reported its shard yet, and that shard may decide the ownership of \
+             these slots: wait for the node, or run CLUSTER FORGET if it is lost permanently",
             peer.node
         )));
     }
     let deciding = directory.of_shard(held.shard, None);
     match deciding.first().filter(|_| in_doubt) {
         Some(peer) if held.reason == Reason::Rebuilt => Err(refused(format!(
-            "These may be the only keys of their slots. If nobody has the slots, say CLUSTER \
-             ADOPTHELDSLOTS. Or say CLUSTER EXPORTHELDSLOTS, then CLUSTER ADDSLOTS on a node of a \
-             third shard: they can be dropped after that. If the shard of node {} is lost for good, \
-             say CLUSTER FORGET for its nodes first",
+            "These keys may be the only copy of their slots. If the slots have no owner, run \
+             CLUSTER ADOPTHELDSLOTS. Alternatively, run CLUSTER EXPORTHELDSLOTS, then CLUSTER \
+             ADDSLOTS on a node of a third shard, after which the keys can be dropped. If the \
+             shard of node {} is permanently lost, run CLUSTER FORGET for its nodes first",
             peer.node
         ))),
         Some(peer) => Err(refused(format!(
-            "Node {} of the shard that decides about these slots is known. If that shard is lost for good, say CLUSTER \
-             FORGET for its nodes first",
+            "Node {} of the shard that decides the ownership of these slots is still known. If \
+             that shard is permanently lost, run CLUSTER FORGET for its nodes first",
             peer.node
         ))),
         None => match cx.others.iter().find(decides).filter(|_| in_doubt) {
             Some(other) => Err(refused(format!(
-                "Node {} leads the shard that decides about these slots, and answers: say CLUSTER MEET for it",
+                "Node {} leads the shard that decides the ownership of these slots, and is \
+                 reachable: run CLUSTER MEET for it",
                 other.id
             ))),
             None => Ok(()),
@@ -364,26 +370,27 @@ fn write_held(all: &[Held], proto: Proto, out: &mut Vec<u8>) {
         let (reason, message) = match held.reason {
             Reason::PutAside => (
                 "put-aside",
-                "The slots were found to be another shard's, which may lack some of these keys. \
+                "The slots belong to another shard, which may lack some of these keys. \
                  EXPORTHELDSLOTS writes them to a file, DROPHELDSLOTS deletes them",
             ),
             Reason::InDoubt => (
                 "in-doubt",
-                "The source shard has to say whether it has handed the slots off. If it is lost for good, FORGET its \
-                 nodes, then say ADOPTHELDSLOTS or DROPHELDSLOTS",
+                "The source shard must confirm whether it has handed off the slots. If it is lost \
+                 permanently, FORGET its nodes, then run ADOPTHELDSLOTS or DROPHELDSLOTS",
             ),
             Reason::Rebuilt => (
                 "rebuilt",
-                "This shard was rebuilt while the keys were coming, or later. They may be the only \
-                 ones of these slots, and some may be missing. They go by themselves when another \
-                 shard is heard to have them. If nobody has the slots, say ADOPTHELDSLOTS",
+                "This shard was rebuilt during or after the import. These keys may be the only \
+                 copy of the slots, and some may be missing. They are deleted automatically once \
+                 another shard is known to have them. If the slots have no owner, run \
+                 ADOPTHELDSLOTS",
             ),
             Reason::Foreign => (
                 "not-owned",
-                "This shard does not own the slots. A restore or DELSLOTS has left the keys, or a \
-                 move by hand that was not finished: then they may be the only ones. \
-                 EXPORTHELDSLOTS writes them to a file, DROPHELDSLOTS deletes them. If nobody has \
-                 the slots, ADOPTHELDSLOTS takes them",
+                "This shard does not own the slots. The keys were left by a restore, by DELSLOTS, \
+                 or by an unfinished manual migration, in which case they may be the only copy. \
+                 EXPORTHELDSLOTS writes them to a file, DROPHELDSLOTS deletes them. If the slots \
+                 have no owner, ADOPTHELDSLOTS adopts them",
             ),
         };
         write::map(out, proto, 6);

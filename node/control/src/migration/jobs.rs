@@ -48,8 +48,8 @@ const LOOK_MS: u64 = 20;
 const HEARD_WITHIN_MS: u64 = 3000;
 
 /// The error returned while the target shard has a member that does not support slot epochs.
-const OLDER_MEMBER: &str = "The target shard has a member of an older version, which knows no epochs of slots: \
-                            try again when all of its members have been upgraded";
+const OLDER_MEMBER: &str = "The target shard has a member of an older version that does not \
+     support slot epochs: try again when all of its members have been upgraded";
 
 /// An event for the migration task.
 #[derive(Debug)]
@@ -171,8 +171,8 @@ struct Task {
 fn warn_of_one_voter(job: JobId, info: &str) {
     if info.lines().any(|line| line == "durability_voters:1") {
         tracing::warn!(
-            "Slot migration {job}: the target shard has one voter, so that the slots are only as \
-             safe as its one disk"
+            "Slot migration {job}: the target shard has one voter, so the slots will be stored on \
+             a single disk"
         );
     }
 }
@@ -282,7 +282,8 @@ impl Task {
             }
             Input::Unsure(job) => {
                 self.keep_aside(job).await;
-                let answer = Err("it was rebuilt since, and its log may lack that".into());
+                let answer =
+                    Err("it has since been rebuilt, and its log may lack the decision".into());
                 self.jobs.target(job, now, |it| it.on_answer(answer, now));
             }
             Input::Claimed(id, ClaimAnswer::Exported(result)) => {
@@ -307,7 +308,8 @@ impl Task {
                     None => Err("Please use SETSLOT only with masters.".into()),
                     Some(false) => Ok(()),
                     Some(true) => Err(
-                        "Set the slot's owner on its new owner first, which takes it over".into(),
+                        "Assign the slot on its new owner first, so that it takes the slot over"
+                            .into(),
                     ),
                 });
             }

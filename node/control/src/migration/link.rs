@@ -149,9 +149,7 @@ async fn run(
                     match message(&argv) {
                         Some(message) => event(LinkEvent::Message(message)),
                         None => {
-                            return Err::<(), String>(
-                                "the target does not keep to the protocol".into(),
-                            );
+                            return Err::<(), String>("the target violated the protocol".into());
                         }
                     }
                     buf.drain(..consumed);

@@ -136,7 +136,7 @@ pub async fn read_reply<S: AsyncReadExt + Unpin>(
                 buf.drain(..used);
                 return Ok(reply);
             }
-            Ok(None) if buf.len() > ANSWER_BYTES_MAX => return Err("the answer is too long".into()),
+            Ok(None) if buf.len() > ANSWER_BYTES_MAX => return Err("the reply is too long".into()),
             Ok(None) => {}
             Err(error) => return Err(error.to_string()),
         }

@@ -73,8 +73,8 @@ const IMPORTS: &[u8] = b"-ERR Slot import in progress.\r\n";
 const EXPORTS: &[u8] = b"-ERR Slot export in progress.\r\n";
 const BY_HAND_IN: &str = "ERR Slots are being manually imported";
 const BY_HAND_OUT: &str = "ERR Slots are being manually migrated";
-const HAS_LOG: &str = "ERR The other node is under 'durability quorum': its shard's log has to decide, and this \
-                       node has none. Move the slots with CLUSTER SETSLOT and MIGRATE";
+const HAS_LOG: &str = "ERR The other node is under 'durability quorum', which requires a shard \
+     log on both sides, and this node has none. Move the slots with CLUSTER SETSLOT and MIGRATE";
 const DISAGREES: &str = "ERR Target node does not agree about current slot ownership";
 
 /// Asks the control loop to claim slots for this node, provided that the source still owns them.
@@ -445,7 +445,7 @@ impl Task {
             // If the executor has exited, refuse the grant.
             let may = self.cx.executor.read(|ex| ex.may_grant_slots()).await;
             if !may.unwrap_or_default() {
-                let (now, why) = (self.now(), "A failover or a shutdown is under way");
+                let (now, why) = (self.now(), "A failover or shutdown is in progress");
                 return self.jobs.source(job, now, |it| it.on_refused(why, now));
             }
         }
@@ -569,7 +569,7 @@ impl Task {
         for m in moves {
             let job = JobId(rand::random());
             tracing::info!(
-                "Slot migration {job} of {} to {} begins",
+                "Slot migration {job} of {} to {} started",
                 m.slots,
                 m.target_node
             );
@@ -731,7 +731,7 @@ impl Task {
             }
             SourceAction::Finished(ending) => {
                 self.running.remove(&job);
-                tracing::info!("Slot migration {job} away from here: {}", ending.as_str());
+                tracing::info!("Slot migration {job} (export): {}", ending.as_str());
             }
             // `PlainMigrations` handles these internally.
             SourceAction::Propose(_) | SourceAction::Deliver(_) => {}
@@ -783,7 +783,7 @@ impl Task {
                 let _ = executor.run(CloseImport(job)).await;
             }
             TargetAction::Finished(ending) => {
-                tracing::info!("Slot migration {job} to here: {}", ending.as_str());
+                tracing::info!("Slot migration {job} (import): {}", ending.as_str());
             }
             // `PlainMigrations` handles these internally.
             TargetAction::Propose(_) | TargetAction::Ask { .. } => {}
@@ -794,7 +794,7 @@ impl Task {
     async fn begin_import(&mut self, job: JobId, token: DeferredToken, reply: Result<(), String>) {
         let it = self.jobs.target_job(job);
         let Some((source, slots)) = it.map(|it| (it.source_node(), it.slots().clone())) else {
-            let error = reply.err().unwrap_or_else(|| "the job is over".into());
+            let error = reply.err().unwrap_or_else(|| "the job has ended".into());
             return self
                 .reply(token, encoded(&Err(format!("ERR {error}"))))
                 .await;

@@ -193,7 +193,7 @@ impl Session {
             let answer = self.line(stream).await?;
             if answer.starts_with('-') {
                 return Err(broken(format!(
-                    "Dual channel replication: the primary refuses the RDB channel: {answer}"
+                    "Dual channel replication: the primary refused the RDB channel: {answer}"
                 )));
             }
         }
@@ -229,7 +229,8 @@ impl Session {
         let answer = self.line(main).await?;
         if answer.starts_with('-') {
             return Err(broken(format!(
-                "Dual channel replication: the primary does not know its RDB channel: {answer}"
+                "Dual channel replication: the primary does not recognize the RDB channel: \
+                 {answer}"
             )));
         }
         // If the executor has exited, the next step detects it.

@@ -84,9 +84,9 @@ impl Session {
             let has_room = bytes_max == 0 || self.plan.ahead.bytes() <= bytes_max;
             if std::mem::replace(&mut had_room, has_room) && !has_room {
                 warn!(
-                    "Clients have written more than {bytes_max} bytes to the primary while this \
-                     shard's log takes its file, and no more are kept here. If the file comes \
-                     again and again, raise the limit for replicas in \
+                    "Clients have written more than {bytes_max} bytes to the primary while its \
+                     RDB file is being written to this shard's log, so buffering has stopped. If \
+                     the full sync keeps repeating, raise the replica limit in \
                      'client-output-buffer-limit' on all nodes of this shard"
                 );
             }
@@ -105,7 +105,7 @@ impl Session {
                 }
                 read = stream.read_buf(&mut self.buf), if has_room && !is_lost => match read {
                     Ok(0) | Err(_) => {
-                        info!("Connection with primary lost while the log takes its file");
+                        info!("Connection with primary lost while writing its RDB file to the log");
                         is_lost = true;
                     }
                     Ok(bytes) => self.plan.ahead.add(bytes),

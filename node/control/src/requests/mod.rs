@@ -21,11 +21,11 @@ use tokio::sync::mpsc;
 /// the other shard.
 const TAKE_LIMIT: Duration = Duration::from_secs(15);
 /// Error text for that timeout. Both shards continue the hand-off regardless.
-const NOT_TAKEN: &str = "the slot has not been taken over in time, and may still be: one of the \
-                         two shards does not answer";
+const NOT_TAKEN: &str =
+    "the slot takeover timed out and may still complete: one of the two shards does not answer";
 
 /// Error text: only one change of shard may run at a time.
-const UNDER_WAY: &str = "A change of shard is under way";
+const UNDER_WAY: &str = "A change of shard is in progress";
 
 /// A witness's membership changes in progress.
 ///
@@ -307,8 +307,8 @@ impl Control {
             .partition(|group| self.is_given_up(group));
         if let Some(group) = left.iter().find(|group| !group.status().is_led()) {
             let why = format!(
-                "Shard {} does not answer, and has to let this witness go. If it is lost for good, say \
-                 CLUSTER FORGET for its nodes here first",
+                "Shard {} does not answer, but must remove this witness first. If it is lost \
+                 permanently, run CLUSTER FORGET for its nodes here first",
                 group.shard()
             );
             self.requests.refuse(token, &why);
@@ -362,10 +362,8 @@ impl Control {
         if succeeding.swap(true, Ordering::Relaxed) {
             // A second attempt would fail as soon as the first succeeds, and would unpause the old
             // primary's clients before that node knows the slots' new owner.
-            self.requests.refuse(
-                token,
-                "This shard is about to take its primary's place already",
-            );
+            self.requests
+                .refuse(token, "This shard is already taking over from its primary");
             return;
         }
         let bus = self.host.as_ref().map(|host| &host.node.bus);

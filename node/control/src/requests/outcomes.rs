@@ -39,7 +39,7 @@ impl Control {
                 .err()
                 .map_or_else(String::new, |error| error.to_string());
             return Err(ControlError::Failed(format!(
-                "This node is in no shard any more, and has to start again: {why}"
+                "This node is no longer in a shard and must be restarted: {why}"
             )));
         }
         self.requests.witness_changes.end(token);

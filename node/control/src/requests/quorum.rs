@@ -123,7 +123,7 @@ fn change_error(error: ChangeError) -> ShardError {
 fn join_error(shard: ShardId, error: ChangeError) -> ShardError {
     match error {
         ChangeError::Busy(why) => ShardError::Uncertain(format!(
-            "shard {shard} has not taken this node in yet: {why}"
+            "shard {shard} has not admitted this node yet: {why}"
         )),
         error => change_error(error),
     }
@@ -256,7 +256,7 @@ pub async fn join_shard(
     } else {
         // Check admission first, so that a wrong password does not cost the old shard a member.
         if had_others && let Err(error) = admitted(&context, target, &via).await {
-            warn!("Shard {target} does not take this node in: {error}");
+            warn!("Shard {target} did not admit this node: {error}");
             return ended(Err(change_error(error)), Some(old));
         }
         // Any data on this node is also on other members. Leave properly, so that they stop
@@ -275,7 +275,7 @@ pub async fn join_shard(
         return ended(Err(refused("the log cannot be closed")), None);
     }
     if before == target {
-        info!("Joining shard {target} again, with an empty log");
+        info!("Rejoining shard {target} with an empty log");
         remove(&context, target).await;
     } else {
         info!("Leaving shard {before} to join shard {target}");
@@ -353,7 +353,7 @@ pub async fn remove(context: &Context, shard: ShardId) {
     witness_records::remove(context, shard).await;
     let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
     if let Err(error) = removed {
-        warn!("The files of shard {shard} are not removed: {error}");
+        warn!("Failed to remove the files of shard {shard}: {error}");
     }
 }
 
@@ -366,7 +366,7 @@ async fn back(
         Ok(member) => (Err(error), Some(member)),
         Err(again) => (
             Err(refused(format!(
-                "{error}; and back in the own shard: {again}"
+                "{error}; returning to the previous shard also failed: {again}"
             ))),
             None,
         ),
@@ -471,7 +471,8 @@ async fn leave(group: &Group) -> Result<(), ShardError> {
         .await
         .map_err(|error| match error {
             ChangeError::Busy(why) => ShardError::Uncertain(format!(
-                "shard {} has not let this node leave in time ({why}). It stays a member until it does; say it again",
+                "shard {} did not remove this node in time ({why}). The node remains a member \
+                 until it is removed; repeat the command",
                 group.shard()
             )),
             error => change_error(error),
@@ -522,12 +523,13 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
                 let why = "To set a master the node must be empty and without assigned slots.";
                 return Err(refused(why));
             }
-            Err(Lasts::Moves) => "Slots are on their way to this shard or away from it: see CLUSTER GETSLOTMIGRATIONS and \
-                                  CLUSTER GETHELDSLOTS"
+            Err(Lasts::Moves) => "Slots are being migrated to or from this shard: see CLUSTER \
+                 GETSLOTMIGRATIONS and CLUSTER GETHELDSLOTS"
                 .into(),
             Err(Lasts::HandsOff(slots)) => format!(
-                "The shard that slots {slots} were handed to has not taken them yet, and has to ask this node. If \
-                 that shard is lost for good, say CLUSTER FORGET for its nodes, then ADDSLOTS and DELSLOTS here"
+                "Slots {slots} were handed off to a shard that has not taken them over yet and \
+                 still needs to query this node. If that shard is permanently lost, run CLUSTER \
+                 FORGET for its nodes, then ADDSLOTS and DELSLOTS here"
             ),
         };
         if began.elapsed() > COMMIT_LIMIT {
@@ -592,9 +594,9 @@ async fn takes_part(context: &Context, groups: &[(Group, bool)]) -> Result<(), S
     match known.find(|shard| !groups.iter().any(|(group, _)| group.shard() == *shard)) {
         None => Ok(()),
         Some(shard) => Err(ShardError::Refused(format!(
-            "This witness is missing from shard {shard} for now, and cannot leave it. If it stays \
-             missing, say CLUSTER FORGET for it in all its shards. Once each has let it go, stop \
-             it, and empty its directory"
+            "This witness is temporarily not participating in shard {shard} and cannot leave it. \
+             If this persists, run CLUSTER FORGET for it in all its shards. Once all have removed \
+             it, stop it and empty its directory"
         ))),
     }
 }
@@ -690,7 +692,9 @@ async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
     while !is_near() {
         // Give up rather than pause writes for a replica that may never catch up.
         if began.elapsed() > COMMIT_LIMIT {
-            return Err(ChangeError::Busy("the successor's log is not level".into()));
+            return Err(ChangeError::Busy(
+                "the successor's log has not caught up".into(),
+            ));
         }
         tokio::time::sleep(ELECTION_POLL).await;
     }
@@ -713,7 +717,9 @@ async fn without_writes(
     transfer: impl Future<Output = Result<(), ChangeError>>,
 ) -> Result<(), ChangeError> {
     let Ok(_turn) = turn else {
-        return Err(ChangeError::Busy("another hand-over is under way".into()));
+        return Err(ChangeError::Busy(
+            "another leadership transfer is in progress".into(),
+        ));
     };
     let pause = PauseSlots(PauseId::HandOver, SlotRanges::all());
     // A busy executor may handle the pause after the timeout, but always before the resume below.
@@ -741,7 +747,7 @@ async fn without_writes(
 pub async fn until_leading(group: &Group) -> Result<(), ShardError> {
     tokio::time::timeout(COMMIT_LIMIT, until_elected(group))
         .await
-        .map_err(|_| refused("this node was not given the leadership in time"))
+        .map_err(|_| refused("leadership was not transferred to this node in time"))
 }
 
 /// `FAILOVER FORCE`: starts an election without the leader's consent.
@@ -770,7 +776,8 @@ pub async fn remove_member(group: Group, node: NodeId) -> Result<(), ShardError>
         .await
         .map_err(|error| match error {
             ChangeError::Busy(why) => ShardError::Uncertain(format!(
-                "the node is still a member of shard {}, which has not removed it in time ({why}); say CLUSTER FORGET again",
+                "the node is still a member of shard {}, which did not remove it in time ({why}); \
+                 run CLUSTER FORGET again",
                 group.shard()
             )),
             error => change_error(error),

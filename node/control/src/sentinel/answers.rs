@@ -166,8 +166,8 @@ impl Client {
             }
             _ => {
                 let text = format!(
-                    "ERR unknown command '{command}': this is 'sentinel-port', which says where the \
-                     primary is"
+                    "ERR unknown command '{command}': this is the 'sentinel-port', which only \
+                     serves primary discovery"
                 );
                 error(out, &text);
             }

@@ -68,7 +68,7 @@ fn refusal(error: &str, advice: &str) -> String {
         let cause = error.trim_start_matches("ERR ");
         format!("NOGOODSLAVE No suitable replica to promote. {cause}")
     } else if error.starts_with("NOAUTH") {
-        format!("{error} Send AUTH here with a login that may run FAILOVER on the primary")
+        format!("{error} Send AUTH here as a user that may run FAILOVER on the primary")
     } else {
         format!("{}. {advice}", error.trim_end_matches('.'))
     }

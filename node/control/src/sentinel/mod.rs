@@ -119,13 +119,13 @@ async fn accept(listener: TcpListener, shared: Shared, room: Arc<Semaphore>) {
                 let shared = shared.clone();
                 tokio::spawn(async move {
                     if let Err(error) = shared.serve(stream).await {
-                        tracing::debug!("a client of 'sentinel-port' has ended: {error}");
+                        tracing::debug!("'sentinel-port' client connection closed: {error}");
                     }
                     drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!("Accepting a connection at 'sentinel-port': {error}");
+                tracing::warn!("Error accepting a connection on 'sentinel-port': {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -210,8 +210,8 @@ impl Shared {
             }
         };
         let Ok(Some(primary)) = timeout(PRIMARY_WAIT, until_known).await else {
-            let text = "NOGOODSLAVE FAILOVER needs a primary, and this node reaches none. A quorum \
-                        of the nodes elects one without it";
+            let text = "NOGOODSLAVE FAILOVER needs a primary, and this node cannot reach one. A \
+                 quorum of the nodes elects a primary automatically";
             return Err(text.to_owned());
         };
         let replaced = async {
@@ -260,7 +260,7 @@ fn answer(
                 return Next::Continue;
             }
             Ok(Parse::Incomplete { .. }) => {
-                write::error(out, b"ERR too long a command");
+                write::error(out, b"ERR command too long");
                 return Next::Close;
             }
             Ok(Parse::Empty { consumed }) => consumed,

@@ -107,8 +107,8 @@ async fn check_roles(
             _ => continue,
         };
         return Err(ControlError::Files(format!(
-            "{} has the log of {what}. To make the other thing of this node, have it leave all \
-             shards by CLUSTER RESET, and empty its directory",
+            "{} contains the log of {what}. To change this node's role, remove it from all shards \
+             with CLUSTER RESET and empty its directory",
             dir.display()
         )));
     }
@@ -126,7 +126,7 @@ async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
     if disk.stat(to).await?.is_none_or(|file| file.len == 0) {
         let known = disk::read_all(disk, from, CONF_MAX_BYTES).await?;
         disk::replace(disk, to, known.into()).await?;
-        info!("This node was one of a durable server, and is one of a cluster from now on");
+        info!("This node was part of a durable server and is now part of a cluster");
     }
     id_files::clear(disk, from).await
 }
@@ -146,7 +146,7 @@ async fn check_files(
         && !was_renamed(context, known, settings.witness).await
     {
         return Err(ControlError::Files(format!(
-            "{}: it is of node {name}, but {} says that this is node {}",
+            "{}: it belongs to node {name}, but {} identifies this node as {}",
             settings.name_file.display(),
             settings.nodes_conf.display(),
             context.name
@@ -154,9 +154,9 @@ async fn check_files(
     }
     if named.is_none() && had_conf {
         return Err(ControlError::Files(format!(
-            "{} names node {}, but its log is gone from {}. A node that has lost its log may not vote again under \
-             its old name: remove {} to start as a new node, join it with CLUSTER MEET and CLUSTER REPLICATE, and \
-             CLUSTER FORGET the old one",
+            "{} names node {}, but its log is gone from {}. A node that has lost its log must not \
+             vote again under its old ID: remove {} to start as a new node, join it with CLUSTER \
+             MEET and CLUSTER REPLICATE, and run CLUSTER FORGET for the old ID",
             settings.nodes_conf.display(),
             context.name,
             settings.raft_dir.display(),
@@ -167,8 +167,8 @@ async fn check_files(
     if !settings.cluster && cluster_file.is_some_and(|file| file.len > 0) {
         // Running standalone, the node would accept writes for other nodes' slots.
         return Err(ControlError::Files(format!(
-            "{} says that this node is in a cluster: start it with 'cluster-enabled yes'. If \
-             it is to be alone from now on, remove that file",
+            "{} shows that this node is in a cluster: start it with 'cluster-enabled yes'. To run \
+             it standalone from now on, remove that file",
             settings.cluster_file.display()
         )));
     }
@@ -176,8 +176,8 @@ async fn check_files(
     if !settings.has_bus && context.disk.stat(server_file).await?.is_some() {
         // Running standalone, the node would wait for the other members forever.
         return Err(ControlError::Files(format!(
-            "{} says that this node is one of a durable server: start it with 'durable-nodes'. \
-             If it has no other nodes any more, remove that file",
+            "{} shows that this node is part of a durable server: start it with 'durable-nodes'. \
+             If the server no longer has other nodes, remove that file",
             server_file.display()
         )));
     }
@@ -349,7 +349,7 @@ impl Control {
             (None, None, []) => ShardId(rand::random()),
             (None, None, _) => {
                 return Err(ControlError::Files(format!(
-                    "{}: there are several shards' logs in it",
+                    "{}: contains the logs of several shards",
                     settings.raft_dir.display()
                 )));
             }
@@ -362,9 +362,10 @@ impl Control {
                 false => "",
             };
             return Err(ControlError::Files(format!(
-                "{}: the log of shard {shard} is gone. A node that has lost its log may not vote again under its old \
-                 name: empty its directory to start as a new node, join it with CLUSTER MEET and CLUSTER REPLICATE, and \
-                 CLUSTER FORGET the old one{may_be_witness}",
+                "{}: the log of shard {shard} is gone. A node that has lost its log must not vote \
+                 again under its old ID: empty its directory to start as a new node, join it with \
+                 CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER FORGET for the old \
+                 ID{may_be_witness}",
                 context.dir(shard).display()
             )));
         }
@@ -383,8 +384,8 @@ impl Control {
                     .map_err(member::MemberError::from)?;
             } else {
                 info!(
-                    "This node has no data of shard {shard} yet. If none come within a minute, say CLUSTER \
-                     REPLICATE again"
+                    "This node has no data of shard {shard} yet. If none arrives within a minute, \
+                     run CLUSTER REPLICATE again"
                 );
             }
         }
@@ -417,7 +418,7 @@ impl Control {
                 Ok(group) => group,
                 Err(error) => {
                     // Keep going, since the other shards still need this witness.
-                    error!("This witness is missing from shard {shard}: {error}");
+                    error!("This witness is not participating in shard {shard}: {error}");
                     missing.push(shard);
                     failed = Some(error);
                     continue;
@@ -429,8 +430,8 @@ impl Control {
                     info!("Witness of shard {shard}");
                 }
                 false => warn!(
-                    "This witness has no log of shard {shard} yet. If none comes within a minute, say CLUSTER \
-                     REPLICATE again"
+                    "This witness has no log of shard {shard} yet. If none arrives within a \
+                     minute, run CLUSTER REPLICATE again"
                 ),
             }
             self.witness.insert(shard, group);

@@ -33,7 +33,10 @@ pub async fn announce(groups: Vec<Group>, executor: ExecutorHandle) {
             let is_told = told.is_some_and(|(silent, _)| silent < UNLED_MAX);
             if began.elapsed() > UNLED_MAX && !is_told {
                 let shard = group.shard();
-                warn!("This node cannot tell whether it lacks writes: shard {shard} has no leader");
+                warn!(
+                    "This node cannot determine whether it is up to date: shard {shard} has no \
+                     leader"
+                );
                 break;
             }
             tokio::time::sleep(LOOK).await;

@@ -73,7 +73,7 @@ impl fmt::Display for ApplyError {
         match self {
             ApplyError::Malformed(at) => write!(f, "effects are malformed at byte {at}"),
             ApplyError::UnknownCommand(name) => {
-                write!(f, "effect with the unknown command '{name}'")
+                write!(f, "unknown command '{name}' in an effect")
             }
             ApplyError::Refused { command, error } => {
                 write!(f, "effect '{command}' was refused: {error}")

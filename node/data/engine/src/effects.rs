@@ -339,7 +339,10 @@ impl Effects {
 
     /// Takes the encoded effects, leaving an empty buffer.
     pub fn take_bytes(&mut self) -> Vec<u8> {
-        debug_assert!(self.omitted.is_empty(), "not all effects are in the bytes");
+        debug_assert!(
+            self.omitted.is_empty(),
+            "the effects have omitted arguments"
+        );
         self.edits.clear();
         std::mem::take(&mut self.bytes)
     }
@@ -446,7 +449,7 @@ impl Effects {
     pub fn set_aside(&mut self) -> Effects {
         debug_assert!(
             self.omitted.is_empty(),
-            "a large write is executed in one go"
+            "a unit with omitted arguments is never set aside"
         );
         let mut unit = Effects {
             enabled: self.enabled,

@@ -208,7 +208,9 @@ pub trait ValueCodec: Send {
     /// Fails if the chunk is malformed or the codec does not support chunks. The batch may then
     /// contain some of the keys.
     fn load_keys(&self, _db: u32, _chunk: &[u8], _batch: &mut LoadBatch) -> Result<(), BadPayload> {
-        Err(BadPayload::Malformed("no keys are read here".into()))
+        Err(BadPayload::Malformed(
+            "this codec cannot load key chunks".into(),
+        ))
     }
 }
 

@@ -14,13 +14,13 @@ pub const RATIO_MAX: usize = 88;
 /// writes more than that.
 pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'static str> {
     if len > input.len().saturating_mul(RATIO_MAX) {
-        return Err("compressed string claims an impossible length");
+        return Err("compressed string declares an impossible length");
     }
     out.clear();
     out.reserve_exact(len);
     out.resize(len, 0);
-    const SHORT: &str = "compressed string ends early";
-    const LONG: &str = "compressed string is longer than it says";
+    const SHORT: &str = "compressed string is truncated";
+    const LONG: &str = "compressed string is longer than its declared length";
     let (mut from, mut to) = (0, 0);
     while let Some(ctrl) = input.get(from) {
         let ctrl = usize::from(*ctrl);
@@ -51,7 +51,7 @@ pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'s
         from += 1;
         let back = ((ctrl & 31) << 8) + low + 1;
         if back > to {
-            return Err("compressed string refers before its start");
+            return Err("compressed string has a back reference before its start");
         }
         if n > len - to {
             return Err(LONG);
@@ -60,7 +60,7 @@ pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'s
         to += n;
     }
     if to != len {
-        return Err("compressed string is shorter than it says");
+        return Err("compressed string is shorter than its declared length");
     }
     Ok(())
 }

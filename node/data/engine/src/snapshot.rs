@@ -305,7 +305,7 @@ impl Snapshots {
         }
         assert!(
             self.epoch - self.swept < BEHIND_MAX,
-            "a snapshot has been running while {BEHIND_MAX} others began"
+            "a snapshot was still running after {BEHIND_MAX} later ones started"
         );
         self.epoch += 1;
         let used = dbs.iter().enumerate().filter(|(_, db)| db.len() > 0);

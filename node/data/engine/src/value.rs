@@ -152,7 +152,7 @@ impl<'a> StrRef<'a> {
         }
     }
 
-    #[expect(clippy::len_without_is_empty, reason = "STRLEN is all that asks")]
+    #[expect(clippy::len_without_is_empty, reason = "only STRLEN needs the length")]
     pub fn len(self) -> usize {
         self.text().len()
     }

@@ -61,7 +61,7 @@ impl Draft {
 
     /// Returns the bytes of a draft that has compression disabled.
     pub(crate) fn plain(&self) -> &[u8] {
-        debug_assert!(!self.compress, "lengths of strings are missing");
+        debug_assert!(!self.compress, "string lengths are missing");
         &self.bytes
     }
 

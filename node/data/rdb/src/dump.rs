@@ -150,7 +150,7 @@ impl DumpCodec {
                 Ok(None) => {}
                 Ok(Some(Decoded::Value(v))) if input.at == value.len() => return Ok(v),
                 Ok(Some(Decoded::Value(_))) => {
-                    return Err(bad(input.at + 1, "bytes behind the value"));
+                    return Err(bad(input.at + 1, "trailing bytes after the value"));
                 }
                 Ok(Some(Decoded::Empty)) => return Err(bad(at, "collection without elements")),
                 Err(Stop::More(_)) => return Err(bad(at, "payload too short")),

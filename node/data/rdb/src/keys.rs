@@ -55,7 +55,7 @@ impl KeyChunk {
 
 fn malformed(at: usize, stop: Stop) -> BadPayload {
     let reason = match stop {
-        Stop::More(_) => "the keys end early".into(),
+        Stop::More(_) => "the key data is truncated".into(),
         Stop::Bad(reason) => reason,
     };
     BadPayload::Malformed(format!("{reason} (at offset {at})"))

@@ -176,7 +176,7 @@ impl ModuleDecoder {
         let value = (self.row.load)(self.version, &mut items)?;
         match items.next()? {
             None => Ok(value),
-            Some(_) => Err("items behind the value".into()),
+            Some(_) => Err("trailing items after the value".into()),
         }
     }
 }
@@ -210,7 +210,7 @@ impl LoadItems for Gathered<'_> {
         // Only complete items were buffered, so `More` is not expected here.
         self.item().map(Some).map_err(|stop| match stop {
             Stop::Bad(reason) => reason,
-            Stop::More(_) => "an item is cut off".into(),
+            Stop::More(_) => "an item is truncated".into(),
         })
     }
 }

@@ -134,7 +134,7 @@ pub(crate) fn zipmap_to_listpack(b: &[u8]) -> Result<Listpack, &'static str> {
                 match u32::from_le_bytes(raw) as usize {
                     // Reject non-minimal lengths. Readers that derive the prefix size from the
                     // value would misparse them.
-                    n if n < 254 => Err("zipmap length longer than it need be"),
+                    n if n < 254 => Err("zipmap length is not minimally encoded"),
                     n => Ok(Some(n)),
                 }
             }

@@ -34,7 +34,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
     }
     let run = Shared::run(lua.0);
     if run.calling {
-        return Err(raise(lua, "server.call() was called by itself"));
+        return Err(raise(lua, "server.call() was called recursively"));
     }
     run.calling = true;
     let call = run.call;
@@ -45,7 +45,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
     while let Ok(Called::Pending) = called {
         // SAFETY: a script is running, and no borrow of its state is live.
         if !unsafe { Run::wait(Shared::run(lua.0)) } {
-            called = Err("The reply cannot be waited for here".into());
+            called = Err("Cannot wait for the reply in this context".into());
         } else if Shared::run(lua.0).killed {
             called = Err(Shared::run(lua.0).kill_text.into());
         } else if Shared::run(lua.0).server().answer(&mut reply) {
@@ -60,7 +60,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
     }
     let failed = match called {
         Ok(_) => push_reply(lua, &reply).unwrap_or_else(|()| {
-            push_error(lua, b"The reply has too many levels for a script");
+            push_error(lua, b"The reply is nested too deeply for a script");
             true
         }),
         Err(text) => {

@@ -124,7 +124,7 @@ impl Interpreter {
         let shared = Box::into_raw(Box::new(shared));
         // SAFETY: `shared` is the user data that `allocate` expects.
         let state = unsafe { sys::lua_newstate(allocate, shared.cast()) };
-        assert!(!state.is_null(), "there is memory for Lua");
+        assert!(!state.is_null(), "enough memory to create the Lua state");
         let lua = Stack(state);
         type Open = unsafe extern "C-unwind" fn(*mut State) -> c_int;
         let libraries: [(Open, &str); 4] = [

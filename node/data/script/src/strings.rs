@@ -84,7 +84,7 @@ unsafe fn capture<'a>(
         Err(_) if index == 0 && search.captures() == 0 => Captured::Text(all),
         Err(text) => unsafe {
             sys::luaL_error(state, text.as_ptr());
-            unreachable!("an error is a jump")
+            unreachable!("raising a Lua error does not return")
         },
     }
 }

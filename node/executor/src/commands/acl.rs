@@ -347,7 +347,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
                 "dryrun",
                 -4,
                 ADMIN,
-                "Tells whether a user may run a command.",
+                "Checks whether a user may run a command.",
             )
         },
         dryrun as ServerFn,
@@ -356,7 +356,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
         CommandSpec {
             complexity: "O(1)",
             args: "[bits:int]",
-            ..sub("genpass", -2, OPEN, "Makes up a password.")
+            ..sub("genpass", -2, OPEN, "Generates a password.")
         },
         genpass as ServerFn,
     ),
@@ -385,21 +385,21 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
         list as ServerFn,
     ),
     Command::new(
-        sub("load", 2, ADMIN, "Reads the users from the ACL file."),
+        sub("load", 2, ADMIN, "Reloads the users from the ACL file."),
         load as ServerFn,
     ),
     Command::new(
         CommandSpec {
             complexity: "O(N)",
             args: "[(count:int | RESET)<operation>]",
-            ..sub("log", -2, ADMIN, "Lists what was refused lately.")
+            ..sub("log", -2, ADMIN, "Lists recent ACL denials.")
         },
         log as ServerFn,
     ),
     Command::new(
         CommandSpec {
             tips: EVERYWHERE,
-            ..sub("save", 2, ADMIN, "Writes the users into the ACL file.")
+            ..sub("save", 2, ADMIN, "Saves the users to the ACL file.")
         },
         save as ServerFn,
     ),
@@ -423,7 +423,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
                 "whoami",
                 2,
                 OPEN,
-                "Tells as which user this connection is logged in.",
+                "Returns the user name of this connection.",
             )
         },
         whoami as ServerFn,

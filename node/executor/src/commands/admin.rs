@@ -304,7 +304,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             flags: flags([Flags::READONLY, Flags::FAST]),
             group: Group::Server,
             since: "5.0.0",
-            summary: "Draws a picture and names the version.",
+            summary: "Displays a picture and the server version.",
             args: "[VERSION=version:int]",
             ..CommandSpec::EMPTY
         },
@@ -325,7 +325,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Saves the data and ends the server.",
+            summary: "Saves the data and shuts down the server.",
             args: "[({[(NOSAVE | SAVE)<save-selector>] [NOW@7.0.0] [FORCE@7.0.0] [SAFE@9.0.0] [FAILOVER@9.0.0]}<save-selector-block> | ABORT@7.0.0)<abort-selector>]",
             ..CommandSpec::EMPTY
         },
@@ -340,7 +340,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "2.8.12",
             complexity: "O(1)",
-            summary: "Tells whether the server is a primary or a replica, and of whom.",
+            summary: "Returns the server's replication role and state.",
             ..CommandSpec::EMPTY
         },
         role as ServerFn,
@@ -354,7 +354,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Generic,
             since: "3.0.0",
             complexity: "O(1)",
-            summary: "Waits until replicas have this connection's writes.",
+            summary: "Blocks until replicas have acknowledged this connection's writes.",
             tips: &["request_policy:all_shards", "response_policy:agg_min"],
             args: "numreplicas:int timeout:int",
             ..CommandSpec::EMPTY
@@ -370,7 +370,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Generic,
             since: "7.2.0",
             complexity: "O(1)",
-            summary: "Waits until this connection's writes are on disk, here and on replicas.",
+            summary: "Blocks until this connection's writes are on disk, locally and on replicas.",
             args: "numlocal:int numreplicas:int timeout:int",
             tips: &["request_policy:all_shards", "response_policy:agg_min"],
             ..CommandSpec::EMPTY
@@ -385,7 +385,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Tells the server's time.",
+            summary: "Returns the server time.",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
         },
@@ -400,7 +400,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Tells when the data was last saved, in Unix seconds.",
+            summary: "Returns the time of the last save, in Unix seconds.",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
         },

@@ -132,7 +132,7 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     };
     if argv[2].eq_ignore_ascii_case(b"on") {
         if is_deaf(ex) {
-            let text = "ERR A witness does not hear of changes. Connect to a node with data";
+            let text = "ERR A witness does not see key changes. Connect to a data node";
             return ex.core.reply_error(id, text);
         }
         if let Err(text) = check(ex.core.conns[id].tracking.as_deref(), &wanted, &prefixes) {
@@ -243,7 +243,7 @@ const fn row(name: &'static str, arity: i16, flags: Flags, since: &'static str) 
 pub(super) const TRACKING: ServerCommand = Command::new(
     CommandSpec {
         complexity: "O(1)",
-        summary: "Tells this client when keys change that it has read.",
+        summary: "Notifies this client when keys it has read change.",
         args: "(ON | OFF)<status> [REDIRECT=client-id:int] [PREFIX=prefix...+] [BCAST<BCAST>] [OPTIN<OPTIN>] [OPTOUT<OPTOUT>] [NOLOOP<NOLOOP>]",
         ..row(
             "tracking",
@@ -257,7 +257,7 @@ pub(super) const TRACKING: ServerCommand = Command::new(
 
 pub(super) const CACHING: ServerCommand = Command::new(
     CommandSpec {
-        summary: "Says whether the keys of the next command are tracked.",
+        summary: "Controls whether the keys of the next command are tracked.",
         args: "(YES | NO)<mode>",
         ..row("caching", 3, ANYTIME, "6.0.0")
     },
@@ -279,7 +279,7 @@ pub(super) const TRACKINGINFO: ServerCommand = Command::new(
 
 pub(super) const GETREDIR: ServerCommand = Command::new(
     CommandSpec {
-        summary: "Returns the connection that gets this one's notices of changed keys.",
+        summary: "Returns the client that receives this connection's invalidations.",
         ..row("getredir", 2, ANYTIME, "6.0.0")
     },
     client_getredir as ServerFn,

@@ -139,7 +139,7 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     };
     let leaves = |slots: &SlotSet| slots.contains(slot);
     if ex.core.shard.served.paused().is_some_and(leaves) {
-        let text = "TRYAGAIN The keys of this slot are on their way to another node";
+        let text = "TRYAGAIN The keys of this slot are being migrated to another node";
         return ex.core.reply_error(id, text);
     }
     if keeps_aside(&ex.core, slot) {
@@ -202,7 +202,7 @@ Command::new(
         group: Group::Cluster,
         since: "8.0.0",
         complexity: "O(N)",
-        summary: "Describes how this node's slots are used.",
+        summary: "Returns usage statistics for this node's slots.",
         args: "(SLOTSRANGE={start-slot:int end-slot:int}<slotsrange> | ORDERBY={metric [LIMIT=limit:int] [(ASC | DESC)<order>]}<orderby>)<filter>",
         tips: &["nondeterministic_output", "request_policy:all_shards"],
         ..CommandSpec::EMPTY
@@ -246,7 +246,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(N)",
-                summary: "Makes this node the owner of slots.",
+                summary: "Assigns slots to this node.",
                 args: "slot:int...",
                 ..CommandSpec::EMPTY
             },
@@ -260,7 +260,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "7.0.0",
                 complexity: "O(N)",
-                summary: "Makes this node the owner of ranges of slots.",
+                summary: "Assigns slot ranges to this node.",
                 args: "{start-slot:int end-slot:int}<range>...",
                 ..CommandSpec::EMPTY
             },
@@ -274,7 +274,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(1)",
-                summary: "Gives this node a higher config epoch.",
+                summary: "Advances this node's config epoch.",
                 tips: &["nondeterministic_output"],
                 ..CommandSpec::EMPTY
             },
@@ -288,7 +288,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "9.0.0",
                 complexity: "O(N)",
-                summary: "Cancels all moves of slots.",
+                summary: "Cancels all slot migrations.",
                 ..CommandSpec::EMPTY
             },
             cluster as ServerFn,
@@ -316,7 +316,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(N)",
-                summary: "Lets this node forget who owns slots.",
+                summary: "Marks slots as unassigned on this node.",
                 args: "slot:int...",
                 ..CommandSpec::EMPTY
             },
@@ -330,7 +330,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "7.0.0",
                 complexity: "O(N)",
-                summary: "Lets this node forget who owns ranges of slots.",
+                summary: "Marks slot ranges as unassigned on this node.",
                 args: "{start-slot:int end-slot:int}<range>...",
                 ..CommandSpec::EMPTY
             },
@@ -344,24 +344,24 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(1)",
-                summary: "Makes this replica the primary.",
+                summary: "Promotes this replica to primary.",
                 args: "[(FORCE | TAKEOVER)<options>]",
                 ..CommandSpec::EMPTY
             },
             cluster as ServerFn,
         ),
-        for_control("syncslots", Flags::NONE, "subcommand [arg...]", "Is how nodes move slots between each other."),
+        for_control("syncslots", Flags::NONE, "subcommand [arg...]", "Internal command for slot migration."),
         for_control(
             "getheldslots",
             Flags::NONE,
             "",
-            "Lists the keys that this shard holds back.",
+            "Lists the slots whose keys this shard holds but does not serve.",
         ),
         for_control(
             "adoptheldslots",
             Flags::ALL_DBS,
             "name",
-            "Makes this shard the owner of held slots, with their keys.",
+            "Assigns held slots and their keys to this shard.",
         ),
         for_control(
             "dropheldslots",
@@ -403,7 +403,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(1)",
-                summary: "Lets this node forget who owns any slots.",
+                summary: "Removes this node's slot assignments.",
                 ..CommandSpec::EMPTY
             },
             cluster as ServerFn,
@@ -430,7 +430,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "9.0.0",
                 complexity: "O(N)",
-                summary: "Lists the moves of slots, present and recent ones.",
+                summary: "Lists current and recent slot migrations.",
                 ..CommandSpec::EMPTY
             },
             cluster as ServerFn,
@@ -484,7 +484,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(1)",
-                summary: "Connects this node to another one, and so to its cluster.",
+                summary: "Connects this node to another node and its cluster.",
                 args: "ip port:int [cluster-bus-port:int@4.0.0]",
                 ..CommandSpec::EMPTY
             },
@@ -623,7 +623,7 @@ Command::new(
                 group: Group::Cluster,
                 since: "3.0.0",
                 complexity: "O(1)",
-                summary: "Opens, closes or assigns a slot by hand.",
+                summary: "Manually sets the migration state or owner of a slot.",
                 args: "slot:int (IMPORTING=importing~node-id | MIGRATING=migrating~node-id | NODE=node~node-id | STABLE)<subcommand> [TIMEOUT=timeout:int@8.0.0]",
                 ..CommandSpec::EMPTY
             },

@@ -265,7 +265,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             group: Group::Server,
             since: "2.8.13",
             complexity: "O(N)",
-            summary: "Finds the keys in a command.",
+            summary: "Extracts the keys from a command.",
             args: "command [arg...]",
             ..CommandSpec::EMPTY
         },
@@ -280,7 +280,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             group: Group::Server,
             since: "7.0.0",
             complexity: "O(N)",
-            summary: "Finds the keys in a command, and what it does with them.",
+            summary: "Extracts the keys and their access flags from a command.",
             args: "command [arg...]",
             ..CommandSpec::EMPTY
         },

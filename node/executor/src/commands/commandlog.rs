@@ -100,7 +100,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             arity: -2,
             group: Group::Server,
             since: "2.2.12",
-            summary: "Shows commands that took long.",
+            summary: "Manages the slow log.",
             ..CommandSpec::EMPTY
         },
         CONTAINER as ServerFn,
@@ -114,7 +114,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "2.2.12",
                 complexity: "O(N)",
-                summary: "Lists the slowest commands of late.",
+                summary: "Lists recent slow commands.",
                 args: "[count:int]",
                 tips: &["request_policy:all_nodes", "nondeterministic_output"],
                 ..CommandSpec::EMPTY
@@ -173,7 +173,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             arity: -2,
             group: Group::Server,
             since: "8.1.0",
-            summary: "Shows commands that took long, or were or answered much.",
+            summary: "Manages the logs of slow commands, large requests and large replies.",
             ..CommandSpec::EMPTY
         },
         CONTAINER as ServerFn,
@@ -187,7 +187,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "8.1.0",
                 complexity: "O(N)",
-                summary: "Lists the entries of one kind.",
+                summary: "Lists the entries of a command log.",
                 args: "count:int (SLOW | LARGE-REQUEST | LARGE-REPLY)<type>",
                 tips: &["request_policy:all_nodes", "nondeterministic_output"],
                 ..CommandSpec::EMPTY
@@ -202,7 +202,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "8.1.0",
                 complexity: "O(1)",
-                summary: "Counts the entries of one kind.",
+                summary: "Counts the entries of a command log.",
                 args: "(SLOW | LARGE-REQUEST | LARGE-REPLY)<type>",
                 tips: &[
                     "request_policy:all_nodes",
@@ -221,7 +221,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "8.1.0",
                 complexity: "O(N)",
-                summary: "Deletes the entries of one kind.",
+                summary: "Clears a command log.",
                 args: "(SLOW | LARGE-REQUEST | LARGE-REPLY)<type>",
                 tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
                 ..CommandSpec::EMPTY

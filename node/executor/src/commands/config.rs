@@ -55,7 +55,8 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         else {
             let name = String::from_utf8_lossy(pair[0]);
             let text = format!(
-                "ERR CONFIG SET failed (possibly related to argument '{name}') - a value has to be UTF-8 text"
+                "ERR CONFIG SET failed (possibly related to argument '{name}') - the value must \
+                 be valid UTF-8"
             );
             return ex.core.reply_error(id, &text);
         };
@@ -296,7 +297,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             group: Group::Server,
             since: "2.0.0",
             complexity: "O(1)",
-            summary: "Sets the counters of INFO to zero.",
+            summary: "Resets the statistics reported by INFO.",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
             ..CommandSpec::EMPTY
         },
@@ -310,7 +311,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             group: Group::Server,
             since: "2.8.0",
             complexity: "O(1)",
-            summary: "Writes the present configuration into its file.",
+            summary: "Writes the current configuration to the configuration file.",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
             ..CommandSpec::EMPTY
         },

@@ -255,7 +255,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Connection,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Tests whether the server answers.",
+            summary: "Tests whether the server responds.",
             tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
             args: "[message]",
             ..CommandSpec::EMPTY
@@ -286,7 +286,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Connection,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Chooses the database of this connection.",
+            summary: "Selects the database of this connection.",
             args: "index:int",
             databases: Some(|argv, found| databases_at(argv, &[1], found)),
             ..CommandSpec::EMPTY
@@ -331,7 +331,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Connection,
             since: "6.0.0",
             complexity: "O(1)",
-            summary: "Chooses the protocol version, and can log in.",
+            summary: "Selects the protocol version and optionally authenticates.",
             args: "[{protover:int [AUTH={username password}<auth>] [SETNAME=clientname]}<arguments>]",
             ..CommandSpec::EMPTY
         },
@@ -374,7 +374,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Connection,
             since: "6.2.0",
             complexity: "O(1)",
-            summary: "Sets this connection back to its first state.",
+            summary: "Resets this connection to its initial state.",
             ..CommandSpec::EMPTY
         },
         reset as ServerFn,
@@ -388,7 +388,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Cluster,
             since: "3.0.0",
             complexity: "O(1)",
-            summary: "Lets the next command use a slot that is being imported.",
+            summary: "Allows the next command to access a slot that is being imported.",
             ..CommandSpec::EMPTY
         },
         asking as ServerFn,

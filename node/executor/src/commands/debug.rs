@@ -19,91 +19,91 @@ use std::time::Duration;
 
 const HELP: &[&str] = &[
     "ASSERT",
-    "    End the process as a broken invariant does.",
+    "    Crash the process with a failed assertion.",
     "CHANGE-REPL-ID",
-    "    Give the replication stream a new ID.",
+    "    Change the replication ID.",
     "CLIENT-ENFORCE-REPLY-LIST <0|1>",
-    "    With 1, no reply is short enough for a client that has not authenticated itself.",
+    "    With 1, any reply exceeds the output limit of unauthenticated clients.",
     "CLIENT-EVICTION",
-    "    Say how many clients take how much memory (maxmemory-clients).",
+    "    Show client memory usage by size (maxmemory-clients).",
     "CLOSE-CLUSTER-LINK-ON-PACKET-DROP <0|1>",
-    "    With 1, the link is closed over which a message came that is dropped.",
+    "    With 1, close the cluster link on which a dropped message arrived.",
     "CLUSTERLINK KILL <to|from|all> <node-id>",
     "    Close the cluster links to a node, from it, or both.",
     "CONFIG-REWRITE-FORCE-ALL",
-    "    Like CONFIG REWRITE, but with all directives.",
+    "    Like CONFIG REWRITE, but write all directives.",
     "DELAY-RDB-CLIENT-FREE-SECONDS <seconds>",
-    "    For how long a replica that has the file of a full synchronization on two connections may",
-    "    take to ask for what is behind it.",
+    "    Set the grace period in which a replica must send PSYNC after it has received the RDB",
+    "    file in a dual-channel full synchronization.",
     "DICT-RESIZING <0|1>",
-    "    Accepted and ignored: tables grow and shrink in small steps.",
+    "    Accepted and ignored: hash tables resize incrementally.",
     "DIGEST",
     "    Return a digest of all data.",
     "DIGEST-VALUE <key> [<key> ...]",
     "    Return a digest of the value of each key.",
     "DISABLE-CLUSTER-RANDOM-PING <0|1>",
-    "    With 1, no node of the cluster is pinged at random.",
+    "    With 1, disable random pings to cluster nodes.",
     "DISABLE-CLUSTER-RECONNECTION <0|1>",
-    "    With 1, cluster links that are gone are not made anew.",
+    "    With 1, lost cluster links are not reconnected.",
     "DROP-CLUSTER-PACKET-FILTER <packet-type>",
-    "    Drop all cluster messages of this type that come in; -1 for none, -2 for all.",
+    "    Drop all incoming cluster messages of this type; -1 for none, -2 for all.",
     "ERROR <string>",
-    "    Answer with this error.",
+    "    Reply with this error.",
     "FORCE-TLS-WRITE-ERROR <0|1>",
-    "    With 1, nothing is written to clients that use TLS, as if their sockets were full.",
+    "    With 1, suspend writes to TLS clients, as if their sockets were full.",
     "HASHTABLE-CAN-ABORT-SHRINK <0|1>",
-    "    Accepted and ignored, as DICT-RESIZING is.",
+    "    Accepted and ignored, like DICT-RESIZING.",
     "HTSTATS <dbid> [full]",
-    "    Describe the hash tables of a database.",
+    "    Return hash table statistics for a database.",
     "HTSTATS-KEY <key> [full]",
-    "    Describe the hash table within a value.",
+    "    Return hash table statistics for a value.",
     "LISTPACK <key>",
-    "    Print on stdout what is known of a value encoded as a listpack.",
+    "    Print details of a listpack-encoded value to stdout.",
     "LOG <message>",
-    "    Write a line into the log.",
+    "    Write a message to the server log.",
     "OBJECT <key> [fast]",
     "    Describe how a value is stored.",
     "PANIC",
-    "    End the process as a bug would.",
+    "    Crash the process with a panic.",
     "PAUSE-AFTER-FORK <0|1>",
-    "    With 1, the process stops itself (SIGSTOP) in full synchronizations on two connections:",
-    "    a primary when the file is sent, a replica before it asks for what is behind the file.",
+    "    With 1, the process stops itself (SIGSTOP) during a dual-channel full synchronization:",
+    "    a primary when the RDB file is sent, a replica before it sends PSYNC.",
     "PAUSE-CRON <0|1>",
-    "    With 1, nothing periodic is done.",
+    "    With 1, periodic tasks are suspended.",
     "POPULATE <count> [<prefix>] [<size>]",
     "    Create strings named key:0 and so on, of <size> bytes.",
     "PROTOCOL <type>",
-    "    Answer with an example of this type.",
+    "    Reply with a sample value of this type.",
     "QUICKLIST <key> [<0|1>]",
-    "    Print on stdout what is known of a value encoded as a quicklist.",
+    "    Print details of a quicklist-encoded value to stdout.",
     "QUICKLIST-PACKED-THRESHOLD <size>",
-    "    Checked and ignored: elements of any size are packed in one way.",
+    "    Validated and ignored: elements of all sizes use the same encoding.",
     "RELOAD [option ...]",
-    "    Save the data (not with NOSAVE) and load it again. MERGE: keys",
-    "    may be there already; NOFLUSH: what is there stays.",
+    "    Save the data (unless NOSAVE) and reload it. MERGE: allow keys",
+    "    that already exist; NOFLUSH: keep the existing data.",
     "REPLICATE <word> [<word> ...]",
-    "    Send these words to the replicas as a command, without executing it here.",
+    "    Send the arguments to the replicas as a command, without executing it locally.",
     "REPLYBUFFER PEAK-RESET-TIME <NEVER|RESET|time>",
-    "    For how many milliseconds the longest output of a client counts for the size of its buffer.",
+    "    Set the interval in milliseconds at which a client's peak output size is reset.",
     "REPLYBUFFER RESIZING <0|1>",
-    "    Whether clients' output buffers are made smaller.",
+    "    Enable or disable shrinking of clients' output buffers.",
     "RESTART [<milliseconds>] | CRASH-AND-RECOVER [<milliseconds>]",
-    "    Start the server anew after a while: in order, with the configuration rewritten, or as if it",
+    "    Restart the server after a delay: gracefully, with the configuration rewritten, or as if it",
     "    had crashed.",
     "SEGFAULT",
-    "    End the process at once.",
+    "    Crash the process immediately.",
     "SET-ACTIVE-EXPIRE <0|1>",
-    "    With 0, keys expire only when they are used.",
+    "    With 0, keys expire only when they are accessed.",
     "SET-SKIP-CHECKSUM-VALIDATION <0|1>",
-    "    With 1, checksums of RDB files and of RESTORE's payloads are not looked at.",
+    "    With 1, skip checksum verification of RDB files and RESTORE payloads.",
     "SET-DISABLE-DENY-SCRIPTS <0|1>",
     "    With 1, scripts may call any command.",
     "SLOTMIGRATION PREVENT-PAUSE <0|1>",
-    "    With 1, slots that are moved away stay here: writes to them are not paused.",
+    "    With 1, slot exports do not pause writes, so the slots stay on this node.",
     "SLOTMIGRATION PREVENT-FAILOVER <0|1>",
-    "    With 1, this node does not become the owner of slots that are moved to it.",
+    "    With 1, this node does not take ownership of imported slots.",
     "SLEEP <seconds>",
-    "    Do nothing for so many seconds.",
+    "    Block the server for the given number of seconds.",
 ];
 
 /// Implements `DEBUG`. The subcommands are split over a chain of functions, each of which passes
@@ -161,7 +161,7 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "DEBUG PANIC called at Unix time {}",
             ex.core.now.unix_ms() / 1000
         ),
-        [b"assert", ..] => panic!("DEBUG ASSERT: what was asserted does not hold"),
+        [b"assert", ..] => panic!("DEBUG ASSERT: assertion failed"),
         [kind @ (b"restart" | b"crash-and-recover"), rest @ ..] if rest.len() <= 1 => {
             let delay = rest
                 .first()
@@ -177,7 +177,7 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.core.reply_error(id, NOT_RESTARTED);
         }
         [b"segfault", ..] => {
-            tracing::error!("DEBUG SEGFAULT: the process ends here");
+            tracing::error!("DEBUG SEGFAULT: terminating the process");
             std::process::abort();
         }
         [b"protocol", kind] => protocol(ex, id, kind),
@@ -245,7 +245,7 @@ fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
         // migration or leadership transfer.
         [b"populate", ..] if ex.core.shard.served.is_paused() => {
             ex.core
-                .reply_error(id, "TRYAGAIN Writes are waiting on this node");
+                .reply_error(id, "TRYAGAIN Writes are pending on this node");
         }
         [b"reload", options @ ..] => reload(ex, id, options),
         [b"loadaof"] if ex.core.shard.journal.gates_replies() => {
@@ -478,9 +478,9 @@ fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     }
 }
 
-const NOT_A_PRIMARY: &str =
-    "READONLY Keys are made by the primary of a shard under 'durability quorum', and logged";
-const TOO_MUCH: &str = "ERR These keys are more than 'durability-max-write-size' allows";
+const NOT_A_PRIMARY: &str = "READONLY Under 'durability quorum', keys can only be created on the shard's primary, which \
+     logs them";
+const TOO_MUCH: &str = "ERR These keys exceed 'durability-max-write-size'";
 const NOT_RESTARTED: &str = "ERR failed to restart the server. Check server logs.";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
@@ -489,7 +489,7 @@ fn restart(ex: &mut Executor, id: ConnId, delay: Duration) {
     if ex.core.config.file().is_some()
         && let Err(error) = super::config::rewrite_file(ex, false)
     {
-        tracing::warn!("Can't restart: the configuration cannot be written: {error}");
+        tracing::warn!("Can't restart: failed to write the configuration: {error}");
         return ex.core.reply_error(id, NOT_RESTARTED);
     }
     ex.core.switches.restart_after = Some(delay);
@@ -670,7 +670,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
         ]),
         group: Group::Server,
         since: "1.0.0",
-        summary: "Helps to test the server.",
+        summary: "Provides commands for testing and debugging the server.",
         syscmd: true,
         ..CommandSpec::EMPTY
     },

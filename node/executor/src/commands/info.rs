@@ -861,7 +861,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
         group: Group::Server,
         since: "1.0.0",
         complexity: "O(1)",
-        summary: "Describes the server's state in figures.",
+        summary: "Returns the server's state and statistics.",
         tips: &[
             "nondeterministic_output",
             "request_policy:all_shards",

@@ -187,12 +187,12 @@ fn report(ex: &Executor) -> String {
     if events.len() == 0 {
         return match threshold_ms {
             0 => "Latency monitoring is off. \"CONFIG SET latency-monitor-threshold <milliseconds>\" turns it on.\n",
-            _ => "No event has taken longer than the threshold since the start, or since LATENCY RESET.\n",
+            _ => "No event has exceeded the threshold since startup or the last LATENCY RESET.\n",
         }
         .into();
     }
     let now_s = ex.core.now.unix_us / 1_000_000;
-    let mut out = String::from("Events that took longer than the threshold:\n\n");
+    let mut out = String::from("Events that exceeded the threshold:\n\n");
     let mut advice: Vec<String> = Vec::new();
     for (n, (name, series)) in events.enumerate() {
         let a = series.analysis(now_s);
@@ -223,17 +223,40 @@ fn advise(ex: &Executor, event: &str, threshold_ms: u64, advice: &mut Vec<String
             let slow_us = ex.core.settings.observed.logs[LogKind::Slow as usize].from;
             if slow_us.is_none_or(|us| us / 1000 > threshold_ms) {
                 advice.push(format!(
-                    "The slow log does not show the commands that were noticed here: CONFIG SET slowlog-log-slower-than {}.",
+                    "The slow log is not configured to record these commands. Use CONFIG SET \
+                     slowlog-log-slower-than {}.",
                     threshold_ms * 1000
                 ));
             }
-            advice.push("Look with SLOWLOG GET for the commands that took so long. Those that go through whole keyspaces or large values have counterparts that go step by step (SCAN, HSCAN, SSCAN, ZSCAN, UNLINK).".into());
+            advice.push(
+                "Use SLOWLOG GET to find the slow commands. Commands that process a whole \
+                 keyspace or a large value have incremental alternatives (SCAN, HSCAN, SSCAN, \
+                 ZSCAN, UNLINK)."
+                    .into(),
+            );
         }
-        "fast-command" => advice.push("Commands of constant time were slow: the process did not get the processor when it needed it. Compare used_cpu_user and used_cpu_sys with the time passed, and see who else runs on this machine; `valkey-cli --intrinsic-latency 100` measures the machine alone.".into()),
-        "expire-cycle" => advice.push("Keys that expire are deleted in short steps, and large values are freed by another thread. A step that took long did not get the processor when it needed it: see who else runs on this machine.".into()),
-        "eviction-cycle" => advice.push("Keys are evicted before commands are executed. A lower maxmemory-eviction-tenacity makes the steps shorter, and a sudden change of maxmemory makes for many evictions.".into()),
-        "active-defrag-cycle" => advice.push("A lower active-defrag-cycle-max makes the steps of defragmentation rarer.".into()),
-        _ => advice.push(format!("{event}: see the log of the server for that time.")),
+        "fast-command" => advice.push(
+            "Constant-time commands were slow: the process was starved \
+             of CPU time. Compare used_cpu_user and used_cpu_sys with the elapsed time, and check \
+             for other processes on this machine; `valkey-cli --intrinsic-latency 100` measures \
+             the machine's own latency."
+                .into(),
+        ),
+        "expire-cycle" => advice.push(
+            "Expired keys are deleted incrementally, and large values \
+             are freed in the background. A slow cycle indicates CPU starvation: check for other \
+             processes on this machine."
+                .into(),
+        ),
+        "eviction-cycle" => advice.push(
+            "Keys are evicted before commands are executed. Lower \
+             maxmemory-eviction-tenacity to shorten eviction cycles, and avoid sudden changes of \
+             maxmemory, which cause many evictions."
+                .into(),
+        ),
+        "active-defrag-cycle" => advice
+            .push("Lower active-defrag-cycle-max to run defragmentation cycles less often.".into()),
+        _ => advice.push(format!("{event}: check the server log around that time.")),
     }
 }
 
@@ -246,7 +269,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             flags: flags([Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE]),
             group: Group::Server,
             since: "1.0.0",
-            summary: "Shows all commands as they are executed.",
+            summary: "Streams all commands as they are executed.",
             ..CommandSpec::EMPTY
         },
         monitor as ServerFn,
@@ -257,7 +280,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             arity: -2,
             group: Group::Server,
             since: "2.8.13",
-            summary: "Shows what has delayed the server.",
+            summary: "Provides latency diagnostics.",
             ..CommandSpec::EMPTY
         },
         CONTAINER as ServerFn,
@@ -271,7 +294,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "2.8.13",
                 complexity: "O(1)",
-                summary: "Explains delays in words.",
+                summary: "Returns a human-readable latency report.",
                 tips: &[
                     "nondeterministic_output",
                     "request_policy:all_nodes",
@@ -289,7 +312,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "2.8.13",
                 complexity: "O(1)",
-                summary: "Draws the delays of one event.",
+                summary: "Returns a latency graph for an event.",
                 args: "event",
                 tips: &[
                     "nondeterministic_output",
@@ -321,7 +344,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "7.0.0",
                 complexity: "O(N)",
-                summary: "Returns how long commands took, as histograms.",
+                summary: "Returns latency histograms of commands.",
                 args: "[command...]",
                 tips: &[
                     "nondeterministic_output",
@@ -340,7 +363,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "2.8.13",
                 complexity: "O(1)",
-                summary: "Lists the delays of one event.",
+                summary: "Lists the latency samples of an event.",
                 args: "event",
                 tips: &[
                     "nondeterministic_output",
@@ -359,7 +382,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "2.8.13",
                 complexity: "O(1)",
-                summary: "Lists the last delay of each event.",
+                summary: "Lists the latest latency sample of each event.",
                 tips: &[
                     "nondeterministic_output",
                     "request_policy:all_nodes",
@@ -377,7 +400,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Server,
                 since: "2.8.13",
                 complexity: "O(1)",
-                summary: "Forgets the recorded delays.",
+                summary: "Clears the recorded latency samples.",
                 args: "[event...]",
                 tips: &["request_policy:all_nodes", "response_policy:agg_sum"],
                 ..CommandSpec::EMPTY

@@ -231,25 +231,26 @@ fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .into();
     } else {
         if m.peak * 2 > m.used * 3 {
-            text += " * Peak memory: this instance has used more than 150% of what it uses now. What was freed may \
-                     stay resident for a while; MEMORY PURGE asks for it to be given back.\n\n";
+            text += " * Peak memory: this instance has used more than 150% of its current memory. \
+                 Freed memory may stay resident for a while; MEMORY PURGE releases it to the \
+                 OS.\n\n";
         }
         if m.fragmentation() > 1.4 && m.resident - m.used > 10 << 20 {
-            text += " * High resident memory: the process has over 1.4 times as much memory resident as it \
-                     uses. After a peak that is to be expected; otherwise values of ever changing sizes may have left \
-                     pages with little in them.\n\n";
+            text += " * High resident memory: the process RSS is over 1.4 times the used memory. \
+                 This is expected after a peak; otherwise, values of varying sizes may have left \
+                 sparsely used pages.\n\n";
         }
         if m.allocated as f64 > m.used as f64 * 1.1 && m.allocated - m.used > 10 << 20 {
-            text += " * High allocator fragmentation: over a tenth of what is kept for entries holds none. \
-                     activedefrag yes moves them together.\n\n";
+            text += " * High allocator fragmentation: over 10% of the memory reserved for entries \
+                 is unused. Set activedefrag yes to compact it.\n\n";
         }
         if m.resident as f64 > m.allocated as f64 * 1.1 && m.resident - m.allocated > 10 << 20 {
-            text += " * High allocator RSS overhead: over a tenth of the resident memory is not given out. It is what \
-                     was freed and has not gone back to the system; MEMORY PURGE asks for that.\n\n";
+            text += " * High allocator RSS overhead: over 10% of the resident memory has been \
+                 freed but not returned to the OS. MEMORY PURGE releases it.\n\n";
         }
         if m.clients > ex.core.conns.len() as u64 * CLIENT_BYTES_MANY {
-            text += " * Big client buffers: clients have more than 200K of buffers on average. CLIENT LIST tells \
-                     whose, and whether they read too slowly or ask for too much at once.\n\n";
+            text += " * Big client buffers: client buffers average more than 200K. Use CLIENT \
+                 LIST to find clients that read too slowly or request too much at once.\n\n";
         }
         text = if text.is_empty() {
             "Hi Sam, I can't find any memory issue in your instance. I can only account for what occurs on this \
@@ -326,7 +327,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
                 "doctor",
                 Flags::NONE,
                 "O(1)",
-                "Explains problems with memory in words.",
+                "Returns a human-readable report of memory problems.",
             )
         },
         doctor as ServerFn,
@@ -362,7 +363,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
                 "stats",
                 Flags::NONE,
                 "O(1)",
-                "Describes in figures what takes memory.",
+                "Returns a breakdown of memory usage.",
             )
         },
         stats as ServerFn,
@@ -376,7 +377,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             group: Group::Server,
             since: "4.0.0",
             complexity: "O(N)",
-            summary: "Tells how much memory a key takes.",
+            summary: "Returns how much memory a key uses.",
             args: "key:key [SAMPLES=count:int]",
             ..CommandSpec::EMPTY
         },

@@ -26,7 +26,9 @@ fn migrate(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .reply_error(id, "ERR MIGRATE is not allowed inside a transaction");
     }
     if !ex.core.control.ensure(&ex.core.config) {
-        return ex.core.reply_error(id, "ERR MIGRATE is not possible here");
+        return ex
+            .core
+            .reply_error(id, "ERR MIGRATE is not available in this context");
     }
     ex.core.defer(id, argv);
 }

@@ -54,7 +54,7 @@ fn module_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn module_unload(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let is_it = |(name, _): &(&str, u32)| argv[2].eq_ignore_ascii_case(name.as_bytes());
     let reason = match modules().iter().any(is_it) {
-        true => "it belongs to the server",
+        true => "the module is built into the server",
         false => "no such module with that name",
     };
     ex.core

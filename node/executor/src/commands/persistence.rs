@@ -8,10 +8,10 @@ use holdfast_resp::write;
 
 /// Error for operations on RDB or append-only files that do not apply under `durability quorum`.
 pub(super) const KEPT_BY_LOG: &str =
-    "ERR The log of the shard keeps the data of a node under durability quorum";
+    "ERR Under durability quorum, data is persisted in the shard's log";
 /// Error for `SAVE` under `durability quorum`.
 const HOLDS_UP: &str =
-    "ERR SAVE would hold up the shard of a node under durability quorum. Use BGSAVE";
+    "ERR SAVE would block the shard of a node under durability quorum. Use BGSAVE";
 const NO_DATA: &str = "ERR A witness keeps no data";
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -145,7 +145,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Saves the data while all clients wait.",
+            summary: "Saves the data synchronously, blocking all clients.",
             ..CommandSpec::EMPTY
         },
         save as ServerFn,

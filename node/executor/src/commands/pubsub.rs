@@ -198,7 +198,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::PubSub,
             since: "2.0.0",
             complexity: "O(N)",
-            summary: "Receives the messages of channels.",
+            summary: "Subscribes to channels.",
             args: "channel...",
             channels: Channels::Subscribed,
             ..CommandSpec::EMPTY
@@ -213,7 +213,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::PubSub,
             since: "2.0.0",
             complexity: "O(N)",
-            summary: "Receives the messages of all channels that match a pattern.",
+            summary: "Subscribes to channels that match a pattern.",
             args: "pattern:pattern...",
             channels: Channels::Patterns,
             ..CommandSpec::EMPTY
@@ -229,7 +229,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::PubSub,
             since: "7.0.0",
             complexity: "O(N)",
-            summary: "Receives the messages of shard channels.",
+            summary: "Subscribes to shard channels.",
             args: "shardchannel...",
             channels: Channels::Subscribed,
             ..CommandSpec::EMPTY
@@ -293,7 +293,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::PubSub,
             since: "2.0.0",
             complexity: "O(N+M)",
-            summary: "Sends a message to a channel.",
+            summary: "Publishes a message to a channel.",
             args: "channel message",
             channels: Channels::Published,
             ..CommandSpec::EMPTY
@@ -315,7 +315,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::PubSub,
             since: "7.0.0",
             complexity: "O(N)",
-            summary: "Sends a message to a shard channel.",
+            summary: "Publishes a message to a shard channel.",
             args: "shardchannel message",
             channels: Channels::Published,
             ..CommandSpec::EMPTY
@@ -328,7 +328,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             arity: -2,
             group: Group::PubSub,
             since: "2.8.0",
-            summary: "Shows who listens to channels.",
+            summary: "Inspects pub/sub channels.",
             ..CommandSpec::EMPTY
         },
         CONTAINER as ServerFn,

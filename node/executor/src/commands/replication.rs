@@ -59,7 +59,7 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !has_stream && !has_file {
         return ex.core.reply_error(
             id,
-            "NOMASTERLINK This node does not lead its shard. Ask the shard's primary",
+            "NOMASTERLINK This node does not lead its shard. Connect to the shard's primary",
         );
     }
     if !ex.core.conns[id].out.is_empty() {
@@ -110,7 +110,7 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
         "ERR PSYNC FAILOVER replid must match my replid."
     } else if ex.following.has_old_file_only(&ex.core, next) {
         // The primary would replace its data with this replica's stale data.
-        "ERR PSYNC FAILOVER can't be sent to a replica that has started anew and lacks writes."
+        "ERR PSYNC FAILOVER can't be sent to a replica that has restarted and lacks writes."
     } else {
         ex.replica_of_nobody();
         let client = client_for_log(&ex.core, &ex.access.users, id);
@@ -130,7 +130,7 @@ fn hand_server_over(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "ERR FAILOVER is not allowed in a transaction here"
         }
         [_] => return ex.core.defer(id, argv),
-        _ => "ERR FAILOVER takes no arguments here: the members choose the next primary",
+        _ => "ERR FAILOVER takes no arguments here: the members elect the next primary",
     };
     ex.core.reply_error(id, text);
 }
@@ -424,7 +424,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             ]),
             group: Group::Server,
             since: "1.0.0",
-            summary: "Starts a full copy for an old replica.",
+            summary: "Starts a full synchronization for a legacy replica.",
             ..CommandSpec::EMPTY
         },
         sync as ServerFn,
@@ -441,7 +441,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             ]),
             group: Group::Server,
             since: "2.8.0",
-            summary: "Starts or continues the stream for a replica.",
+            summary: "Starts or resumes the replication stream for a replica.",
             args: "replicationid offset:int",
             ..CommandSpec::EMPTY
         },
@@ -461,7 +461,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "3.0.0",
             complexity: "O(1)",
-            summary: "Settles how a replica is served.",
+            summary: "Configures a replication connection.",
             syscmd: true,
             ..CommandSpec::EMPTY
         },
@@ -475,7 +475,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Server,
             since: "6.2.0",
             complexity: "O(1)",
-            summary: "Hands the role of the primary to a replica.",
+            summary: "Transfers the primary role to a replica.",
             args: "[TO={host port:int [FORCE]}<target>] [ABORT] [TIMEOUT=milliseconds:int]",
             ..CommandSpec::EMPTY
         },

@@ -17,7 +17,8 @@ use holdfast_shard::entry::Level;
 /// whole message.
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-const NOTHING_FORKED: &str = "ERR Nothing is forked here: use SCRIPT DEBUG SYNC (valkey-cli --ldb-sync-mode), which stops all clients";
+const NOTHING_FORKED: &str = "ERR Forked debugging sessions are not supported: use SCRIPT DEBUG \
+     SYNC (valkey-cli --ldb-sync-mode), which blocks all clients";
 
 fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.core.feed_script(id, argv);
@@ -199,7 +200,8 @@ fn may_change(ex: &mut Executor, id: ConnId) -> bool {
     let level = ex.core.shard.journal.level();
     let may = level.is_none_or(|level| level >= Level::FUNCTIONS);
     if !may {
-        let text = "ERR Functions cannot be changed as long as this shard has a member of an older version";
+        let text =
+            "ERR Functions cannot be changed while this shard has a member of an older version";
         ex.core.reply_error(id, text);
     }
     may
@@ -589,7 +591,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         "eval_ro",
         READS,
         &[READ],
-        ("7.0.0", "", "Runs a script that does not write."),
+        ("7.0.0", "", "Runs a read-only script."),
         BY_TEXT,
         eval_ro,
     ),
@@ -597,7 +599,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         "evalsha",
         WRITES,
         &[WRITTEN],
-        ("2.6.0", "", "Runs a known script by its SHA-1 hash."),
+        ("2.6.0", "", "Runs a cached script by its SHA-1 hash."),
         BY_SHA,
         evalsha,
     ),
@@ -608,7 +610,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         (
             "7.0.0",
             "",
-            "Runs a known script that does not write by its SHA-1 hash.",
+            "Runs a cached read-only script by its SHA-1 hash.",
         ),
         BY_SHA,
         evalsha_ro,
@@ -625,7 +627,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         "fcall_ro",
         READS,
         &[READ],
-        ("7.0.0", "", "Calls a function that does not write."),
+        ("7.0.0", "", "Calls a read-only function."),
         BY_NAME,
         fcall_ro,
     ),
@@ -645,7 +647,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             "debug",
             -3,
             Flags::NOSCRIPT,
-            ("3.2.0", "O(1)", "Turns the debugger for scripts on or off."),
+            ("3.2.0", "O(1)", "Sets the script debugging mode."),
             "(YES | SYNC | NO)<mode> [engine@9.1.0]",
             &[],
             script_debug,
@@ -654,7 +656,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             "exists",
             -3,
             STALE,
-            ("2.6.0", "O(N)", "Tells whether scripts are known."),
+            ("2.6.0", "O(N)", "Checks whether scripts are in the cache."),
             "sha1...",
             &[
                 "request_policy:all_shards",
@@ -671,7 +673,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 group: Group::Scripting,
                 since: "2.6.0",
                 complexity: "O(N)",
-                summary: "Forgets all scripts.",
+                summary: "Removes all scripts from the cache.",
                 args: "[(ASYNC | SYNC)<flush-type>@6.2.0]",
                 tips: ON_NODES,
                 ..CommandSpec::EMPTY
@@ -694,7 +696,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             (
                 "2.6.0",
                 "O(1)",
-                "Ends the running script if it has not written.",
+                "Terminates the running script if it has not performed a write.",
             ),
             "",
             ON_ONE,
@@ -704,7 +706,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             "load",
             3,
             STALE,
-            ("2.6.0", "O(N)", "Makes a script known without running it."),
+            ("2.6.0", "O(N)", "Caches a script without running it."),
             "script",
             ON_NODES,
             script_load,
@@ -713,7 +715,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             "show",
             3,
             STALE,
-            ("8.0.0", "O(1).", "Returns the text of a known script."),
+            ("8.0.0", "O(1).", "Returns the source of a cached script."),
             "sha1",
             &[],
             script_show,
@@ -747,7 +749,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             (
                 "7.0.0",
                 "O(N)",
-                "Packs all libraries so that FUNCTION RESTORE can create them elsewhere.",
+                "Serializes all libraries for use with FUNCTION RESTORE.",
             ),
             "",
             &[],
@@ -778,7 +780,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             (
                 "7.0.0",
                 "O(1)",
-                "Ends the running function if it has not written.",
+                "Terminates the running function if it has not performed a write.",
             ),
             "",
             ON_ONE,
@@ -809,7 +811,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             (
                 "7.0.0",
                 "O(N)",
-                "Creates the libraries that FUNCTION DUMP has packed.",
+                "Restores libraries serialized by FUNCTION DUMP.",
             ),
             "serialized-value [(FLUSH | APPEND | REPLACE)<policy>]",
             ON_SHARDS,

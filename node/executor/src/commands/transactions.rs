@@ -130,7 +130,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             group: Group::Transactions,
             since: "2.2.0",
             complexity: "O(1)",
-            summary: "Cancels the next transaction if one of the keys changes before.",
+            summary: "Watches keys, aborting the next transaction if any of them changes.",
             args: "key:key...",
             ..CommandSpec::EMPTY
         },

@@ -561,7 +561,7 @@ mod tests {
         let (begin, end) = bytes.as_bytes().split_at(60_000);
         t.ex.begin_turn(t.now);
         t.ex.on_bytes(id, begin);
-        let room = t.ex.argument_room(id).expect("much is to come");
+        let room = t.ex.argument_room(id).expect("a direct read buffer");
         room.reserve_exact(200_000);
         room.extend_from_slice(end);
         t.ex.on_argument(id, end.len());

@@ -619,7 +619,7 @@ mod tests {
         o.shrink(9000, 5000, false);
         assert!(!o.shrink_elsewhere(10, false, false));
         assert!(o.shrink_elsewhere(10, false, true));
-        let trim = o.take_trim().expect("it is to be told");
+        let trim = o.take_trim().expect("a trim request");
         assert_eq!(trim.reply_room, Some(ROOM_BYTES_MIN as u32));
         // Only the query buffer needs shrinking.
         flow.note_reply_room(0);

@@ -200,7 +200,7 @@ impl Executor {
                 // Each step also hands keys to every other snapshot that lacks them. Nothing is
                 // sent while the executor is blocked, so those snapshots would buffer a second copy
                 // of the dataset.
-                self.give_up_sent("all data had to be saved at once");
+                self.give_up_sent("all data had to be saved synchronously");
             }
             if delay != 0 {
                 let us = delay_us(delay, given);

@@ -229,7 +229,7 @@ impl ControlOut {
             let (out, inbox) = control_queue();
             match start(config, inbox) {
                 Ok(()) => (self.tx, self.runs) = (out.tx, out.runs),
-                Err(error) => tracing::warn!("The control thread does not start: {error}"),
+                Err(error) => tracing::warn!("The control thread failed to start: {error}"),
             }
         }
         self.is_present()

@@ -36,7 +36,7 @@ impl ValueCodec for LoggedCodec {
     fn load(&self, payload: &[u8]) -> Result<Value, BadPayload> {
         self.0.decode(payload).inspect_err(|e| {
             if let BadPayload::Malformed(reason) = e {
-                tracing::warn!("Bad data format in a payload to be restored: {reason}");
+                tracing::warn!("Bad data format in a RESTORE payload: {reason}");
             }
         })
     }

@@ -196,8 +196,8 @@ impl Databases {
         (db >= i64::from(*count)).then(|| {
             let enough = db.saturating_add(1);
             format!(
-                "The primary uses database {db}, which this shard does not have: nobody could \
-                 reach the keys there. Restart the shard's nodes with '{directive} {enough}' or \
+                "The primary uses database {db}, which this shard does not have, so its keys \
+                 would be inaccessible. Restart the shard's nodes with '{directive} {enough}' or \
                  more"
             )
         })

@@ -50,11 +50,11 @@ const PIECE_BYTES: usize = 32;
 /// Error while the in-memory state is being rebuilt or may contain writes that never commit.
 const REBUILDING: &str = "LOADING This node is rebuilding its data: it was the primary, and some of its writes may not be committed";
 /// Error for a node that has been removed from its shard.
-const BANISHED: &str = "CLUSTERDOWN This node was removed from its shard while it was away, and its data is old. \
-                        Join it again with CLUSTER REPLICATE";
+const BANISHED: &str = "CLUSTERDOWN This node was removed from its shard while it was offline, \
+     and its data is stale. Rejoin it with CLUSTER REPLICATE";
 /// Error for writes while the uncommitted backlog is too large.
 const BEHIND: &str =
-    "NOREPLICAS Too many writes wait for the quorum of this shard. Try again later.";
+    "NOREPLICAS Too many writes waiting for the quorum of this shard. Try again later.";
 
 /// Holds the Raft group once it has started. The group and the executor start independently.
 pub type GroupCell = Arc<OnceLock<Group>>;

@@ -9,7 +9,8 @@ use holdfast_engine::{CommandSpec, Flags, Group};
 use holdfast_rdb::DumpCodec;
 
 /// Error for a module value while a member runs an older version.
-pub const NOT_YET: &str = "ERR Values of module types cannot be written as long as this shard has a member of an older version";
+pub const NOT_YET: &str = "ERR Values of module types cannot be written while this shard has a \
+     member of an older version";
 
 /// Returns whether a command may create a value of a module type.
 pub fn brings_any(spec: &CommandSpec, argv: &[&[u8]]) -> bool {

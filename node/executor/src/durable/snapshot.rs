@@ -40,7 +40,7 @@ const SNAPSHOT_WAIT_PART: u64 = 2;
 
 /// The user-facing reason for aborting slower snapshots.
 pub(crate) const LOG_TOO_LONG: &str =
-    "the log of the shard has grown too long meanwhile (see raft-log-max-bytes)";
+    "the shard's log has grown too large in the meantime (see raft-log-max-bytes)";
 
 /// Maximum time for which clients are stalled at once by a snapshot's slow disk.
 const CLIENTS_WAIT_MS: u64 = 2000;

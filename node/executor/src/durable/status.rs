@@ -222,7 +222,7 @@ mod tests {
         let mut status = seen(follower, [None, None, Some((0, 0))]);
         (status.leader, status.is_followed) = (None, false);
         status.quorum_silence = Some(Duration::from_secs(1));
-        assert_eq!(cause(&status), None, "an election may be under way");
+        assert_eq!(cause(&status), None, "an election may be in progress");
         status.quorum_silence = Some(Duration::from_secs(5));
         assert_eq!(
             cause(&status).as_deref(),

@@ -70,8 +70,8 @@ impl Followers {
         let (first, last) = (backlog.start() + 1, backlog.end());
         if !is_known {
             tracing::info!(
-                "Partial resynchronization not accepted: the replica asked for '{}' from {offset}, \
-                 and there is '{}' from {first} to {last}",
+                "Partial resynchronization not accepted: the replica requested '{}' from offset \
+                 {offset}, but the backlog has '{}' from {first} to {last}",
                 String::from_utf8_lossy(name),
                 self.id
             );

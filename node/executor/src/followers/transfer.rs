@@ -283,13 +283,16 @@ impl Followers {
 
     /// Aborts the transfer in progress. Its recipients must request a new sync.
     pub(crate) fn give_up_transfer(&mut self, core: &mut Core) {
-        self.fail_transfer(core, "this node's data was replaced by its shard's");
+        self.fail_transfer(
+            core,
+            "this node's data was replaced with a snapshot from its shard",
+        );
     }
 
     /// Aborts an unfinished transfer after all keys were flushed. It would keep the old keys in
     /// memory only for the replicas to delete them again.
     pub(crate) fn end_transfer_of_flushed(&mut self, core: &mut Core) {
-        self.give_up_unfinished_transfer(core, "all keys were deleted meanwhile");
+        self.give_up_unfinished_transfer(core, "all keys were deleted in the meantime");
     }
 
     /// Aborts the transfer in progress if its snapshot has not yet received all keys.

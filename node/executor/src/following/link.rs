@@ -268,7 +268,7 @@ impl Following {
     /// Records why the primary's file cannot be loaded.
     pub(crate) fn note_load_failure(&self, reason: &str) {
         if let Some(up) = self.primary() {
-            let text = format!("The primary's file cannot be loaded: {reason}");
+            let text = format!("The primary's RDB file cannot be loaded: {reason}");
             up.failure.set_reason(&text);
         }
     }

@@ -49,9 +49,8 @@ const FILE: &str = "primary.rdb";
 
 /// Error for a primary with a local address. The address is stored in the log, so a leader on
 /// another machine would replicate from the wrong server.
-const IS_LOCAL: &str = "ERR The nodes of this shard are on several machines, and any of them may \
-                        have to go on with this. Give an address by which all of them reach the \
-                        server";
+const IS_LOCAL: &str = "ERR The nodes of this shard run on several machines, and any of them may \
+     have to continue the replication. Specify an address that all of them can reach";
 
 /// Error for an empty host name. In the log an empty host means "no primary", so the next leader
 /// would accept writes, possibly with only some of the keys.
@@ -60,20 +59,20 @@ const NO_HOST: &str = "ERR Invalid master host";
 /// Error for `REPLICAOF NO ONE` before the initial sync is complete. The override has a different
 /// spelling, so that simply retrying the command cannot trigger it.
 const NOT_COPIED: &str = "ERR This shard does not have its primary's data yet. A server that \
-                          followed it now would lose its keys. Wait for master_link_status:up. \
-                          REPLICAOF NO-ONE FORCE goes on without the data";
+     followed it now would lose its keys. Wait for master_link_status:up, or run REPLICAOF NO-ONE \
+     FORCE to continue without the data";
 /// Error for `REPLICAOF NO ONE` if the shard has refused some of the primary's commands.
-const NOT_EQUAL: &str = "ERR This shard has refused some of its primary's commands, as its log \
-                         says. A server that followed it now would lose what these have written. \
-                         REPLICAOF NO-ONE FORCE goes on without that";
+const NOT_EQUAL: &str = "ERR This shard has refused some of its primary's commands (see the \
+     server log). A server that followed it now would lose those writes. Run REPLICAOF NO-ONE \
+     FORCE to continue without them";
 /// Error for `REPLICAOF NO ONE` if the shard has replicated keys in slots that it does not own.
-const NOT_SHOWN: &str = "ERR This shard has keys of its primary whose slots it does not own. \
-                         Clients would not find them, and a server that followed the shard now \
-                         would lose them. REPLICAOF NO-ONE FORCE goes on, and hides them";
+const NOT_SHOWN: &str = "ERR This shard has keys from its primary in slots that it does not own. \
+     Clients would not find them, and a server that followed the shard now would lose them. Run \
+     REPLICAOF NO-ONE FORCE to continue and hide them";
 
 /// Error for `REPLICAOF host port` on a shard that has keys.
-const IN_USE: &str = "ERR This shard serves clients, and its keys would be replaced. If they can go, \
-                      say FLUSHALL first";
+const IN_USE: &str = "ERR This shard serves clients, and its keys would be replaced. If they can \
+     be discarded, run FLUSHALL first";
 
 /// Prefix of the client name that `holdfast migrate` uses on a server whose clients are about to be
 /// moved to another server.
@@ -81,8 +80,8 @@ const MOVES_CLIENTS: &[u8] = b"holdfast-migrate-";
 
 /// Error for `REPLICAOF host port` on a shard without slots.
 const NO_SLOTS: &str = "ERR This shard has no slots: it would refuse all clients when it stops \
-                        following. Say FLUSHALL and CLUSTER ADDSLOTSRANGE 0 16383 first. To take \
-                        the place of a primary of its cluster, say CLUSTER REPLICATE instead";
+     following. Run FLUSHALL and CLUSTER ADDSLOTSRANGE 0 16383 first. To replace a primary of its \
+     cluster, run CLUSTER REPLICATE instead";
 
 /// The result of offering a chunk of the primary's RDB file to the executor.
 #[derive(Debug)]
@@ -183,7 +182,8 @@ impl Following {
         }
         if core.shard.journal.level() < Some(Level::ORIGINS) {
             return Some(
-                "ERR This shard can follow a primary when all of its members have the newest version",
+                "ERR This shard can follow a primary only when all of its members run the newest \
+                 version",
             );
         }
         if let Some(text) = kept_from_flushes {
@@ -205,7 +205,7 @@ impl Following {
             || slots.all_importing().next().is_some()
             || slots.handed_off().values().any(|job| !job.slots.is_empty());
         if moves {
-            return Some("ERR Slots are on their way to this shard or away from it");
+            return Some("ERR Slots are being migrated to or from this shard");
         }
         // Without cluster mode there are no slots, and all keys are in use.
         let is_used = !slots.owned().is_empty() || !core.settings.mode.is_cluster();
@@ -242,7 +242,9 @@ impl Following {
     pub(crate) fn stop_following(&mut self, core: &mut Core) -> Option<bool> {
         let up = self.unlink(core)?;
         if let Reached::Place { refused: 1.., .. } = up.reached {
-            tracing::warn!("Some of the primary's commands were refused: data are missing here");
+            tracing::warn!(
+                "Some of the primary's commands were refused: data is missing on this shard"
+            );
         }
         Some(up.is_partial())
     }
@@ -261,11 +263,12 @@ impl Following {
             SlotRecord::Assign { .. }
             | SlotRecord::Take { .. }
             | SlotRecord::SetImporting { .. } => {
-                "To take that one's place, say CLUSTER FAILOVER here. If it is lost for good, say \
-                 REPLICAOF NO ONE first"
+                "To replace that primary, run CLUSTER FAILOVER here. If it is lost permanently, \
+                 run REPLICAOF NO ONE first"
             }
             SlotRecord::Unassign { .. } => {
-                "Without its slots it could not serve that one's keys: say REPLICAOF NO ONE first"
+                "Without its slots, this shard could not serve that primary's keys: run REPLICAOF \
+                 NO ONE first"
             }
             _ => return None,
         };
@@ -303,12 +306,12 @@ impl Following {
         };
         if *refused > 0 {
             return Err(format!(
-                "{refused} of the primary's commands were refused here, as the log says. To begin \
-                 anew, say REPLICAOF NO-ONE FORCE, FLUSHALL and CLUSTER REPLICATE"
+                "{refused} of the primary's commands were refused here (see the server log). To \
+                 start over, run REPLICAOF NO-ONE FORCE, FLUSHALL and CLUSTER REPLICATE"
             ));
         }
         if *stream != end.id {
-            return Err("The primary has begun another history".into());
+            return Err("The primary has started a new replication history".into());
         }
         Ok(*offset >= end.offset && !core.shard.served.is_paused() && is_alone)
     }

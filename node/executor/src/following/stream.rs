@@ -217,14 +217,14 @@ impl Following {
         match stop {
             Stop::Garbled(reason) => {
                 core.stats.unexpected_errors += 1;
-                tracing::error!("What the primary sends is no stream of commands: {reason}");
+                tracing::error!("Invalid command stream from the primary: {reason}");
                 let at = self.executed_offset(core);
                 if let Some(up) = self.linked(link) {
                     up.note_garbled(at);
                 }
             }
             Stop::LacksScript => {
-                tracing::warn!("The primary calls a script that is not here: its file is needed");
+                tracing::warn!("The primary called an unknown script: a full sync is needed");
                 if let Some(up) = self.linked(link) {
                     up.lacks_script = true;
                 }

@@ -215,9 +215,8 @@ pub struct ExecMigrations {
     pub(super) plain: PlainImports,
 }
 
-const STAGING: &str = "TRYAGAIN Slots that are on their way to this shard would be emptied with it";
-const ASIDE: &str =
-    "ERR Keys that are put aside would be deleted with the others. See CLUSTER GETHELDSLOTS";
+const STAGING: &str = "TRYAGAIN Slots that are being migrated to this shard would also be emptied";
+const ASIDE: &str = "ERR Quarantined keys would also be deleted. See CLUSTER GETHELDSLOTS";
 
 /// Maximum number of hand-offs remembered until the cluster bus has propagated them.
 const GONE_MAX: usize = 64;
@@ -493,7 +492,7 @@ impl ExecMigrations {
                         done = true;
                     }
                     SnapshotProgress::Unknown => {
-                        self.give_up_exports(core, "the data were replaced by others");
+                        self.give_up_exports(core, "the dataset was replaced");
                         return None;
                     }
                 }

@@ -295,7 +295,7 @@ impl ExecMigrations {
         has_slots: bool,
     ) -> Result<(), String> {
         let (Some(import), Some(c)) = (self.imports.get(&conn), core.conns.get_mut(conn)) else {
-            return Err("the link is gone".into());
+            return Err("the link was closed".into());
         };
         let name = argv.first().copied().unwrap_or_default();
         if name.eq_ignore_ascii_case(b"select") {

@@ -369,7 +369,7 @@ impl Target<'_> {
         let takes_modules = self.takes_modules;
         let judge = |slot: u16, ty: Type| match ty {
             _ if !slots.contains(slot) => {
-                Err(format!("a key of slot {slot}, which does not come here"))
+                Err(format!("a key of slot {slot}, which is not being imported"))
             }
             Type::Boxed(_) if !takes_modules => Err(modules::NOT_YET.into()),
             _ => Ok(()),

@@ -107,7 +107,7 @@ impl Executor {
                 answer.clear();
                 write::error(
                     &mut answer,
-                    b"ERR The keys were sent, but this node lost its office before it deleted them",
+                    b"ERR The keys were sent, but this node lost leadership before it deleted them",
                 );
             }
         }

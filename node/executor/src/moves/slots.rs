@@ -63,8 +63,8 @@ impl Executor {
         let replica = self.core.shard.journal.quorum().map(QuorumJournal::replica);
         if let Some(slot) = replica.and_then(|replica| replica.waits_for_epochs(&record)) {
             return Err(format!(
-                "slot {slot} was handed to another shard. It can be taken back when all nodes of this shard \
-                 run a newer version"
+                "slot {slot} was handed off to another shard. It can be reclaimed once all nodes \
+                 of this shard run a newer version"
             ));
         }
         if let Some(id) = self.propose_record(record) {

@@ -24,9 +24,9 @@ const REFUSED_MS: u64 = 1000;
 /// Limit on the total size of the answers to all running fan-outs.
 const GATHERED_BYTES_MAX: usize = 1 << 30;
 
-const TOO_MUCH: &[u8] = b"-OOM The answers of the shards take more than 1 GiB at this node\r\n";
+const TOO_MUCH: &[u8] = b"-OOM The replies from the shards exceed 1 GiB on this node\r\n";
 const UNREACHABLE: &str = "cannot be reached";
-const REFUSES: &str = "does not let this node in: see 'primaryauth', or it is of an older version";
+const REFUSES: &str = "rejected this node: check 'primaryauth', or it runs an older version";
 
 /// The state of the link to a node.
 #[derive(Debug)]
@@ -147,7 +147,7 @@ impl Passing {
             _ => {
                 let port = self.ports.get_mut(&LinkId::Dialled(link));
                 let port = port.filter(|port| port.has_room());
-                &mut port.ok_or("takes no more commands")?.out
+                &mut port.ok_or("accepts no more commands")?.out
             }
         };
         self.asking.sessions_begun += 1;

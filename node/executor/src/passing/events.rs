@@ -67,7 +67,8 @@ impl Passing {
         dropped.count += 1;
         if dropped.said_ms.is_none_or(|at| now_ms >= at + WARN_MS) {
             tracing::warn!(
-                "Subscribers at other nodes miss {} keyspace events: there are more than the nodes can take",
+                "Dropped {} keyspace events for subscribers on other nodes: the links cannot keep \
+                 up",
                 dropped.count
             );
             *dropped = Dropped {

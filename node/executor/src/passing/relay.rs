@@ -139,7 +139,7 @@ impl Passing {
     /// Handles reply bytes received for a client.
     pub(super) fn on_passed_replies(&mut self, core: &mut Core, id: ConnId, bytes: &[u8]) {
         if self.take_passed_replies(core, id, bytes).is_err() {
-            tracing::warn!("The primary has sent a client something that is no answer");
+            tracing::warn!("The primary sent an invalid reply for a forwarded client");
             core.close_client(id, Close::Now);
         }
     }

@@ -251,7 +251,7 @@ impl Refusal {
             Elsewhere::Redirect(..) => return Refusal::State(READ_ONLY),
             Elsewhere::Soon | Elsewhere::Behind => {
                 return Refusal::State(
-                    "TRYAGAIN The keys of this slot are on their way to another node",
+                    "TRYAGAIN The keys of this slot are being migrated to another node",
                 );
             }
             Elsewhere::Route(Route::Down) => {

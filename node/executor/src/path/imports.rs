@@ -22,7 +22,7 @@ impl Executor {
         // run out of memory together.
         let result = if self.following.makes_way() {
             // The successor has been given the final offset, so the stream must not grow.
-            Err("A failover is under way".into())
+            Err("A failover is in progress".into())
         } else if self.aof.awaits_base(&self.core) {
             Err("The append-only file cannot be written".into())
         } else if self.make_room() {

@@ -37,13 +37,17 @@ impl Executor {
                 let is_internal = guest.part.as_ref().is_some_and(|it| it.is_internal);
                 let is_part = || SPREAD.iter().any(|it| (it.part)(entry.spec).is_some());
                 if guest.part.is_some() && !(is_part() && (!is_internal || entry.spec.syscmd)) {
-                    self.reject(id, entry, "ERR This is no part of a command for all shards");
+                    self.reject(
+                        id,
+                        entry,
+                        "ERR This is not a valid part of a command for all shards",
+                    );
                     return Step::Done;
                 }
                 if guest.has_unknown_user && !is_internal {
                     let text = match guest.part {
-                        Some(_) => "NOPERM Not all shards let the user of this connection in",
-                        None => "NOPERM The primary does not let the user of this connection in",
+                        Some(_) => "NOPERM Not all shards accept the user of this connection",
+                        None => "NOPERM The primary does not accept the user of this connection",
                     };
                     self.reject(id, entry, text);
                     return Step::Done;

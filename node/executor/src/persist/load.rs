@@ -618,7 +618,7 @@ pub(crate) fn load_request(core: &Core) -> LoadRequest {
 
 pub(crate) fn put_definition(core: &mut Core, kind: Kind, text: &[u8]) -> Result<(), ()> {
     core.engine.catalog.put(kind, text).map_err(|_| {
-        tracing::error!("The file has a {} without a name", kind.title());
+        tracing::error!("The file contains an unnamed {}", kind.title());
     })
 }
 

@@ -394,7 +394,9 @@ impl Persistence {
         };
         let waits = saving.is_behind(&mut core.engine, is_copy);
         if saving.pressure.is_stuck(waits, now_ms) {
-            tracing::warn!("Background saving is given up: the disk hangs, and clients wait");
+            tracing::warn!(
+                "Background saving aborted: the disk is stalled and clients are blocked"
+            );
             core.engine.snapshot_abort(saving.id);
             saving.waiting.clear();
             saving.waiting_bytes = 0;
@@ -433,7 +435,7 @@ impl Persistence {
     ) {
         let saving = self.saving.as_ref();
         if saving.is_some_and(|saving| saving.stage == Stage::Snapshot) {
-            tracing::warn!("Background saving is given up: {why}");
+            tracing::warn!("Background saving aborted: {why}");
             self.cancel_background_save(core, log);
             self.figures.last_ok = false;
         }
@@ -469,7 +471,10 @@ impl Persistence {
     /// Aborts the background save because the data is being replaced.
     pub(crate) fn give_up_replaced_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
         if self.is_saving() {
-            tracing::warn!("Background saving ends: this node's data was replaced by its shard's");
+            tracing::warn!(
+                "Background saving aborted: this node's data was replaced with a \
+                 snapshot from its shard"
+            );
             self.cancel_background_save(core, log);
             self.figures.last_ok = false;
         }
@@ -622,7 +627,7 @@ fn save_step(engine: &mut Engine, saving: &mut Saving, keys: usize) -> usize {
     saving.early_bytes += before.saturating_sub(saving.seen_bytes) as u64;
     let progress = engine.snapshot_step(saving.id, keys);
     if progress == SnapshotProgress::Unknown {
-        saving.refused = Some("the data were replaced by others".into());
+        saving.refused = Some("the dataset was replaced".into());
         return 0;
     }
     if progress == SnapshotProgress::Done {

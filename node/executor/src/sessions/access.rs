@@ -93,7 +93,7 @@ impl Access {
         let Some(user) = self.users.get(user) else {
             return Some(Forbidden {
                 denied: Some(refusal.denied),
-                text: "NOPERM The user of this connection is gone".into(),
+                text: "NOPERM The user of this connection no longer exists".into(),
             });
         };
         let text = refusal.message(user, &entry.full_name);

@@ -50,7 +50,7 @@ impl Executor {
         self.flush_effects();
         if self.following.makes_way() {
             // The successor has been given the final offset, so the stream must not grow.
-            return Err("A failover is under way".into());
+            return Err("A failover is in progress".into());
         }
         if let Some(slot) = slots
             .iter()

@@ -203,7 +203,7 @@ impl Executor {
         let beside = load.take_engine();
         if !well {
             load.warn_of_failure();
-            let reason = load.failure.as_deref().unwrap_or("see the server's log");
+            let reason = load.failure.as_deref().unwrap_or("see the server log");
             self.following.note_load_failure(reason);
             if load.replaces() {
                 tracing::info!("PRIMARY <-> REPLICA sync: Discarding the half-loaded data");

@@ -103,7 +103,7 @@ impl Executor {
     pub fn follow_successor(&mut self, from: &(String, u16), to: (String, u16)) {
         if self.following.followed(&self.core).as_ref() == Some(from) {
             let (host, port) = to;
-            tracing::info!("The primary at {}:{} leads no more", from.0, from.1);
+            tracing::info!("The primary at {}:{} has been replaced", from.0, from.1);
             tracing::info!("This shard follows the primary at {host}:{port}");
             // The new primary has the same data as the old one.
             let is_unrelated = self.following.primary().is_some_and(Upstream::is_unrelated);
@@ -133,7 +133,7 @@ impl Executor {
             .followed(&self.core)
             .is_some_and(|followed| followed != old.place)
         {
-            return Err("Another node has taken the primary's place. Try again".into());
+            return Err("Another node has replaced the primary. Try again".into());
         }
         // This node may have been stalled for a long time, or partitioned from its shard.
         let is_paused = Clock::here().now() < old.until;
@@ -263,7 +263,10 @@ impl Executor {
             Loaded::Definition(kind, _)
                 if modules::is_of_module(kind) && !self.core.shard.journal.logs_modules() =>
             {
-                tracing::error!("The primary's file cannot be loaded: {}", modules::NOT_YET);
+                tracing::error!(
+                    "The primary's RDB file cannot be loaded: {}",
+                    modules::NOT_YET
+                );
                 return self.fail_logged_file(modules::NOT_YET);
             }
             Loaded::Definition(kind, text) => {
@@ -274,7 +277,7 @@ impl Executor {
             }
             Loaded::Keys(mut batch) => {
                 if let Err(error) = self.following.log_keys(&mut self.core, &mut batch) {
-                    tracing::error!("The primary's file cannot be loaded: {error}");
+                    tracing::error!("The primary's RDB file cannot be loaded: {error}");
                     return self.fail_logged_file(&error);
                 }
                 return Taken::Piece(Some(batch));

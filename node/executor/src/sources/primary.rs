@@ -125,7 +125,7 @@ impl Executor {
         }
         let started = self.start_log_with_file(file);
         if let Err(e) = &started {
-            tracing::warn!("The primary's file cannot become the AOF base file: {e}");
+            tracing::warn!("Cannot reuse the primary's RDB file as the AOF base file: {e}");
         }
         started.is_ok()
     }
@@ -197,7 +197,7 @@ impl Executor {
         let is_wanted = self.following.link(link).is_some();
         if is_wanted && !self.core.settings.mode.is_durable() && !self.has_what_was_asked_for(link)
         {
-            tracing::info!("The data were replaced since the primary was asked. Asking it again");
+            tracing::info!("The data was replaced after the PSYNC request. Repeating the request");
             // Outside the `Connected` stage, the link accepts no data and repeats `PSYNC`.
             return self.following.note_link(&self.core, link, Stage::Connect);
         }
@@ -231,7 +231,7 @@ impl Executor {
         let is_unrelated = start.id != self.followers.stream_id(&self.core);
         if self.following.is_target_behind(&self.core, start.offset) {
             self.abort_handover(
-                "The target has started anew, and lacks writes. Have it follow this server",
+                "The target has restarted and lacks writes. Make it a replica of this server",
             );
             return None;
         }

@@ -72,7 +72,7 @@ impl Executor {
     /// Keeps a script from an RDB file, which the following stream may call.
     pub(super) fn keep_script_of_file(&mut self, body: &[u8]) {
         if let Err(error) = self.keep_streamed_script(body) {
-            tracing::warn!("A script in the file cannot be used: {error}");
+            tracing::warn!("Cannot load a script from the RDB file: {error}");
         }
     }
 
@@ -223,7 +223,7 @@ impl Executor {
             // The script also failed on the primary, after it had written something.
             let error = String::from_utf8_lossy(error);
             tracing::warn!(
-                "A script of the primary has ended with an error: {}",
+                "A script replicated from the primary failed: {}",
                 error.trim_end()
             );
         }

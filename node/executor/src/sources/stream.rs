@@ -16,7 +16,8 @@ use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
 use smallvec::SmallVec;
 
 /// Fatal error for a replica that is configured to exit rather than diverge from its primary.
-const OTHER_DATA: &str = "This replica could not execute a command of its primary, and 'propagation-error-behavior' has it end then.";
+const OTHER_DATA: &str = "This replica failed to execute a command from its primary, and is \
+     exiting as configured by 'propagation-error-behavior'.";
 
 /// Parser limits for the stream. They are effectively unlimited, because the primary has already
 /// accepted the commands.

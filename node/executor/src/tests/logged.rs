@@ -397,7 +397,7 @@ fn no_slots_come_to_a_shard_that_follows_or_is_about_to() {
     let mut t = leader(Level::NEWEST);
     assert!(t.ex.propose_slots(stage.clone()));
     let refused = ask(&mut t, "REPLICAOF primary 6379\n");
-    assert!(refused.contains("on their way"), "{refused}");
+    assert!(refused.contains("being migrated"), "{refused}");
 
     let mut t = leader(Level::NEWEST);
     let (slots, taken) = (SlotRanges::single(7), 9);
@@ -781,7 +781,7 @@ fn a_shard_gives_up_no_keys_that_come_by_hand_to_follow() {
     assert!(slots.apply(&open).is_ok());
     lead_with(&mut t, slots, Level::NEWEST, 1);
     let refused = t.ex.kept_from_following(Some("primary"));
-    assert!(refused.is_some_and(|why| why.contains("on their way")));
+    assert!(refused.is_some_and(|why| why.contains("being migrated")));
     assert_eq!(t.ex.kept_from_following(None), None);
 }
 

@@ -379,7 +379,10 @@ fn a_script_is_stepped_through() {
     let mut t = Test::new(false);
     let (id, other) = (t.connect(), t.connect());
     t.send(id, "SCRIPT DEBUG YES\nSCRIPT DEBUG SYNC\n");
-    assert!(t.read(id).starts_with("-ERR Nothing is forked here"));
+    assert!(
+        t.read(id)
+            .starts_with("-ERR Forked debugging sessions are not supported")
+    );
     t.send(id, "SCRIPT DEBUG SYNC\n");
     t.read(id);
     let script = "local x = {1, 'a'}\\nredis.call('set', 'k', x[2])\\nreturn x";

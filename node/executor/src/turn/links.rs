@@ -121,7 +121,7 @@ impl Executor {
         match read {
             Ok(read) => self.passing.keep_rest(link, bytes, read),
             Err(Invalid) => {
-                tracing::warn!("Another node says what nobody understands about clients' commands");
+                tracing::warn!("Cannot parse a command forwarding message from another node");
                 self.passing.hang_up(link);
                 self.on_link_lost(link, false);
             }

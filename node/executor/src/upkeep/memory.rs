@@ -84,9 +84,9 @@ impl MemoryUse {
             .get_or_insert_with(|| Watch::new(host.memory_limit()));
         if core.settings.memory_bytes_max == 0 && watch.is_due(used) {
             warn!(
-                "This node uses {} of the {} MB of memory that it can have, and 'maxmemory' is not \
-                 set. The system ends the process when there is none left. Set 'maxmemory', or \
-                 move data to other nodes",
+                "This node uses {} of the {} MB of memory available to it, and 'maxmemory' is not \
+                 set. The OS will kill the process if memory runs out. Set 'maxmemory', or move \
+                 data to other nodes",
                 used >> 20,
                 watch.limit >> 20
             );

@@ -373,7 +373,7 @@ fn measure(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn help(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let lines = [
         "JSON.DEBUG MEMORY <key> [path] - bytes in memory",
-        "JSON.DEBUG DEPTH <key> - steps that lead to the deepest value",
+        "JSON.DEBUG DEPTH <key> - maximum nesting depth",
         "JSON.DEBUG FIELDS <key> [path] - number of values",
         "JSON.DEBUG HELP - this text",
     ];

@@ -115,7 +115,7 @@ const COMMANDS: &[Row] = &[
         ("json.arrindex", -4),
         (READ, LOOKED_AT),
         "key:key path value [{start:int [stop:int]}<range>]",
-        "Returns where arrays have a value.",
+        "Returns the index of a value in arrays.",
         arrindex,
     ),
     row(

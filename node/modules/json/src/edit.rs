@@ -57,7 +57,7 @@ fn splice_packed(
     headers.push(at);
     for &item in place {
         let (Plain::Items { object, body }, _) = packed::read(bytes, at) else {
-            unreachable!("a place leads through containers");
+            unreachable!("a location passes only through containers");
         };
         at += HEADER + packed::nth_item(body, object, item as usize);
         if object {
@@ -116,7 +116,7 @@ fn set_packed(bytes: &mut Arc<[u8]>, mut at: usize, place: &[u32], new: &[u8]) -
     let mut headers = Vec::with_capacity(place.len());
     for &item in place {
         let (Plain::Items { object, body }, _) = packed::read(bytes, at) else {
-            unreachable!("a place leads through containers");
+            unreachable!("a location passes only through containers");
         };
         headers.push(at);
         at += HEADER + packed::nth_item(body, object, item as usize);

@@ -77,7 +77,7 @@ fn read(version: u16, items: &mut dyn FileItems) -> Result<Document, String> {
     }
     if version == 4 {
         let document = crate::cbor::parse(&string(items)?);
-        return document.ok_or_else(|| "a JSON document is no CBOR".into());
+        return document.ok_or_else(|| "a JSON document is not valid CBOR".into());
     }
     if version != 2 && version != VERSION {
         return Err(format!("JSON documents of version {version} are not known"));

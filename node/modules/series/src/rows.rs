@@ -121,7 +121,7 @@ const COMMANDS: &[Command] = &[
         ("ts.create", -2),
         (GROW, ADDED_TO),
         concat!("key:key ", settings!(), ignore_and_labels!()),
-        ("O(1)", "Makes a time series without samples."),
+        ("O(1)", "Creates an empty time series."),
         create,
     ),
     row(
@@ -144,7 +144,7 @@ const COMMANDS: &[Command] = &[
         ),
         (
             "O(M) when M is the amount of compaction rules or O(1) with no compaction",
-            "Adds a sample that is so far below the last one.",
+            "Decrements the value of the last sample.",
         ),
         decrby,
     ),
@@ -182,7 +182,7 @@ const COMMANDS: &[Command] = &[
         ),
         (
             "O(M) when M is the amount of compaction rules or O(1) with no compaction",
-            "Adds a sample that is so far above the last one.",
+            "Increments the value of the last sample.",
         ),
         incrby,
     ),

@@ -360,7 +360,7 @@ pub const COMMANDS: &[Command] = &[
         QUICK,
         SLOW_ADD,
         "key:key error:double probability:double",
-        "Creates a count-min sketch that is as exact as this.",
+        "Creates a count-min sketch with the given error bounds.",
         init_by_prob,
     ),
     row(

@@ -17,7 +17,7 @@ pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVers
             "tlsv1.3" => found.push(&version::TLS13),
             "tlsv1.2" => found.push(&version::TLS12),
             "tlsv1" | "tlsv1.1" => {
-                tracing::warn!("tls-protocols: {word} is not safe any more and is not spoken");
+                tracing::warn!("tls-protocols: {word} is insecure and not supported");
             }
             _ => {
                 return Err(Problem(
@@ -29,7 +29,7 @@ pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVers
     }
     if found.is_empty() {
         return Err(Problem(format!(
-            "tls-protocols '{text}': only TLSv1.2 and TLSv1.3 are spoken"
+            "tls-protocols '{text}': only TLSv1.2 and TLSv1.3 are supported"
         )));
     }
     Ok(found)
@@ -102,7 +102,7 @@ fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
         };
         let meant: Vec<Row> = TLS12.iter().filter(|row| is_meant(row, name)).collect();
         if meant.is_empty() && sign == b'=' {
-            tracing::warn!("tls-ciphers: '{name}' is not supported and is left out");
+            tracing::warn!("tls-ciphers: '{name}' is not supported and is ignored");
         }
         for row in meant {
             let at = chosen.iter().position(|c| c.0 == row.0);
@@ -124,7 +124,7 @@ fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
     if chosen.is_empty() {
         let names: Vec<&str> = TLS12.iter().map(|row| row.1).collect();
         return Err(Problem(format!(
-            "Failed to configure ciphers: {text}: none is supported; those that are: {}",
+            "Failed to configure ciphers: {text}: none is supported; supported ciphers: {}",
             names.join(", ")
         )));
     }
@@ -153,7 +153,8 @@ fn tls13(text: &str, supported: &[SupportedCipherSuite]) -> Result<Vec<CipherSui
                     .map(name_of)
                     .collect();
                 return Err(Problem(format!(
-                    "Failed to configure ciphersuites: {text}: '{word}' is not supported; those that are: {}",
+                    "Failed to configure ciphersuites: {text}: '{word}' is not supported; \
+                     supported ciphersuites: {}",
                     names.join(", ")
                 )));
             }

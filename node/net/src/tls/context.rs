@@ -154,7 +154,7 @@ impl Contexts {
         }
         if !config.get("tls-dh-params-file").is_empty() {
             tracing::warn!(
-                "tls-dh-params-file is ignored: keys are exchanged on elliptic curves only"
+                "tls-dh-params-file is ignored: only elliptic-curve key exchange is supported"
             );
         }
         let mut provider = holdfast_certificates::provider();

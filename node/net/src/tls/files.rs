@@ -32,7 +32,7 @@ pub(super) fn certificates(
     let failed = |e: String| Problem(format!("Failed to load {what}: {}: {e}", path.display()));
     let found = found.map_err(|e| failed(e.to_string()))?;
     if found.is_empty() {
-        return Err(failed("there is no certificate in it".into()));
+        return Err(failed("it contains no certificate".into()));
     }
     Ok(found)
 }
@@ -55,7 +55,9 @@ pub(super) fn key(path: &Path, password: &str) -> Result<PrivateKeyDer<'static>,
     }
     if text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(failed(
-            "keys encrypted in OpenSSL's old format are not supported: convert it by 'openssl pkcs8 -topk8'".into(),
+            "keys encrypted in OpenSSL's legacy format are not supported: convert the key with \
+             'openssl pkcs8 -topk8'"
+                .into(),
         ));
     }
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|e| failed(e.to_string()))

@@ -131,7 +131,8 @@ mod handle {
             let serial = &certificate.serial;
             match certificate.expires_s - now_s {
                 left if left <= 0 => tracing::warn!(
-                    "The certificate {serial} of {directive} expired {} days ago: others will refuse it",
+                    "The certificate {serial} of {directive} expired {} days ago: peers will \
+                     reject it",
                     -left / 86400
                 ),
                 left if left < EXPIRES_SOON_S => tracing::warn!(

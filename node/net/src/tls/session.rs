@@ -287,7 +287,7 @@ impl<S: Read + Write> TlsStream<S> {
             Ok(ConnectionState::EncodeTlsData(mut data)) => {
                 let at = self.outgoing.len();
                 if at - self.sent > OUTGOING_BYTES_MAX {
-                    let text = "the client does not read what the handshake sends";
+                    let text = "the client is not reading the handshake data";
                     return (used, Err(Error::General(text.into())));
                 }
                 let encoded = match data.encode(&mut self.outgoing[at..]) {

@@ -50,7 +50,7 @@ impl Sleeper {
             && let Err(e) = self.waker.wake()
         {
             // The thread would otherwise sleep forever.
-            panic!("a thread cannot be woken: {e}");
+            panic!("failed to wake a thread: {e}");
         }
     }
 }
@@ -200,7 +200,7 @@ impl IoThread {
             match polled {
                 Ok(()) => {}
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
-                Err(e) => panic!("epoll of an I/O thread: {e}"),
+                Err(e) => panic!("epoll failed in an I/O thread: {e}"),
             }
             for event in &events {
                 if event.token() == WAKER {
@@ -393,7 +393,7 @@ impl IoThread {
             .registry()
             .register(wire.stream.source(), Token(index), both);
         if let Err(e) = registered {
-            tracing::warn!("Registering a client connection: {e}");
+            tracing::warn!("Error registering a client connection: {e}");
             return self.send(FromIo::Closed(wire.conn));
         }
         self.wires[index] = Some(wire);

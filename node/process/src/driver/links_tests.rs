@@ -186,7 +186,7 @@ fn what_was_said_before_the_end_arrives() {
     a.ask(ToLinks::Close { link: LINK });
     run(&mut a, &mut b, |_, b| b.is_lost);
     assert!(b.bytes == last);
-    assert!(!a.is_lost, "whoever closes it is told nothing more");
+    assert!(!a.is_lost, "the closing side gets no further notifications");
 }
 
 #[test]

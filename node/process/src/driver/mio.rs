@@ -204,7 +204,7 @@ impl MioDriver {
         if let Some(title) = &self.title
             && let Err(e) = title.set(&self.executor.core.config.title(title.program()))
         {
-            tracing::debug!("The title of the process stays: {e}");
+            tracing::debug!("Failed to set the process title: {e}");
             self.title = None;
         }
     }
@@ -451,7 +451,7 @@ impl MioDriver {
             return self.remotes.adopt(&mut self.executor, conn, stream);
         }
         if let Err(e) = self.keep(conn, stream) {
-            tracing::warn!("Registering a client connection: {e}");
+            tracing::warn!("Error registering a client connection: {e}");
             self.executor.on_closed(conn);
         }
     }
@@ -519,7 +519,7 @@ impl MioDriver {
             c.out.write_here(unwritten);
         }
         if let Err(e) = self.keep(conn, stream) {
-            tracing::warn!("Registering a client connection: {e}");
+            tracing::warn!("Error registering a client connection: {e}");
             return self.executor.on_closed(conn);
         }
         if !query.is_empty() {
@@ -831,7 +831,7 @@ impl MioDriver {
             }
             if let Some(socket) = waiting {
                 let reason = match now < deadline {
-                    true => "too many TLS handshakes are under way",
+                    true => "too many TLS handshakes in progress",
                     false => "the TLS handshake took too long",
                 };
                 socket.stream.log_failure(&reason);

@@ -344,7 +344,7 @@ impl FileOut {
     fn take_outcome(&mut self) {
         self.to = None;
         if self.outcome.is_none() {
-            let gone = || Err("the writing thread has ended".into());
+            let gone = || Err("the writer thread has exited".into());
             self.outcome = Some(self.from.recv().unwrap_or_else(|_| gone()));
         }
     }

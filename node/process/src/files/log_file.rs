@@ -258,7 +258,7 @@ impl LogOut for FileLog {
         self.ahead = (0, 0);
         self.pass_on();
         if !self.unwritten.is_empty() {
-            return Err(io::Error::other("what was logged before is not written"));
+            return Err(io::Error::other("earlier log data has not been written"));
         }
         self.sync();
         self.drain();
@@ -440,7 +440,7 @@ impl LogIn for FileIn {
             Ok(piece) => Some(piece),
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => {
-                Some(Err(io::Error::other("the reading thread has ended")))
+                Some(Err(io::Error::other("the reader thread has exited")))
             }
         }
     }

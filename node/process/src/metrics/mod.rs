@@ -92,7 +92,7 @@ async fn accept(listener: tokio::net::TcpListener, executor: ExecutorHandle, roo
                 });
             }
             Err(e) => {
-                tracing::warn!("Accepting a connection for metrics: {e}");
+                tracing::warn!("Error accepting a metrics connection: {e}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -114,7 +114,7 @@ async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<(
         Some("/readyz") => readiness(&executor).await,
         Some(_) => (
             "404 Not Found",
-            "The paths are /metrics, /livez and /readyz.\n".to_string(),
+            "Available paths: /metrics, /livez and /readyz.\n".to_string(),
         ),
         None => ("400 Bad Request", "Use GET or HEAD.\n".to_string()),
     };

@@ -185,7 +185,7 @@ fn fill(servers: &[Server], create: &str, count: usize, document: &dyn Fn(usize)
         .map(|server| server.fill(create, count, document))
         .collect();
     let rows = [
-        ("memory of the index, a document", "B"),
+        ("index memory per document", "B"),
         ("indexing an old key", "us"),
         ("HSET of a new key", "us"),
     ];
@@ -202,7 +202,7 @@ fn delays(servers: &[Server], queries: &[Vec<Command>]) {
             let alone = server.p99_beside(clients, &[]);
             let beside = server.p99_beside(clients, queries);
             println!(
-                "  {}, p99 of GET, {clients} clients: {}; beside 1,000 queries a second {} ({:.1} x)",
+                "  {}, p99 of GET, {clients} clients: {}; with 1,000 queries per second {} ({:.1} x)",
                 server.name,
                 ms(alone),
                 ms(beside),

@@ -25,7 +25,7 @@ use support::pipe::{Numbers, Pipe};
 use support::{is_wanted, percentile, process, setting, valkey_server, version};
 
 fn main() {
-    println!("Holdfast beside {}", version(&valkey_server()));
+    println!("Holdfast vs. {}", version(&valkey_server()));
     if is_wanted("memory") {
         memory();
     }
@@ -333,7 +333,7 @@ fn measure(cluster: &Cluster, node: NodeRef, case: &Case, requests: u64, seed: u
 fn speed() {
     let (rounds, requests) = (setting("ROUNDS", 3), setting("REQUESTS", 400_000));
     println!(
-        "\nSpeed, server CPU a command\n{:<34}{:>10}{:>10}{:>8}",
+        "\nSpeed, server CPU per command\n{:<34}{:>10}{:>10}{:>8}",
         "", "holdfast", "valkey", "ratio"
     );
     let mut names = Vec::new();

@@ -222,7 +222,7 @@ fn two_servers_in_turns() {
         "per second",
         "server CPU",
         "ratio",
-        "CPU a command by thread",
+        "CPU per command by thread",
     ] {
         assert!(table.contains(part), "{part}: {table}");
     }

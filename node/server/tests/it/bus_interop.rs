@@ -123,7 +123,7 @@ async fn drive(
         }
         assert!(
             Instant::now() < deadline,
-            "not in time: {what}\nour view:\n{}\n{}",
+            "timed out waiting until: {what}\nour view:\n{}\n{}",
             node.bus.describe_all(Reach::default(), node.now()),
             node.bus.info()
         );

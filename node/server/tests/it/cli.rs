@@ -129,7 +129,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
 /// change.
 fn wait_checked(cluster: &mut Cluster, cli: &Path, node: NodeRef) {
     let address = address(cluster, node);
-    cluster.wait("valkey-cli --cluster check to be content", |_| {
+    cluster.wait("valkey-cli --cluster check to pass", |_| {
         let (success, output) = tools::run(
             Command::new(cli).args(["--cluster", "check", &address]),
             PATIENCE,
@@ -340,7 +340,7 @@ fn form_gives_slots_to_new_nodes_only() {
     let data = [(); 6].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.add_witness();
     cluster.start_all();
-    for said in ["every shard has 3 voters", "is there already"] {
+    for said in ["every shard has 3 voters", "already exists"] {
         let (success, output) = form(&cluster);
         assert!(success && output.contains(said), "{output}");
     }

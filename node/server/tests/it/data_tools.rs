@@ -262,7 +262,7 @@ fn restore_does_not_evict() {
     // Keys restored by the first run are not counted again in the memory check.
     target.ok("CONFIG SET maxmemory 20mb");
     succeeds(restore(port, &[&file], &[]), &["restored: 10000 "]);
-    succeeds(restore(port, &[&file], &[]), &["as they are: 10000"]);
+    succeeds(restore(port, &[&file], &[]), &["left unchanged: 10000"]);
 
     // Lower the limit after the check has passed.
     target.ok("FLUSHALL");
@@ -427,8 +427,8 @@ fn restore_reports_definitions_that_conflict_with_the_servers() {
     let file = saved(&cluster, node, "definitions.rdb");
     let port = cluster.port(node);
     let identical = [
-        "libraries that are there already, and stay as they are: 1",
-        "search that are there already, and stay as they are: 1",
+        "libraries that are there already, and are left unchanged: 1",
+        "search that are there already, and are left unchanged: 1",
     ];
     succeeds(restore(port, &[&file], &[]), &identical);
 
@@ -578,7 +578,7 @@ fn make_durable_finds_a_server_that_still_runs() {
     let _listener = TcpListener::bind(("127.0.0.2", cluster.port(node))).expect("bound");
     for bind in ["127.0.0.2", "*"] {
         let outcome = make_durable(&cluster, node, &["--bind", bind]);
-        fails(outcome, &["something answers at port"]);
+        fails(outcome, &["a process is listening at port"]);
     }
     assert!(!cluster.node_dir(node).join("raft").exists());
 }

@@ -541,6 +541,7 @@ fn a_shard_says_that_it_has_lost_its_quorum_and_before_that_it_may() {
     cluster.kill(leader);
     cluster.wait("the replica to miss its leader", |c| {
         signs(c, left) == ["down", "-", "0", "false"]
-            && c.log(left).contains("has no leader that this node hears")
+            && c.log(left)
+                .contains("has no leader that this node can reach")
     });
 }

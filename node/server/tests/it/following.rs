@@ -176,7 +176,7 @@ fn a_shard_says_that_it_keeps_no_more_behind_a_file() {
     follow(&cluster, leader, plain);
     cluster.wait("a warning", |cluster| {
         count(&mut cluster.client(plain));
-        cluster.log(leader).contains("no more are kept here")
+        cluster.log(leader).contains("buffering has stopped")
     });
 }
 

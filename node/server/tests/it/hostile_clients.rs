@@ -38,7 +38,7 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     while !is_so() {
         assert!(
             start.elapsed() < Duration::from_secs(20),
-            "not in time: {what}"
+            "timed out waiting until: {what}"
         );
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -197,10 +197,7 @@ fn an_entry_can_be_shown_and_left_out() {
     };
     let slots = (1..20).find(assigns).expect("the entry of ADDSLOTS");
     let (success, output) = tool(&cluster, slots, &["--skip", "--accept-data-loss"]);
-    assert!(
-        !success && output.contains("cannot be left out"),
-        "{output}"
-    );
+    assert!(!success && output.contains("cannot be skipped"), "{output}");
 
     let (success, output) = tool(&cluster, entry, &["--skip"]);
     assert!(

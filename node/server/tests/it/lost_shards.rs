@@ -95,7 +95,7 @@ fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
         let refused = cluster.client(lost).error("SET {b}both 3");
         refused.starts_with("MOVED 3300 ")
     });
-    cluster.wait("the keys to be put aside", |c| held(c, lost).is_some());
+    cluster.wait("the keys to be quarantined", |c| held(c, lost).is_some());
     let aside = held(&cluster, lost).expect("something held");
     assert_eq!(field(&aside, "reason"), "put-aside");
     assert_eq!(field(&aside, "slot_ranges"), "0-5460");
@@ -108,7 +108,7 @@ fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
             .ask("CLUSTER INFO")
             .contains("cluster_slots_put_aside:5461")
     );
-    assert!(cluster.log(lost).contains("put aside"));
+    assert!(cluster.log(lost).contains("quarantined"));
     for refused in ["CLUSTER RESET", "FLUSHALL"] {
         client.error(refused);
     }
@@ -121,7 +121,7 @@ fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
     let mut client = cluster.client(lost);
     assert_eq!(client.ask("DBSIZE"), "0");
     let unnamed = client.error(&format!("CLUSTER EXPORTHELDSLOTS {name} ../x.rdb"));
-    assert_eq!(unnamed, "ERR The file must be a name without a path");
+    assert_eq!(unnamed, "ERR The file name must not contain a path");
     let export = format!("CLUSTER EXPORTHELDSLOTS {name} held.rdb");
     client.ok(&export);
     assert!(client.error(&export).contains("held.rdb"));
@@ -165,7 +165,7 @@ fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
     });
 
     cluster.start(lost);
-    cluster.wait("the keys to be put aside", |c| held(c, lost).is_some());
+    cluster.wait("the keys to be quarantined", |c| held(c, lost).is_some());
     let aside = held(&cluster, lost).expect("something held");
     assert_eq!(field(&aside, "reason"), "put-aside");
     assert_eq!(field(&aside, "keys"), "1");
@@ -293,7 +293,7 @@ fn a_migration_in_doubt_is_settled_by_command() {
     cluster.wait("the source to give the slot up", |cluster| {
         let is_aside = held(cluster, source).is_some_and(|it| field(&it, "reason") == "put-aside");
         let log = cluster.log(source);
-        is_aside || log.contains("away from here: success")
+        is_aside || log.contains("(export): success")
     });
     assert_eq!(client.ask("GET {b}new"), "1");
     assert!(
@@ -352,14 +352,14 @@ fn a_target_keeps_the_keys_of_which_a_rebuilt_source_knows_too_little() {
     let (success, output) = rebuild(&cluster, replica, &["--accept-data-loss"]);
     assert!(success, "{output}");
     cluster.start(replica);
-    cluster.wait("the keys to be put aside", |cluster| {
+    cluster.wait("the keys to be quarantined", |cluster| {
         held(cluster, target).is_some_and(|held| field(&held, "reason") == "put-aside")
     });
     let aside = held(&cluster, target).expect("something held");
     assert_eq!(field(&aside, "keys"), "60000");
     let mut client = cluster.client(target);
     assert!(client.error("GET {b}59:999").starts_with("MOVED 3300 "));
-    let warnings = |cluster: &Cluster| cluster.log(target).matches("put aside here as").count();
+    let warnings = |cluster: &Cluster| cluster.log(target).matches("quarantined here as").count();
     cluster.wait("the target to say so", |cluster| warnings(cluster) == 1);
     client.ok(&format!("CLUSTER DROPHELDSLOTS {}", field(&aside, "name")));
     assert_eq!(cluster.client(replica).ask("DBSIZE"), "60000");
@@ -457,7 +457,7 @@ fn nobody_waits_for_ever_for_a_slot_that_nobody_serves() {
     forget(&cluster, source, &ids[1]);
     let refused = client.error("CLUSTER RESET");
     assert!(
-        refused.contains("slots 3300-3300 were handed to has not taken"),
+        refused.contains("slots 3300-3300 were handed off to a shard that has not taken"),
         "{refused}"
     );
     cluster.pause(target, false);
@@ -533,7 +533,7 @@ fn what_was_taken_stays_taken_when_all_nodes_start_again() {
     cluster.start(lost);
     let refused = cluster.client(lost).error("SET {b} forked");
     assert!(!refused.is_empty());
-    cluster.wait("the keys to be put aside", |c| held(c, lost).is_some());
+    cluster.wait("the keys to be quarantined", |c| held(c, lost).is_some());
     cluster.start(successor);
     cluster.wait("the successor to serve", |cluster| {
         text(&cluster.client(successor).run("GET {b}")).as_deref() == Some("new")

@@ -93,7 +93,7 @@ fn other_nodes_are_met_when_all_of_the_server_are_in_the_cluster() {
     let meet = format!("CLUSTER MEET 127.0.0.1 {}", cluster.port(new));
     cluster.wait("the others to be heard", |cluster| {
         let told = words(&cluster.client(a).run(&meet));
-        told.contains("still one of a durable server")
+        told.contains("still part of a durable server")
     });
     assert_eq!(cluster.client(new).ask("CLUSTER NODES").lines().count(), 1);
 }

@@ -217,7 +217,7 @@ fn witnesses_are_free_when_the_last_data_node_has_left() {
     std::thread::sleep(silence);
     for witness in [first, second] {
         let refused = cluster.client(witness).error("CLUSTER RESET");
-        assert!(refused.contains("has to let this witness go"), "{refused}");
+        assert!(refused.contains("must remove this witness"), "{refused}");
     }
     cluster.pause(primary, false);
     cluster.wait("the data node to leave", |c| {
@@ -250,7 +250,7 @@ fn a_witness_joins_no_shard_and_forgets_no_member_while_it_leaves_all() {
     resetting.send(&[b"CLUSTER", b"RESET"]).expect("sent");
     let refused = commands.map(|command| cluster.client(witness).error(&command));
     cluster.pause(primary, false);
-    let are_refused = refused.iter().all(|error| error.contains("under way"));
+    let are_refused = refused.iter().all(|error| error.contains("in progress"));
     assert!(are_refused, "{refused:?}");
     resetting.receive().expect("an answer");
 }

@@ -24,7 +24,7 @@ fn start_move(cluster: &mut Cluster, slot: u16, target: NodeRef) {
 /// Waits until all migrations have ended, and returns the primary of `slot`.
 fn wait_settled(cluster: &mut Cluster, slot: u16) -> NodeRef {
     cluster.wait_well();
-    cluster.wait("no migration to be under way", |cluster| {
+    cluster.wait("no migration to be in progress", |cluster| {
         cluster.data_ports().into_iter().all(|port| {
             let Ok(mut client) = Client::connect(port) else {
                 return false;
@@ -82,7 +82,7 @@ fn a_slot_moves_under_load() {
     assert_eq!(left, "0", "keys of the slot are left on the source");
     for node in shards.iter().flatten() {
         let log = cluster.log(*node);
-        assert!(!log.contains("put aside here"), "{log}");
+        assert!(!log.contains("quarantined here"), "{log}");
     }
 }
 

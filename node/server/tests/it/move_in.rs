@@ -484,7 +484,7 @@ fn nothing_is_deleted_unasked() {
         assert!(output.contains(part), "{output}");
     }
     let output = refused(&cluster, both, &["--replace"]);
-    assert!(output.contains("nobody answers"), "{output}");
+    assert!(output.contains("no input for"), "{output}");
     assert_eq!(cluster.client(new).ask("GET mine"), "1");
     assert_eq!(roles(&cluster, both), ["master", "master"]);
     migrated(&cluster, both, &["--replace", "--yes"]);
@@ -638,7 +638,7 @@ fn a_switch_that_fails_ends_no_pause_of_somebody_else() {
     let passwords = ["--from-password", "secret", "--to-password", "secret"];
     let options = [&users[..], &passwords, &["--yes"]].concat();
     let output = refused(&cluster, both, &options[..8]);
-    assert!(output.contains("nobody answers"), "{output}");
+    assert!(output.contains("no input for"), "{output}");
     cluster.client(new).ok("ACL SETUSER ann -replicaof");
     let mut client = cluster.client(old);
     for paused in ["none", "write"] {

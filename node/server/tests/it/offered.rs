@@ -216,7 +216,7 @@ fn nothing_that_users_hold_on_to_vanishes() {
     let vanished = lacking(&listed, &offered);
     assert!(
         vanished.is_empty(),
-        "Users hold on to this, and it is gone. Offer it again; a better one may stand beside it:\n{vanished}"
+        "These public items were removed. Restore them; a replacement may be added next to them:\n{vanished}"
     );
     let new = lacking(&offered, &listed);
     if std::env::var_os(TAKE).is_some() {
@@ -224,7 +224,7 @@ fn nothing_that_users_hold_on_to_vanishes() {
     }
     assert!(
         new.is_empty(),
-        "This is new. Once it is right, have it listed, for it will have to stay: \
+        "These items are new. Once they are final, add them to the permanent list: \
          {TAKE}=1 cargo test -p holdfast-server --test it offered\n{new}"
     );
 }

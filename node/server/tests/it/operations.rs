@@ -402,7 +402,10 @@ fn a_node_does_not_start_with_the_nodes_conf_of_another_member() {
     let [wrong, own] = [a, b].map(|node| cluster.node_dir(node).join("nodes.conf"));
     std::fs::copy(wrong, own).expect("copied");
     let (success, output) = tools::run(&mut cluster.command(b), PATIENCE);
-    assert!(!success && output.contains("it is of node"), "{output}");
+    assert!(
+        !success && output.contains("it belongs to node"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -783,7 +786,7 @@ fn wait_counts_the_voters_that_have_the_write() {
     cluster.kill(witness);
     client.ok("SET k 4");
     client.send(&[b"WAIT", b"2", b"0"]).expect("sent");
-    cluster.wait("the replica to be level", |cluster| {
+    cluster.wait("the replica to be in sync", |cluster| {
         let digest = |node| cluster.client(node).ask("DEBUG DIGEST");
         digest(replica) == digest(primary)
     });

@@ -98,7 +98,7 @@ fn all_types_and_databases_come_into_a_server() {
     // Existing keys are kept unless `--replace` is given.
     client.ok("SET string new");
     let output = restored(&cluster, new, &[&file], &[]);
-    has(&output, &["Keys restored: 0 ", "stay as they are: 8"]);
+    has(&output, &["Keys restored: 0 ", "are left unchanged: 8"]);
     assert_eq!(client.ask("GET string"), "new");
     let output = restored(&cluster, new, &[&file], &["--replace"]);
     has(&output, &["Keys restored: 8 "]);

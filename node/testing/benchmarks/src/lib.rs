@@ -25,7 +25,7 @@ pub const STANDALONE: [&str; 3] = ["cluster-enabled no", "save \"\"", "appendonl
 /// workspace's disk, because a temporary directory may be memory-backed.
 pub fn output_dir() -> PathBuf {
     let dir = holdfast_testkit::tools::workspace().join("target/bench");
-    std::fs::create_dir_all(&dir).expect("a folder for the output");
+    std::fs::create_dir_all(&dir).expect("create the output directory");
     dir.canonicalize().expect("just made")
 }
 

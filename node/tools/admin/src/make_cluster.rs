@@ -49,8 +49,8 @@ pub fn command() -> Command {
     .override_usage("holdfast make-cluster --node <HOST:PORT> [OPTIONS]")
     .args(NODE.only_args("Any node of the durable server"))
     .args([
-        flag("dry-run", "Only list what clients will not find"),
-        timeout_arg("Give up when one step takes longer than this", STEP_TIMEOUT),
+        flag("dry-run", "Only list what will be unavailable to clients"),
+        timeout_arg("Fail if a step takes longer than this", STEP_TIMEOUT),
     ])
 }
 
@@ -175,8 +175,8 @@ fn lead_over(options: &Options) -> Result<(), String> {
             Step::Restart(at) if said != step => {
                 if said == Step::Wait {
                     screen.line(
-                        "Add 'cluster-enabled yes' to the configuration of each node, and take \
-                         'sentinel-port' away.",
+                        "Add 'cluster-enabled yes' to the configuration of each node, and remove \
+                         'sentinel-port'.",
                     );
                 }
                 said = step;
@@ -189,7 +189,7 @@ fn lead_over(options: &Options) -> Result<(), String> {
         // crashes repeatedly.
         if stall.observe(said, Instant::now()) > options.timeout {
             return Err(format!(
-                "gave up after {} s of waiting for {awaited}. The same command continues from here",
+                "gave up after {} s of waiting for {awaited}. Run the same command to resume",
                 options.timeout.as_secs()
             ));
         }
@@ -318,8 +318,9 @@ fn missed(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
             .map(|(db, keys)| format!("database {db} has {keys} keys"))
             .collect();
         said.push(format!(
-            "Only database 0 is there by default, and {}. To have them all, add \
-             'cluster-databases {}' to the configuration of each node. Few clients can select them.",
+            "Only database 0 is available by default, but {}. To keep all databases, add \
+             'cluster-databases {}' to the configuration of each node. Few cluster clients can \
+             select them.",
             all.join(", "),
             last + 1
         ));

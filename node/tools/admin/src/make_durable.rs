@@ -100,7 +100,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn make(config: &Config) -> Result<(), String> {
     let at = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     if config.yes("cluster-enabled") || config.yes("witness") {
-        return Err("this is for servers without a cluster that have data".into());
+        return Err("this command is for servers without a cluster that have data".into());
     }
     if !config.get("replicaof").is_empty() {
         return Err(format!(
@@ -112,7 +112,7 @@ fn make(config: &Config) -> Result<(), String> {
     let (dir, logs) = (config.dir(), config.raft_dir());
     if logs.exists() {
         return Err(format!(
-            "{} is there: the server is durable already",
+            "{} exists: the server is durable already",
             logs.display()
         ));
     }
@@ -121,10 +121,7 @@ fn make(config: &Config) -> Result<(), String> {
     let old = OldFiles::find(config)?;
     let (making, before) = (dir.join(MAKING), dir.join(BEFORE));
     if before.exists() {
-        return Err(format!(
-            "{} is there already: move it away",
-            before.display()
-        ));
+        return Err(format!("{} already exists: move it away", before.display()));
     }
     match fs::remove_dir_all(&making) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(&making, error)),
@@ -255,7 +252,7 @@ fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
     match evicts && limit > 0 && loaded.memory.used > limit {
         true => Err(format!(
             "the data needs {}, but maxmemory is {}: the durable server would evict keys. Raise \
-             maxmemory, or accept that by adding --maxmemory 0 to this command",
+             maxmemory, or override by adding --maxmemory 0 to this command",
             bytes(loaded.memory.used),
             bytes(limit)
         )),

@@ -67,10 +67,10 @@ pub fn command() -> Command {
         option(
             "compare",
             "ADDRESS",
-            "A second server (host:port or path). Both are loaded in turns",
+            "A second server (host:port or path). The two are benchmarked alternately",
         )
         .value_parser(Address::parse),
-        option("rounds", "N", "Turns of each server [default: 5]").value_parser(small),
+        option("rounds", "N", "Rounds per server [default: 5]").value_parser(small),
         option(
             "pid",
             "PID[,PID]",
@@ -83,7 +83,7 @@ pub fn command() -> Command {
         option(
             "json",
             "FILE",
-            "Write all figures as JSON, to standard output without a FILE",
+            "Write all results as JSON, to standard output if FILE is omitted",
         )
         .num_args(0..=1)
         .require_equals(true)
@@ -102,7 +102,7 @@ fn load_args() -> [Arg; 10] {
         option("clients", "N", "Connections to each primary [default: 50]")
             .short('c')
             .value_parser(small),
-        option("threads", "N", "Threads of the generator [default: 1]").value_parser(small),
+        option("threads", "N", "Load generator threads [default: 1]").value_parser(small),
         option(
             "pipeline",
             "N",
@@ -113,7 +113,7 @@ fn load_args() -> [Arg; 10] {
         option(
             "time",
             "TIME",
-            "How long to measure [default: 10s; 2s per turn with --compare]",
+            "How long to measure [default: 10s; 2s per round with --compare]",
         )
         .value_parser(sizes::duration),
         option(
@@ -126,7 +126,7 @@ fn load_args() -> [Arg; 10] {
         option(
             "warm-up",
             "TIME",
-            "Load before measuring [default: 1s; 0 with -n; 200ms with --compare]",
+            "Warm-up time before measuring [default: 1s; 0 with -n; 200ms with --compare]",
         )
         .value_parser(sizes::duration),
         option(
@@ -137,9 +137,9 @@ fn load_args() -> [Arg; 10] {
         .value_parser(sizes::count),
         flag(
             "poisson",
-            "With --rate: make commands due at random times, as from independent users",
+            "With --rate: schedule commands at random times, as from independent users",
         ),
-        option("idle", "N", "Additional connections that send nothing").value_parser(sizes::count),
+        option("idle", "N", "Additional idle connections").value_parser(sizes::count),
         flag(
             "reconnect",
             "Reopen broken connections, and count their commands in flight as errors",
@@ -153,7 +153,7 @@ fn work_args() -> [Arg; 12] {
         option(
             "tests",
             "A,B,C",
-            "Named commands, one after the other; `all` for every one",
+            "Named commands to run in sequence; `all` runs every one",
         )
         .short('t'),
         option(
@@ -162,7 +162,7 @@ fn work_args() -> [Arg; 12] {
             "A command line with placeholders; may be repeated",
         )
         .action(ArgAction::Append),
-        option("ratio", "N:N", "The weights of several --command"),
+        option("ratio", "N:N", "The weight of each --command"),
         option("keys", "N", "The number of keys [default: 100k]")
             .short('r')
             .value_parser(sizes::count),
@@ -194,8 +194,12 @@ fn work_args() -> [Arg; 12] {
             "preload",
             "First create the keys that the named commands read",
         ),
-        option("preload-with", "LINE", "First run this once for each key")
-            .value_parser(template::words),
+        option(
+            "preload-with",
+            "LINE",
+            "First run this command once for each key",
+        )
+        .value_parser(template::words),
         option("seed", "N", "The seed for keys and values [default: 1]").value_parser(sizes::count),
     ]
 }
@@ -252,7 +256,7 @@ pub(crate) fn normalize(command: &Command, args: Vec<String>) -> Result<Vec<Stri
 fn small(text: &str) -> Result<usize, String> {
     let number = sizes::count(text)?;
     if number > 1_000_000 {
-        return Err(format!("`{text}` is too much"));
+        return Err(format!("`{text}` is too large"));
     }
     Ok(number as usize)
 }
@@ -261,7 +265,7 @@ pub(crate) fn distribution(text: &str) -> Result<Distribution, String> {
     let (name, rest) = text.split_once(':').unwrap_or((text, ""));
     let number = |text: &str, most: f64| match text.parse::<f64>() {
         Ok(value) if value >= 0.0 && value <= most => Ok(value),
-        _ => Err(format!("`{text}` is not from 0 to {most}")),
+        _ => Err(format!("`{text}` is not in the range from 0 to {most}")),
     };
     match name {
         "uniform" => Ok(Distribution::Uniform),
@@ -281,7 +285,7 @@ pub(crate) fn distribution(text: &str) -> Result<Distribution, String> {
             })
         }
         _ => Err(format!(
-            "no distribution is called `{text}`; there are uniform, zipf:THETA, sequential and hot:KEYS:COMMANDS"
+            "unknown distribution `{text}`; expected one of uniform, zipf:THETA, sequential and hot:KEYS:COMMANDS"
         )),
     }
 }

@@ -245,7 +245,9 @@ pub fn compare(
     let whole = all[0].len().min(all[1].len());
     all.iter_mut().for_each(|side| side.truncate(whole));
     if whole == 0 {
-        return Err(Failure::new("interrupted before both servers had a round"));
+        return Err(Failure::new(
+            "interrupted before both servers completed a round",
+        ));
     }
     Ok(Comparison {
         sides: sides.map(|s| s.identity.clone()),

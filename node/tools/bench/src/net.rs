@@ -24,7 +24,7 @@ pub fn allow_descriptors(wanted: u64) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "{wanted} open files are needed and {} allowed: raise the limit (ulimit -Hn)",
+        "{wanted} open files are needed but only {} are allowed: raise the limit (ulimit -Hn)",
         maximum.unwrap_or(wanted)
     )))
 }

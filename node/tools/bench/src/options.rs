@@ -45,7 +45,7 @@ pub struct Options {
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Options, Error> {
     let text = |arg: OsString| {
         arg.into_string()
-            .map_err(|arg| format!("{arg:?} is not valid text"))
+            .map_err(|arg| format!("{arg:?} is not valid UTF-8"))
     };
     let command = command();
     let args: Result<Vec<String>, String> = args.into_iter().map(text).collect();
@@ -68,7 +68,7 @@ fn options(matches: &ArgMatches) -> Result<Options, String> {
     let mut pids = Vec::new();
     for list in values::<String>(matches, "pid") {
         for pid in list.split(',') {
-            pids.push(pid.parse().map_err(|_| "--pid: no process id")?);
+            pids.push(pid.parse().map_err(|_| "--pid: invalid process id")?);
         }
     }
     if pids.len() > 1 + usize::from(compare.is_some()) {
@@ -107,13 +107,16 @@ fn target(matches: &ArgMatches) -> Result<Target, String> {
     let address = match value::<String>(matches, "socket") {
         None => connection::address(matches),
         Some(_) if connection::has_address(matches) => {
-            return Err("--socket and --host or --port name two servers".to_owned());
+            return Err(
+                "--socket cannot be combined with --host or --port: they name two servers"
+                    .to_owned(),
+            );
         }
         Some(_) if matches.get_flag("cluster") => {
             return Err("a cluster's nodes cannot be reached by --socket".to_owned());
         }
         Some(_) if matches.get_flag("tls") => {
-            return Err("TLS does not go through a Unix socket".to_owned());
+            return Err("TLS is not supported over a Unix socket".to_owned());
         }
         Some(path) => Address::Unix(path.into()),
     };
@@ -137,13 +140,17 @@ fn load(matches: &ArgMatches, compares: bool) -> Result<Load, String> {
             rate: rate as f64,
             random,
         },
-        (None, true) => return Err("--poisson needs a --rate".to_owned()),
+        (None, true) => return Err("--poisson requires --rate".to_owned()),
         (None, false) => Pace::Closed,
     };
     let until = match (value(matches, "time"), value(matches, "requests")) {
-        (Some(_), Some(_)) => return Err("--time and --requests are two ends".to_owned()),
+        (Some(_), Some(_)) => return Err("--time and --requests are mutually exclusive".to_owned()),
         (Some(Duration::ZERO), None) | (None, Some(0)) => {
-            return Err("there is nothing to measure in no time".to_owned());
+            return Err(
+                "--time and --requests must be greater than zero: nothing can be measured \
+                 in no time"
+                    .to_owned(),
+            );
         }
         (Some(time), None) => Until::Time(time),
         (None, Some(requests)) => Until::Requests(requests),
@@ -167,7 +174,7 @@ fn load(matches: &ArgMatches, compares: bool) -> Result<Load, String> {
         seed: value(matches, "seed").unwrap_or(default.seed),
     };
     match load.threads > 1024 || load.pipeline > 100_000 {
-        true => Err("so many threads, or so deep a pipeline, are of no use".to_owned()),
+        true => Err("--threads is limited to 1024 and --pipeline to 100000".to_owned()),
         false => Ok(load),
     }
 }
@@ -183,14 +190,17 @@ fn works(matches: &ArgMatches) -> Result<Vec<Work>, String> {
         !words.is_empty(),
     ];
     if sources.iter().filter(|s| **s).count() > 1 {
-        return Err("one of --mix, --tests, --command and a command is enough".to_owned());
+        return Err(
+            "--mix, --tests, --command and a command are mutually exclusive: one is enough"
+                .to_owned(),
+        );
     }
     if ratio.is_some() && lines.len() < 2 {
-        return Err("--ratio weighs several --command".to_owned());
+        return Err("--ratio requires several --command options".to_owned());
     }
     let by_hand = !lines.is_empty() || !words.is_empty();
     if matches.get_flag("preload") && !matches.contains_id("preload-with") && by_hand {
-        return Err("--preload knows what named commands need only; see --preload-with".to_owned());
+        return Err("--preload supports only named commands; see --preload-with".to_owned());
     }
     let (default, cluster) = (Work::default(), matches.get_flag("cluster"));
     let mut work = Work {
@@ -350,7 +360,7 @@ mod tests {
             ("--mix foo=1", "`foo`"),
             ("--mix get=x", "--mix"),
             ("--mix get=1 PING", "enough"),
-            ("--time 5s -n 5", "two ends"),
+            ("--time 5s -n 5", "mutually exclusive"),
             ("--distribution normal", "`normal`"),
             ("--distribution zipf:-1", "from 0"),
             ("--distribution hot:101:5", "from 0"),

@@ -123,7 +123,7 @@ impl Work {
         let named = Named::find(name).ok_or_else(|| {
             let names: Vec<&str> = crate::named::NAMED.iter().map(|n| n.name).collect();
             format!(
-                "no command is called `{name}`; there are {}, and any command line",
+                "unknown command name `{name}`; use one of {}, or any command line",
                 names.join(", ")
             )
         })?;
@@ -147,10 +147,7 @@ impl Work {
     /// # Errors
     /// Fails if `words` is empty.
     pub fn add_words(&mut self, words: Vec<String>, weight: u64) -> Result<(), String> {
-        let name = words
-            .first()
-            .ok_or("a command without words")?
-            .to_uppercase();
+        let name = words.first().ok_or("empty command")?.to_uppercase();
         // The key is the first argument with a key placeholder, or else the argument after the
         // command name.
         let numbered = words

@@ -212,7 +212,8 @@ fn remarks(plan: &Plan, round: &Round, total: &Kind) -> String {
         line(
             "not sent",
             format!(
-                "{} were due and found no free client; they count in the latencies with the time they had waited",
+                "{} were due but found no free client; their waiting time is included in the \
+                 latencies",
                 grouped(tally.unsent as f64)
             ),
         );
@@ -223,7 +224,7 @@ fn remarks(plan: &Plan, round: &Round, total: &Kind) -> String {
     if outcome.generator_busy > 0.95 {
         line(
             "note",
-            "the generator was busy all the time and may have set the limit: try more --threads"
+            "the generator was saturated and may have been the bottleneck: try more --threads"
                 .to_owned(),
         );
     }
@@ -430,7 +431,8 @@ pub fn comparison_table(sides: [&Side; 2], comparison: &Comparison) -> String {
     let names = names(sides);
     let rounds = comparison.rounds[0].len();
     let mut out = format!(
-        "{}; {}\n{rounds} rounds in turns: median (least to greatest); ratios are of rounds that followed each other\n\n",
+        "{}; {}\n{rounds} alternating rounds: median (minimum to maximum); ratios compare \
+         consecutive rounds\n\n",
         mix(plan),
         load(&plan.load)
     );
@@ -454,7 +456,7 @@ pub fn comparison_table(sides: [&Side; 2], comparison: &Comparison) -> String {
     for (side, name) in names.iter().enumerate() {
         let threads = comparison.threads_us(side);
         if !threads.is_empty() {
-            let _ = writeln!(out, "CPU a command by thread, {name}:");
+            let _ = writeln!(out, "CPU per command by thread, {name}:");
             for (thread, spread) in threads {
                 let _ = writeln!(
                     out,
@@ -494,7 +496,9 @@ pub fn comparison_table(sides: [&Side; 2], comparison: &Comparison) -> String {
         "the generator was busy for at most {:.0} % of its threads' time{}",
         busiest * 100.0,
         match busiest > 0.95 {
-            true => " and may have set the limit: compare the CPU a command, or try more --threads",
+            true =>
+                " and may have been the bottleneck: compare the CPU time per command, or try \
+                 more --threads",
             false => "",
         }
     );

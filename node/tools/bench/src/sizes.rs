@@ -122,11 +122,11 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         "ms" => 1.0,
         "m" | "min" => 60e3,
         "h" => 3600e3,
-        _ => return Err(format!("`{text}` is no time (try 10s, 500ms or 2m)")),
+        _ => return Err(format!("`{text}` is not a duration (try 10s, 500ms or 2m)")),
     };
     scaled(digits, millis)
         .map(Duration::from_millis)
-        .ok_or_else(|| format!("`{text}` is no time (try 10s, 500ms or 2m)"))
+        .ok_or_else(|| format!("`{text}` is not a duration (try 10s, 500ms or 2m)"))
 }
 
 fn split_unit(text: &str) -> (&str, &str) {

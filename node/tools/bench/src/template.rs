@@ -93,7 +93,9 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
                         Some(d) if d == c => break,
                         Some('\\') if c == '"' => into.extend(chars.next()),
                         Some(d) => into.push(d),
-                        None => return Err(format!("a {c} without its end in `{line}`")),
+                        None => {
+                            return Err(format!("missing quote at end: unmatched {c} in `{line}`"));
+                        }
                     }
                 }
             }

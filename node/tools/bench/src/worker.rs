@@ -656,7 +656,7 @@ impl<'a> Worker<'a> {
         let Some(waiting) = connection.waiting.pop_front() else {
             let text = match outcome {
                 Outcome::Error => String::from_utf8_lossy(connection.skimmer.error_text()),
-                _ => "a reply to nothing".into(),
+                _ => "unsolicited reply".into(),
             };
             return Err(Failure::new(format!("the server says: {text}")));
         };

@@ -23,9 +23,9 @@ impl Address {
             return Ok(Address::Unix(text.into()));
         }
         let (host, port) = text.rsplit_once(':').unwrap_or(("", text));
-        let port = port
-            .parse()
-            .map_err(|_| format!("`{text}` is no address (host:port, or the path of a socket)"))?;
+        let port = port.parse().map_err(|_| {
+            format!("`{text}` is not an address (host:port, or the path of a socket)")
+        })?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let host = if host.is_empty() { "127.0.0.1" } else { host };
         Ok(Address::Tcp(host.to_owned(), port))

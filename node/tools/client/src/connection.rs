@@ -86,7 +86,7 @@ impl Connection {
                     return Ok(reply);
                 }
                 None if self.received.len() >= self.reply_bytes_max => {
-                    return Err(ClientError::Garbled("a reply without an end".into()));
+                    return Err(ClientError::Garbled("unterminated reply".into()));
                 }
                 None => {}
             }

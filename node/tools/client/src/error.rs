@@ -12,7 +12,7 @@ pub enum ClientError {
     #[error("{0}")]
     Refused(String),
     /// The reply was malformed or of an unexpected type.
-    #[error("an answer that makes no sense: {0}")]
+    #[error("unexpected reply: {0}")]
     Garbled(String),
 }
 

@@ -41,7 +41,7 @@ pub fn login_args() -> [Arg; 8] {
             .short('a')
             .visible_alias("pass"),
         flag("tls", "Connect with TLS. Needs --cacert or --insecure"),
-        option("cacert", "FILE", "Certificates of the trusted authorities"),
+        option("cacert", "FILE", "Trusted CA certificates"),
         option(
             "cert",
             "FILE",
@@ -69,7 +69,7 @@ pub fn tls(matches: &ArgMatches, is_secure: bool) -> Result<Option<Tls>, String>
         own: match (path("cert"), path("key")) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
-            _ => return Err("--cert and --key belong together".to_owned()),
+            _ => return Err("--cert and --key must be used together".to_owned()),
         },
         name: value(matches, "sni"),
         insecure: matches.get_flag("insecure"),

@@ -101,7 +101,10 @@ impl Target {
                 Ok(Stream::Unix(stream))
             }
             Address::Tcp(host, port) => {
-                let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+                let mut last = io::Error::new(
+                    io::ErrorKind::NotFound,
+                    "the host name does not resolve to an address",
+                );
                 for address in (host.as_str(), *port).to_socket_addrs()? {
                     match tcp(address, timeout) {
                         Ok(stream) => {

@@ -51,7 +51,10 @@ impl Tls {
             Some(file) => {
                 let trusted = Authorities::new(&certificates(file)?, &provider);
                 if trusted.count() == 0 {
-                    return Err(format!("{}: no usable certificate in it", file.display()));
+                    return Err(format!(
+                        "{}: contains no usable certificate",
+                        file.display()
+                    ));
                 }
                 let hosts = match options.name {
                     Some(_) => HostNames::Required,
@@ -111,7 +114,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         .collect::<Result<_, _>>()
         .map_err(failed)?;
     match all.is_empty() {
-        true => Err(format!("{}: no certificate in it", file.display())),
+        true => Err(format!("{}: contains no certificate", file.display())),
         false => Ok(all),
     }
 }

@@ -92,7 +92,7 @@ fn work(options: &Options, dir: &std::path::Path, index: u64) -> Result<bool, St
     let read = holdfast_raft_log::read_entry(&node.disk, &node.group, index);
     let entry = node.runtime.block_on(read).map_err(|e| text(&e))?;
     let entry = entry.ok_or(format!(
-        "The log has no entry {index}: it ends before it, or was cut behind it."
+        "The log has no entry {index}: it ends before it, or was compacted past it."
     ))?;
     let disk: &dyn Disk = &*node.disk;
     let mut skipped = node
@@ -101,14 +101,15 @@ fn work(options: &Options, dir: &std::path::Path, index: u64) -> Result<bool, St
         .map_err(|e| text(&e))?;
     print!("{}", describe(&entry));
     if skipped.0.contains(&index) {
-        println!("This node leaves it out.");
+        println!("This node skips this entry.");
     }
     if options.skip && !has_effects(&entry) {
         return Err(NOT_EFFECTS.into());
     }
     if options.skip && !options.confirmed {
         println!(
-            "\n{MEANING}\nNothing was changed. To have this node leave it out, add {CONFIRMATION}."
+            "\n{MEANING}\nNothing was changed. To make this node skip the entry, add \
+             {CONFIRMATION}."
         );
         return Ok(false);
     }
@@ -122,21 +123,20 @@ fn work(options: &Options, dir: &std::path::Path, index: u64) -> Result<bool, St
         node.runtime.block_on(write).map_err(|e| text(&e))?;
     }
     match options.skip {
-        true => println!("\nDone: this node leaves entry {index} out.\n{MEANING}"),
+        true => println!("\nDone: this node skips entry {index}.\n{MEANING}"),
         false => println!("\nDone: this node applies entry {index} again."),
     }
     Ok(true)
 }
 
-const MEANING: &str = "\
-What this means: the commands above have no effect on this node, whether they were acknowledged or not. Every other data
-node of the shard that ends at this entry needs the same. Nodes that have applied it hold other data than this one from then on:
-if there is one, do not skip anything; empty this node's directory and let it join again. A snapshot that a node has taken since is
-not changed by this.";
+const MEANING: &str = "What this means: the commands above have no effect on this node, even if they were acknowledged. Every other data node of
+the shard that exits at this entry must skip it too. Nodes that have applied it will diverge from this node: if there is such a
+node, do not skip anything; empty this node's directory and let it rejoin. Snapshots that a node has already taken are not
+affected.";
 
 const NOT_EFFECTS: &str = "
-It cannot be left out: only effects of commands can. Nothing was changed. If the node ends at this entry, and it has the same
-version as the others, empty its directory and let it join again.";
+This entry cannot be skipped: only command effects can. Nothing was changed. If the node exits at this entry and runs the same
+version as the others, empty its directory and let it rejoin.";
 
 /// Returns whether the entry contains command effects, the only kind that
 /// [`holdfast_shard::replica`] can skip.
@@ -153,8 +153,7 @@ fn describe(entry: &Committed) -> String {
         entry.index, entry.term, entry.leader
     );
     let Some(payload) = &entry.payload else {
-        return out
-            + "It is of the log's own: the start of a leadership, or a change of members.\n";
+        return out + "Internal Raft entry: the start of a term, or a membership change.\n";
     };
     let Entry {
         start,
@@ -166,14 +165,14 @@ fn describe(entry: &Committed) -> String {
             return out + &format!("{} bytes that cannot be read: {error}\n", payload.len());
         }
     };
-    out += &format!("Position of the effects before it: {start}\n");
+    out += &format!("Effect stream position before this entry: {start}\n");
     out += &match body {
         Body::Effects(effects) => {
             format!("Effects, {} bytes:\n{}", effects.len(), commands(&effects))
         }
         Body::Record(record) => format!("A decision about slots: {record:?}\n"),
         Body::Part { unit, content } => format!(
-            "Part of unit {unit}, {} bytes. It changes nothing by itself.\n",
+            "Part of unit {unit}, {} bytes. It has no effect on its own.\n",
             content.len()
         ),
         Body::Unit { unit, pieces } => {
@@ -182,14 +181,14 @@ fn describe(entry: &Committed) -> String {
                 text += &match piece {
                     Piece::Literal(bytes) => format!("  {}\n", short(bytes)),
                     Piece::Logged { len, .. } => {
-                        format!("  … {len} bytes that were logged in parts before …\n")
+                        format!("  … {len} bytes logged in earlier parts …\n")
                     }
                 };
             }
             text
         }
-        Body::Abort(unit) => format!("Unit {unit} is over without effect.\n"),
-        Body::Raise(level) => format!("Format level {level} is in force from here on.\n"),
+        Body::Abort(unit) => format!("Unit {unit} was discarded.\n"),
+        Body::Raise(level) => format!("Format level {level} applies from this entry on.\n"),
     };
     out + &metadata.to_string()
 }

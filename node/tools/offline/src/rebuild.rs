@@ -82,7 +82,7 @@ impl Stopped {
             option(
                 "shard",
                 "ID",
-                "The shard, if the directory has the logs of several",
+                "The shard, if the directory contains the logs of several shards",
             )
             .value_parser(shard),
         ]
@@ -99,7 +99,7 @@ impl Stopped {
         let raft = dir.join("raft");
         if !raft.is_dir() {
             return Err(format!(
-                "{}: no node under 'durability quorum' has its files here",
+                "{}: contains no files of a node under 'durability quorum'",
                 dir.display()
             ));
         }
@@ -170,15 +170,15 @@ fn work(options: &Options) -> Result<bool, String> {
     // Only the nodes of a durable server keep `nodes.conf` at this path.
     let next = match options.dir.join("raft/nodes.conf").exists() {
         true => {
-            "Start it as before: it serves with all the data it has. Then start new nodes with \
-             empty directories and the same 'durable-nodes': they join by themselves."
+            "Start it as before: it serves all the data it has. Then start new nodes with empty \
+             directories and the same 'durable-nodes': they join automatically."
         }
         false => {
-            "Start it; it leads the shard with all the data it has. Then CLUSTER FORGET the lost \
-             nodes, and join new ones, with empty directories, by CLUSTER MEET and CLUSTER \
-             REPLICATE.\n\
-             If slots were on their way to this shard or away from it, say CLUSTER GETHELDSLOTS \
-             there once the cluster is well: it lists keys that wait for your decision."
+            "Start it; it leads the shard with all the data it has. Then run CLUSTER FORGET for \
+             the lost nodes, and join new nodes with empty directories using CLUSTER MEET and \
+             CLUSTER REPLICATE.\nIf slots were being migrated to or from this shard, run CLUSTER \
+             GETHELDSLOTS there once the cluster is healthy: it lists keys that need your \
+             decision."
         }
     };
     println!(
@@ -201,11 +201,11 @@ fn which(raft: &Path, wanted: Option<ShardId>) -> Result<ShardId, String> {
         (Some(shard), all) if all.contains(&shard) => Ok(shard),
         (Some(shard), _) => Err(format!("{}: no log of shard {shard}", raft.display())),
         (None, [only]) => Ok(*only),
-        (None, []) => Err(format!("{}: no log of a shard is here", raft.display())),
+        (None, []) => Err(format!("{}: no shard log found", raft.display())),
         (None, several) => {
             let names: Vec<String> = several.iter().map(ToString::to_string).collect();
             Err(format!(
-                "{}: logs of several shards are here, say which with --shard: {}",
+                "{}: contains the logs of several shards, select one with --shard: {}",
                 raft.display(),
                 names.join(", ")
             ))
@@ -215,7 +215,7 @@ fn which(raft: &Path, wanted: Option<ShardId>) -> Result<ShardId, String> {
 
 fn name_of(found: &Survivor) -> String {
     let name = found.name().map(|name| name.to_string());
-    name.unwrap_or_else(|| "that is no member".into())
+    name.unwrap_or_else(|| "that is not a member".into())
 }
 
 fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
@@ -239,8 +239,8 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
         out += &format!("  {}  {}, {votes}{this}\n", member.name, kind(member.role));
     }
     if found.name().is_none() {
-        out += "This node is none of them: it was joining, or they had let it go. If they are well, \
-                do not rebuild\nthe shard from here.\n";
+        out += "This node is none of them: it was still joining, or had been removed. If they are \
+             healthy, do not\nrebuild the shard from this node.\n";
     }
     out += &format!(
         "\nIts log ends with {}; known to be committed: {}; its snapshot covers: {}; newest term: {}.\n",
@@ -252,42 +252,42 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
     if let Some(last) = found.last {
         // A term can have several leaders. The entries of the one with the greater id replace those
         // of the others.
-        out += &format!("That last entry is of leader {}.\n", last.leader);
+        out += &format!("The last entry was written by leader {}.\n", last.leader);
     }
     if let Some(why) = &found.ended {
         out += &format!(
-            "\nTHIS NODE DOES NOT TAKE PART ANY MORE. It has noted why:\n{why}.\n\
-             If other nodes of the shard are well, do not rebuild it from here. They would give \
-             way to this\none, and all that this one lacks would be lost.\n"
+            "\nTHIS NODE DOES NOT TAKE PART ANY MORE. Recorded reason:\n{why}.\nIf other nodes of \
+             the shard are healthy, do not rebuild it from this node. They would be\nsuperseded, \
+             and all data that this node lacks would be lost.\n"
         );
     }
     if found.lacks_committed() {
-        out += "ACKNOWLEDGED WRITES ARE MISSING HERE: entries are known to be committed that this node has not got.\n";
+        out += "ACKNOWLEDGED WRITES ARE MISSING HERE: this node lacks entries that are known to \
+             be committed.\n";
     }
     for (index, job) in undecided {
         out += &format!(
             "\nEntry {index} hands slots to another shard (migration {job}), and is not known to \
-             be committed.\nIt will be taken back, and this shard keeps the slots with their keys. \
-             If the other shard has\ntaken them over, it keeps them, and the keys here are put \
-             aside.\n"
+             be committed.\nIt will be reverted, and this shard keeps the slots with their keys. \
+             If the other shard has\ntaken them over, it keeps them, and the keys here are \
+             quarantined.\n"
         );
     }
     out += "
-What may be lost: every write behind that last entry that the other voters acknowledged without this node. Nothing here
-tells whether there are any. If another data node of this shard is left, look at it with this command first, and
-rebuild from the one whose last entry has the higher term. If the terms are equal, take the greater
-leader, in the order of 0 to 9 and a to f. Only if that is the same as well, take the higher number.
-What this node has and nobody acknowledged will count as written.
-Slots that were on their way to this shard: this node may have a part of their keys only, or may not
-know that the shard had taken them over. It keeps these keys hidden until the shard that they came from
-has handed them over, until another shard is heard to have them, or until you decide. CLUSTER
+What may be lost: every write after the last entry that the other voters acknowledged without this node. This node
+cannot determine whether there are any. If another data node of this shard survives, inspect it with this command first,
+and rebuild from the node whose last entry has the higher term. If the terms are equal, choose the greater
+leader ID (ordered 0 to 9, then a to f). Only if those are also equal, choose the higher entry index.
+Unacknowledged writes that this node has will count as committed.
+Slots that were being migrated to this shard: this node may have only some of their keys, or may not
+know that the shard had taken them over. It keeps these keys hidden until the source shard hands them
+off, until another shard is known to have them, or until you decide. CLUSTER
 GETHELDSLOTS lists them.
-The other data nodes above must never run again with their present disks. This node will take nothing from them, but
-among themselves they could still go on as this shard, with another history. Rebuild the shard from one node only.
-A witness may go on, since other shards need it. Have it join this one again by CLUSTER REPLICATE.
-That deletes what it has of this shard. If this node was joining, or is an old copy, first save the .snapshot file under
-'raft' in the witness's directory: it may have newer data.
-";
+The other data nodes above must never run again with their current disks. This node rejects their messages, but
+together they could continue as this shard with a divergent history. Rebuild the shard from one node only.
+A witness may go on running, since other shards need it. Rejoin it to this shard with CLUSTER REPLICATE,
+which deletes its data for this shard. If this node was joining, or is an old copy, first save the .snapshot file under
+'raft' in the witness's directory: it may have newer data.";
     out
 }
 

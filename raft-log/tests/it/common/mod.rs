@@ -256,7 +256,10 @@ impl Node {
 pub async fn until(what: &str, limit: Duration, mut is: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + limit;
     while !is() {
-        assert!(std::time::Instant::now() < deadline, "not in time: {what}");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "timed out waiting until: {what}"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

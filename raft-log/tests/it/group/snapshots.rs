@@ -46,7 +46,7 @@ fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
         .await;
         assert!(
             c.group.latest_snapshot().is_none(),
-            "a marker is no snapshot"
+            "a marker cannot be installed as a snapshot"
         );
         assert!(
             a.group
@@ -119,11 +119,11 @@ fn a_snapshot_gives_way_to_a_log_that_has_no_room() {
         let second = Bytes::from_static(b"second");
         a.group.propose(leadership, second).unwrap();
         let waits = || a.group.status().stalled.is_some();
-        until("the log waits for room", LONG, waits).await;
+        until("the log is waiting for disk space", LONG, waits).await;
         disk.hold_syncs(false);
         until("the snapshot goes", LONG, || !has_snapshot()).await;
         disk.set_capacity(None);
-        until("the log goes on", LONG, || a.items().len() == 2).await;
+        until("the log is writable again", LONG, || a.items().len() == 2).await;
         a.stop().await;
     });
 }
@@ -314,11 +314,11 @@ fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
         let long = Bytes::from("y".repeat(8000));
         a.group.propose(a.leadership().unwrap(), long).unwrap();
         let waits = || c.group.status().stalled.is_some();
-        until("the log waits for room", LONG, waits).await;
+        until("the log is waiting for disk space", LONG, waits).await;
         let b = cluster.start(1, Role::Data).await;
         until("b is back", LONG, || b.items().len() == 4).await;
         until("the snapshot goes", LONG, || !kept()).await;
-        until("the log goes on", LONG, || !waits()).await;
+        until("the log is writable again", LONG, || !waits()).await;
         for node in [a, b, c] {
             node.stop().await;
         }

@@ -112,7 +112,7 @@ fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
         };
         let to_b = || a.group.transfer_to(name(1));
         let (one, other, ()) = tokio::join!(to_b(), to_b(), release);
-        let refused = Err(ChangeError::Busy("a transfer is under way".into()));
+        let refused = Err(ChangeError::Busy("a transfer is in progress".into()));
         assert!(one != refused && other != refused, "{one:?}, {other:?}");
         until("b leads", LONG, || b.leadership().is_some()).await;
         for node in [a, b, c] {

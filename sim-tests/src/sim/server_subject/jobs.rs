@@ -220,12 +220,12 @@ impl Jobs {
             .partition(|job| is_moved(&job));
         if !moved.is_empty() || popped.len() > known.unanswered {
             wrong.push(format!(
-                "jobs are lost: {moved:?}, and {popped:?} with {} answers",
+                "jobs are lost: {moved:?}, and {popped:?} with {} unanswered pops",
                 known.unanswered
             ));
         }
         self.world.note(format_args!(
-            "{} jobs, {} given, {} lost with {} answers",
+            "{} jobs, {} given, {} lost with {} unanswered pops",
             known.made.len(),
             known.given.len(),
             popped.len(),

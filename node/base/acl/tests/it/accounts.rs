@@ -159,13 +159,13 @@ fn a_file_ends_the_connections_of_those_who_are_not_in_it() {
     let consequences = users.load(&table, "f", file).expect("a file");
     assert_eq!(consequences.gone, [before[2]], "only c is gone");
     let narrowed: Vec<_> = consequences.narrowed.iter().map(|n| n.user).collect();
-    assert_eq!(narrowed, [before[1]], "only b may listen to less");
+    assert_eq!(narrowed, [before[1]], "only b lost channels");
     assert!(consequences.narrowed[0].covers(b"x", false));
     assert!(!consequences.narrowed[0].covers(b"y", false));
     assert_eq!(
         id(&users, b"a"),
         Some(before[0]),
-        "who is logged in stays it"
+        "the user id is unchanged"
     );
     assert_eq!(id(&users, b"b"), Some(before[1]));
     assert_eq!(id(&users, b"c"), None);
@@ -200,7 +200,7 @@ fn one_restricted_user_is_enough_to_check_everybody() {
     assert_eq!(users.delete(b"u"), Some(id));
     assert!(users.is_plain());
     users.set(&table, b"other", &[b"on"]).expect("rules");
-    assert!(!may(&users, id), "whose user is gone may do nothing");
+    assert!(!may(&users, id), "a deleted user has no permissions");
 }
 
 fn event(object: &str) -> Event {

@@ -64,7 +64,7 @@ impl Control {
                     info!("Handed the shard over to {next}: this node is not in 'durable-nodes'");
                 }
                 Some((next, Err(error))) => {
-                    warn!("The shard was not handed over to {next}: {error}");
+                    warn!("Failed to hand the shard over to {next}: {error}");
                 }
                 None => {}
             }
@@ -86,8 +86,9 @@ impl Control {
         if now_ms >= tell_at {
             forming.spare_told_at = Some(u64::MAX);
             warn!(
-                "The durable server has {running} members, and 'durable-nodes' names {wanted} nodes. \
-                 Give all nodes the same list, and stop a node that is not on it: it is removed then"
+                "The durable server has {running} members, but 'durable-nodes' lists {wanted} \
+                 nodes. Configure the same list on all nodes, and stop any node that is not \
+                 listed so that it is removed"
             );
         }
     }

@@ -31,8 +31,8 @@ impl Task {
             None => self.on_command(it.token, &it.argv, it.proto).await,
             Some(node) if self.now().mono_ms >= it.until_ms => {
                 let why = format!(
-                    "ERR Node {node} has not been heard since this one has started: it is not known \
-                     yet whether it is under 'durability quorum'. Try again in a moment"
+                    "ERR Node {node} has not responded since this node started, so it is unknown \
+                     whether it is under 'durability quorum'. Try again in a moment"
                 );
                 self.answer(it.token, Err(why)).await;
             }
@@ -129,7 +129,7 @@ impl Task {
         for m in moves {
             let job = draw_job(directory.line);
             tracing::info!(
-                "Slot migration {job} of {} to {} begins",
+                "Slot migration {job} of {} to {} started",
                 m.slots,
                 m.target_node
             );
@@ -175,7 +175,7 @@ impl Task {
             let (asked, mut request) = parsed?;
             let Some(slots) = self.jobs.slots().filter(|slots| slots.shard() == asked) else {
                 return Err(
-                    "NOTPRIMARY This node is not the primary of the shard that is asked".into(),
+                    "NOTPRIMARY This node is not the primary of the requested shard".into(),
                 );
             };
             if let Request::Export {

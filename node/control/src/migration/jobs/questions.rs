@@ -74,10 +74,11 @@ impl Task {
                 .as_ref()
                 .is_some_and(|it| it.introduced);
             if !ex.speaks_for(leadership) {
-                return b"-NOTPRIMARY This node holds no lease of its office\r\n".to_vec();
+                return b"-NOTPRIMARY This node holds no leader lease\r\n".to_vec();
             }
             if is_outcome && !is_introduced {
-                return b"-NOTPRIMARY This node has yet to hear of the others\r\n".to_vec();
+                return b"-NOTPRIMARY This node has not received the other nodes' state yet\r\n"
+                    .to_vec();
             }
             if let Some(job) = given_up
                 && let Some(lines) = ex.quorum().and_then(|it| Some(it.group()?.lines()))
@@ -121,7 +122,7 @@ pub(super) fn is_unsure(reply: &Result<Reply, String>) -> bool {
 }
 
 fn is_lost(outcome: &Reply) -> String {
-    format!("an answer of an unknown kind: {outcome:?}")
+    format!("unexpected reply type: {outcome:?}")
 }
 
 pub(super) fn outcome_of(reply: Result<Reply, String>) -> Result<JobOutcome, String> {

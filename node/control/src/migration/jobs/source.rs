@@ -102,7 +102,7 @@ impl Task {
                 self.running.remove(&job);
                 let state = self.jobs.source_job(job).map(|it| it.state());
                 debug_assert!(state.is_none_or(|s| s != SourceState::Deciding));
-                tracing::info!("Slot migration {job} away from here: {}", ending.as_str());
+                tracing::info!("Slot migration {job} (export): {}", ending.as_str());
             }
         }
     }
@@ -113,7 +113,7 @@ impl Task {
         let target = self.jobs.source_job(job);
         let target = target.map(|it| (it.target_node(), it.target()));
         if decides && !target.is_some_and(|(node, shard)| self.is_member(node, shard)) {
-            let why = "The target node has no log any more, or is in another shard";
+            let why = "The target node no longer has a log, or is in another shard";
             return self.jobs.source(job, now, |it| it.on_refused(why, now));
         }
         if let SlotRecord::Forget { .. } = record {

@@ -10,9 +10,9 @@ use holdfast_raft_log::planted::planted;
 use holdfast_slot_migration::{JobOutcome, LinkMessage, Request, SlotRecord, TargetAction};
 
 /// The reason why a job stays in doubt even though its source does not know it.
-const ONLY_KEYS: &str = "this shard was rebuilt, the source shard does not know of the job, and no \
-                         other shard is heard to have these keys: they may be the only ones. If \
-                         this lasts, see CLUSTER GETHELDSLOTS";
+const ONLY_KEYS: &str = "this shard was rebuilt, the source shard does not know the job, and no \
+     other shard is known to have these keys: they may be the only copy. If this persists, see \
+     CLUSTER GETHELDSLOTS";
 
 impl Task {
     pub(super) async fn drive_target(&mut self, job: JobId, action: TargetAction) {
@@ -21,7 +21,7 @@ impl Task {
                 self.propose_stage(job, record).await;
             }
             TargetAction::Propose(SlotRecord::Staged { .. }) if !self.knows_source(job) => {
-                tracing::warn!("Slot migration {job}: its source is in another shard now");
+                tracing::warn!("Slot migration {job}: the source node is now in another shard");
                 self.propose(SlotRecord::Abort { job }).await;
             }
             TargetAction::Propose(record) => {
@@ -38,7 +38,7 @@ impl Task {
                     .and_then(|s| s.stagings().get(&job))
                     .map(|s| s.slots.clone())
                 else {
-                    let error = reply.err().unwrap_or_else(|| "the job is over".into());
+                    let error = reply.err().unwrap_or_else(|| "the job has ended".into());
                     return self.answer(token, Err(format!("ERR {error}"))).await;
                 };
                 match reply {
@@ -84,7 +84,7 @@ impl Task {
                 );
             }
             TargetAction::Finished(ending) => {
-                tracing::info!("Slot migration {job} to here: {}", ending.as_str());
+                tracing::info!("Slot migration {job} (import): {}", ending.as_str());
             }
         }
     }
@@ -130,8 +130,8 @@ impl Task {
             return self.cx.directory.want_newer();
         }
         tracing::warn!(
-            "Slot migration {job}: the source shard was rebuilt, and has the slots. The keys that \
-             have come here may be newer than its own. They are put aside"
+            "Slot migration {job}: the source shard was rebuilt and owns the slots. The keys \
+             imported here may be newer than its own, and are quarantined"
         );
         self.propose(SlotRecord::Take { job, taken: 0 }).await;
     }
@@ -145,8 +145,8 @@ impl Task {
         let staging = self.jobs.slots().and_then(|log| log.stagings().get(job));
         if let Some(staging) = staging.filter(|it| it.was_rebuilt()) {
             tracing::warn!(
-                "Slots {} were handed to this shard before it was rebuilt: it serves the keys that \
-                 it has, some may be lost",
+                "Slots {} were handed off to this shard before it was rebuilt: it serves the keys \
+                 that it has, but some may be lost",
                 staging.slots
             );
         }

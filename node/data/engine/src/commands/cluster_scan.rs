@@ -117,7 +117,7 @@ pub const COMMANDS: &[Command] = &[Command::new(
         group: Group::Cluster,
         since: "9.1.0",
         complexity: "O(N)",
-        summary: "Steps through the keys of a whole cluster.",
+        summary: "Iterates over the keys of the whole cluster.",
         args: "cursor [MATCH=match-pattern:pattern] [COUNT=count:int] [TYPE=type] [SLOT=slot:int]",
         tips: &[
             "nondeterministic_output",

@@ -96,7 +96,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Subtracts one from an integer.",
+            summary: "Decrements the integer value of a key by one.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -117,7 +117,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Subtracts a number from an integer.",
+            summary: "Decrements the integer value of a key by a number.",
             args: "key:key decrement:int",
             ..CommandSpec::EMPTY
         },
@@ -138,7 +138,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Adds one to an integer.",
+            summary: "Increments the integer value of a key by one.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -159,7 +159,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Adds a number to an integer.",
+            summary: "Increments the integer value of a key by a number.",
             args: "key:key increment:int",
             ..CommandSpec::EMPTY
         },
@@ -180,7 +180,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Adds a decimal number to a number.",
+            summary: "Increments the value of a key by a floating-point number.",
             args: "key:key increment:double",
             ..CommandSpec::EMPTY
         },

@@ -202,7 +202,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Lets a key expire after some seconds.",
+            summary: "Sets a key's time to live in seconds.",
             args: "key:key seconds:int [(NX | XX | GT | LT)<condition>@7.0.0]",
             ..CommandSpec::EMPTY
         },
@@ -218,7 +218,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Lets a key expire after some milliseconds.",
+            summary: "Sets a key's time to live in milliseconds.",
             args: "key:key milliseconds:int [(NX | XX | GT | LT)<condition>@7.0.0]",
             ..CommandSpec::EMPTY
         },
@@ -234,7 +234,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.2.0",
             complexity: "O(1)",
-            summary: "Lets a key expire at a time given in Unix seconds.",
+            summary: "Sets a key to expire at a Unix time in seconds.",
             args: "key:key unix-time-seconds:time [(NX | XX | GT | LT)<condition>@7.0.0]",
             ..CommandSpec::EMPTY
         },
@@ -250,7 +250,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Lets a key expire at a time given in Unix milliseconds.",
+            summary: "Sets a key to expire at a Unix time in milliseconds.",
             args: "key:key unix-time-milliseconds:time [(NX | XX | GT | LT)<condition>@7.0.0]",
             ..CommandSpec::EMPTY
         },
@@ -266,7 +266,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Tells how many seconds a key has left.",
+            summary: "Returns a key's remaining time to live in seconds.",
             args: "key:key",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -283,7 +283,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Tells how many milliseconds a key has left.",
+            summary: "Returns a key's remaining time to live in milliseconds.",
             args: "key:key",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -300,7 +300,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "7.0.0",
             complexity: "O(1)",
-            summary: "Tells when a key expires, in Unix seconds.",
+            summary: "Returns a key's expiration as a Unix time in seconds.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -316,7 +316,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "7.0.0",
             complexity: "O(1)",
-            summary: "Tells when a key expires, in Unix milliseconds.",
+            summary: "Returns a key's expiration as a Unix time in milliseconds.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -332,7 +332,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.2.0",
             complexity: "O(1)",
-            summary: "Cancels the expiry of a key.",
+            summary: "Removes a key's expiration.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },

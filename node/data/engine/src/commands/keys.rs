@@ -543,7 +543,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "3.2.1",
             complexity: "O(N)",
-            summary: "Marks keys as just used, and counts those that exist.",
+            summary: "Updates the last access time of keys and counts those that exist.",
             args: "key:key...",
             tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
             ..CommandSpec::EMPTY
@@ -560,7 +560,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Tells the data type of a key.",
+            summary: "Returns the data type of a key.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -579,7 +579,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Gives a key another name, and replaces the key that has it.",
+            summary: "Renames a key, overwriting the destination.",
             args: "key:key newkey:key#1",
             ..CommandSpec::EMPTY
         },
@@ -598,7 +598,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Gives a key another name if that is free.",
+            summary: "Renames a key if the new name does not exist.",
             args: "key:key newkey:key#1",
             ..CommandSpec::EMPTY
         },
@@ -655,7 +655,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Server,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Counts the keys of the database.",
+            summary: "Returns the number of keys in the database.",
             tips: &["request_policy:all_shards", "response_policy:agg_sum"],
             ..CommandSpec::EMPTY
         },
@@ -670,7 +670,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Picks a key at random.",
+            summary: "Returns a random key.",
             tips: &[
                 "request_policy:all_shards",
                 "response_policy:special",
@@ -705,7 +705,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Server,
             since: "4.0.0",
             complexity: "O(N)",
-            summary: "Exchanges the contents of two databases.",
+            summary: "Swaps two databases.",
             args: "index1:int index2:int",
             databases: Some(|argv, found| databases_at(argv, &[1, 2], found)),
             ..CommandSpec::EMPTY
@@ -736,7 +736,7 @@ pub const COMMANDS: &[Command] = &[
             categories: Acl::NONE,
             group: Group::Generic,
             since: "2.2.3",
-            summary: "Tells how keys are stored and used.",
+            summary: "Inspects how keys are stored and accessed.",
             ..CommandSpec::EMPTY
         },
         object,
@@ -751,7 +751,7 @@ pub const COMMANDS: &[Command] = &[
                     group: Group::Generic,
                     since: "2.2.3",
                     complexity: "O(1)",
-                    summary: "Tells how a value is stored in memory.",
+                    summary: "Returns the internal encoding of a value.",
                     args: "key:key",
                     tips: &["nondeterministic_output"],
                     ..CommandSpec::EMPTY
@@ -768,7 +768,7 @@ pub const COMMANDS: &[Command] = &[
                     group: Group::Generic,
                     since: "4.0.0",
                     complexity: "O(1)",
-                    summary: "Tells how often a key is used, as LFU eviction counts it.",
+                    summary: "Returns the LFU access frequency of a key.",
                     args: "key:key",
                     tips: &["nondeterministic_output"],
                     ..CommandSpec::EMPTY
@@ -799,7 +799,7 @@ pub const COMMANDS: &[Command] = &[
                     group: Group::Generic,
                     since: "2.2.3",
                     complexity: "O(1)",
-                    summary: "Tells for how many seconds a key has not been used.",
+                    summary: "Returns the number of seconds since a key was last accessed.",
                     args: "key:key",
                     tips: &["nondeterministic_output"],
                     ..CommandSpec::EMPTY
@@ -816,7 +816,7 @@ pub const COMMANDS: &[Command] = &[
                     group: Group::Generic,
                     since: "2.2.3",
                     complexity: "O(1)",
-                    summary: "Tells how many references a value has.",
+                    summary: "Returns the reference count of a value.",
                     args: "key:key",
                     tips: &["nondeterministic_output"],
                     ..CommandSpec::EMPTY
@@ -835,7 +835,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Packs a value so that RESTORE can create it elsewhere.",
+            summary: "Serializes a value for use with RESTORE.",
             args: "key:key",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -852,7 +852,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Creates a key from a value that DUMP has packed.",
+            summary: "Creates a key from a value serialized by DUMP.",
             args: "key:key ttl:int serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] [IDLETIME=seconds:int@5.0.0] [FREQ=frequency:int@5.0.0]",
             ..CommandSpec::EMPTY
         },
@@ -868,7 +868,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Server,
             since: "3.0.0",
             complexity: "O(1)",
-            summary: "Is RESTORE for a slot that is being imported.",
+            summary: "Restores a key into a slot that is being imported.",
             args: "key:key ttl:int serialized-value [REPLACE@3.0.0] [ABSTTL@5.0.0] [IDLETIME=seconds:int@5.0.0] [FREQ=frequency:int@5.0.0]",
             syscmd: true,
             ..CommandSpec::EMPTY

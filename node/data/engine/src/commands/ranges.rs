@@ -213,7 +213,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "2.0.0",
             complexity: "O(1)",
-            summary: "Adds text to the end of a string.",
+            summary: "Appends a value to a string.",
             args: "key:key value",
             ..CommandSpec::EMPTY
         },
@@ -229,7 +229,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "2.4.0",
             complexity: "O(N)",
-            summary: "Reads a part of a string.",
+            summary: "Returns a substring of a string.",
             args: "key:key start:int end:int",
             ..CommandSpec::EMPTY
         },
@@ -245,7 +245,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "7.0.0",
             complexity: "O(N*M)",
-            summary: "Finds the longest subsequence that two strings share.",
+            summary: "Finds the longest common subsequence of two strings.",
             args: "key1:key key2:key [LEN] [IDX] [MINMATCHLEN=min-match-len:int] [WITHMATCHLEN]",
             ..CommandSpec::EMPTY
         },
@@ -277,7 +277,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "2.2.0",
             complexity: "O(1)",
-            summary: "Tells the length of a string.",
+            summary: "Returns the length of a string.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -293,7 +293,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Reads a part of a string.",
+            summary: "Returns a substring of a string.",
             args: "key:key start:int end:int",
             ..CommandSpec::EMPTY
         },

@@ -242,7 +242,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "2.8.0",
             complexity: "O(1)",
-            summary: "Steps through the keys of the database.",
+            summary: "Iterates over the keys of the database.",
             args: "cursor:int [MATCH=pattern:pattern] [COUNT=count:int] [TYPE=type@6.0.0]",
             tips: &[
                 "nondeterministic_output",

@@ -387,7 +387,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Generic,
             since: "1.0.0",
             complexity: "O(N+M*log(M))",
-            summary: "Sorts a list, set or sorted set, and can store the result.",
+            summary: "Sorts a list, set or sorted set, optionally storing the result.",
             args: "key:key [BY=by-pattern:pattern#1~pattern] [LIMIT={offset:int count:int}<limit>] [GET=get-pattern:pattern#1~pattern...+] [(ASC | DESC)<order>] [ALPHA<sorting>] [STORE=destination:key#2]",
             find_keys: Some(keys),
             ..CommandSpec::EMPTY

@@ -542,7 +542,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "6.2.0",
             complexity: "O(1)",
-            summary: "Reads a string and deletes it.",
+            summary: "Returns a string and deletes its key.",
             args: "key:key",
             ..CommandSpec::EMPTY
         },
@@ -563,7 +563,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "6.2.0",
             complexity: "O(1)",
-            summary: "Reads a string and changes when it expires.",
+            summary: "Returns a string and updates its expiration.",
             args: "key:key [(EX=seconds:int | PX=milliseconds:int | EXAT=unix-time-seconds:time | PXAT=unix-time-milliseconds:time | PERSIST)<expiration>]",
             ..CommandSpec::EMPTY
         },
@@ -681,7 +681,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Sets a string that expires after some milliseconds.",
+            summary: "Sets a string with a time to live in milliseconds.",
             args: "key:key milliseconds:int value",
             ..CommandSpec::EMPTY
         },
@@ -722,7 +722,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::String,
             since: "2.0.0",
             complexity: "O(1)",
-            summary: "Sets a string that expires after some seconds.",
+            summary: "Sets a string with a time to live in seconds.",
             args: "key:key seconds:int value",
             ..CommandSpec::EMPTY
         },

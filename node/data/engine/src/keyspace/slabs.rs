@@ -486,7 +486,7 @@ impl Slabs {
         };
         let memory = match memory {
             Ok(memory) => memory.cast::<u8>(),
-            Err(error) => panic!("no memory for keys: {error}"),
+            Err(error) => panic!("cannot allocate memory for keys: {error}"),
         };
         sanitizer::poison(memory, CHUNK);
         let first = {
@@ -588,7 +588,7 @@ impl Drop for Slabs {
             }
             // SAFETY: `new_chunk` mapped this region with the same size, and it is no longer used.
             if let Err(error) = unsafe { munmap(memory.cast::<c_void>(), CHUNK) } {
-                panic!("memory of keys cannot be given back: {error}");
+                panic!("cannot release key memory to the OS: {error}");
             }
             let mut numbers = NUMBERS.lock().unwrap_or_else(|e| e.into_inner());
             numbers.free.push(first);

@@ -244,7 +244,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Bitmap,
             since: "3.2.0",
             complexity: "O(1)",
-            summary: "Reads and changes integers of any width within a string.",
+            summary: "Reads and modifies integer bit fields in a string.",
             args: "key:key [(GET={encoding offset:int}<get-block> | {[OVERFLOW=(WRAP | SAT | FAIL)<overflow-block>] (SET={encoding offset:int value:int}<set-block> | INCRBY={encoding offset:int increment:int}<incrby-block>)<write-operation>}<write>)<operation>...]",
             find_keys: Some(bitfield_keys),
             ..CommandSpec::EMPTY
@@ -261,7 +261,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Bitmap,
             since: "6.0.0",
             complexity: "O(1)",
-            summary: "Reads integers of any width within a string.",
+            summary: "Reads integer bit fields in a string.",
             args: "key:key [GET={encoding offset:int}<get-block>...+]",
             ..CommandSpec::EMPTY
         },

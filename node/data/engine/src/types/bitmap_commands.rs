@@ -320,7 +320,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Bitmap,
             since: "2.6.0",
             complexity: "O(N)",
-            summary: "Combines strings bit by bit and stores the result.",
+            summary: "Performs a bitwise operation on strings and stores the result.",
             args: "(AND | OR | XOR | NOT)<operation> destkey:key key:key#1...",
             ..CommandSpec::EMPTY
         },

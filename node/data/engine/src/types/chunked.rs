@@ -54,7 +54,7 @@ impl<T> Chunked<T> {
 
     /// Removes the element at `at` and moves the last element into its position.
     pub fn swap_remove(&mut self, at: usize) -> T {
-        let last = self.pop().expect("an index within");
+        let last = self.pop().expect("index out of bounds");
         if at == self.len() {
             last
         } else {

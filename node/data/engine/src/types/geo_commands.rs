@@ -155,7 +155,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.0",
             complexity: "O(log(N))",
-            summary: "Adds places by longitude and latitude.",
+            summary: "Adds locations by longitude and latitude.",
             args: "key:key [(NX | XX)<condition>@6.2.0] [CH<change>@6.2.0] {longitude:double latitude:double member}<data>...",
             ..CommandSpec::EMPTY
         },
@@ -171,7 +171,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.0",
             complexity: "O(1)",
-            summary: "Measures the distance between two places.",
+            summary: "Returns the distance between two locations.",
             args: "key:key member1 member2 [(M | KM | FT | MI)<unit>]",
             ..CommandSpec::EMPTY
         },
@@ -187,7 +187,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.0",
             complexity: "O(1)",
-            summary: "Returns places as geohash strings.",
+            summary: "Returns locations as geohash strings.",
             args: "key:key [member...]",
             ..CommandSpec::EMPTY
         },
@@ -203,7 +203,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.0",
             complexity: "O(1)",
-            summary: "Returns the longitude and latitude of places.",
+            summary: "Returns the longitude and latitude of locations.",
             args: "key:key [member...]",
             ..CommandSpec::EMPTY
         },

@@ -526,7 +526,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.0",
             complexity: "O(N+log(M))",
-            summary: "Finds places around a point, and can store them.",
+            summary: "Finds locations within a radius of a point, optionally storing them.",
             args: "key:key longitude:double latitude:double radius:double (M | KM | FT | MI)<unit> [WITHCOORD] [WITHDIST] [WITHHASH] [{COUNT=count:int [ANY@6.2.0]}<count-block>] [(ASC | DESC)<order>] [(STORE=storekey:key#1~key | STOREDIST=storedistkey:key#2~key)<store>]",
             find_keys: Some(georadius_keys),
             ..CommandSpec::EMPTY
@@ -543,7 +543,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.10",
             complexity: "O(N+log(M))",
-            summary: "Finds places around a point.",
+            summary: "Finds locations within a radius of a point.",
             args: "key:key longitude:double latitude:double radius:double (M | KM | FT | MI)<unit> [WITHCOORD] [WITHDIST] [WITHHASH] [{COUNT=count:int [ANY@6.2.0]}<count-block>] [(ASC | DESC)<order>]",
             ..CommandSpec::EMPTY
         },
@@ -585,7 +585,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.0",
             complexity: "O(N+log(M))",
-            summary: "Finds places around another place, and can store them.",
+            summary: "Finds locations within a radius of a member, optionally storing them.",
             args: "key:key member radius:double (M | KM | FT | MI)<unit> [WITHCOORD] [WITHDIST] [WITHHASH] [{COUNT=count:int [ANY]}<count-block>] [(ASC | DESC)<order>] [(STORE=storekey:key#1~key | STOREDIST=storedistkey:key#2~key)<store>]",
             find_keys: Some(georadius_keys),
             ..CommandSpec::EMPTY
@@ -602,7 +602,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "3.2.10",
             complexity: "O(N+log(M))",
-            summary: "Finds places around another place.",
+            summary: "Finds locations within a radius of a member.",
             args: "key:key member radius:double (M | KM | FT | MI)<unit> [WITHCOORD] [WITHDIST] [WITHHASH] [{COUNT=count:int [ANY]}<count-block>] [(ASC | DESC)<order>]",
             ..CommandSpec::EMPTY
         },
@@ -618,7 +618,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "6.2.0",
             complexity: "O(N+log(M))",
-            summary: "Finds places within a circle, a box or a polygon.",
+            summary: "Finds locations within a circle, a box or a polygon.",
             args: "key:key [(FROMMEMBER=member | FROMLONLAT={longitude:double latitude:double}<fromlonlat>)<from>] ({BYRADIUS=radius:double (M | KM | FT | MI)<unit>}<circle> | {BYBOX=width:double height:double (M | KM | FT | MI)<unit>}<box> | {BYPOLYGON=num-vertices:int {longitude:double latitude:double}<vertices>...}<polygon>@9.0.0)<by> [(ASC | DESC)<order>] [{COUNT=count:int [ANY]}<count-block>] [WITHCOORD] [WITHDIST] [WITHHASH]",
             ..CommandSpec::EMPTY
         },
@@ -637,7 +637,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Geo,
             since: "6.2.0",
             complexity: "O(N+log(M))",
-            summary: "Stores the places within a circle, a box or a polygon.",
+            summary: "Stores the locations within a circle, a box or a polygon.",
             args: "destination:key source:key#1 [(FROMMEMBER=member | FROMLONLAT={longitude:double latitude:double}<fromlonlat>)<from>] ({BYRADIUS=radius:double (M | KM | FT | MI)<unit>}<circle> | {BYBOX=width:double height:double (M | KM | FT | MI)<unit>}<box> | {BYPOLYGON=num-vertices:int {longitude:double latitude:double}<vertices>...}<polygon>@9.0.0)<by> [(ASC | DESC)<order>] [{COUNT=count:int [ANY]}<count-block>] [STOREDIST]",
             ..CommandSpec::EMPTY
         },

@@ -39,7 +39,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.0.0",
             complexity: "O(1)",
-            summary: "Tells whether a hash has a field.",
+            summary: "Checks whether a hash field exists.",
             args: "key:key field",
             ..CommandSpec::EMPTY
         },
@@ -55,7 +55,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.0.0",
             complexity: "O(1)",
-            summary: "Reads a field of a hash.",
+            summary: "Returns the value of a hash field.",
             args: "key:key field",
             ..CommandSpec::EMPTY
         },
@@ -71,7 +71,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.0.0",
             complexity: "O(N)",
-            summary: "Reads all fields of a hash with their values.",
+            summary: "Returns all fields and values of a hash.",
             args: "key:key",
             tips: &["nondeterministic_output_order"],
             ..CommandSpec::EMPTY
@@ -93,7 +93,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.1.0",
             complexity: "O(N)",
-            summary: "Reads fields of a hash and deletes them.",
+            summary: "Returns the values of hash fields and deletes the fields.",
             args: "key:key FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -114,7 +114,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.0.0",
             complexity: "O(1)",
-            summary: "Adds a number to an integer field of a hash.",
+            summary: "Increments the integer value of a hash field.",
             args: "key:key field increment:int",
             ..CommandSpec::EMPTY
         },
@@ -135,7 +135,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.6.0",
             complexity: "O(1)",
-            summary: "Adds a decimal number to a field of a hash.",
+            summary: "Increments a hash field by a floating-point number.",
             args: "key:key field increment:double",
             ..CommandSpec::EMPTY
         },
@@ -184,7 +184,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.0.0",
             complexity: "O(N)",
-            summary: "Reads several fields of a hash.",
+            summary: "Returns the values of several hash fields.",
             args: "key:key field...",
             ..CommandSpec::EMPTY
         },
@@ -216,7 +216,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "6.2.0",
             complexity: "O(N)",
-            summary: "Picks fields of a hash at random.",
+            summary: "Returns random fields of a hash.",
             args: "key:key [{count:int [WITHVALUES]}<options>]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -233,7 +233,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "2.8.0",
             complexity: "O(1)",
-            summary: "Steps through the fields of a hash.",
+            summary: "Iterates over the fields of a hash.",
             args: "key:key cursor:int [MATCH=pattern:pattern] [COUNT=count:int] [NOVALUES]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -282,7 +282,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "3.2.0",
             complexity: "O(1)",
-            summary: "Tells the length of a field's value.",
+            summary: "Returns the length of a hash field's value.",
             args: "key:key field",
             ..CommandSpec::EMPTY
         },

@@ -31,7 +31,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Lets fields of a hash expire after some seconds.",
+            summary: "Sets the time to live of hash fields in seconds.",
             args: "key:key seconds:int [(NX | XX | GT | LT)<condition>] FIELDS={numfields:int field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -47,7 +47,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Lets fields of a hash expire after some milliseconds.",
+            summary: "Sets the time to live of hash fields in milliseconds.",
             args: "key:key milliseconds:int [(NX | XX | GT | LT)<condition>@9.0.0] FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -63,7 +63,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Lets fields of a hash expire at a time given in Unix seconds.",
+            summary: "Sets hash fields to expire at a Unix time in seconds.",
             args: "key:key unix-time-seconds:int [(NX | XX | GT | LT)<condition>@9.0.0] FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -79,7 +79,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Lets fields of a hash expire at a time given in Unix milliseconds.",
+            summary: "Sets hash fields to expire at a Unix time in milliseconds.",
             args: "key:key unix-time-milliseconds:int [(NX | XX | GT | LT)<condition>@9.0.0] FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -95,7 +95,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Tells how many seconds fields of a hash have left.",
+            summary: "Returns the remaining time to live of hash fields in seconds.",
             args: "key:key FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -111,7 +111,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Tells how many milliseconds fields of a hash have left.",
+            summary: "Returns the remaining time to live of hash fields in milliseconds.",
             args: "key:key FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -127,7 +127,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Tells when fields of a hash expire, in Unix seconds.",
+            summary: "Returns the expiration of hash fields as a Unix time in seconds.",
             args: "key:key FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -143,7 +143,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Tells when fields of a hash expire, in Unix milliseconds.",
+            summary: "Returns the expiration of hash fields as a Unix time in milliseconds.",
             args: "key:key FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },
@@ -159,7 +159,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Cancels the expiry of fields of a hash.",
+            summary: "Removes the expiration of hash fields.",
             args: "key:key FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },

@@ -30,7 +30,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hash,
             since: "9.0.0",
             complexity: "O(N)",
-            summary: "Reads fields of a hash and changes when they expire.",
+            summary: "Returns the values of hash fields and updates their expiration.",
             args: "key:key [(EX=seconds:int | PX=milliseconds:int | EXAT=unix-time-seconds:time | PXAT=unix-time-milliseconds:time | PERSIST)<expiration>] FIELDS={numfields:int#0 field...}<fields>",
             ..CommandSpec::EMPTY
         },

@@ -212,7 +212,7 @@ impl HashValue {
             self.make_table(0);
         }
         let HashValue::Table(table) = self else {
-            unreachable!("a small hash has just been made large");
+            unreachable!("hash was just converted to a table");
         };
         let put = table.put_with(field, value, |old| match (ttl, old) {
             (FieldTtl::At(at), _) => at.min(NEVER - 1),

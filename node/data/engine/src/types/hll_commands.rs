@@ -353,7 +353,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Hyperloglog,
             since: "2.8.9",
             complexity: "O(1)",
-            summary: "Estimates how many different elements were added.",
+            summary: "Estimates the number of distinct elements in HyperLogLogs.",
             args: "key:key...",
             ..CommandSpec::EMPTY
         },
@@ -387,7 +387,7 @@ pub const COMMANDS: &[Command] = &[
             keys: &[KeySpec::range(Key::RW.and(Key::ACCESS), 2, 0, 1)],
             group: Group::Hyperloglog,
             since: "2.8.9",
-            summary: "Shows the inside of a HyperLogLog.",
+            summary: "Inspects the internals of a HyperLogLog.",
             args: "subcommand key:key",
             syscmd: true,
             ..CommandSpec::EMPTY

@@ -17,7 +17,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Reads one element of a list.",
+            summary: "Returns a list element by index.",
             args: "key:key index:int",
             ..CommandSpec::EMPTY
         },
@@ -70,7 +70,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Takes elements from the head of a list.",
+            summary: "Removes and returns elements from the head of a list.",
             args: "key:key [count:int@6.2.0]",
             ..CommandSpec::EMPTY
         },
@@ -102,7 +102,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Adds elements at the head of a list.",
+            summary: "Prepends elements to a list.",
             args: "key:key element...",
             ..CommandSpec::EMPTY
         },
@@ -118,7 +118,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "2.2.0",
             complexity: "O(1)",
-            summary: "Adds elements at the head of a list that exists.",
+            summary: "Prepends elements to a list if it exists.",
             args: "key:key element...",
             ..CommandSpec::EMPTY
         },
@@ -134,7 +134,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(S+N)",
-            summary: "Reads a range of a list.",
+            summary: "Returns a range of list elements.",
             args: "key:key start:int stop:int",
             ..CommandSpec::EMPTY
         },
@@ -150,7 +150,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(N+M)",
-            summary: "Removes elements that equal the given one.",
+            summary: "Removes list elements equal to a value.",
             args: "key:key count:int element",
             ..CommandSpec::EMPTY
         },
@@ -182,7 +182,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Keeps only a range of a list.",
+            summary: "Trims a list to a range.",
             args: "key:key start:int stop:int",
             ..CommandSpec::EMPTY
         },
@@ -203,7 +203,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Takes elements from the tail of a list.",
+            summary: "Removes and returns elements from the tail of a list.",
             args: "key:key [count:int@6.2.0]",
             ..CommandSpec::EMPTY
         },
@@ -219,7 +219,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Adds elements at the tail of a list.",
+            summary: "Appends elements to a list.",
             args: "key:key element...",
             ..CommandSpec::EMPTY
         },
@@ -235,7 +235,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "2.2.0",
             complexity: "O(1)",
-            summary: "Adds elements at the tail of a list that exists.",
+            summary: "Appends elements to a list if it exists.",
             args: "key:key element...",
             ..CommandSpec::EMPTY
         },

@@ -22,7 +22,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "6.2.0",
             complexity: "O(1)",
-            summary: "Moves an element between lists, and waits for one if there is none.",
+            summary: "Moves an element between lists, blocking until one is available.",
             args: "source:key destination:key#1 (LEFT | RIGHT)<wherefrom> (LEFT | RIGHT)<whereto> timeout:double",
             ..CommandSpec::EMPTY
         },
@@ -46,7 +46,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "7.0.0",
             complexity: "O(N+M)",
-            summary: "Takes elements from the first list that has any, and waits if none has.",
+            summary: "Pops elements from the first non-empty list, blocking if all are empty.",
             args: "timeout:double numkeys:int key:key... (LEFT | RIGHT)<where> [COUNT=count:int]",
             ..CommandSpec::EMPTY
         },
@@ -67,7 +67,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "2.0.0",
             complexity: "O(N)",
-            summary: "Takes the head of the first list that has one, and waits if none has.",
+            summary: "Pops the head of the first non-empty list, blocking if all are empty.",
             args: "key:key... timeout:double",
             ..CommandSpec::EMPTY
         },
@@ -88,7 +88,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "2.0.0",
             complexity: "O(N)",
-            summary: "Takes the tail of the first list that has one, and waits if none has.",
+            summary: "Pops the tail of the first non-empty list, blocking if all are empty.",
             args: "key:key... timeout:double",
             ..CommandSpec::EMPTY
         },
@@ -107,7 +107,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "2.2.0",
             complexity: "O(1)",
-            summary: "Moves the tail of a list to the head of another, and waits if there is none.",
+            summary: "Moves the tail of a list to the head of another, blocking if it is empty.",
             args: "source:key destination:key#1 timeout:double",
             ..CommandSpec::EMPTY
         },
@@ -150,7 +150,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::List,
             since: "7.0.0",
             complexity: "O(N+M)",
-            summary: "Takes elements from the first list that has any.",
+            summary: "Pops elements from the first non-empty list.",
             args: "numkeys:int key:key... (LEFT | RIGHT)<where> [COUNT=count:int]",
             ..CommandSpec::EMPTY
         },

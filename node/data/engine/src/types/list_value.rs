@@ -118,7 +118,7 @@ impl Quicklist {
         if within > 0
             && let Node::Pack(lp) = self.nodes[i].open()
         {
-            let tail = lp.split_off(lp.seek(within).expect("an index within the node"));
+            let tail = lp.split_off(lp.seek(within).expect("index out of bounds the node"));
             self.nodes.insert(i + 1, Node::Pack(tail));
             i += 1;
         }
@@ -143,7 +143,7 @@ impl Quicklist {
         let (i, within) = self.locate(index);
         match self.nodes[i].open() {
             Node::Pack(lp) => {
-                let at = lp.seek(within).expect("an index within the node");
+                let at = lp.seek(within).expect("index out of bounds the node");
                 if !Node::fits(lp, lp.get(at).byte_len(), s.len(), &limit) {
                     self.insert(index, s, limits);
                     return self.remove(index + 1, 1);
@@ -263,7 +263,7 @@ impl ListValue {
         }
         match self {
             ListValue::Quick(q) => q,
-            ListValue::Pack(_) => unreachable!("it has the large form now"),
+            ListValue::Pack(_) => unreachable!("list was just converted to a quicklist"),
         }
     }
 

@@ -324,7 +324,7 @@ impl Listpack {
             return Err("listpack length mismatch");
         }
         if buf[buf.len() - 1] != END {
-            return Err("listpack without end mark");
+            return Err("listpack without a terminator");
         }
         let end = buf.len() - 1;
         let (mut at, mut count, mut canonical) = (HEADER, 0usize, true);

@@ -50,7 +50,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Returns the members of the first set that no other one has.",
+            summary: "Returns the difference of sets.",
             args: "key:key...",
             tips: &["nondeterministic_output_order"],
             ..CommandSpec::EMPTY
@@ -70,7 +70,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Stores the members of the first set that no other one has.",
+            summary: "Stores the difference of sets.",
             args: "destination:key key:key#1...",
             ..CommandSpec::EMPTY
         },
@@ -86,7 +86,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(N*M)",
-            summary: "Returns the members that all sets have.",
+            summary: "Returns the intersection of sets.",
             args: "key:key...",
             tips: &["nondeterministic_output_order"],
             ..CommandSpec::EMPTY
@@ -111,7 +111,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "7.0.0",
             complexity: "O(N*M)",
-            summary: "Counts the members that all sets have.",
+            summary: "Counts the members in the intersection of sets.",
             args: "numkeys:int key:key... [LIMIT=limit:int]",
             ..CommandSpec::EMPTY
         },
@@ -130,7 +130,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(N*M)",
-            summary: "Stores the members that all sets have.",
+            summary: "Stores the intersection of sets.",
             args: "destination:key key:key#1...",
             ..CommandSpec::EMPTY
         },
@@ -146,7 +146,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Tells whether a set has a member.",
+            summary: "Checks whether a value is a member of a set.",
             args: "key:key member",
             ..CommandSpec::EMPTY
         },
@@ -179,7 +179,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "6.2.0",
             complexity: "O(N)",
-            summary: "Tells for several members whether a set has them.",
+            summary: "Checks whether each of several values is a member of a set.",
             args: "key:key member...",
             ..CommandSpec::EMPTY
         },
@@ -219,7 +219,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Takes members from a set at random.",
+            summary: "Removes and returns random members of a set.",
             args: "key:key [count:int@3.2.0]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -236,7 +236,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(1)",
-            summary: "Picks members of a set at random.",
+            summary: "Returns random members of a set.",
             args: "key:key [count:int@2.6.0]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -269,7 +269,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "2.8.0",
             complexity: "O(1)",
-            summary: "Steps through the members of a set.",
+            summary: "Iterates over the members of a set.",
             args: "key:key cursor:int [MATCH=pattern:pattern] [COUNT=count:int]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -286,7 +286,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Returns the members of all sets together.",
+            summary: "Returns the union of sets.",
             args: "key:key...",
             tips: &["nondeterministic_output_order"],
             ..CommandSpec::EMPTY
@@ -306,7 +306,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Set,
             since: "1.0.0",
             complexity: "O(N)",
-            summary: "Stores the members of all sets together.",
+            summary: "Stores the union of sets.",
             args: "destination:key key:key#1...",
             ..CommandSpec::EMPTY
         },

@@ -129,7 +129,7 @@ impl SetValue {
 
     fn put_in_table(&mut self, member: &[u8]) -> bool {
         let SetValue::Table(t) = self else {
-            unreachable!("the caller made a table");
+            unreachable!("the caller converted the set to a table");
         };
         t.put(member, b"", NEVER) == Put::Added
     }

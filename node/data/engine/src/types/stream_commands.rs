@@ -68,7 +68,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Stream,
             since: "5.0.0",
             complexity: "O(N)",
-            summary: "Reads a range of a stream, oldest first.",
+            summary: "Returns a range of stream entries, oldest first.",
             args: "key:key start end [COUNT=count:int]",
             ..CommandSpec::EMPTY
         },
@@ -84,7 +84,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Stream,
             since: "5.0.0",
             complexity: "O(N)",
-            summary: "Reads a range of a stream, newest first.",
+            summary: "Returns a range of stream entries, newest first.",
             args: "key:key end start [COUNT=count:int]",
             ..CommandSpec::EMPTY
         },

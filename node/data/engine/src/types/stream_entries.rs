@@ -339,7 +339,7 @@ impl StreamEntries {
     /// Fails if the counters are inconsistent with the entries.
     pub fn load_counters(&mut self, counters: &StreamCounters) -> Result<(), &'static str> {
         if counters.len != self.len {
-            return Err("stream length that is not the number of its entries");
+            return Err("stream length does not match its entries");
         }
         let last = self.last_entry_id().unwrap_or_default();
         if counters.last_id < last {

@@ -203,7 +203,7 @@ impl StreamGroup {
             consumer: NOBODY,
         };
         if self.pending.contains(id) {
-            return Err("stream group with an entry pending twice");
+            return Err("stream group with a duplicate pending entry");
         }
         self.pending.insert(id, pending);
         Ok(())
@@ -230,7 +230,7 @@ impl StreamGroup {
     pub fn load_owner(&mut self, id: StreamId, consumer: ConsumerId) -> Result<(), &'static str> {
         let pending = self.pending.get_mut(id);
         let pending =
-            pending.ok_or("stream consumer with an entry that its group does not have")?;
+            pending.ok_or("stream consumer with a pending entry that its group does not have")?;
         if pending.consumer != NOBODY {
             return Err("Duplicated consumer PEL entry");
         }
@@ -257,7 +257,7 @@ impl StreamGroup {
         }
         match self.pending.iter().all(|(_, p)| p.consumer != NOBODY) {
             true => Ok(()),
-            false => Err("stream group with an entry pending for nobody"),
+            false => Err("stream group with a pending entry that has no consumer"),
         }
     }
 

@@ -12,7 +12,7 @@ pub(super) const XACK: CommandSpec = CommandSpec {
     group: Group::Stream,
     since: "5.0.0",
     complexity: "O(1)",
-    summary: "Confirms that entries were processed.",
+    summary: "Acknowledges that entries were processed.",
     args: "key:key group id...",
     ..CommandSpec::EMPTY
 };
@@ -26,7 +26,7 @@ pub(super) const XAUTOCLAIM: CommandSpec = CommandSpec {
     group: Group::Stream,
     since: "6.2.0",
     complexity: "O(1)",
-    summary: "Takes over entries that other consumers have left unconfirmed for long.",
+    summary: "Claims pending entries that have been idle for a minimum time.",
     args: "key:key group consumer min-idle-time start [COUNT=count:int] [JUSTID]",
     tips: &["nondeterministic_output"],
     ..CommandSpec::EMPTY
@@ -41,7 +41,7 @@ pub(super) const XCLAIM: CommandSpec = CommandSpec {
     group: Group::Stream,
     since: "5.0.0",
     complexity: "O(log(N))",
-    summary: "Takes over given entries from other consumers.",
+    summary: "Claims given pending entries from other consumers.",
     args: "key:key group consumer min-idle-time id... [IDLE=ms:int] [TIME=unix-time-milliseconds:time] [RETRYCOUNT=count:int] [FORCE] [JUSTID] [LASTID=lastid]",
     tips: &["nondeterministic_output"],
     ..CommandSpec::EMPTY
@@ -133,7 +133,7 @@ pub(super) const XGROUP_SETID: CommandSpec = CommandSpec {
     group: Group::Stream,
     since: "5.0.0",
     complexity: "O(1)",
-    summary: "Sets where a group continues to read.",
+    summary: "Sets the last delivered ID of a consumer group.",
     args: "key:key group (id | \"$\"<new-id>)<id-selector> [ENTRIESREAD=entriesread:int~entries-read]",
     ..CommandSpec::EMPTY
 };
@@ -147,7 +147,7 @@ pub(super) const XPENDING: CommandSpec = CommandSpec {
     group: Group::Stream,
     since: "5.0.0",
     complexity: "O(N)",
-    summary: "Lists the entries that consumers have not confirmed.",
+    summary: "Lists the entries that consumers have not acknowledged.",
     args: "key:key group [{[IDLE=min-idle-time:int@6.2.0] start end count:int [consumer]}<filters>]",
     tips: &["nondeterministic_output"],
     ..CommandSpec::EMPTY

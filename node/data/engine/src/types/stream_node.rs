@@ -510,7 +510,7 @@ impl Node {
         (0..fields).try_for_each(|_| check.skip())?;
         let entries_at = check.buf.len();
         if check.int()? != 0 {
-            return Err("stream node without the mark behind its fields");
+            return Err("stream node without a terminator after its fields");
         }
         check.buf.truncate(entries_at);
         let (mut found, mut found_deleted) = (0u32, 0u32);
@@ -581,7 +581,7 @@ impl<'a> Check<'a> {
         let rest = self.bytes.get(self.at..).filter(|rest| !rest.is_empty());
         let (elem, n) = rest
             .and_then(decode)
-            .ok_or("stream node that ends within an entry")?;
+            .ok_or("stream node with a truncated entry")?;
         match n {
             1 => self.buf.push(self.bytes[self.at]),
             _ => self
@@ -599,7 +599,7 @@ impl<'a> Check<'a> {
     fn int(&mut self) -> Result<i64, &'static str> {
         match self.next()? {
             Elem::Int(v) => Ok(v),
-            Elem::Str(_) => Err("stream node with a string where a number belongs"),
+            Elem::Str(_) => Err("stream node with a string where a number is expected"),
         }
     }
 

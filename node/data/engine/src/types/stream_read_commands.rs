@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
             )],
             group: Group::Stream,
             since: "5.0.0",
-            summary: "Reads new entries of streams, and can wait for them.",
+            summary: "Reads new entries from streams, optionally blocking.",
             args: "[COUNT=count:int] [BLOCK=milliseconds:int] STREAMS={key:key... id...}<streams>",
             ..CommandSpec::EMPTY
         },
@@ -61,7 +61,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::Stream,
             since: "5.0.0",
             complexity: "O(M)",
-            summary: "Reads entries of streams for a consumer of a group, and can wait for them.",
+            summary: "Reads stream entries as a consumer of a group, optionally blocking.",
             args: "GROUP={group consumer}<group-block> [COUNT=count:int] [BLOCK=milliseconds:int] [NOACK] STREAMS={key:key... id...}<streams>",
             find_keys: Some(keys_in_group),
             ..CommandSpec::EMPTY

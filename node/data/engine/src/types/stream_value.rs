@@ -69,7 +69,7 @@ impl StreamGroups {
         self.0.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         match self.0.is_sorted_by(|(a, _), (b, _)| a < b) {
             true => Ok(()),
-            false => Err("stream with two groups of one name"),
+            false => Err("stream with a duplicate group name"),
         }
     }
 

@@ -27,7 +27,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "7.0.0",
             complexity: "O(K) + O(M*log(N))",
-            summary: "Takes members from the first sorted set that has any, and waits if none has.",
+            summary: "Pops members from the first non-empty sorted set, blocking if all are empty.",
             args: "timeout:double numkeys:int key:key... (MIN | MAX)<where> [COUNT=count:int]",
             ..CommandSpec::EMPTY
         },
@@ -48,7 +48,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "5.0.0",
             complexity: "O(log(N))",
-            summary: "Takes the member with the highest score, and waits if there is none.",
+            summary: "Pops the member with the highest score, blocking until one is available.",
             args: "key:key... timeout:double",
             ..CommandSpec::EMPTY
         },
@@ -69,7 +69,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "5.0.0",
             complexity: "O(log(N))",
-            summary: "Takes the member with the lowest score, and waits if there is none.",
+            summary: "Pops the member with the lowest score, blocking until one is available.",
             args: "key:key... timeout:double",
             ..CommandSpec::EMPTY
         },
@@ -122,7 +122,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "1.2.0",
             complexity: "O(log(N))",
-            summary: "Adds a number to a member's score.",
+            summary: "Increments the score of a member.",
             args: "key:key increment:int member",
             ..CommandSpec::EMPTY
         },
@@ -146,7 +146,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "7.0.0",
             complexity: "O(K) + O(M*log(N))",
-            summary: "Takes members from the first sorted set that has any.",
+            summary: "Pops members from the first non-empty sorted set.",
             args: "numkeys:int key:key... (MIN | MAX)<where> [COUNT=count:int]",
             ..CommandSpec::EMPTY
         },
@@ -162,7 +162,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "6.2.0",
             complexity: "O(N)",
-            summary: "Reads the scores of several members.",
+            summary: "Returns the scores of several members.",
             args: "key:key member...",
             ..CommandSpec::EMPTY
         },
@@ -183,7 +183,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "5.0.0",
             complexity: "O(log(N)*M)",
-            summary: "Takes the members with the highest scores.",
+            summary: "Removes and returns the members with the highest scores.",
             args: "key:key [count:int]",
             ..CommandSpec::EMPTY
         },
@@ -204,7 +204,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "5.0.0",
             complexity: "O(log(N)*M)",
-            summary: "Takes the members with the lowest scores.",
+            summary: "Removes and returns the members with the lowest scores.",
             args: "key:key [count:int]",
             ..CommandSpec::EMPTY
         },
@@ -220,7 +220,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "6.2.0",
             complexity: "O(N)",
-            summary: "Picks members of a sorted set at random.",
+            summary: "Returns random members of a sorted set.",
             args: "key:key [{count:int [WITHSCORES]}<options>]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -237,7 +237,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.0.0",
             complexity: "O(log(N))",
-            summary: "Tells how many members have a lower score.",
+            summary: "Returns the rank of a member, by ascending score.",
             args: "key:key member [WITHSCORE]",
             ..CommandSpec::EMPTY
         },
@@ -269,7 +269,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.0.0",
             complexity: "O(log(N))",
-            summary: "Tells how many members have a higher score.",
+            summary: "Returns the rank of a member, by descending score.",
             args: "key:key member [WITHSCORE]",
             ..CommandSpec::EMPTY
         },
@@ -285,7 +285,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.8.0",
             complexity: "O(1)",
-            summary: "Steps through the members of a sorted set.",
+            summary: "Iterates over the members of a sorted set.",
             args: "key:key cursor:int [MATCH=pattern:pattern] [COUNT=count:int] [NOSCORES]",
             tips: &["nondeterministic_output"],
             ..CommandSpec::EMPTY
@@ -302,7 +302,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "1.2.0",
             complexity: "O(1)",
-            summary: "Reads the score of a member.",
+            summary: "Returns the score of a member.",
             args: "key:key member",
             ..CommandSpec::EMPTY
         },

@@ -355,7 +355,7 @@ impl Members {
             self.filling = match self.free_chunks.pop() {
                 Some(chunk) => chunk as usize,
                 None => {
-                    assert!(self.chunks.len() < CHUNKS_MAX, "fewer bytes of members");
+                    assert!(self.chunks.len() < CHUNKS_MAX, "member arena is full");
                     self.chunks.push(Vec::new());
                     self.chunks.len()
                 }
@@ -399,7 +399,7 @@ impl Members {
                 at = next;
             }
         }
-        unreachable!("a record hangs in its bucket");
+        unreachable!("record is linked in its bucket");
     }
 
     pub fn remove(&mut self, id: u32) {

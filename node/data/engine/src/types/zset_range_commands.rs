@@ -36,7 +36,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.8.9",
             complexity: "O(log(N))",
-            summary: "Counts the members whose names are within a range.",
+            summary: "Counts the members within a lexicographical range.",
             args: "key:key min max",
             ..CommandSpec::EMPTY
         },
@@ -52,7 +52,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "1.2.0",
             complexity: "O(log(N)+M)",
-            summary: "Reads a range of a sorted set, by rank, score or name.",
+            summary: "Returns a range of a sorted set, by rank, score or lexicographical order.",
             args: "key:key start stop [(BYSCORE | BYLEX)<sortby>@6.2.0] [REV@6.2.0] [LIMIT={offset:int count:int}<limit>@6.2.0] [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
@@ -68,7 +68,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.8.9",
             complexity: "O(log(N)+M)",
-            summary: "Reads the members whose names are within a range.",
+            summary: "Returns the members within a lexicographical range.",
             args: "key:key min max [LIMIT={offset:int count:int}<limit>]",
             ..CommandSpec::EMPTY
         },
@@ -84,7 +84,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "1.0.5",
             complexity: "O(log(N)+M)",
-            summary: "Reads the members whose scores are within a range.",
+            summary: "Returns the members whose scores are within a range.",
             args: "key:key min:double max:double [WITHSCORES@2.0.0] [LIMIT={offset:int count:int}<limit>]",
             ..CommandSpec::EMPTY
         },
@@ -119,7 +119,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.8.9",
             complexity: "O(log(N)+M)",
-            summary: "Removes the members whose names are within a range.",
+            summary: "Removes the members within a lexicographical range.",
             args: "key:key min max",
             ..CommandSpec::EMPTY
         },
@@ -167,7 +167,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "1.2.0",
             complexity: "O(log(N)+M)",
-            summary: "Reads a range of ranks, highest score first.",
+            summary: "Returns the members within a range of ranks, highest score first.",
             args: "key:key start:int stop:int [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
@@ -183,7 +183,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.8.9",
             complexity: "O(log(N)+M)",
-            summary: "Reads the members whose names are within a range, last name first.",
+            summary: "Returns the members within a lexicographical range, in reverse order.",
             args: "key:key max min [LIMIT={offset:int count:int}<limit>]",
             ..CommandSpec::EMPTY
         },
@@ -199,7 +199,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.2.0",
             complexity: "O(log(N)+M)",
-            summary: "Reads the members whose scores are within a range, highest first.",
+            summary: "Returns the members whose scores are within a range, highest first.",
             args: "key:key max:double min:double [WITHSCORES] [LIMIT={offset:int count:int}<limit>]",
             ..CommandSpec::EMPTY
         },

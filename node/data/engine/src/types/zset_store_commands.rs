@@ -27,7 +27,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "6.2.0",
             complexity: "O(L + (N-K)log(N))",
-            summary: "Returns the members of the first sorted set that no other one has.",
+            summary: "Returns the difference of sorted sets.",
             args: "numkeys:int key:key... [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "6.2.0",
             complexity: "O(L + (N-K)log(N))",
-            summary: "Stores the members of the first sorted set that no other one has.",
+            summary: "Stores the difference of sorted sets.",
             args: "destination:key numkeys:int key:key#1...",
             ..CommandSpec::EMPTY
         },
@@ -78,7 +78,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "6.2.0",
             complexity: "O(N*K) + O(M*log(M))",
-            summary: "Returns the members that all sorted sets have.",
+            summary: "Returns the intersection of sorted sets.",
             args: "numkeys:int key:key... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>] [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
@@ -102,7 +102,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "7.0.0",
             complexity: "O(N*K)",
-            summary: "Counts the members that all sorted sets have.",
+            summary: "Counts the members in the intersection of sorted sets.",
             args: "numkeys:int key:key... [LIMIT=limit:int]",
             ..CommandSpec::EMPTY
         },
@@ -129,7 +129,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.0.0",
             complexity: "O(N*K) + O(M*log(M))",
-            summary: "Stores the members that all sorted sets have.",
+            summary: "Stores the intersection of sorted sets.",
             args: "destination:key numkeys:int key:key#1... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>]",
             ..CommandSpec::EMPTY
         },
@@ -153,7 +153,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "6.2.0",
             complexity: "O(N) + O(M*log(M))",
-            summary: "Returns the members of all sorted sets together.",
+            summary: "Returns the union of sorted sets.",
             args: "numkeys:int key:key... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>] [WITHSCORES]",
             ..CommandSpec::EMPTY
         },
@@ -180,7 +180,7 @@ pub const COMMANDS: &[Command] = &[
             group: Group::SortedSet,
             since: "2.0.0",
             complexity: "O(N) + O(M*log(M))",
-            summary: "Stores the members of all sorted sets together.",
+            summary: "Stores the union of sorted sets.",
             args: "destination:key numkeys:int key:key#1... [WEIGHTS=weight:int...] [AGGREGATE=(SUM | MIN | MAX)<aggregate>]",
             ..CommandSpec::EMPTY
         },

@@ -244,7 +244,7 @@ impl Child {
                 a.reserve_exact(b.len());
                 a.extend(b);
             }
-            _ => unreachable!("all leaves are at one depth"),
+            _ => unreachable!("all leaves are at the same depth"),
         }
     }
 }

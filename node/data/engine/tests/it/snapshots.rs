@@ -316,7 +316,7 @@ impl SnapshotSink for Lists {
             panic!("{} is no list", key.escape_ascii());
         };
         let given = self.0.entry(key.to_vec()).or_default();
-        assert_eq!(given.len(), from, "a piece comes twice, or not at all");
+        assert_eq!(given.len(), from, "a chunk was duplicated or skipped");
         given.extend(list.to_vecs().skip(from).take(ELEMENTS));
         (given.len() < list.len()).then_some(given.len())
     }

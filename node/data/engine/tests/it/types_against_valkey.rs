@@ -571,7 +571,7 @@ fn compare(seed: u64, rounds: usize, proto: Proto) {
             assert_eq!(
                 ours.engine.digest(),
                 ours.copy.digest(),
-                "the effects lead elsewhere: seed {seed}, round {round}"
+                "the replica diverged: seed {seed}, round {round}"
             );
             for key in [
                 "h1", "h2", "h3", "s1", "s2", "s3", "z1", "z2", "z3", "y1", "y2",

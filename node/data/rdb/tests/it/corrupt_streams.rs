@@ -244,7 +244,7 @@ fn errors_have_reasons() {
     let group = [&[1u8, 1, b'g', 0, 0, 0][..], &huge].concat();
     assert!(decode(with(&group)).contains("short"));
     let nobody = [&[1u8, 1, b'g', 0, 0, 0, 1][..], &[0; 16], &[0; 8], &[1, 0]].concat();
-    assert!(decode(with(&nobody)).contains("pending for nobody"));
+    assert!(decode(with(&nobody)).contains("pending entry that has no consumer"));
     let foreign = [
         &[1u8, 1, b'g', 0, 0, 0, 0, 1, 1, b'c'][..],
         &[0; 8],

@@ -56,7 +56,7 @@ impl AppendOnly {
             false => Saved::Apart,
         };
         if let Err(e) = self.write_manifest(core, manifest) {
-            tracing::warn!("Can't note in the AOF manifest that the RDB file is newer: {e}");
+            tracing::warn!("Can't record in the AOF manifest that the RDB file is newer: {e}");
         }
     }
 
@@ -74,8 +74,8 @@ impl AppendOnly {
         if self.manifest.saved == Saved::Apart {
             return Err(format!(
                 "'appendonly yes' loads the append-only file in {}, but {shown} was saved later, \
-                 under 'appendonly no', and has other data. Move one of them away: the server \
-                 starts with the other one",
+                 under 'appendonly no', and has other data. Move one of them away, and the server \
+                 will load the other",
                 dir.display()
             ));
         }
@@ -91,12 +91,12 @@ impl AppendOnly {
         let to = log_path(core, &base);
         let made = core.host.make_dir(&dir);
         let linked = made.and_then(|()| core.host.link_file(&path, &to));
-        linked.map_err(|e| format!("Can't begin the append-only file with {shown}: {e}"))?;
+        linked.map_err(|e| format!("Can't initialize the append-only file from {shown}: {e}"))?;
         tracing::info!(
             "The append-only file {} {shown}",
             match self.manifest.is_empty() {
-                true => "is new. It begins with the data of",
-                false => "is older than the RDB file. It begins anew with the data of",
+                true => "is new. Initializing it from",
+                false => "is older than the RDB file. Reinitializing it from",
             }
         );
         self.manifest = manifest;
@@ -108,8 +108,8 @@ impl AppendOnly {
     pub(crate) fn warn_of_unread_log(&self, core: &Core) {
         if !self.manifest.is_empty() {
             tracing::warn!(
-                "There is no RDB file. The data of the append-only file in {} are not loaded, \
-                 because of 'appendonly no'",
+                "No RDB file found. The append-only file in {} is not loaded because of \
+                 'appendonly no'",
                 log_dir(core).display()
             );
         }

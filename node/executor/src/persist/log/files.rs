@@ -140,7 +140,7 @@ impl AppendOnly {
             self.drop_unnamed(core, &part.name);
         }
         if let Err(e) = self.write_manifest(core, manifest) {
-            tracing::warn!("The AOF manifest still names files that are gone: {e}");
+            tracing::warn!("The AOF manifest still lists deleted files: {e}");
         }
     }
 

@@ -216,7 +216,7 @@ impl<'d, 'a> Editor<'d, 'a> {
             let value = self
                 .document
                 .at(place)
-                .expect("places stay until their turn");
+                .expect("pending locations remain valid");
             let (edit, result) = plan(at, value);
             results.push((at, result));
             let noted = edit.map_or(0, |edit| self.edit(place, &edit));
@@ -304,7 +304,7 @@ where
         let (object, items) = match old.value() {
             Value::Array(items) => (false, items),
             Value::Object(items) => (true, items),
-            _ => unreachable!("a place leads through containers"),
+            _ => unreachable!("a location passes only through containers"),
         };
         let mut builder = Builder::new();
         builder.begin(object);

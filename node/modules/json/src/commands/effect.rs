@@ -108,7 +108,7 @@ fn path(document: &Document, place: &[u32]) -> (Vec<u8>, usize) {
     let (mut path, mut node) = (b"$".to_vec(), document.root());
     for (level, &item) in place.iter().enumerate() {
         let (Value::Array(items) | Value::Object(items)) = node.value() else {
-            unreachable!("a place leads through containers");
+            unreachable!("a location passes only through containers");
         };
         let (name, next) = items.item(item as usize).expect("a place leads to a value");
         let end = path.len();

@@ -110,7 +110,7 @@ pub fn run<'a>(
         ArrLen | StrLen | ObjLen | ObjKeys | Type | Resp | Debug => {
             inspect(command, context, document.as_ref(), name)
         }
-        ArrPop | Get | Merge | Set => unreachable!("these were done before"),
+        ArrPop | Get | Merge | Set => unreachable!("handled above"),
     }
 }
 

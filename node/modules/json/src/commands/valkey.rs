@@ -154,7 +154,7 @@ pub fn run<'a>(
             let room = Room::new(context);
             one_or_all(&path, self::read(present, &path)?, |node| resp(node, &room))
         }
-        Get | Set => unreachable!("these were done before"),
+        Get | Set => unreachable!("handled above"),
     }
 }
 

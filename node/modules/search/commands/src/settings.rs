@@ -69,7 +69,7 @@ struct Setting {
 
 const EXPANSIONS: Setting = Setting {
     name: "MAXEXPANSIONS",
-    help: "The most words that a prefix, pattern or fuzzy word may match",
+    help: "Maximum number of words that a prefix, pattern or fuzzy word may match",
     range: (1, i64::MAX),
     value: |it| &mut it.max_expansions,
 };
@@ -83,13 +83,13 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "DEFAULT_DIALECT",
-        help: "The dialect of queries that name none",
+        help: "The dialect of queries without DIALECT",
         range: (1, 4),
         value: |it| &mut it.default_dialect,
     },
     Setting {
         name: "MAXAGGREGATERESULTS",
-        help: "The most rows that FT.AGGREGATE may be asked for",
+        help: "Maximum number of rows that FT.AGGREGATE can return",
         range: (-1, i64::MAX),
         value: |it| &mut it.max_aggregate_results,
     },
@@ -100,7 +100,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "MAXSEARCHRESULTS",
-        help: "The most documents that FT.SEARCH may be asked for",
+        help: "Maximum number of documents that FT.SEARCH can return",
         range: (-1, i64::MAX),
         value: |it| &mut it.max_search_results,
     },

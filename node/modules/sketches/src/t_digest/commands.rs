@@ -321,7 +321,7 @@ pub const COMMANDS: &[Command] = &[
         MANY,
         READ,
         "key:key value:double...",
-        "Estimates which shares of the samples are not above values.",
+        "Estimates the fraction of samples at or below each value.",
         cdf,
     ),
     row(

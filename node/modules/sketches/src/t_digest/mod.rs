@@ -353,7 +353,7 @@ impl BoxedType for Digest {
         }
         let has_ends = digest.min.is_finite() && digest.max.is_finite() && digest.min <= digest.max;
         if !digest.nodes.is_empty() && !has_ends {
-            return Err("a t-digest whose ends are no numbers".into());
+            return Err("a t-digest with an invalid minimum or maximum".into());
         }
         digest.nodes.sort_by(|a, b| a.mean.total_cmp(&b.mean));
         Ok(digest)

@@ -127,7 +127,7 @@ impl Pair {
                 }
             }
         }
-        panic!("reading has no end");
+        panic!("reading does not terminate");
     }
 
     fn client_reads(&mut self) -> Vec<u8> {

@@ -46,7 +46,10 @@ impl ServerOptions {
     pub fn args(&self, help: &'static str) -> [Arg; 4] {
         let role = self.address;
         let login = |name, what, common| {
-            let help = format!("Like {common}, only for --{role} [env: {}]", variable(name));
+            let help = format!(
+                "Like {common}, but only for --{role} [env: {}]",
+                variable(name)
+            );
             option(name, what, "").help(help).help_heading(HEADING)
         };
         [
@@ -54,7 +57,7 @@ impl ServerOptions {
             login(self.user, "NAME", "--user"),
             login(self.password, "PASSWORD", "--password"),
             flag(self.tls, "")
-                .help(format!("Like --tls, only for --{role}"))
+                .help(format!("Like --tls, but only for --{role}"))
                 .help_heading(HEADING),
         ]
     }

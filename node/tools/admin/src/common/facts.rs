@@ -117,14 +117,14 @@ impl Facts {
         ]
         .into_iter()
         .find_map(|(software, name)| Some((software, field(name)?)))
-        .ok_or("INFO does not name a version")?;
+        .ok_or("INFO does not report a version")?;
         let is_loading = number("loading") == Some(1);
         let has_quorum = field("durability_mode") == Some("quorum");
         // A durable server's log serves the same purpose as an AOF.
         let has_log = has_quorum || number("aof_enabled") == Some(1);
         let rewrites = ["aof_rewrite_in_progress", "aof_rewrite_scheduled"];
         let statuses = ["aof_last_bgrewrite_status", "aof_last_write_status"];
-        let role = match field("role").ok_or("INFO does not name a role")? {
+        let role = match field("role").ok_or("INFO does not report a role")? {
             "master" => Role::Primary,
             _ => {
                 let copies = is_loading || number("master_sync_in_progress") == Some(1);

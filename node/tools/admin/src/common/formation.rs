@@ -96,7 +96,8 @@ impl Node {
         let nodes = self.peer.cluster_nodes();
         let nodes = nodes.map_err(|error| format!("{place}: {error}"))?;
         let own = nodes.iter().find(|node| node.has("myself")).cloned();
-        let own = own.ok_or_else(|| format!("{place}: CLUSTER NODES without the node itself"))?;
+        let own =
+            own.ok_or_else(|| format!("{place}: CLUSTER NODES does not list the node itself"))?;
         Ok((nodes, own))
     }
 
@@ -124,7 +125,7 @@ impl Node {
     fn is_taken(&self, own: &NodeLine, planned: &[(u16, u16)]) -> Option<String> {
         let is_free = own.slots.is_empty() || own.slots == planned;
         let (place, slots) = (&self.peer.place, ranges(&own.slots));
-        (!is_free).then(|| format!("{place} serves slots {slots} already: it is no new node"))
+        (!is_free).then(|| format!("{place} already serves slots {slots}: it is not a new node"))
     }
 }
 
@@ -192,7 +193,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
     if has_met {
         let mut leaders = nodes[..primaries].iter_mut();
         if voters > 1 && leaders.all(|node| matches!(node.lacks_voters(voters), Ok(None))) {
-            watch.step("the cluster is there already");
+            watch.step("the cluster already exists");
             return Ok(());
         }
     }
@@ -204,7 +205,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
         // `CLUSTER MEET` does not accept host names.
         let addresses = (place.host.as_str(), place.port).to_socket_addrs();
         let address = addresses.ok().and_then(|mut all| all.next());
-        let address = address.ok_or_else(|| format!("the name {} is not known", place.host));
+        let address = address.ok_or_else(|| format!("cannot resolve the name {}", place.host));
         let (ip, port) = (said(address)?.ip().to_string(), place.port.to_string());
         let bus_port = known[index].1.bus_port.to_string();
         insist(
@@ -321,7 +322,7 @@ pub fn await_state(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Fail
         .iter_mut()
         .filter(|node| node.part != Part::Witness)
         .collect();
-    wait(watch, "the cluster to be well", || {
+    wait(watch, "the cluster to be healthy", || {
         for node in &mut data {
             let state = node.field(&["CLUSTER", "INFO"], "cluster_state")?;
             if state != "ok" {

@@ -49,8 +49,8 @@ impl Memory {
             false => "refuse writes",
         };
         Err(format!(
-            "{place} needs about {} for the data, but its maxmemory is {}: it would {consequence}. \
-             Raise maxmemory, or accept that with --ignore-maxmemory",
+            "{place} needs about {} for the data, but its maxmemory is {}: it would \
+             {consequence}. Raise maxmemory, or override with --ignore-maxmemory",
             bytes(needed),
             bytes(self.limit)
         ))

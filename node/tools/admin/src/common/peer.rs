@@ -118,7 +118,7 @@ impl Peer {
     pub fn text(&mut self, args: &[&str]) -> Result<String, Trouble> {
         let reply = self.call(args)?;
         let text = reply.as_bytes().map(lossy);
-        text.ok_or_else(|| Trouble::Silent(format!("an answer to {} that makes no sense", args[0])))
+        text.ok_or_else(|| Trouble::Silent(format!("unexpected reply to {}", args[0])))
     }
 
     /// Like [`Peer::call`], for `INFO` and `CLUSTER INFO`.

@@ -131,9 +131,10 @@ impl CopyWatch {
         let allowed = served.copies_served + served.replicas + COPIES_MAX;
         if served.copies_served > *self.copies_limit.get_or_insert(allowed) {
             return Err(CopyError::Futile(format!(
-                "{to} has started to copy {from} more than {COPIES_MAX} times ({}). Either it \
-                 cannot read the data, or client-output-buffer-limit or repl-timeout is too small",
-                reason.unwrap_or("the logs of both servers say why")
+                "{to} has started a full sync from {from} more than {COPIES_MAX} times ({}). \
+                 Either it cannot read the data, or client-output-buffer-limit or repl-timeout is \
+                 too small",
+                reason.unwrap_or("see the logs of both servers")
             )));
         }
 
@@ -149,7 +150,8 @@ impl CopyWatch {
             return Err(CopyError::Stalled(format!(
                 "{to} does not reach {from}: {}",
                 reason.unwrap_or(
-                    "its log says why, such as a password, protected-mode, or an unknown address"
+                    "see its log for the cause, such as a password, protected-mode, or an unknown \
+                     address"
                 )
             )));
         }
@@ -168,9 +170,9 @@ impl CopyWatch {
             return Ok(());
         }
         let activity = match () {
-            () if primary.is_loading => format!("{from} is loading its file"),
-            () if replica.is_loading => format!("{to} is loading a file"),
-            () if primary.keeps_waiting => format!("{from} is writing the file for {to}"),
+            () if primary.is_loading => format!("{from} is loading its data file"),
+            () if replica.is_loading => format!("{to} is loading a data file"),
+            () if primary.keeps_waiting => format!("{from} is writing the RDB file for {to}"),
             () => format!("{to} is receiving the data of {from}"),
         };
         Err(CopyError::Stalled(format!(

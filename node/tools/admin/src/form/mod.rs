@@ -86,7 +86,7 @@ fn is_witness(peer: &mut Peer) -> Result<bool, String> {
         (Some("quorum"), _) => Err(format!("start {place} with 'cluster-enabled yes'")),
         (Some(_), _) => Err(format!("start {place} with 'durability quorum'")),
         (None, _) => Err(format!(
-            "{place} is no Holdfast, or CONFIG GET is not allowed"
+            "{place} is not a Holdfast server, or CONFIG GET is not allowed"
         )),
     }
 }
@@ -97,7 +97,8 @@ fn shards(data: usize, replicas: u16) -> Result<u16, String> {
     match u16::try_from(data / each) {
         Ok(shards @ 1..) if data.is_multiple_of(each) => Ok(shards),
         _ => Err(format!(
-            "{data} data nodes do not make shards of {each}: name more, or give --replicas"
+            "{data} data nodes cannot be divided into shards of {each}: list more nodes, or set \
+             --replicas"
         )),
     }
 }

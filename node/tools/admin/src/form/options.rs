@@ -47,7 +47,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Resu
         let places: Vec<Place> = values(matches, "nodes");
         let first = places
             .first()
-            .ok_or("which nodes? Give the address of each")?;
+            .ok_or("which nodes? Specify the address of each")?;
         let mut login = options::target(matches, first.clone().into())?;
         let given = |option: Option<String>, names: &[&str]| {
             let found = option.or_else(|| names.iter().find_map(|name| env(name)));

@@ -110,7 +110,7 @@ fn wait_until_well(
     };
     let witnesses: Vec<bool> = clients.iter().map(|(port, _)| is_witness(*port)).collect();
     let quorum = cluster.shape.durability == Durability::Quorum;
-    wait_for(cluster, limit, "the cluster to be well", || {
+    wait_for(cluster, limit, "the cluster to be healthy", || {
         let mut believed = Vec::new();
         for (is_witness, (port, client)) in witnesses.iter().zip(clients.iter_mut()) {
             if *is_witness {
@@ -129,9 +129,7 @@ fn wait_until_well(
             return Ok(Some("no node is in a cluster".into()));
         };
         let other = believed.iter().find(|(_, them)| them != all);
-        Ok(other.map(|(port, _)| {
-            format!("ports {first} and {port} take different nodes for the primaries")
-        }))
+        Ok(other.map(|(port, _)| format!("ports {first} and {port} disagree about the primaries")))
     })
 }
 
@@ -147,7 +145,9 @@ enum Health {
 fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, ClientError> {
     let nodes = client.cluster_nodes()?;
     let Some(own) = nodes.iter().find(|node| node.has("myself")) else {
-        return Ok(Health::Ill("CLUSTER NODES without the node itself".into()));
+        return Ok(Health::Ill(
+            "CLUSTER NODES does not list the node itself".into(),
+        ));
     };
     if nodes.len() == 1 && own.slots.is_empty() {
         return Ok(Health::Alone);

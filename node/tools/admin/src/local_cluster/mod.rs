@@ -159,8 +159,9 @@ impl LocalCluster {
         // its nodes run.
         if found.is_some_and(|f| !f.formed && f.shape.kind == Kind::Cluster) {
             return Err(Failure::Said(format!(
-                "the cluster in {0} was stopped before it was ready. If nothing was written to it, remove the folder \
-                 (rm -r {0}) and try again. What was written is there: start its nodes by hand",
+                "the cluster in {0} was stopped before it was ready. If nothing was written to \
+                 it, remove the directory (rm -r {0}) and try again. Otherwise the data is \
+                 intact: start its nodes manually",
                 dir.display()
             )));
         }
@@ -215,7 +216,8 @@ impl LocalCluster {
         for port in ports {
             if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
                 return Err(Failure::Said(format!(
-                    "port {port} cannot be used ({error}); choose another --port, or stop what listens there"
+                    "port {port} cannot be used ({error}); choose another --port, or stop the \
+                     process that listens on it"
                 )));
             }
         }
@@ -289,7 +291,7 @@ impl LocalCluster {
             self.look_after_nodes()?;
             if let Some((port, pid)) = watch.as_mut().and_then(|it| it.poll(&self.places)) {
                 self.progress.step(&format!(
-                    "the node on port {port} is the primary now; kill -9 {pid} ends it"
+                    "the node on port {port} is now the primary; kill -9 {pid} terminates it"
                 ));
             }
             sleep(WATCH_INTERVAL);
@@ -301,7 +303,7 @@ impl LocalCluster {
     fn come_back(&mut self) -> Result<(), Failure> {
         match form::come_back(self) {
             Err(Failure::Said(lack) | Failure::Ended(lack)) => {
-                let text = format!("the nodes go on, although not all is well: {lack}");
+                let text = format!("the nodes keep running, but are not fully healthy: {lack}");
                 self.progress.step(&text);
             }
             other => {
@@ -346,7 +348,10 @@ impl LocalCluster {
             self.dir.display()
         ));
         if durability == Durability::Quorum && self.shape.voters() < 3 {
-            self.progress.line("Note: with fewer than 3 voters a shard, no node may be lost; add replicas or a witness.");
+            self.progress.line(
+                "Note: with fewer than 3 voters per shard, no node may be lost; \
+                 add replicas or a witness.",
+            );
         }
     }
 
@@ -389,7 +394,7 @@ impl LocalCluster {
                 place.told = true;
                 let how = status.map_or_else(|e| e.to_string(), process::describe);
                 return Err(Failure::Ended(format!(
-                    "the node on port {} {how}; it said last (all of it is in {}):\n{}",
+                    "the node on port {} {how}; its last output (full log in {}):\n{}",
                     place.plan.port,
                     place.plan.log_file().display(),
                     node::last_words(&place.plan)
@@ -420,7 +425,7 @@ impl LocalCluster {
                 if !killed && !place.told {
                     what.push_str("; it said last:\n");
                     what.push_str(&node::last_words(&place.plan));
-                    what.push_str("           all of it is in ");
+                    what.push_str("           full log in ");
                     what.push_str(&place.plan.log_file().to_string_lossy());
                 }
                 self.try_later(index, &what);
@@ -430,7 +435,7 @@ impl LocalCluster {
                     continue;
                 }
                 let lost = match self.shape.durability {
-                    Durability::Async => "; what it had not saved is gone",
+                    Durability::Async => "; its unsaved data is lost",
                     Durability::Quorum => "",
                 };
                 self.progress
@@ -456,7 +461,7 @@ impl LocalCluster {
         place.failures += 1;
         let next = if self.restart {
             place.restart_at = Some(Instant::now() + pause);
-            format!("it is started again in {} s", pause.as_secs())
+            format!("restarting it in {} s", pause.as_secs())
         } else {
             let file = place.plan.config_file();
             format!("start it again with: holdfast-server {}", file.display())
@@ -499,8 +504,8 @@ impl LocalCluster {
             return;
         }
         self.progress.line(
-            "           its folder was gone, so it is a new and empty node with a new id. \
-             To put it in the lost one's place:",
+            "           its directory was missing, so it is a new, empty node with a new ID. To \
+             replace the lost node with it:",
         );
         for command in self.shape.replacement(new, known, id) {
             self.progress.line(&format!("             {command}"));
@@ -524,7 +529,8 @@ impl LocalCluster {
         }
         let ports: Vec<String> = data.iter().map(|n| n.port.to_string()).collect();
         Some(format!(
-            "an empty node cannot help the shard of the ports {}: see \"{section}\" in docs/recovery.md",
+            "an empty node cannot recover the shard of the ports {}: see \"{section}\" in \
+             docs/recovery.md",
             ports.join(", ")
         ))
     }

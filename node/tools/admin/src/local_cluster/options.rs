@@ -43,20 +43,22 @@ impl Kind {
                 holdfast_args::command(name, "Run a durable server on this machine", SERVER_DETAILS)
             }
         };
-        let dir = format!("The directory that gets one subdirectory per node [default: ./{name}]");
+        let dir = format!(
+            "The directory in which one subdirectory per node is created [default: ./{name}]"
+        );
         command.args([
             number(
                 "port",
                 1,
                 45_535,
-                "Port of the first node; the others follow [default: 7000]",
+                "Port of the first node; the others use consecutive ports [default: 7000]",
             )
             .short('p'),
             option("dir", "DIR", "").help(dir),
             flag("json", "Once ready, print the nodes as one line of JSON"),
             flag(
                 "no-restart",
-                "Do not restart a node that has ended. By default it is restarted after 3 s",
+                "Do not restart a node that has exited. By default it is restarted after 3 s",
             ),
         ])
     }
@@ -70,7 +72,7 @@ fn shape_args() -> [Arg; 4] {
             "shards",
             1,
             256,
-            "Shards, which share the 16384 slots [default: 3]",
+            "Number of shards, which share the 16384 slots [default: 3]",
         ),
         number(
             "replicas",
@@ -82,7 +84,7 @@ fn shape_args() -> [Arg; 4] {
             "witnesses",
             0,
             5,
-            "Witness processes; each serves all shards [default: 1]",
+            "Number of witnesses; each serves all shards [default: 1]",
         ),
         option("durability", "MODE", durability)
             .value_parser(["quorum", "async"])

@@ -92,15 +92,17 @@ impl Shape {
 
     fn check(&self) -> Result<(), String> {
         if self.durability == Durability::Async && (self.replicas > 0 || self.witnesses > 0) {
-            return Err("with --durability async there are no replicas and no witnesses yet: leave out --replicas and \
-                        --witnesses, or use --durability quorum"
-                .into());
+            return Err(
+                "--durability async does not support replicas or witnesses yet: omit \
+                 --replicas and --witnesses, or use --durability quorum"
+                    .into(),
+            );
         }
         let above = self.offsets().into_iter().max().unwrap_or(0);
         let last = u32::from(self.port) + self.node_count() - 1 + u32::from(above);
         if last > u32::from(u16::MAX) {
             return Err(format!(
-                "--port {} leaves no room for {} nodes with their other ports",
+                "--port {} is too high for {} nodes and their additional ports",
                 self.port,
                 self.node_count()
             ));
@@ -274,7 +276,7 @@ pub fn read(dir: &Path) -> Result<Option<Found>, String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             match fs::read_dir(dir).map(Iterator::count) {
                 Ok(files) if files > 0 => Err(format!(
-                    "{} holds files that are not a local cluster's; choose another --dir",
+                    "{} contains files that do not belong to a local cluster; choose another --dir",
                     dir.display()
                 )),
                 Ok(_) => Ok(None),
@@ -358,7 +360,7 @@ pub fn settle(found: Option<&Found>, options: &Options) -> Result<Shape, String>
     };
     if shape.kind != options.kind {
         return Err(format!(
-            "what is in this --dir was made by 'holdfast {}'",
+            "this --dir was created by 'holdfast {}'",
             shape.kind.command()
         ));
     }
@@ -399,7 +401,7 @@ pub fn settle(found: Option<&Found>, options: &Options) -> Result<Shape, String>
         return Ok(*shape);
     }
     Err(format!(
-        "the cluster in this --dir was made with {}",
+        "the cluster in this --dir was created with {}",
         differences.join(", ")
     ))
 }
@@ -446,7 +448,7 @@ mod tests {
         };
         assert_eq!(
             settle(found.as_ref(), &other),
-            Err("the cluster in this --dir was made with --shards 2, not 3".into())
+            Err("the cluster in this --dir was created with --shards 2, not 3".into())
         );
         fs::remove_dir_all(&dir).expect("removed");
     }

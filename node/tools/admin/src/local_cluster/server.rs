@@ -52,7 +52,7 @@ pub fn come_up(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let lacks = || Ok(lack(&nodes).unwrap_or_else(|error| Some(error.to_string())));
     match form::wait_for(cluster, form::STEP_MAX, "the server to be complete", lacks) {
         Err(Failure::Said(lack) | Failure::Ended(lack)) if cluster.formed => {
-            let text = format!("the nodes go on, although not all is well: {lack}");
+            let text = format!("the nodes keep running, but are not fully healthy: {lack}");
             cluster.progress.step(&text);
         }
         other => {
@@ -79,7 +79,7 @@ pub fn announce(cluster: &LocalCluster) -> Option<Primary> {
     let primary = roles.iter().find(is_primary);
     let port = primary.map_or(cluster.shape.port, |(node, ..)| node.port);
     let kill = primary.map_or(String::new(), |(_, pid, _)| {
-        format!("  test     kill -9 {pid}      ends the primary; the others go on\n")
+        format!("  test     kill -9 {pid}      kills the primary; the others take over\n")
     });
     let nodes = roles
         .iter()

@@ -67,7 +67,7 @@ pub fn member(
 ) -> Result<Member, ClientError> {
     let Some(own) = all.iter().find(|node| node.has("myself")) else {
         return Err(ClientError::Garbled(
-            "CLUSTER NODES without the node itself".into(),
+            "CLUSTER NODES does not list the node itself".into(),
         ));
     };
     let role = match plan.part {

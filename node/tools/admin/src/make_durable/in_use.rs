@@ -38,7 +38,7 @@ pub fn lock_out_servers(config: &Config) -> Result<File, String> {
 pub fn check_addresses(config: &Config) -> Result<(), String> {
     let busy = |place: String| {
         Err(format!(
-            "something answers at {place}. Stop the server first"
+            "a process is listening at {place}. Stop the server first"
         ))
     };
     let ports = ["port", "tls-port"].map(|name| u16::try_from(config.int(name)).unwrap_or(0));

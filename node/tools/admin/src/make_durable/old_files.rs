@@ -42,8 +42,8 @@ impl OldFiles {
             }
             Some(log) if exists(rdb) && !config.yes("appendonly") => {
                 return Err(format!(
-                    "{} and {} are both there. If the server ran with 'appendonly yes', add \
-                     --appendonly yes. If not, move the second one away",
+                    "{} and {} both exist. If the server ran with 'appendonly yes', add \
+                     --appendonly yes. Otherwise move the second one away",
                     config.path(rdb).display(),
                     config.path(log).display()
                 ));

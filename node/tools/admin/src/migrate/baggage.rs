@@ -81,26 +81,27 @@ impl Baggage {
             }
         };
         line(
-            "modules, and keys of their types, which make the copy fail",
+            "modules; keys of their types make the copy fail",
             self.modules.clone(),
         );
         let [users, users_there] = &self.users;
         let missing = users.iter().filter(|u| !users_there.contains(u));
         line(
-            "users, to be made with ACL SETUSER",
+            "users, which must be recreated with ACL SETUSER",
             missing.cloned().collect(),
         );
         let [unknown, idle, other] = self.settings();
         let [place, place_there] = &self.places;
         line(
-            &format!("settings of {place} that {place_there} has otherwise"),
+            &format!("settings of {place} that differ on {place_there}"),
             other,
         );
-        line("settings without effect there", idle);
-        line("settings that nobody knows there", unknown);
+        line("settings that have no effect on the target", idle);
+        line("settings that are unknown to the target", unknown);
         if self.scripts > 0 {
             lines.push(format!(
-                "{} scripts loaded with SCRIPT LOAD or EVAL: EVALSHA answers NOSCRIPT until clients load them again",
+                "{} scripts loaded with SCRIPT LOAD or EVAL: EVALSHA returns NOSCRIPT until \
+                 clients load them again",
                 self.scripts
             ));
         }

@@ -69,7 +69,8 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Tro
             // `PFCOUNT` on a replica caches the cardinality in the value, which changes only the
             // replica's digest.
             return Ok(Verdict::Differs(format!(
-                "the digests are {first} and {second} (PFCOUNT at a replica changes its own, too)"
+                "the digests are {first} and {second} (PFCOUNT on a replica also changes its \
+                 digest)"
             )));
         }
     }
@@ -118,8 +119,8 @@ fn refused(replica: &Facts) -> Option<String> {
     let lacks = replica.refused > 0 && replica.reads_copies();
     lacks.then(|| {
         format!(
-            "{} has refused {} commands of its primary, as its log says. With --no-compare clients \
-             move without what these have written. If it has got a new copy since, say CONFIG \
+            "{} has refused {} commands of its primary (see its log). With --no-compare, clients \
+             move without those writes. If it has completed a full sync since, run CONFIG \
              RESETSTAT there",
             replica.place, replica.refused
         )

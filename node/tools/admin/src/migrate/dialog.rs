@@ -41,7 +41,7 @@ impl Move {
             Step::Join => format!("{} would become a replica of {}", from.place, to.place),
             Step::Moved { .. } if self.finishes => {
                 self.name_clients()?;
-                format!("{} would be detached for good", from.place)
+                format!("{} would be detached permanently", from.place)
             }
             Step::Moved { .. } => format!("clients use {}, {} follows it", to.place, from.place),
         };
@@ -51,10 +51,10 @@ impl Move {
 
     pub(super) fn say_left_behind(&mut self) -> Result<(), String> {
         let baggage = Baggage::ask(&mut self.from, &mut self.to)
-            .map_err(|e| format!("asking for what does not come along: {e}"))?;
+            .map_err(|e| format!("checking what is not migrated: {e}"))?;
         let lines = baggage.left_behind();
         if !lines.is_empty() {
-            self.screen.line("What does not come along:");
+            self.screen.line("Not migrated:");
         }
         for line in lines {
             self.screen.line(&format!("  {line}"));
@@ -73,7 +73,7 @@ impl Move {
         match self.screen.ask(&format!("{question} [y/N]")) {
             Some(answer) => Ok(matches!(answer.as_str(), "y" | "yes")),
             None => Err(format!(
-                "nobody answers the question \"{question}\": --yes does"
+                "no input for the question \"{question}\": use --yes to confirm"
             )),
         }
     }
@@ -88,15 +88,16 @@ impl Move {
         let can_copy = to.reads_copies();
         let (from, to) = (&from.place, &to.place);
         let state = format!(
-            "{to} was a copy of {from}, and has executed writes since. {from} has executed none, \
-             and would get those of {to}. What is deleted there is deleted at {from} then"
+            "{to} was a copy of {from} and has executed writes since. {from} has executed none \
+             and would receive those of {to}, so keys deleted there would also be deleted on \
+             {from}"
         );
         let way = match can_copy {
             true => format!(
-                "If clients use {from}, say REPLICAOF {} {} to {to}: it gets a new copy",
+                "If clients use {from}, run REPLICAOF {} {} on {to}: it gets a new copy",
                 from.host, from.port
             ),
-            false => format!("If clients use {from}, {to} is of no use any more"),
+            false => format!("If clients use {from}, {to} is no longer usable"),
         };
         if self.says_yes {
             return Err(format!(
@@ -116,7 +117,7 @@ impl Move {
         let state = match from.reads_copies() {
             _ if self.ignores_maxmemory => "follows it, and also deletes the keys that are evicted",
             true => "follows it: going back loses nothing",
-            false => "follows it: going back loses nothing, as long as its link holds",
+            false => "follows it: going back loses nothing while its replication link stays up",
         };
         self.screen.line(&format!(
             "Clients use {}. {} {state}.",
@@ -124,9 +125,9 @@ impl Move {
         ));
         if !to.has_log {
             self.screen.line(&format!(
-                "{to} has no append-only file. After a crash it starts with old data, and {from} copies \
-                 these. So have nothing start {to} by itself, and say REPLICAOF NO ONE to {from} before \
-                 you do.",
+                "{to} has no append-only file. After a crash it starts with stale data, which \
+                 {from} then replicates. Disable automatic restarts of {to}, and run REPLICAOF NO \
+                 ONE on {from} before you restart it.",
                 from = from.place,
                 to = to.place
             ));
@@ -135,13 +136,14 @@ impl Move {
             true => ["without --back", "with --back --finish"],
             false => ["with --back", "with --finish"],
         };
-        let later =
-            format!("Later, the same command goes back {back}, and ends the move {finish}.");
+        let later = format!(
+            "Later, run the same command {back} to go back, or {finish} to complete the move."
+        );
         if self.says_yes {
             self.screen.line(&later);
             return Choice::Leave;
         }
-        let question = "Leave it so, go back, or finish for good? [Enter/back/finish]";
+        let question = "Leave as is, go back, or finish permanently? [Enter/back/finish]";
         match self.screen.ask(question).as_deref() {
             Some("b" | "back") => Choice::Back,
             Some("f" | "finish") => Choice::Finish,
@@ -160,13 +162,15 @@ impl Move {
         behind: u64,
     ) -> Result<bool, String> {
         if to.is_clustered && !from.is_clustered {
-            let text = format!("{} is a cluster: clients need support for that.", to.place);
+            let text = format!(
+                "{} is a cluster: clients must support cluster mode.",
+                to.place
+            );
             self.screen.line(&text);
         }
         self.screen.line(&format!(
-            "{} has a copy of {} and is {} behind.\n\
-             Next: writes to {1} wait for a moment, {0} gets the last ones, both are compared, {0} takes \
-             writes, and {1} becomes its replica.",
+            "{} has a copy of {} and is {} behind.\nNext: writes to {1} are paused briefly, {0} \
+             catches up, both are compared, {0} accepts writes, and {1} becomes its replica.",
             to.place,
             from.place,
             bytes(behind)
@@ -174,7 +178,8 @@ impl Move {
         let is_approved = self.confirm("Switch now?")?;
         if !is_approved {
             self.screen.line(&format!(
-                "Clients go on with {}. {} goes on following it: the same command switches later.",
+                "Clients continue to use {}. {} keeps following it: run the same command to \
+                 switch later.",
                 from.place, to.place
             ));
         }
@@ -184,8 +189,8 @@ impl Move {
     /// Asks whether to complete a switch that was interrupted.
     pub(super) fn approves_join(&mut self, from: &Facts, to: &Facts) -> Result<bool, String> {
         self.screen.line(&format!(
-            "A switch was interrupted. {} takes writes already, and lacks none of {1}.\n\
-             Next: {1} becomes its replica.",
+            "A switch was interrupted. {} already accepts writes and has all writes of \
+             {1}.\nNext: {1} becomes its replica.",
             to.place, from.place
         ));
         self.confirm("Complete the switch?")
@@ -213,7 +218,7 @@ pub(super) fn explain(wait: &Wait, from: &Facts, to: &Facts) -> String {
         Wait::Loading(place) => format!("{place} reads its file"),
         Wait::Copying(None) => format!("{} copies {}", to.place, from.place),
         Wait::Copying(Some(left)) => format!(
-            "{} copies {}: {} are to come",
+            "{} is copying {}: {} remaining",
             to.place,
             from.place,
             bytes(*left)

@@ -105,7 +105,7 @@ impl Move {
 
     fn take_step(&mut self, state: &mut State) -> Result<Flow, String> {
         if self.signals.have_come() {
-            return Err("interrupted. The same command goes on from here".to_owned());
+            return Err("interrupted. Run the same command to resume".to_owned());
         }
         let [from, to] = &self.look(PATIENCE)?;
         let step = self.next_step(from, to)?;
@@ -135,7 +135,8 @@ impl Move {
         self.screen.line(&format!("{obstacle}."));
         if from.has_gone_on() {
             self.screen.line(&format!(
-                "It has executed writes since, which {} does not have. Keys that expire count, too.",
+                "It has since executed writes that {} does not have. Key expirations count as \
+                 writes.",
                 to.place
             ));
         }
@@ -162,7 +163,7 @@ impl Move {
         }
         if state.attachments > TRIES {
             return Err(format!(
-                "{} keeps leaving {}: something else changes its role",
+                "{} keeps detaching from {}: something else is changing its role",
                 to.place, from.place
             ));
         }
@@ -194,7 +195,7 @@ impl Move {
         if behind > BEHIND_MAX {
             if state.waited("near") > NEAR_MAX {
                 return Err(format!(
-                    "{} does not come near: there are too many writes",
+                    "{} cannot catch up: there are too many writes",
                     to.place
                 ));
             }
@@ -211,7 +212,7 @@ impl Move {
                     limit.as_secs()
                 ));
             }
-            return Ok(self.wait(&format!("{} writes its append-only file", to.place)));
+            return Ok(self.wait(&format!("{} is writing its append-only file", to.place)));
         }
         if !state.is_approved {
             state.is_approved = self.approves_switch(from, to, behind)?;
@@ -275,7 +276,7 @@ impl Move {
             let before = state.evicted_at_source.take().unwrap_or(u64::MAX);
             if let count @ 1.. = from.memory.evicted_keys.saturating_sub(before) {
                 self.screen.line(&format!(
-                    "Warning: {} evicted {count} keys during the move, because it was at its own \
+                    "Warning: {} evicted {count} keys during the move because it reached its \
                      maxmemory. Neither server has them.",
                     from.place
                 ));
@@ -373,7 +374,7 @@ impl Move {
 fn no_way_back(from: &Facts, to: &Facts, reason: Option<&str>) -> String {
     format!(
         "clients use {to}, but {from} does not follow it: {}. Until it does, there is no way back",
-        reason.unwrap_or("its log says why"),
+        reason.unwrap_or("see its log"),
         from = from.place,
         to = to.place
     )

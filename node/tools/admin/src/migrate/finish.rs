@@ -24,8 +24,8 @@ impl Move {
         let clients = clients.map_err(|e| self.hides_clients(&e))?;
         if !clients.is_empty() {
             self.screen.line(&format!(
-                "{} clients are still connected to {}:{}\n\
-                 Detaching it closes their connections, and fails if anybody comes back.",
+                "{} clients are still connected to {}:{}\nDetaching it closes their connections, \
+                 and fails if any client reconnects.",
                 clients.len(),
                 self.from.place,
                 clients::named(&clients)
@@ -42,7 +42,7 @@ impl Move {
         let detached = self.from.lead();
         detached.map_err(|e| format!("{}: {e}", self.from.place))?;
         self.screen.line(&format!(
-            "{} is detached, and takes writes that nobody else gets. Stop it.",
+            "{} is detached, and its writes are no longer replicated. Stop it.",
             self.from.place
         ));
         Ok(())
@@ -59,11 +59,10 @@ impl Move {
             return Ok(());
         }
         Err(format!(
-            "{from} is not detached, since clients use it: what they write there would be lost. \
-             All connections were closed, and {made} were made within {AWAY:?}. Connected now: \
-             {count}{named}\n\
-             Give them the address {to}, and run this again. If they only monitor {from}, add \
-             --ignore-clients",
+            "{from} is not detached because clients use it: their writes would be lost. All \
+             connections were closed, and {made} new ones were opened within {AWAY:?}. Connected \
+             now: {count}{named}\nPoint the clients to {to} and run this again. If they only \
+             monitor {from}, add --ignore-clients",
             from = self.from.place,
             to = self.to.place,
             count = clients.len(),
@@ -74,8 +73,8 @@ impl Move {
     /// Returns the error message for when `from` fails to list or disconnect its clients.
     fn hides_clients(&self, trouble: &Trouble) -> String {
         format!(
-            "{} does not list its clients, or disconnect them: {trouble}. With --ignore-clients it \
-             is not asked to",
+            "{} failed to list or disconnect its clients: {trouble}. Use --ignore-clients to skip \
+             this step",
             self.from.place
         )
     }

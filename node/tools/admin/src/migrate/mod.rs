@@ -183,7 +183,7 @@ impl Move {
         };
         if self.finishes && !matches!(step, Step::Moved { .. } | Step::Stop(_)) {
             return Err(format!(
-                "there is nothing to finish: clients use {} still",
+                "there is nothing to finish: clients still use {}",
                 from.place
             ));
         }

@@ -39,20 +39,20 @@ pub fn command() -> Command {
         ),
         flag(
             "ignore-clients",
-            "Detach it although clients, such as monitoring tools, connect to it",
+            "Detach it even if clients, such as monitoring tools, connect to it",
         ),
         flag("no-compare", "Switch without comparing the two copies"),
         flag(
             "no-appendonly",
-            "Switch although only the old server has an append-only file",
+            "Switch even if only the old server has an append-only file",
         ),
         flag(
             "ignore-maxmemory",
-            "Switch although a node can evict keys, or the data exceeds maxmemory. Evicted keys \
-                 are lost on both servers",
+            "Switch even if a node can evict keys, or the data exceeds maxmemory. Evicted keys \
+             are lost on both servers",
         ),
         timeout_arg(
-            "Give up when the copy makes no progress for this long",
+            "Fail if the copy makes no progress for this long",
             STALL_TIMEOUT,
         ),
     ])
@@ -88,9 +88,10 @@ pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Resu
         }
         if from.target.address.is_local() != to.target.address.is_local() {
             return Err(
-            "one of the addresses is of this machine only: give the one by which the other server reaches it"
-                .to_owned(),
-        );
+                "one of the addresses is valid on this machine only: specify an address that the \
+             other server can reach"
+                    .to_owned(),
+            );
         }
         Ok(Options {
             from,

@@ -46,7 +46,7 @@ impl Move {
             let watched = peer.is_watched();
             watched.map_err(|e| {
                 format!(
-                    "{} does not say whether Sentinels watch it: {e}",
+                    "{} did not report whether Sentinels watch it: {e}",
                     peer.place
                 )
             })
@@ -55,8 +55,8 @@ impl Move {
         let watched = match step {
             Step::Moved { .. } if is_from => {
                 return Err(format!(
-                    "Sentinels watch {from}, and would have it follow {to} again. Stop {from}: \
-                     that ends the move as well",
+                    "Sentinels watch {from} and would make it follow {to} again. Stop {from} \
+                     instead, which also completes the move",
                     from = self.from.place,
                     to = self.to.place
                 ));
@@ -70,15 +70,15 @@ impl Move {
         };
         let then = match to_elects {
             true => format!(
-                "They must not watch {}, which elects its primaries itself: clients can use its \
+                "They must not watch {}, which elects its own primaries: clients can use its \
                  nodes' sentinel-port",
                 self.to.place
             ),
             false => "After the switch run SENTINEL MONITOR with the new address".to_owned(),
         };
         Err(format!(
-            "Sentinels watch {watched}. They would have another server take over, and writes would \
-             be lost. Run SENTINEL REMOVE on each of them, and this command again. {then}"
+            "Sentinels watch {watched}. They would fail over to another server, and writes would \
+             be lost. Run SENTINEL REMOVE on each of them, then run this command again. {then}"
         ))
     }
 
@@ -86,8 +86,8 @@ impl Move {
     pub(super) fn say_watched(&mut self) {
         if matches!(self.from.is_watched(), Ok(true)) {
             self.screen.line(&format!(
-                "Sentinels watch {}. Run SENTINEL REMOVE on each of them before the switch: there is \
-                 none while they watch.",
+                "Sentinels watch {}. Run SENTINEL REMOVE on each of them first: the switch is \
+                 refused while they watch.",
                 self.from.place
             ));
         }
@@ -104,10 +104,11 @@ impl Move {
             return Ok(());
         }
         Err(format!(
-            "{from} has an append-only file, and {to} has none. After a crash {to} would start with \
-             old data, and {from} would copy these. Stop {to}, and start it with --appendonly yes, \
-             or with 'appendonly yes' in its configuration file. CONFIG SET is not enough: a restart \
-             forgets it. With --no-appendonly clients move all the same",
+            "{from} has an append-only file, and {to} has none. After a crash {to} would start \
+             with stale data, which {from} would then replicate. Stop {to} and start it with \
+             --appendonly yes, or with 'appendonly yes' in its configuration file. CONFIG SET is \
+             not enough: it does not survive a restart. Use --no-appendonly to move the clients \
+             anyway",
             from = from.place,
             to = to.place
         ))
@@ -222,8 +223,8 @@ impl Move {
     fn demand_written_log(&self, to: &Facts) -> Result<(), String> {
         match to.log_has_failed && self.needs_log {
             true => Err(format!(
-                "{} cannot write its append-only file, and would lose the data in a restart. Its \
-                 log says why",
+                "{} cannot write its append-only file and would lose the data on restart. See its \
+                 log",
                 to.place
             )),
             false => Ok(()),

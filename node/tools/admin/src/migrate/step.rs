@@ -35,12 +35,12 @@ pub enum Wait {
 /// A reason why the migration cannot continue automatically.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    #[error("--from and --to are one server, that of {0}")]
+    #[error("--from and --to are one server: both belong to {0}")]
     OneServer(Place),
     #[error(
-        "{0} is a node of a cluster. A cluster moves shard by shard, by hand: start an empty node with \
-         cluster-enabled yes, then CLUSTER MEET a node of the cluster, CLUSTER REPLICATE the primary's id, \
-         wait for master_link_status:up, and CLUSTER FAILOVER (docs/moving-in.md)"
+        "{0} is a node of a cluster. Move a cluster manually, shard by shard: start an empty node \
+         with cluster-enabled yes, then CLUSTER MEET a node of the cluster, CLUSTER REPLICATE the \
+         primary's id, wait for master_link_status:up, and CLUSTER FAILOVER (docs/moving-in.md)"
     )]
     Clustered(Place),
     #[error(
@@ -48,12 +48,13 @@ pub enum Obstacle {
          cluster of one such shard (docs/moving-in.md)"
     )]
     Quorum(Place),
-    #[error("{0} is a witness, which has no data. Name another node of its cluster")]
+    #[error("{0} is a witness, which has no data. Specify another node of its cluster")]
     Witness(Place),
     #[error("one of the two servers has to be Holdfast")]
     NoHoldfast,
     #[error(
-        "{place} is {software} {version}; this works with Redis 6.2 to 7.4 and Valkey 7.2 to 9.1"
+        "{place} is {software} {version}; supported versions are Redis 6.2 to 7.4 and Valkey 7.2 \
+         to 9.1"
     )]
     Version {
         place: Place,
@@ -61,7 +62,8 @@ pub enum Obstacle {
         version: String,
     },
     #[error(
-        "keys are in database {used}, and {place} has {databases} databases: set its directive databases"
+        "there are keys in database {used}, but {place} has {databases} databases: raise its \
+         'databases' directive"
     )]
     Databases {
         place: Place,
@@ -70,13 +72,14 @@ pub enum Obstacle {
     },
     // This can also occur after a switch, if `from` has restarted and lost its replication state.
     #[error(
-        "{place} has {keys} keys of its own. --replace deletes them: do not say it if clients have \
-         moved there"
+        "{place} has {keys} keys of its own. --replace deletes them: do not use it if clients \
+         have moved there"
     )]
     NotEmpty { place: Place, keys: u64 },
     #[error(
-        "{from} and {to} have both changed since they were copies of each other. Keys that \
-         expire count, too. --replace gives {to} the data of {from}, and what only {to} has is lost"
+        "{from} and {to} have both changed since they were in sync. Key expirations count as \
+         changes. --replace overwrites {to} with the data of {from}, and data that only {to} has \
+         is lost"
     )]
     BothChanged { from: Place, to: Place },
     #[error(
@@ -91,11 +94,13 @@ pub enum Obstacle {
     #[error("{place} is a replica of {primary}, which is not the other server")]
     FollowsAnother { place: Place, primary: Place },
     #[error(
-        "{from} and {to} are both replicas. Say REPLICAOF NO ONE to the one that has the data and that clients use"
+        "{from} and {to} are both replicas. Run REPLICAOF NO ONE on the one that has the data and \
+         that clients use"
     )]
     BothFollow { from: Place, to: Place },
     #[error(
-        "{place} is Redis {version}, which cannot read the files of Holdfast, only go on where it was"
+        "{place} is Redis {version}, which cannot read Holdfast's RDB files and can only resume \
+         by partial resynchronization"
     )]
     CannotCopy { place: Place, version: String },
 }

@@ -33,8 +33,8 @@ impl Move {
         }
         if present.keys_total() == 0 && facts.keys_total() > 0 {
             return Err(format!(
-                "{old} does not follow {new}, which has no keys, and would lose its {keys}. If they are \
-                 of no use any more, say REPLICAOF {host} {port} to {old}",
+                "{old} does not follow {new}, which has no keys, and would lose its {keys}. If \
+                 they are no longer needed, run REPLICAOF {host} {port} on {old}",
                 old = old.place,
                 new = new.place,
                 keys = facts.keys_total(),

@@ -46,14 +46,14 @@ impl Move {
         let others = clients::claim(&mut self.from, &self.name);
         let others = others.map_err(|e| {
             format!(
-                "{} does not say whether somebody else has its clients switch: {e}",
+                "{} did not report whether another switch of its clients is in progress: {e}",
                 self.from.place
             )
         })?;
         if !others.is_empty() {
             return Err(format!(
-                "another 'holdfast migrate' has clients of {from} switch: {others}. If that one is \
-                 gone without a word, say CLIENT KILL ADDR with its address there",
+                "another 'holdfast migrate' is switching the clients of {from}: {others}. If that \
+                 process has died, run CLIENT KILL ADDR with its address there",
                 from = self.from.place,
                 others = others.join(", ")
             ));
@@ -61,7 +61,7 @@ impl Move {
         // Another run may have completed a switch since the servers were last queried.
         match self.from.facts() {
             Ok(from) if from.role == Role::Primary => Ok(()),
-            Ok(from) => Err(format!("{} takes no writes any more", from.place)),
+            Ok(from) => Err(format!("{} no longer accepts writes", from.place)),
             Err(e) => Err(format!("{}: {e}", self.from.place)),
         }
     }
@@ -84,19 +84,22 @@ impl Move {
         let outcome = match self.pause() {
             Ok(()) if promotes => self.promote().and_then(|()| self.join()),
             Ok(()) => self.compare_again().and_then(|()| self.join()),
-            Err(e) => Err(format!("writes to {} cannot wait: {e}", self.from.place)),
+            Err(e) => Err(format!("cannot pause writes to {}: {e}", self.from.place)),
         };
         let lets_go = |_| self.from.call(&["CLIENT", "UNPAUSE"]).is_ok();
         // Keep another client's pause only if the switch failed. After a switch `from` rejects
         // writes, so nothing relies on the pause.
         if !is_free && outcome.is_err() {
             self.screen.line(&format!(
-                "Writes to {} may have waited before, for somebody else. They wait until that pause is \
-                 over, or somebody says CLIENT UNPAUSE there.",
+                "Writes to {} may already have been paused by another client. They stay paused \
+                 until that pause expires or CLIENT UNPAUSE is run there.",
                 self.from.place
             ));
         } else if !(0..TRIES).any(lets_go) {
-            let text = format!("writes to {} wait for {PAUSE:?} at most", self.from.place);
+            let text = format!(
+                "writes to {} are paused for at most {PAUSE:?}",
+                self.from.place
+            );
             self.screen.line(&text);
         }
         if let Some(period) = pings {
@@ -122,7 +125,12 @@ impl Move {
             return Err("interrupted".to_owned());
         }
         let paused = self.pause();
-        paused.map_err(|e| format!("writes to {} cannot wait longer: {e}", self.from.place))?;
+        paused.map_err(|e| {
+            format!(
+                "cannot extend the pause of writes to {}: {e}",
+                self.from.place
+            )
+        })?;
         // Record the offset from which `to`'s own writes are counted.
         let position = self.to.position();
         match self.to.lead() {
@@ -187,7 +195,7 @@ impl Move {
                         bytes(behind)
                     ));
                 }
-                _ => return Err(format!("{} has lost its link", self.to.place)),
+                _ => return Err(format!("{} has lost its replication link", self.to.place)),
             }
         }
     }
@@ -207,8 +215,9 @@ impl Move {
         }
         let reason = silence.map_or_else(String::new, |trouble| format!(" ({trouble})"));
         Err(format!(
-            "{from} could not be made a replica of {to}{reason}. Clients go on with {from}: run this again. If \
-             {from} is gone for good, {to} has all of its data and takes writes",
+            "{from} could not be made a replica of {to}{reason}. Clients continue to use {from}: \
+             run this again. If {from} is permanently lost, {to} has all of its data and accepts \
+             writes",
             from = self.from.place,
             to = self.to.place
         ))
@@ -229,13 +238,13 @@ impl Move {
         }
         match step {
             Step::Join if !still_lasts(clock.now().since(asked_at)) => Err(Trouble::Refused(
-                "writes have waited for too long".to_owned(),
+                "writes have been paused for too long".to_owned(),
             )),
             Step::Join => self.from.follow(&self.to.place),
             // An earlier unanswered `REPLICAOF` took effect after all.
             Step::Moved { .. } => Ok(()),
             _ => Err(Trouble::Refused(format!(
-                "{} has gone on meanwhile",
+                "{} has advanced in the meantime",
                 from.place
             ))),
         }
@@ -247,10 +256,11 @@ impl Move {
         let may_copy = self.to.facts().is_ok_and(|to| to.may_copy_again());
         let (from, to) = (&self.from.place, self.to.place.clone());
         if may_copy && self.to.follow_without_keys(from).is_ok() {
-            format!("{from}: {reason}. Clients go on with it, and {to} copies it again")
+            format!("{from}: {reason}. Clients continue to use it, and {to} copies it again")
         } else {
             format!(
-                "{from}: {reason}. Clients go on with it. {to} takes writes, too, and should get none"
+                "{from}: {reason}. Clients continue to use it. {to} also accepts writes, but must \
+                 not receive any"
             )
         }
     }
@@ -261,13 +271,13 @@ impl Move {
         let text = match self.to.keep_leading() {
             Ok(true) => return,
             Ok(false) => format!(
-                "{} was started with 'replicaof' on its command line. Take that away: the server would follow \
-                 another one when it restarts.",
+                "{} was started with 'replicaof' on its command line. Remove that option, or the \
+                 server will become a replica again when it restarts.",
                 self.to.place
             ),
             Err(trouble) => format!(
-                "{} cannot write its configuration file: {trouble}. If there is a line 'replicaof' in it, \
-                 delete that: the server would follow another one when it restarts.",
+                "{} cannot write its configuration file: {trouble}. If the file has a 'replicaof' \
+                 line, remove it, or the server will become a replica again when it restarts.",
                 self.to.place
             ),
         };

@@ -43,7 +43,7 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
             if is_written_after(&source, nodes) {
                 return Err(format!(
                     "{} is newer than {shown}: a later backup was interrupted, and the files are \
-                     of different times",
+                     from different points in time",
                     path.display()
                 ));
             }
@@ -83,7 +83,10 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
                 path.display()
             ));
         }
-        let note = format!("Skipping {}: it is of an earlier backup.", path.display());
+        let note = format!(
+            "Skipping {}: it belongs to an earlier backup.",
+            path.display()
+        );
         selection.notes.push(note);
     }
     Ok(())

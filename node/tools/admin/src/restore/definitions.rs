@@ -105,7 +105,7 @@ impl Definitions {
             };
             let reason = match sender.has_for_search(it.db, text)? {
                 Ok(true) => continue,
-                Ok(false) => "the server has a different one of this name".to_owned(),
+                Ok(false) => "the server has a different definition with this name".to_owned(),
                 Err(reason) => format!("it cannot be compared with the server's ({reason})"),
             };
             let name = show_key(it.db.into(), it.name.get(1..).unwrap_or_default());

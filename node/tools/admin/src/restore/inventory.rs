@@ -60,7 +60,7 @@ impl Inventory {
                 Err(damage) if takes_damaged => inventory.missing.push(damage),
                 Err(damage) => {
                     return Err(format!(
-                        "{damage}. --damaged restores what comes before that"
+                        "{damage}. Use --damaged to restore the data before the damage"
                     ));
                 }
             }
@@ -213,8 +213,8 @@ fn overlap(first: &Source, second: &Source, what: &str) -> String {
         _ => String::new(),
     };
     format!(
-        "{} and {} {what}{newer}. Restoring both would mix old and new data: name only the files \
-         of one backup",
+        "{} and {} {what}{newer}. Restoring both would mix old and new data: specify only the \
+         files of one backup",
         first.path.display(),
         second.path.display()
     )

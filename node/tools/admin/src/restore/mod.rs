@@ -256,7 +256,7 @@ impl Restore {
             if entry.payload_bytes() > self.payload_bytes_max {
                 let mb = entry.payload_bytes() >> 20;
                 let reason =
-                    format!("its {mb} MB are more than 'proto-max-bulk-len' of the server");
+                    format!("its size of {mb} MB exceeds the server's 'proto-max-bulk-len'");
                 queue.count(|tally| tally.refuse(db, &entry.key, &reason));
                 continue;
             }
@@ -305,19 +305,19 @@ impl Restore {
         };
         let fate = match replaces {
             true => "would be overwritten",
-            false => "stay as they are",
+            false => "are left unchanged",
         };
-        let there = format!("Keys that are at {place} already, and {fate}");
+        let there = format!("Keys that already exist at {place} and {fate}");
         line(&there, tally.kept);
         line(
-            "Keys that were there when they were sent again after a failure, nearly all from the \
-             first time",
+            "Keys that already existed when resent after a failure, nearly all from the first \
+             attempt",
             tally.kept_or_restored,
         );
-        line("Expired keys left out", tally.expired);
+        line("Expired keys skipped", tally.expired);
         line(
-            "Keys left out since their slots were on their way to the node that wrote the file. The \
-             file of the node that gave them away has them",
+            "Keys skipped because their slots were being migrated to the node that wrote the \
+             file. The source node's file contains them",
             tally.arriving,
         );
         for kind in Kind::ALL {
@@ -333,7 +333,7 @@ impl Restore {
                 &format!("{title} {state}"),
                 definitions.loaded[kind as usize],
             );
-            let kept = format!("{title} that are there already, and stay as they are");
+            let kept = format!("{title} that already exist and are left unchanged");
             line(&kept, definitions.kept[kind as usize]);
         }
         for text in lines {
@@ -347,13 +347,13 @@ impl Restore {
             } else {
                 ""
             };
-            missing.push(format!("{count} keys that {place} does not take{some}:"));
+            missing.push(format!("{count} keys that {place} rejected{some}:"));
             missing.extend(tally.named.iter().map(|key| format!("  {key}")));
         }
         if missing.is_empty() {
             return true;
         }
-        eprintln!("holdfast restore: not all data of the files is there. Missing:");
+        eprintln!("holdfast restore: not all data in the files was restored. Missing:");
         for text in missing {
             eprintln!("  {text}");
         }
@@ -375,7 +375,9 @@ fn send(to: &Destination, queue: &Queue) {
 fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
     if let (Role::Replica { primary, .. }, false) = (&facts.role, facts.is_clustered) {
         let place = &facts.place;
-        return Err(format!("{place} is a replica: name its primary {primary}"));
+        return Err(format!(
+            "{place} is a replica: specify its primary {primary}"
+        ));
     }
     let version = match facts.software {
         Software::Redis if facts.release() < (7, 0) => {

@@ -41,7 +41,7 @@ pub fn command() -> Command {
         ),
         flag(
             "ignore-maxmemory",
-            "Restore although the keys exceed maxmemory, and accept evictions",
+            "Restore even if the keys exceed maxmemory, and accept evictions",
         ),
     ])
 }
@@ -64,7 +64,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Resu
     holdfast_args::parse(command(), args, |matches| {
         let files = values(matches, "files");
         if files.is_empty() {
-            return Err("which file? Give an RDB file, or a folder with such files".to_owned());
+            return Err("which file? Specify an RDB file, or a directory of RDB files".to_owned());
         }
         Ok(Options {
             files,

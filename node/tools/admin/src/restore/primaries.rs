@@ -204,7 +204,7 @@ fn evictions(before: &Facts, evicted_keys: u64) -> Option<String> {
     let count = evicted_keys.saturating_sub(before.memory.evicted_keys);
     (count > 0).then(|| {
         format!(
-            "{} has evicted {count} keys during the restore, because it is at its maxmemory",
+            "{} has evicted {count} keys during the restore because it reached its maxmemory",
             before.place
         )
     })

@@ -10,8 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Hint appended to the error for a rejected directory.
-pub const NAME_THE_FILES: &str = "To restore single RDB files regardless, name them instead of the \
-                                  directory";
+pub const NAME_THE_FILES: &str =
+    "To restore individual RDB files anyway, specify them instead of the directory";
 
 /// The files to restore.
 #[derive(Debug, Default)]

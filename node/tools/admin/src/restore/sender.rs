@@ -258,10 +258,10 @@ impl<'a> Sender<'a> {
                 }
                 Answer::Ask(other) => {
                     entry.ask = Some(other);
-                    attempt.put_off([entry], format!("{node} gives a slot away"));
+                    attempt.put_off([entry], format!("{node} is migrating a slot"));
                 }
                 Answer::Moved(other) => {
-                    attempt.put_off([entry], format!("{node} has given a slot away"));
+                    attempt.put_off([entry], format!("{node} no longer owns a slot"));
                     attempt.knows = Some(other);
                 }
             }
@@ -325,7 +325,7 @@ impl<'a> Sender<'a> {
                         reason
                     }
                     Ok(Answer::Stop(reason)) => return Err(format!("{node}: {reason}")),
-                    Ok(Answer::Moved(_) | Answer::Ask(_)) => "it leads no shard".to_owned(),
+                    Ok(Answer::Moved(_) | Answer::Ask(_)) => "it does not lead a shard".to_owned(),
                     Err(trouble) => {
                         is_loaded = true;
                         trouble

@@ -117,7 +117,7 @@ impl Source {
         let failed = |e| format!("{}: {e}", path.display());
         // The file is read several times. Opening a pipe would also block until it has a writer.
         if !path.metadata().map_err(failed)?.is_file() {
-            return Err(format!("{} is no regular file", path.display()));
+            return Err(format!("{} is not a regular file", path.display()));
         }
         let mut source = Source {
             path: path.to_owned(),

@@ -124,7 +124,7 @@ impl Shared {
     }
 }
 
-const GONE: &str = "an entry whose set was taken out";
+const GONE: &str = "an entry whose set was removed";
 
 /// Returns the kind of an entry that takes ownership of `value`.
 fn owned_kind(value: &Value) -> Kind {
@@ -451,7 +451,7 @@ impl Entry {
             Some(value) => value,
             None => match self.value() {
                 ValueRef::Str(text) => Value::Str(text.to_value()),
-                _ => unreachable!("a value that is neither pointed to nor a string"),
+                _ => unreachable!("a value that is neither a pointer nor a string"),
             },
         };
         self.free(slabs);
@@ -576,7 +576,7 @@ impl Entry {
         }
         let mut text = match self.take_owned() {
             Some(Value::Str(StrValue::Bytes(text))) => text,
-            _ => unreachable!("a string with an allocation of its own"),
+            _ => unreachable!("a separately allocated string"),
         };
         if text.len() < len {
             if len > text.capacity() {

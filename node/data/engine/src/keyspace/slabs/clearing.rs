@@ -209,7 +209,10 @@ mod tests {
         for (at, (piece, bytes, mark)) in kept.iter_mut().enumerate() {
             if slabs.is_leaving(*piece) && at % 1000 != 0 {
                 let new = slabs.alloc(*bytes);
-                assert!(!slabs.is_leaving(new), "nothing comes into them");
+                assert!(
+                    !slabs.is_leaving(new),
+                    "allocated in a page under evacuation"
+                );
                 // SAFETY: both allocations are live and have `bytes` bytes.
                 unsafe {
                     std::ptr::copy_nonoverlapping(piece.address(), new.address(), *bytes);

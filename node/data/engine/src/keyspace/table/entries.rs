@@ -499,7 +499,7 @@ fn resize(group: Group, cap: usize, slabs: &mut Slabs) -> Group {
     let Group { at, len, cap: old } = group;
     assert!(
         len <= cap && cap <= GROUP_MAX,
-        "{len} keys in one group: the hash of keys is broken"
+        "{len} keys in one group: the key hash function is broken"
     );
     if cap == old {
         return group;

@@ -83,6 +83,6 @@ pub(crate) const COMMANDS: &[Command] = &[row(
     ("ft.debug", -2),
     (Flags::ADMIN, &[]),
     "(HELP | GC_FORCEINVOKE=index | TTL=index | TTL_PAUSE=index | TTL_EXPIRE=index)<subcommand>",
-    ("O(1)", "Helps with tests of an index."),
+    ("O(1)", "Debugging commands for testing an index."),
     debug,
 )];

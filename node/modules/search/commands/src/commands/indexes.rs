@@ -337,7 +337,10 @@ pub(crate) const COMMANDS: &[Command] = &[
         ("ft._alterifnx", -4),
         CREATE,
         ALTER_ARGS,
-        ("O(1)", "Adds fields to an index unless it has the first."),
+        (
+            "O(1)",
+            "Adds fields to an index unless the first one already exists.",
+        ),
         |engine, call| alter_with(engine, call, true),
     ),
     row(
@@ -376,7 +379,10 @@ pub(crate) const COMMANDS: &[Command] = &[
             ("ft._define", -2),
             UNDO,
             "(LOAD={REPLACE definition}<load> | DELETE=name | FLUSH | RESTORE={(KEEP | REPLACE | COMPARE)<conflict> definition...}<restore>)<change>",
-            ("O(1)", "Changes definitions as logs and replicas get them."),
+            (
+                "O(1)",
+                "Applies a definition change from a log or a primary.",
+            ),
             define,
         );
         command.spec.categories = Acl::ADMIN.and(Acl::DANGEROUS);

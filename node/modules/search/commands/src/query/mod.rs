@@ -158,7 +158,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         "index (SEARCH | AGGREGATE)<command> [LIMITED] QUERY=query [argument...]",
         (
             "O(N) where N is the number of matches",
-            "Runs a query, and also returns where its time went.",
+            "Runs a query and returns profiling information.",
         ),
         profile,
     ),
@@ -166,14 +166,17 @@ pub(crate) const COMMANDS: &[Command] = &[
         ("ft.explain", -3),
         QUERY,
         "index query [DIALECT=dialect:int]",
-        ("O(1)", "Returns how a query is understood."),
+        ("O(1)", "Returns the execution plan of a query."),
         explain,
     ),
     row(
         ("ft.explaincli", -3),
         QUERY,
         "index query [DIALECT=dialect:int]",
-        ("O(1)", "Returns how a query is understood, line by line."),
+        (
+            "O(1)",
+            "Returns the execution plan of a query as an array of lines.",
+        ),
         explaincli,
     ),
     row(
@@ -183,7 +186,7 @@ pub(crate) const COMMANDS: &[Command] = &[
          [DIALECT=dialect:int]",
         (
             "O(N) where N is the number of terms in the index and the dictionaries",
-            "Suggests corrections for the words of a query that no document has.",
+            "Suggests corrections for query words that occur in no document.",
         ),
         spellcheck,
     ),

@@ -227,7 +227,7 @@ impl BoxedType for Suggestions {
         }
         let string = |items: &mut dyn LoadItems| match items.string()?.split_last() {
             Some((_, bytes)) => Ok(bytes.to_vec()),
-            None => Err("a suggestion without its end".to_string()),
+            None => Err("a suggestion without a terminator".to_string()),
         };
         let mut list = Suggestions::default();
         for _ in 0..items.integer()? {
