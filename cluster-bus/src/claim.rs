@@ -116,7 +116,7 @@ impl SlotClaims {
     ///
     /// Every message from a leader repeats all of its claims, so merging known claims must be
     /// cheap.
-    pub fn hear(&mut self, claims: &[SlotClaim]) -> bool {
+    pub fn merge(&mut self, claims: &[SlotClaim]) -> bool {
         let news: Vec<&SlotClaim> = claims.iter().filter(|new| !self.knows(new)).collect();
         if news.is_empty() {
             return false;
@@ -141,9 +141,9 @@ impl SlotClaims {
         changed
     }
 
-    /// Merges another set of claims, like `hear`.
-    pub(crate) fn hear_all(&mut self, claims: &SlotClaims) -> bool {
-        self.hear(&claims.0)
+    /// Merges another set of claims, like `merge`.
+    pub(crate) fn merge_all(&mut self, claims: &SlotClaims) -> bool {
+        self.merge(&claims.0)
     }
 
     /// Removes the claims of `owner` to slots outside `has`, the slots that it currently
@@ -271,7 +271,7 @@ mod tests {
                     let known = &mut table[usize::from(slot)];
                     *known = taken.max(*known);
                 }
-                let news = claims.hear(&[claim(a.min(b), a.max(b), taken)]);
+                let news = claims.merge(&[claim(a.min(b), a.max(b), taken)]);
                 assert_eq!(news, table != before);
                 for (slot, taken) in (0..).zip(table) {
                     let known = claims.get(slot).map_or(0, |run| run.epoch.taken);
@@ -285,25 +285,25 @@ mod tests {
 
     /// Two shards own alternating slots and repeat all of their claims in every message.
     #[test]
-    fn what_is_known_costs_little() {
+    fn merging_known_claims_is_cheap() {
         let owned = |first: u16| {
             let slots = (first..SLOTS).step_by(2);
             slots.map(move |slot| claim(slot, slot, first.into()))
         };
         let both = [0, 1].map(|first| owned(first).collect::<Vec<_>>());
         let mut claims = SlotClaims::default();
-        assert!(both.iter().all(|owned| claims.hear(owned)));
+        assert!(both.iter().all(|owned| claims.merge(owned)));
         for _ in 0..50 {
-            assert!(!both.iter().any(|owned| claims.hear(owned)));
+            assert!(!both.iter().any(|owned| claims.merge(owned)));
         }
         assert_eq!(claims.iter().count(), usize::from(SLOTS));
     }
 
     #[test]
-    fn what_a_shard_has_given_up_is_forgotten() {
+    fn give_up_removes_released_slots() {
         let mut claims = SlotClaims::default();
         let (theirs, other) = (claim(0, 99, 7), claim(100, 199, 8));
-        assert!(claims.hear(&[theirs, other]));
+        assert!(claims.merge(&[theirs, other]));
         let has = |slots: &[(u16, u16)]| SlotSet::from_ranges(slots.iter().copied());
         assert!(!claims.give_up(theirs.owner, &has(&[(0, 99)])));
         assert!(claims.give_up(theirs.owner, &has(&[(0, 9), (20, 99)])));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_has_lost_greater_epochs_is_believed() {
+    fn fall_back_lowers_epochs_of_the_same_shard() {
         let (owner, by) = (ShardId([1; 20]), ShardId([2; 20]));
         let moved = |first, last, moves| SlotClaim {
             first,
@@ -328,10 +328,10 @@ mod tests {
         };
         let mut claims = SlotClaims::default();
         let other = claim(50, 59, 8);
-        assert!(claims.hear(&[moved(0, 99, 2), other]));
+        assert!(claims.merge(&[moved(0, 99, 2), other]));
         assert!(!claims.fall_back(&SlotClaims::sorted(vec![moved(0, 99, 2)])));
         let mut repeated = SlotClaims::default();
-        repeated.hear(&[moved(0, 99, 2), moved(0, 99, 0)]);
+        repeated.merge(&[moved(0, 99, 2), moved(0, 99, 0)]);
         assert!(!claims.fall_back(&repeated), "it has the greater one, too");
         assert!(claims.fall_back(&SlotClaims::sorted(vec![moved(10, 99, 0)])));
         let left = [moved(0, 9, 2), moved(10, 49, 0), other, moved(60, 99, 0)];
@@ -340,11 +340,11 @@ mod tests {
     }
 
     #[test]
-    fn all_slots_are_one_run() {
+    fn adjacent_claims_merge_into_one_range() {
         let mut claims = SlotClaims::default();
-        assert!(claims.hear(&[claim(100, SLOTS - 1, 1)]));
-        assert!(claims.hear(&[claim(0, 99, 1)]));
-        assert!(!claims.hear(&[claim(0, SLOTS - 1, 1)]));
+        assert!(claims.merge(&[claim(100, SLOTS - 1, 1)]));
+        assert!(claims.merge(&[claim(0, 99, 1)]));
+        assert!(!claims.merge(&[claim(0, SLOTS - 1, 1)]));
         assert_eq!(claims.iter().count(), 1);
         assert_eq!(claims.max_taken(), 1);
     }

@@ -209,7 +209,7 @@ impl NodesConf {
                 }
             } else if name.eq_ignore_ascii_case("slotsTaken") {
                 let claims: Option<Vec<SlotClaim>> = value.split(',').map(claim).collect();
-                self.taken.hear(&claims.ok_or("invalid slot claim")?);
+                self.taken.merge(&claims.ok_or("invalid slot claim")?);
             }
         }
         Ok(())
@@ -537,7 +537,7 @@ mod tests {
     use crate::api::{Action, BusConfig};
 
     #[test]
-    fn a_replica_is_in_its_primarys_shard_from_the_start() {
+    fn restore_puts_replica_in_its_primarys_shard() {
         let [primary, replica, shard, other] = ["1", "2", "a", "b"].map(|c| c.repeat(40));
         let text = format!(
             "{replica} 127.0.0.1:0@6380,,tls-port=0,shard-id={other} myself,slave {primary} 0 0 1 connected\n\
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_that_were_taken_are_remembered() {
+    fn taken_slots_round_trip() {
         let [by, owner] = [1, 2].map(|n| ShardId([n; 20]));
         let claim = |first, last, taken| SlotClaim {
             first,
@@ -571,7 +571,7 @@ mod tests {
             owner,
         };
         let mut claims = SlotClaims::default();
-        claims.hear(&[claim(0, 0, SETTLED), claim(5, 9, 7), claim(16383, 16383, 8)]);
+        claims.merge(&[claim(0, 0, SETTLED), claim(5, 9, 7), claim(16383, 16383, 8)]);
         let mut text = String::from("currentEpoch 8");
         write_taken(&claims, &mut text);
         let mut conf = NodesConf::default();
@@ -587,7 +587,7 @@ mod tests {
 
     /// Losing state could make the node vote twice in an epoch or take other nodes' slots.
     #[test]
-    fn a_start_forgets_nothing_that_the_file_says() {
+    fn restore_preserves_all_of_nodes_conf() {
         let [me, other, replica, shard, second] = ["1", "2", "3", "a", "b"].map(|c| c.repeat(40));
         let text = format!(
             "{me} 10.0.0.1:7000@17000,me,tls-port=0,shard-id={shard} myself,master - 0 0 4 connected 0-5 8 \

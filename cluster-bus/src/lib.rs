@@ -19,7 +19,7 @@ pub mod wire;
 
 pub use api::{Action, BusConfig, LinkId, Now, OtherNode, ShardTruth, Stats};
 pub use bus::{
-    Bus, DownReason, EpochError, Failover, FailoverError, ForgetError, Hindrance, MeetError,
+    Bus, DebugFault, DownReason, EpochError, Failover, FailoverError, ForgetError, MeetError,
     ReplicateError, SlotError,
 };
 pub use claim::{ClaimsOfLeaders, SlotClaim, SlotClaims};

@@ -18,7 +18,7 @@ pub(crate) struct Ix(u32);
 /// The slot ownership that a node last advertised, and our `claims_version` when it was processed.
 /// Every message repeats this data, so it is cached to skip redundant work.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Said {
+pub(crate) struct Advertised {
     pub owned: Vec<u8>,
     pub slots: SlotSet,
     pub shard: Option<ShardId>,
@@ -149,7 +149,7 @@ pub(crate) struct Node {
     /// For the leader of a durable shard: the claims that it advertises for its shard's log.
     pub claims: SlotClaims,
     /// The raw data from which `claims` was decoded.
-    pub said: Said,
+    pub said: Advertised,
     /// Whether the node was forgotten and is being re-added because its shard has no other leader.
     pub is_needed: bool,
     /// Whether the node has replied to our ping, or a connection to it has failed, since startup or
@@ -191,7 +191,7 @@ impl Node {
             unfollowed_since: None,
             lacks_quorum: false,
             claims: SlotClaims::default(),
-            said: Said::default(),
+            said: Advertised::default(),
             is_needed: false,
             asked: false,
             clock_is_ahead: false,
@@ -250,7 +250,7 @@ impl Node {
     ///
     /// A Valkey node is never a witness. A Holdfast node declares its status once it knows that
     /// this node is also Holdfast, so the reply to our first message includes it.
-    pub fn hear_kind(&mut self, is_holdfast: bool, info: Option<&HoldfastInfo>) -> bool {
+    pub fn update_witness_state(&mut self, is_holdfast: bool, info: Option<&HoldfastInfo>) -> bool {
         let witness = match info {
             Some(info) => Some(info.witness),
             None if is_holdfast => self.witness,
@@ -271,7 +271,7 @@ impl Node {
 
     /// Returns whether the node has no usable address: another node has taken its last IP address,
     /// and it has no hostname.
-    pub fn is_nowhere(&self) -> bool {
+    pub fn has_no_address(&self) -> bool {
         self.has(flags::NOADDR) && self.addr.hostname.is_empty()
     }
 

@@ -189,7 +189,7 @@ impl Bus {
             primary: leader.or_else(|| Some(self.table().node(node.replica_of?).id)),
             witness: node.is_witness(),
             undeclared: node.is_undeclared(),
-            failed: node.has(flags::FAIL) || node.is_removed() || node.is_nowhere(),
+            failed: node.has(flags::FAIL) || node.is_removed() || node.has_no_address(),
             suspect: node.has(flags::PFAIL),
             handshake: node.has(flags::HANDSHAKE),
             connected: self.is_linked(node) || node.has(flags::MYSELF),
@@ -358,7 +358,7 @@ impl Bus {
             // Show a removed node as failed, so that clients and tools avoid it.
             flags |= flags::FAIL;
         }
-        if node.is_nowhere() {
+        if node.has_no_address() {
             // As in Valkey, show a node without an address as failed. Internally it fails only once
             // a majority agrees.
             flags = flags & !flags::PFAIL | flags::FAIL;

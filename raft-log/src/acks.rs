@@ -121,7 +121,7 @@ impl Acks {
     }
 
     /// Returns whether heartbeats to `member` must be padded.
-    pub fn is_doubted(&self, member: &MemberId) -> bool {
+    pub fn needs_padding(&self, member: &MemberId) -> bool {
         self.doubted().contains(member)
     }
 
@@ -171,7 +171,7 @@ impl Acks {
 
     /// Wakes the task waiting in [`Acks::followed`] to process heartbeat responses. Append
     /// responses carry the same information, but may be too frequent to wake the task for each.
-    pub fn tell_followed(&self) {
+    pub fn notify_followed(&self) {
         self.followed.notify_one();
     }
 
@@ -234,7 +234,7 @@ pub struct Asked {
 }
 
 #[derive(Debug, Default)]
-struct Flight {
+struct InFlightState {
     /// Unanswered requests, oldest first.
     requests: VecDeque<Asked>,
     /// When the request stream ended. The end of the response stream is then awaited like a
@@ -246,10 +246,10 @@ struct Flight {
 
 /// The in-flight requests of one stream.
 #[derive(Debug, Default)]
-pub struct UnderWay(Mutex<Flight>);
+pub struct InFlight(Mutex<InFlightState>);
 
-impl UnderWay {
-    fn lock(&self) -> MutexGuard<'_, Flight> {
+impl InFlight {
+    fn lock(&self) -> MutexGuard<'_, InFlightState> {
         self.0
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
@@ -315,7 +315,7 @@ mod tests {
     const PROMISE: Duration = Duration::from_millis(400);
 
     #[test]
-    fn a_majority_of_every_configuration() {
+    fn quorum_requires_a_majority_of_every_config() {
         let id = |n: u8| MemberId([n; 20]);
         let leader_term = |term| LeaderId {
             term,
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_waited_for_is_news() {
+    async fn only_awaited_responses_notify_the_waiter() {
         let id = |n: u8| MemberId([n; 20]);
         let leader_term = LeaderId {
             term: 1,
@@ -378,13 +378,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_is_who_owes_an_answer() {
+    async fn timeout_fires_only_while_a_response_is_outstanding() {
         let (clock, patience) = (Clock::here(), Duration::from_millis(20));
         let leader_term = LeaderId {
             term: 1,
             node_id: MemberId([1; 20]),
         };
-        let under_way = UnderWay::default();
+        let under_way = InFlight::default();
         let is_silent = async || {
             let silence = under_way.silence(clock, patience);
             tokio::time::timeout(patience * 3, silence).await.is_ok()
@@ -400,18 +400,18 @@ mod tests {
 
     /// Otherwise a leader whose appends are all dropped would stay leader indefinitely.
     #[test]
-    fn a_member_that_is_doubted_has_to_answer_something_long() {
+    fn padding_continues_until_a_large_message_is_acknowledged() {
         let (acks, member) = (Acks::default(), MemberId([2; 20]));
-        assert!(!acks.is_doubted(&member));
+        assert!(!acks.needs_padding(&member));
         acks.doubt(member);
         acks.note_length(&member, LONG - 1);
-        assert!(acks.is_doubted(&member));
+        assert!(acks.needs_padding(&member));
         acks.note_length(&member, LONG);
-        assert!(!acks.is_doubted(&member));
+        assert!(!acks.needs_padding(&member));
     }
 
     #[test]
-    fn a_disk_is_full_until_its_member_says_otherwise() {
+    fn disk_full_flag_follows_the_latest_report() {
         let (acks, member) = (Acks::default(), MemberId([2; 20]));
         for is_full in [false, true, false] {
             acks.note_full(member, is_full);

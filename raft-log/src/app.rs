@@ -66,8 +66,8 @@ impl SnapshotWriter {
     /// Fails if the disk has less than `bytes` of free space. Call this before writing any data.
     /// Otherwise each attempt would fill the disk and block its other writers until the file is
     /// removed.
-    pub(crate) async fn check_room(&self, bytes: u64) -> io::Result<()> {
-        check_room(&*self.file, bytes).await
+    pub(crate) async fn check_free_space(&self, bytes: u64) -> io::Result<()> {
+        check_free_space(&*self.file, bytes).await
     }
 
     pub(crate) async fn sync(&self) -> io::Result<()> {
@@ -86,7 +86,7 @@ impl SnapshotWriter {
 }
 
 /// Fails if the disk that holds `file` has less than `bytes` of free space.
-pub(crate) async fn check_room(file: &dyn DiskFile, bytes: u64) -> io::Result<()> {
+pub(crate) async fn check_free_space(file: &dyn DiskFile, bytes: u64) -> io::Result<()> {
     match file.room().await {
         Ok(Some(room)) if room < bytes => {
             let what = format!("{bytes} bytes of disk space are needed, but only {room} are free");
@@ -180,7 +180,7 @@ mod tests {
     /// Without incremental writeback, the snapshot's final sync would take minutes, and so would
     /// the log's syncs.
     #[tokio::test]
-    async fn the_disk_takes_a_snapshot_while_it_grows() {
+    async fn snapshot_is_written_back_incrementally() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));
         disk.create_dir_all(dir).await.expect("created");
         let file = SnapshotWriter::create(&disk, &dir.join("snapshot")).await;
@@ -195,7 +195,7 @@ mod tests {
 
     /// The log is compacted up to the snapshot, so the snapshot must be durable.
     #[tokio::test]
-    async fn a_finished_snapshot_outlives_a_power_failure() {
+    async fn finished_snapshot_survives_power_failure() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));
         disk.create_dir_all(dir).await.expect("created");
         let path = dir.join("snapshot");

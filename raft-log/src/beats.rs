@@ -16,28 +16,28 @@ use openraft::errors::RPCError;
 use openraft::raft::StreamAppendError;
 use tokio::sync::mpsc;
 
-use crate::acks::{LONG, UnderWay};
+use crate::acks::{InFlight, LONG};
 use crate::frames::{Exchange, Line};
 use crate::health::Condition;
-use crate::links::Speech;
+use crate::links::ConnectionKind;
 use crate::net::{Answer, Callee, Context, append_reply, promise_of, unreachable};
 use crate::raft::LeaderId;
 
 /// Capacity of the queue of outgoing heartbeats and of the queue of their responses.
 pub const HEARTBEATS_MAX: usize = 16;
 /// Number of election timeouts without a response after which the connection is reopened.
-const PATIENCE: u32 = 4;
+const RECONNECT_AFTER_ELECTION_TIMEOUTS: u32 = 4;
 
 /// Padding that extends a heartbeat to [`LONG`] bytes.
 static PADDING: [u8; LONG as usize] = [0; LONG as usize];
 
 /// A queued heartbeat.
-struct Beat {
+struct QueuedHeartbeat {
     leader_term: LeaderId,
     request: wire::AppendRequest,
 }
 
-impl Beat {
+impl QueuedHeartbeat {
     /// Returns the approximate size, ignoring the small fixed overhead.
     fn bytes(&self) -> u64 {
         self.request.padding.len() as u64
@@ -55,7 +55,7 @@ pub struct Heartbeats {
     callee: Callee,
     target: MemberId,
     /// Sender to the task that owns the connection.
-    line: Option<mpsc::Sender<Beat>>,
+    line: Option<mpsc::Sender<QueuedHeartbeat>>,
     lines: u64,
     /// Responses, each tagged with the number of the connection that delivered it.
     answers: mpsc::Receiver<(u64, Answer)>,
@@ -84,10 +84,10 @@ impl Heartbeats {
         mut request: wire::AppendRequest,
     ) -> Answer {
         let asks = request.prev.is_some();
-        if self.context.acks.is_doubted(&self.target) {
+        if self.context.acks.needs_padding(&self.target) {
             request.padding = Bytes::from_static(&PADDING);
         }
-        self.send(Beat {
+        self.send(QueuedHeartbeat {
             leader_term,
             request,
         });
@@ -106,7 +106,7 @@ impl Heartbeats {
         }
     }
 
-    fn send(&mut self, beat: Beat) {
+    fn send(&mut self, beat: QueuedHeartbeat) {
         let beat = match &self.line {
             Some(line) => match line.try_send(beat) {
                 Err(mpsc::error::TrySendError::Closed(beat)) => beat,
@@ -120,7 +120,7 @@ impl Heartbeats {
         let _ = line.try_send(beat);
         self.line = Some(line);
         self.lines += 1;
-        let carrier = Carrier {
+        let carrier = ConnectionTask {
             context: self.context.clone(),
             callee: self.callee,
             target: self.target,
@@ -133,7 +133,7 @@ impl Heartbeats {
 
 /// The task that owns one heartbeat connection.
 #[derive(Clone)]
-struct Carrier {
+struct ConnectionTask {
     context: Arc<Context>,
     callee: Callee,
     target: MemberId,
@@ -141,10 +141,13 @@ struct Carrier {
     answered: mpsc::Sender<(u64, Answer)>,
 }
 
-impl Carrier {
+impl ConnectionTask {
     /// Sends heartbeats until the connection fails or the sender is dropped.
-    async fn run(self, mut beats: mpsc::Receiver<Beat>) {
-        let connected = self.context.line(self.callee, Speech::Heartbeats).await;
+    async fn run(self, mut beats: mpsc::Receiver<QueuedHeartbeat>) {
+        let connected = self
+            .context
+            .line(self.callee, ConnectionKind::Heartbeats)
+            .await;
         let ended = match connected {
             Ok(line) => self.carry(line, &mut beats).await,
             Err(e) if e.kind() == io::ErrorKind::Unsupported => self.call(&mut beats).await,
@@ -163,7 +166,7 @@ impl Carrier {
         let _ = self.answered.try_send((self.number, answer));
     }
 
-    fn on_reply(&self, under_way: &UnderWay, reply: wire::AppendReply) {
+    fn on_reply(&self, under_way: &InFlight, reply: wire::AppendReply) {
         let promise = promise_of(&reply);
         self.context.acks.note_full(self.target, reply.is_full);
         let (condition, now) = (
@@ -175,13 +178,17 @@ impl Carrier {
         if let Ok(reply) = &answer {
             self.context
                 .on_append_reply(self.target, under_way, promise, reply);
-            self.context.acks.tell_followed();
+            self.context.acks.notify_followed();
         }
         self.tell(answer);
     }
 
-    async fn carry(&self, line: Line, beats: &mut mpsc::Receiver<Beat>) -> Result<(), String> {
-        let under_way = UnderWay::default();
+    async fn carry(
+        &self,
+        line: Line,
+        beats: &mut mpsc::Receiver<QueuedHeartbeat>,
+    ) -> Result<(), String> {
+        let under_way = InFlight::default();
         let clock = self.context.clock;
         let requests = stream::poll_fn(|cx| {
             let beat = ready!(beats.poll_recv(cx));
@@ -193,7 +200,8 @@ impl Carrier {
         });
         let mut place = None;
         let mut exchange = Exchange::new(&mut place, line, requests);
-        let patience = (self.context.election_max * PATIENCE).max(Duration::from_secs(1));
+        let patience = (self.context.election_max * RECONNECT_AFTER_ELECTION_TIMEOUTS)
+            .max(Duration::from_secs(1));
         let mut silence = pin!(under_way.silence(clock, patience));
         loop {
             let answer = tokio::select! {
@@ -211,7 +219,7 @@ impl Carrier {
 
     /// Sends heartbeats as unary RPCs to a member that runs an older version. Returns on the first
     /// failure, because the member may have been upgraded by the next connection attempt.
-    async fn call(&self, beats: &mut mpsc::Receiver<Beat>) -> Result<(), String> {
+    async fn call(&self, beats: &mut mpsc::Receiver<QueuedHeartbeat>) -> Result<(), String> {
         let client = self.context.client(self.callee)?;
         let (failed, mut failures) = mpsc::channel(1);
         loop {
@@ -225,7 +233,7 @@ impl Carrier {
                 Err(why) => return Err(why.unwrap_or_default()),
             };
             let (this, mut client, failed) = (self.clone(), client.clone(), failed.clone());
-            let under_way = UnderWay::default();
+            let under_way = InFlight::default();
             under_way.sent(beat.leader_term, self.context.clock.now(), beat.bytes());
             tokio::task::spawn(async move {
                 let call = client.append(beat.request);

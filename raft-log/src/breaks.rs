@@ -25,17 +25,17 @@ pub enum Break {
 }
 
 #[derive(Default)]
-struct Lines {
+struct NodeConnections {
     /// All faults injected into the node's connections so far.
     breaks: Vec<Break>,
     opened: u64,
     waiting: BTreeMap<u64, Waker>,
 }
 
-static LINES: Mutex<BTreeMap<NodeId, Lines>> = Mutex::new(BTreeMap::new());
+static CONNECTIONS: Mutex<BTreeMap<NodeId, NodeConnections>> = Mutex::new(BTreeMap::new());
 
-fn lock() -> MutexGuard<'static, BTreeMap<NodeId, Lines>> {
-    LINES.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock() -> MutexGuard<'static, BTreeMap<NodeId, NodeConnections>> {
+    CONNECTIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Breaks all currently open connections of `node`.
@@ -131,22 +131,22 @@ impl Drop for Fate {
 
 /// A TCP stream that is subject to injected faults.
 #[derive(Debug)]
-pub struct Frail {
+pub struct FaultyStream {
     /// `None` only during `drop`.
     stream: Option<TcpStream>,
     fate: Fate,
 }
 
-impl From<TcpStream> for Frail {
-    fn from(stream: TcpStream) -> Frail {
-        Frail {
+impl From<TcpStream> for FaultyStream {
+    fn from(stream: TcpStream) -> FaultyStream {
+        FaultyStream {
             stream: Some(stream),
             fate: Fate::new(),
         }
     }
 }
 
-impl Drop for Frail {
+impl Drop for FaultyStream {
     fn drop(&mut self) {
         // Leak the stream, so that the peer does not see the connection close.
         if self.fate.now() == Some(Break::Silent) {
@@ -155,16 +155,16 @@ impl Drop for Frail {
     }
 }
 
-impl Frail {
+impl FaultyStream {
     fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         let stream = self.stream.as_mut().map(Pin::new);
         stream.ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }
 
-impl crate::links::Duplex for Frail {}
+impl crate::links::Duplex for FaultyStream {}
 
-impl AsyncRead for Frail {
+impl AsyncRead for FaultyStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -178,7 +178,7 @@ impl AsyncRead for Frail {
     }
 }
 
-impl AsyncWrite for Frail {
+impl AsyncWrite for FaultyStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -369,15 +369,15 @@ pub type AllSeal = Arc<dyn Fn() -> bool + Send + Sync>;
 /// An unencrypted connection, used because one end claims to run an older version. That claim could
 /// be a downgrade attack, so the connection is closed soon after the last member of an older
 /// version is upgraded or removed.
-pub struct Unsealed {
+pub struct Unencrypted {
     stream: Carried,
     all_seal: AllSeal,
 }
 
-impl Unsealed {
-    /// Wraps `stream` in an [`Unsealed`] and returns it as a [`Carried`].
+impl Unencrypted {
+    /// Wraps `stream` in an [`Unencrypted`] and returns it as a [`Carried`].
     pub fn carried(stream: Carried, all_seal: AllSeal) -> Carried {
-        Carried::Other(Box::new(Unsealed { stream, all_seal }))
+        Carried::Other(Box::new(Unencrypted { stream, all_seal }))
     }
 
     fn stream(&mut self) -> io::Result<Pin<&mut Carried>> {
@@ -389,13 +389,13 @@ impl Unsealed {
     }
 }
 
-impl Duplex for Unsealed {
+impl Duplex for Unencrypted {
     fn below(&mut self) -> Option<&mut Carried> {
         Some(&mut self.stream)
     }
 }
 
-impl AsyncRead for Unsealed {
+impl AsyncRead for Unencrypted {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -405,7 +405,7 @@ impl AsyncRead for Unsealed {
     }
 }
 
-impl AsyncWrite for Unsealed {
+impl AsyncWrite for Unencrypted {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn records_have_their_form() {
+    fn record_encoding_matches_golden_bytes() {
         run(async {
             let hex = |bytes: &Vec<u8>| -> String {
                 bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_changed_on_its_way_is_refused() {
+    fn tampered_records_are_rejected() {
         run(async {
             let records = records(&["one", "two", "three"]).await;
             let [one, two, three] = &records[..] else {
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_within_a_record_is_an_error() {
+    fn eof_within_a_record_is_an_error() {
         run(async {
             let records = records(&["one", "two"]).await;
             let (whole, first) = (records.concat(), records[0].len());
@@ -593,7 +593,7 @@ mod tests {
 
     /// HTTP/2 writes a frame's header and payload separately.
     #[test]
-    fn pieces_that_are_flushed_together_are_one_record() {
+    fn writes_before_a_flush_form_one_record() {
         run(async {
             let (a, mut wire) = tokio::io::duplex(1 << 10);
             let mut a = writer(a);
@@ -614,7 +614,7 @@ mod tests {
 
         /// Data round-trips for any write, transport and read chunk sizes.
         #[test]
-        fn what_is_written_is_read(
+        fn data_round_trips(
             room in 50_usize..200_000,
             pieces in prop::collection::vec((0_usize..150_000, any::<bool>()), 0..6),
             part in 50_usize..100_000,
@@ -654,7 +654,7 @@ mod tests {
 
         /// Arbitrary input never panics the receiver.
         #[test]
-        fn anything_may_come_in(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
+        fn arbitrary_input_is_rejected(bytes in prop::collection::vec(any::<u8>(), 1..200)) {
             let (text, end) = run(read(&bytes));
             assert!(text.is_empty() && end.is_some());
         }
@@ -662,13 +662,13 @@ mod tests {
 
     /// The connection could stem from a downgrade attack during the upgrade.
     #[test]
-    fn an_unsealed_connection_ends_with_the_upgrade() {
+    fn unencrypted_connection_closes_after_the_upgrade() {
         run(async {
             let (a, mut b) = tokio::io::duplex(1 << 10);
             let is_over = Arc::new(AtomicBool::new(false));
             let all_seal = is_over.clone();
             let all_seal: AllSeal = Arc::new(move || all_seal.load(Ordering::Relaxed));
-            let mut a = Unsealed::carried(Carried::Other(Box::new(a)), all_seal);
+            let mut a = Unencrypted::carried(Carried::Other(Box::new(a)), all_seal);
             a.write_all(b"x").await.expect("room");
             b.write_all(b"yz").await.expect("room");
             assert_eq!(a.read_u8().await.expect("a byte"), b'y');

@@ -250,7 +250,7 @@ mod tests {
     /// On Linux, the clock must be `CLOCK_BOOTTIME`, which keeps running during suspension.
     #[cfg(all(target_os = "linux", not(madsim)))]
     #[test]
-    fn suspension_counts() {
+    fn clock_includes_suspended_time() {
         use rustix::time::{ClockId, clock_gettime};
         let boot = |t: rustix::time::Timespec| Duration::new(t.tv_sec as u64, t.tv_nsec as u32);
         let before = boot(clock_gettime(ClockId::Boottime));

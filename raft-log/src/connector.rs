@@ -13,10 +13,10 @@ use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tonic::transport::Uri;
 
-use crate::channel::{AllSeal, Unsealed};
+use crate::channel::{AllSeal, Unencrypted};
 use crate::handshake::{self, Failure, Refusal};
-use crate::links::{Carried, Links, Place, Speech};
-use crate::net::{Callee, Context, PLACE_LIMIT};
+use crate::links::{Carried, ConnectionKind, Links, Place};
+use crate::net::{CONNECT_TIMEOUT_PER_ADDRESS, Callee, Context};
 use crate::secret::Secrets;
 
 /// The service that tonic calls to open each new connection of a client.
@@ -40,7 +40,7 @@ impl Connector {
 /// The second argument of `talk` selects encryption, which is tried first, even inside TLS. If the
 /// peer's version does not support it, `talk` is retried unencrypted, unless `all_seal` returns
 /// true.
-async fn at_any_place<T, F>(
+async fn try_each_address<T, F>(
     links: &dyn Links,
     name: &NodeId,
     limit: Duration,
@@ -61,7 +61,7 @@ where
                 done => return done,
             }
             let stream = links.dial(place.clone()).await?;
-            talk(Unsealed::carried(stream, all_seal.clone()), false).await
+            talk(Unencrypted::carried(stream, all_seal.clone()), false).await
         };
         let failed = match timeout(limit, attempt).await {
             Ok(Ok(done)) => return Ok(done),
@@ -92,7 +92,7 @@ impl tower_service::Service<Uri> for Connector {
         Box::pin(async move {
             let context = context.upgrade();
             let context = context.ok_or_else(|| io::Error::other("this group has stopped"))?;
-            let stream = connect(&context, callee, Speech::Calls).await?;
+            let stream = connect(&context, callee, ConnectionKind::Calls).await?;
             Ok(TokioIo::new(stream))
         })
     }
@@ -104,7 +104,11 @@ impl tower_service::Service<Uri> for Connector {
 /// Fails if the member is unreachable or rejects the connection, or if this node has not joined
 /// yet. The kind is [`io::ErrorKind::Unsupported`] if the member does not support this type of
 /// connection.
-pub async fn connect(context: &Context, callee: Callee, speech: Speech) -> io::Result<Carried> {
+pub async fn connect(
+    context: &Context,
+    callee: Callee,
+    speech: ConnectionKind,
+) -> io::Result<Carried> {
     let secrets = context.secrets.get();
     let secrets = secrets.ok_or_else(|| io::Error::other("this node has yet to join"))?;
     let secret = &secrets.present;
@@ -112,9 +116,12 @@ pub async fn connect(context: &Context, callee: Callee, speech: Speech) -> io::R
     let talk = |stream: Carried, seals: bool| async move {
         handshake::connect(stream, shard, to, secret, speech, seals).await
     };
-    let (links, limit) = (&*context.links, context.patience(PLACE_LIMIT));
+    let (links, limit) = (
+        &*context.links,
+        context.patience(CONNECT_TIMEOUT_PER_ADDRESS),
+    );
     let all_seal = context.all_seal();
-    let connected = at_any_place(links, &callee.name, limit, &all_seal, talk).await;
+    let connected = try_each_address(links, &callee.name, limit, &all_seal, talk).await;
     connected.map_err(|failure| {
         tracing::debug!(node = %callee.name, "no connection to the member: {failure}");
         let kind = match failure {
@@ -133,18 +140,18 @@ pub async fn connect(context: &Context, callee: Callee, speech: Speech) -> io::R
 /// access.
 pub async fn visit(links: &dyn Links, shard: ShardId, name: &NodeId) -> io::Result<Carried> {
     let refused = |why: Refusal| io::Error::new(io::ErrorKind::Unsupported, why.to_string());
-    let secrets = enroll(links, shard, name, PLACE_LIMIT).await;
+    let secrets = enroll(links, shard, name, CONNECT_TIMEOUT_PER_ADDRESS).await;
     let secrets = secrets.map_err(io::Error::other)?.map_err(refused)?;
     let talk = |stream: Carried, seals: bool| {
         let secret = &secrets.present;
         async move {
             let any = MemberId::default();
-            handshake::connect(stream, shard, any, secret, Speech::Clients, seals).await
+            handshake::connect(stream, shard, any, secret, ConnectionKind::Clients, seals).await
         }
     };
     // Every version that accepts client connections supports encryption.
     let always: AllSeal = Arc::new(|| true);
-    let connected = at_any_place(links, name, PLACE_LIMIT, &always, talk).await;
+    let connected = try_each_address(links, name, CONNECT_TIMEOUT_PER_ADDRESS, &always, talk).await;
     connected.map_err(|failure| match failure {
         Failure::Refused(why) => refused(why),
         Failure::Io(error) => error,
@@ -167,7 +174,7 @@ pub async fn enroll(
         handshake::join(stream, shard, credentials, seals).await
     };
     let always: AllSeal = Arc::new(|| true);
-    let told = match at_any_place(links, name, limit, &always, join).await {
+    let told = match try_each_address(links, name, limit, &always, join).await {
         // The member runs an older version. Allow an unencrypted fallback: without a log, this node
         // cannot know whether the shard still has such members.
         Err(Failure::Refused(Refusal::Unknown)) => {
@@ -176,7 +183,7 @@ pub async fn enroll(
                 secret.map(Secrets::first)
             };
             let perhaps: AllSeal = Arc::new(|| false);
-            at_any_place(links, name, limit, &perhaps, enroll).await
+            try_each_address(links, name, limit, &perhaps, enroll).await
         }
         told => told,
     };
@@ -197,20 +204,23 @@ pub async fn ask_secrets(
     context: &Context,
     name: &NodeId,
 ) -> Result<Result<Secrets, Refusal>, String> {
-    let limit = context.patience(PLACE_LIMIT);
+    let limit = context.patience(CONNECT_TIMEOUT_PER_ADDRESS);
     enroll(&*context.links, context.shard, name, limit).await
 }
 
 /// Asks a node for the lineage of its copy of the shard. The node must prove that it knows one of
 /// the shard's current or former secrets, as known locally. Returns `None` if it does not.
-pub async fn ask_line(context: &Context, name: &NodeId) -> Option<u64> {
-    let (links, limit) = (&*context.links, context.patience(PLACE_LIMIT));
+pub async fn query_lineage(context: &Context, name: &NodeId) -> Option<u64> {
+    let (links, limit) = (
+        &*context.links,
+        context.patience(CONNECT_TIMEOUT_PER_ADDRESS),
+    );
     let (shard, all_seal) = (context.shard, context.all_seal());
     for secret in context.secrets.get()?.iter() {
         let talk = |mut stream: Carried, seals: bool| async move {
-            handshake::ask_line(&mut stream, shard, secret, seals).await
+            handshake::query_lineage(&mut stream, shard, secret, seals).await
         };
-        match at_any_place(links, name, limit, &all_seal, talk).await {
+        match try_each_address(links, name, limit, &all_seal, talk).await {
             Ok(line) => return Some(line),
             Err(Failure::Refused(Refusal::WrongSecret)) => {}
             Err(failure) => {

@@ -38,7 +38,7 @@ const POLL: Duration = Duration::from_millis(40);
 /// completes.
 const SLOW_VOTE: Duration = Duration::from_secs(2);
 /// Number of election timeouts after which a leader that cannot serve transfers leadership.
-const ABSENT: u32 = 4;
+const UNAVAILABLE_ELECTION_TIMEOUTS: u32 = 4;
 
 /// Spawns the group's background tasks.
 pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
@@ -131,7 +131,7 @@ async fn pace(core: Arc<Core>) {
         // disk. Ticks would fill its notification queue. The core sends to that queue itself once
         // the vote is persisted, and would deadlock.
         let waits = core.log.is_voting_for(SLOW_VOTE);
-        let is_timed = !leads && !waits && !core.heeds(now);
+        let is_timed = !leads && !waits && !core.has_recent_heartbeat(now);
         core.raft.runtime_config().tick(is_timed);
         let left = ticks::until(now, tick);
         if leads

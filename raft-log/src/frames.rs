@@ -449,7 +449,7 @@ mod tests {
         /// For any message and transport buffer sizes, every request gets its response and the
         /// connection can be reused for further streams.
         #[test]
-        fn streams_follow_one_another(
+        fn connection_is_reused_for_consecutive_streams(
             room in 1_usize..5000,
             streams in prop::collection::vec(prop::collection::vec(0_usize..40_000, 0..5), 1..4),
         ) {
@@ -472,7 +472,7 @@ mod tests {
         /// Arbitrary input never makes the receiver panic or allocate for data that does not
         /// arrive.
         #[test]
-        fn anything_may_come_in(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             run(async {
                 let (mut a, b) = carried(1 << 10);
                 let served = tokio::spawn(serve(b, echo));
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_ends_the_line_and_says_why() {
+    fn error_frame_closes_the_connection_with_a_reason() {
         run(async {
             let (a, b) = carried(1 << 10);
             let served = tokio::spawn(serve(b, echo));
@@ -506,7 +506,7 @@ mod tests {
 
     /// While a follower catches up, entries are produced faster than they can be sent.
     #[test]
-    fn what_has_been_sent_takes_no_memory() {
+    fn send_buffer_stays_bounded() {
         run(async {
             let (a, b) = carried(60_000);
             let served = tokio::spawn(serve(b, echo));
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_line_is_not_used_again() {
+    fn closed_connection_is_not_reused() {
         run(async {
             let (a, b) = carried(1 << 10);
             let mut line = Line::new(a);

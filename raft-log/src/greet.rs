@@ -42,23 +42,23 @@ const ROUND: Duration = Duration::from_millis(50);
 /// Maximum backoff between rounds while members do not respond.
 const ROUND_MAX: Duration = Duration::from_secs(1);
 /// Interval at which this node reports its log position while the log grows.
-const MARK_PAUSE: Duration = Duration::from_secs(1);
+const POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between greetings while nothing changes.
-const ASKED_AGAIN: Duration = Duration::from_secs(2);
+const GREET_INTERVAL: Duration = Duration::from_secs(2);
 /// After this long without a leader, nodes that are not named in the log are queried. Also the
 /// interval between such queries.
-const SOUGHT: Duration = Duration::from_secs(5);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the log positions reported by other members are persisted.
-const MARKS_SAVED: Duration = Duration::from_secs(60);
+const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for checking whether a member's previous incarnation is still running. The new
 /// incarnation's greeting waits for this check, so it uses twice this timeout. Both are extended on
 /// high-latency links. See `Context::patience`.
-const STILL_RUNS: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for fetching a lost shard secret from the members, after which the membership is read
 /// again.
 #[cfg(not(madsim))]
-const SECRET: Duration = Duration::from_secs(5);
+const SECRET_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What this node has learned by greeting the other members.
 #[derive(Default)]
@@ -102,7 +102,7 @@ pub async fn greet(core: Arc<Core>) {
             led = Instant::now();
         }
         let leaderless = led.elapsed() > core.config.election_max * 2;
-        if saved_at.elapsed() > MARKS_SAVED {
+        if saved_at.elapsed() > POSITION_SAVE_INTERVAL {
             saved_at = Instant::now();
             core.context.incarnations.settle().await;
             // Renew the cached connections: a member may have moved, and a copy of it may be
@@ -116,10 +116,10 @@ pub async fn greet(core: Arc<Core>) {
             core.context.incarnations.forget_others().await;
         }
         let held = core.held();
-        let grown = !told.covers(held) && told_at.elapsed() > MARK_PAUSE;
+        let grown = !told.covers(held) && told_at.elapsed() > POSITION_REPORT_INTERVAL;
         let condition = Some(core.condition(&metrics));
         let changed = std::mem::replace(&mut told_condition, condition) != condition;
-        let again = leaderless || grown || changed || asked_at.elapsed() > ASKED_AGAIN;
+        let again = leaderless || grown || changed || asked_at.elapsed() > GREET_INTERVAL;
         let met = core.met();
         let membership = metrics.membership_config.membership();
         let newer = core.newer_membership();
@@ -138,7 +138,7 @@ pub async fn greet(core: Arc<Core>) {
         if due.is_empty() {
             pause = ROUND;
             let rest = core.config.election_max / 2;
-            core.doze(rest.min(MARK_PAUSE)).await;
+            core.doze(rest.min(POSITION_REPORT_INTERVAL)).await;
             continue;
         }
         if again {
@@ -174,7 +174,7 @@ pub async fn greet(core: Arc<Core>) {
         if is_denied && votes {
             core.note_removal();
         }
-        let seeks = led.elapsed() > SOUGHT && sought_at.elapsed() > SOUGHT;
+        let seeks = led.elapsed() > DISCOVERY_INTERVAL && sought_at.elapsed() > DISCOVERY_INTERVAL;
         let may_ask = !core.removed.get() && asking.as_ref().is_none_or(JoinHandle::is_finished);
         if may_ask && (is_denied || seeks) {
             if seeks {
@@ -182,7 +182,7 @@ pub async fn greet(core: Arc<Core>) {
             }
             let core = core.clone();
             asking = Some(tokio::task::spawn(async move {
-                let is_removed = (is_denied && core.is_turned_away(&deniers).await)
+                let is_removed = (is_denied && core.is_rejected_by_leader(&deniers).await)
                     || (seeks && core.is_left_behind().await);
                 if is_removed {
                     core.note_removal();
@@ -206,13 +206,13 @@ pub async fn greet(core: Arc<Core>) {
 #[cfg(not(madsim))]
 async fn learn_secret(core: &Arc<Core>, due: &BTreeMap<MemberId, Member>) {
     let via: Vec<NodeId> = due.values().map(|member| member.name).collect();
-    match timeout(SECRET, core.enroll(&via)).await {
+    match timeout(SECRET_FETCH_TIMEOUT, core.enroll(&via)).await {
         Ok(Ok(())) => {
             tracing::info!(shard = %core.config.shard, "received the shard's secret")
         }
         Ok(Err(error)) => {
             tracing::warn!(shard = %core.config.shard, "no member provided the shard's secret: {error}");
-            sleep(SECRET).await;
+            sleep(SECRET_FETCH_TIMEOUT).await;
         }
         Err(_) => {}
     }
@@ -243,7 +243,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         condition: core.condition(&core.metrics()) as u32,
         repairing: core.repair.is_pending(),
     };
-    let limit = core.context.patience(STILL_RUNS) * 2;
+    let limit = core.context.patience(PROBE_TIMEOUT) * 2;
     let answer = timeout(limit, client.greet(request)).await;
     match answer {
         Ok(Ok(reply)) => {
@@ -251,7 +251,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
             let reply = reply.into_inner();
             // Persist the ended lineages before this node may vote, because it could become the
             // shard's last surviving member.
-            core.on_ended_lines(&reply.ended_lines).await;
+            core.on_ended_lineages(&reply.ended_lines).await;
             core.note_met(id);
             if let Some(log) = reply.log.clone()
                 && let Err(malformed) = core.repair.on_report(id, log)
@@ -347,7 +347,7 @@ impl Core {
             return false;
         };
         let call = client.which_start(self.context.route(Some(&member)));
-        let answer = within(self.context.patience(STILL_RUNS), call).await;
+        let answer = within(self.context.patience(PROBE_TIMEOUT), call).await;
         match answer {
             Ok(route) => {
                 self.context.kept.keep(member, client);

@@ -239,7 +239,7 @@ impl Core {
         // exits.
         let _ = self.pump.send(None);
         // openraft may be blocked waiting for a vote to be persisted.
-        self.log.wait_no_more();
+        self.log.stop_waiting_for_space();
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!("raft did not shut down: {e}");
         }

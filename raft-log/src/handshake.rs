@@ -47,7 +47,7 @@
 //! A relay can make a caller retry without encryption, as described next. The retry still contains
 //! the offer, so a receiver that understands the offer rejects it.
 //!
-//! The oldest versions do not encrypt, and do not recognize any purpose with the [`SEALS`] bit set.
+//! The oldest versions do not encrypt, and do not recognize any purpose with the [`ENCRYPTS`] bit set.
 //! While the shard may have such a member, a caller retries without the bit if it is not
 //! understood. One minute after the shard's log shows that all members support the level
 //! [`SEALED`](crate::channel::SEALED), connections without the bit are rejected and the remaining
@@ -70,8 +70,8 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::channel::{AllSeal, Channel, KeyPolicy, Unsealed};
-use crate::links::{Admission, Carried, Credentials, PasswordHash, Speech, password_hash};
+use crate::channel::{AllSeal, Channel, KeyPolicy, Unencrypted};
+use crate::links::{Admission, Carried, ConnectionKind, Credentials, PasswordHash, password_hash};
 use crate::secret::{FORMER_MAX, Secret, Secrets};
 
 /// The first bytes of a connection between shard members, which distinguish it from cluster bus
@@ -93,7 +93,7 @@ const TAG: usize = 16;
 
 /// Flag in the purpose byte: the caller encrypts all further traffic. If there is none, the flag
 /// only signals support.
-const SEALS: u8 = 16;
+const ENCRYPTS: u8 = 16;
 
 /// Sent in the user field to signal that the caller rotates keys, and encrypts whenever the
 /// receiver supports it.
@@ -333,7 +333,7 @@ async fn call(stream: &mut Carried, call: Call<'_>) -> Result<Session, Failure> 
     let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new())?;
     let user = call.user.as_bytes();
     let mut hello = [0; HELLO];
-    hello[0] = call.purpose as u8 | if call.seals { SEALS } else { 0 };
+    hello[0] = call.purpose as u8 | if call.seals { ENCRYPTS } else { 0 };
     hello[SHARD_AT..TO_AT].copy_from_slice(&call.shard.0);
     hello[TO_AT..KEY_AT].copy_from_slice(&call.to.0);
     hello[KEY_AT..HELLO - 1].copy_from_slice(own.compute_public_key()?.as_ref());
@@ -381,16 +381,16 @@ pub async fn connect(
     shard: ShardId,
     to: MemberId,
     secret: &Secret,
-    speech: Speech,
+    speech: ConnectionKind,
     seals: bool,
 ) -> Result<Carried, Failure> {
     let known = &secret.0;
     let member = Call {
         purpose: match speech {
-            Speech::Calls => Purpose::Member,
-            Speech::Entries => Purpose::Entries,
-            Speech::Heartbeats => Purpose::Heartbeats,
-            Speech::Clients => Purpose::Clients,
+            ConnectionKind::Calls => Purpose::Member,
+            ConnectionKind::Entries => Purpose::Entries,
+            ConnectionKind::Heartbeats => Purpose::Heartbeats,
+            ConnectionKind::Clients => Purpose::Clients,
         },
         seals,
         shard,
@@ -510,7 +510,7 @@ pub async fn enroll(
 ///
 /// # Errors
 /// Same as [`connect`].
-pub async fn ask_line(
+pub async fn query_lineage(
     stream: &mut Carried,
     shard: ShardId,
     secret: &Secret,
@@ -535,7 +535,7 @@ pub struct Known {
     pub secrets: Secrets,
     /// Whether this node accepts an [`OFFER`]. False while it emulates a version without
     /// encryption.
-    pub takes_offers: bool,
+    pub accepts_offers: bool,
     /// Whether all members encrypt their connections.
     pub all_seal: AllSeal,
     /// Whether all members support [`Purpose::Join`].
@@ -564,16 +564,16 @@ pub async fn accept(
     stream.read_exact(&mut user).await?;
     // The slices have the right length, so the default ids are never used.
     let shard = ShardId::from_slice(&hello[SHARD_AT..TO_AT]).unwrap_or_default();
-    let Some(purpose) = Purpose::of(hello[0] & !SEALS) else {
+    let Some(purpose) = Purpose::of(hello[0] & !ENCRYPTS) else {
         return refuse(&mut stream, Refusal::Unknown).await;
     };
-    let seals = hello[0] & SEALS != 0;
+    let seals = hello[0] & ENCRYPTS != 0;
     let joins = matches!(purpose, Purpose::Enroll | Purpose::Join);
     let to = MemberId::from_slice(&hello[TO_AT..KEY_AT]).unwrap_or_default();
     let Some(Known {
         me,
         secrets,
-        takes_offers,
+        accepts_offers,
         all_seal,
         all_admit,
         takes_clients,
@@ -627,7 +627,7 @@ pub async fn accept(
     };
     let given_up = !joins && at > 0;
     let is_unsealed = is_plain && !given_up;
-    let is_offered = takes_offers && !joins && user == OFFER.as_bytes();
+    let is_offered = accepts_offers && !joins && user == OFFER.as_bytes();
     let is_downgraded = is_offered && !seals;
     if is_downgraded || is_unsealed && all_seal() {
         return refuse(&mut stream, Refusal::Unknown).await;
@@ -651,7 +651,7 @@ pub async fn accept(
     if seals {
         stream = session.seal(stream, BY_CALLER, BY_RECEIVER)?;
     } else if is_unsealed {
-        stream = Unsealed::carried(stream, all_seal);
+        stream = Unencrypted::carried(stream, all_seal);
     }
     let shard = if given_up { ShardId::default() } else { shard };
     let proven = match purpose {

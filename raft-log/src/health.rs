@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_is_no_reason_to_doubt_a_node_but_a_long_silence_is() {
+    fn progress_survives_an_election_but_resets_after_a_long_gap() {
         let (mut observed, grace) = (Observed::default(), Duration::from_secs(4));
         observed.on_contact(at(0), grace);
         assert!(observed.progress.observe(at(0), 5, 5, grace));

@@ -248,8 +248,12 @@ impl Incarnations {
             &incarnations.past,
             &incarnations.lock(),
         );
-        sealed::replace_when_room(&*incarnations.disk, &incarnations.path, Bytes::from(text))
-            .await?;
+        sealed::replace_retrying_if_full(
+            &*incarnations.disk,
+            &incarnations.path,
+            Bytes::from(text),
+        )
+        .await?;
         Ok(incarnations)
     }
 
@@ -508,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_was_taken_while_the_member_ran_is_told_by_its_log() {
+    fn copy_of_a_running_member_is_detected_by_its_log_position() {
         run(async {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
             let dir = Path::new("/group");
@@ -548,7 +552,7 @@ mod tests {
     /// If every restart creates a new node, there are hundreds of former members per year. Evicting
     /// a current member instead would let a stale copy of it be accepted.
     #[test]
-    fn members_that_are_gone_are_forgotten_first() {
+    fn former_members_are_evicted_first() {
         run(async {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
             let dir = Path::new("/group");
@@ -584,7 +588,7 @@ mod tests {
     /// Messages may still be in flight when a group stops, and another group may own the directory
     /// by the time they are handled.
     #[test]
-    fn who_has_stopped_writes_nothing() {
+    fn stopped_group_writes_nothing() {
         run(async {
             let disk = MemDisk::new();
             let dir = Path::new("/group");
@@ -605,7 +609,7 @@ mod tests {
 
     /// The disk is slow, so the member gives up on its first greeting and retries.
     #[test]
-    fn an_incarnation_is_on_the_disk_before_the_member_hears_that_it_is_known() {
+    fn incarnation_is_persisted_before_it_is_acknowledged() {
         run(async {
             let disk = MemDisk::new();
             let dir = Path::new("/group");
@@ -636,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_a_member_are_told_from_it() {
+    fn copies_of_a_member_are_rejected() {
         run(async {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
             let dir = Path::new("/group");
@@ -711,7 +715,7 @@ mod tests {
 
     /// The members that detected the copy may be offline at its next start.
     #[test]
-    fn a_copy_that_was_found_out_never_takes_part_again() {
+    fn detected_copy_is_barred_permanently() {
         run(async {
             let disk = MemDisk::new();
             let dir = Path::new("/group");

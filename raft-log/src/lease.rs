@@ -91,14 +91,14 @@ impl Lease {
 /// After a partition or a pause, a member first reads old messages that were buffered in its
 /// connections. Current messages follow shortly afterwards.
 #[derive(Debug, Default)]
-pub struct Hearing {
+pub struct Freshness {
     /// When the last message arrived, as [`Moment::nanos`], or 0 if never.
     last: AtomicU64,
     /// When the last long gap between messages ended. Encoded like `last`.
     back: AtomicU64,
 }
 
-impl Hearing {
+impl Freshness {
     /// Records a message received at `now`, and returns whether it is fresh. Messages count as
     /// stale for `silence` after a gap of at least `silence`.
     pub fn hear(&self, now: Moment, silence: Duration) -> bool {
@@ -115,7 +115,7 @@ impl Hearing {
 /// Detects CPU starvation of this process. A starved process leaves messages unread, so it must not
 /// suspect other members of having failed (Lifeguard, arXiv 1707.00788).
 #[derive(Debug)]
-pub struct Punctuality {
+pub struct StarvationDetector {
     /// Delays up to this duration are ignored.
     tolerance: Duration,
     /// After being starved for this long, the process is considered merely slow, so that some node
@@ -127,9 +127,9 @@ pub struct Punctuality {
     starved: Duration,
 }
 
-impl Punctuality {
-    pub fn new(tolerance: Duration, limit: Duration) -> Punctuality {
-        Punctuality {
+impl StarvationDetector {
+    pub fn new(tolerance: Duration, limit: Duration) -> StarvationDetector {
+        StarvationDetector {
             tolerance,
             limit,
             missed: Duration::ZERO,
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_by_itself_and_belongs_to_a_term() {
+    fn lease_expires_and_is_bound_to_its_term() {
         let lease = Lease::new(MS * 340);
         assert!(!lease.valid(0, at(0)));
         lease.grant(5, at(0));
@@ -210,8 +210,8 @@ mod tests {
 
     /// The member is paused for an hour, then reads heartbeats that were sent before the pause.
     #[test]
-    fn what_comes_right_after_a_silence_is_no_news() {
-        let hearing = Hearing::default();
+    fn messages_right_after_a_long_gap_are_stale() {
+        let hearing = Freshness::default();
         let is_news = |ms| hearing.hear(at(ms), MS * 2000);
         assert!(is_news(0) && is_news(1000) && is_news(2900));
         let back = 3_600_000;
@@ -220,8 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn a_starved_process_suspects_nobody_until_it_has_caught_up() {
-        let mut p = Punctuality::new(MS * 80, MS * 2000);
+    fn process_stays_starved_until_it_has_caught_up() {
+        let mut p = StarvationDetector::new(MS * 80, MS * 2000);
         p.slept(MS * 20, MS * 60);
         assert!(!p.is_starved(), "a little late is nothing");
         p.slept(MS * 20, MS * 220);
@@ -242,8 +242,8 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_always_late_stands_for_election_all_the_same() {
-        let mut p = Punctuality::new(MS * 80, MS * 2000);
+    fn permanently_slow_process_eventually_stands_for_election() {
+        let mut p = StarvationDetector::new(MS * 80, MS * 2000);
         let starved = (0..100).take_while(|_| {
             p.slept(MS * 20, MS * 200);
             p.is_starved()
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_a_quorum_falls_silent_in_turns() {
+    fn leader_without_a_quorum_pauses_heartbeats_periodically() {
         let patience = MS * 1000;
         let speaks = |ms| speaks(MS * ms, patience);
         assert!(speaks(0) && speaks(999));

@@ -72,7 +72,7 @@ fn polled(done: io::Result<usize>) -> Poll<io::Result<usize>> {
 
 /// The type of traffic on a connection to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Speech {
+pub(crate) enum ConnectionKind {
     #[cfg(not(madsim))]
     Calls,
     Entries,
@@ -82,14 +82,14 @@ pub(crate) enum Speech {
 }
 
 #[cfg(madsim)]
-impl Speech {
+impl ConnectionKind {
     /// Returns the offset from the RPC port at which simulated servers accept this type of
     /// connection.
     pub fn simulated_offset(self) -> u16 {
         match self {
-            Speech::Entries => 1,
-            Speech::Heartbeats => 2,
-            Speech::Clients => 3,
+            ConnectionKind::Entries => 1,
+            ConnectionKind::Heartbeats => 2,
+            ConnectionKind::Clients => 3,
         }
     }
 }

@@ -43,21 +43,21 @@ pub use records::MemberRecords;
 use seats::{CaughtUp, NEEDS_DATA_NODE, Seat};
 
 /// Maximum number of entries that a member may lag behind and still count as caught up.
-const LEVEL: u64 = 64;
+const CAUGHT_UP_LAG_MAX: u64 = 64;
 /// Timeout for one step of a membership change.
-const STEP: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for an RPC that asks another node to perform one step.
-const CALL: Duration = Duration::from_secs(8);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(100);
 /// A member that responds to no request within this time is considered down. Spans two heartbeats.
-const ALIVE: Duration = Duration::from_secs(2);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request to other nodes fails after this long without a reply that reports progress.
-const SILENCE: Duration = Duration::from_secs(30);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a whole membership change on the leader.
-const CHANGE: Duration = Duration::from_secs(60);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a join request may remain in flight. The sender times out much earlier, but its kernel
 /// keeps retransmitting data that a network failure has delayed.
-const STRAY: Duration = Duration::from_secs(120);
+const JOIN_DELAY_MAX: Duration = Duration::from_secs(120);
 
 /// Error text for a removal whose target member has already been replaced by one of the same name.
 const REJOINED: &str = "the node has rejoined the shard in the meantime";
@@ -178,7 +178,7 @@ impl Core {
     ///
     /// The leader must also have committed an entry in its own term. Until then, another node could
     /// become leader and commit a membership change that this one does not know of.
-    fn speaks(&self) -> Result<(), ChangeError> {
+    fn check_authority(&self) -> Result<(), ChangeError> {
         self.leads()?;
         let metrics = self.metrics();
         let leader_term = metrics.vote.leader_id;
@@ -247,7 +247,7 @@ impl Core {
         let append = self
             .raft
             .append_membership(proposed, Payload::Blank, [only_if]);
-        match timeout(STEP, append).await {
+        match timeout(STEP_TIMEOUT, append).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(e)) => Err(self.change_error(e)),
             Err(_) => Err(ChangeError::Busy("the change is not committed yet".into())),
@@ -264,7 +264,7 @@ impl Core {
     pub fn keeps_up(&self, metrics: &Metrics, member: &MemberId) -> bool {
         match *member == self.config.me {
             true => self.log.stalled().is_none() && self.is_near(metrics, self.log.durable().end),
-            false => self.is_level(metrics, member) && !self.context.acks.is_full(member),
+            false => self.is_caught_up(metrics, member) && !self.context.acks.is_full(member),
         }
     }
 
@@ -275,12 +275,12 @@ impl Core {
             || heard.is_some_and(|at| self.clock.now().since(at) < self.config.election_max * 2)
     }
 
-    /// Waits up to [`ALIVE`] for a member to respond to a new request, and returns whether it did.
+    /// Waits up to [`LIVENESS_TIMEOUT`] for a member to respond to a new request, and returns whether it did.
     /// Earlier responses are not conclusive: there are none from a newly admitted member, and none
     /// at all right after an election. Leader only.
     async fn runs(&self, member: &MemberId) -> bool {
         let began = self.clock.now();
-        while self.clock.now().since(began) < ALIVE {
+        while self.clock.now().since(began) < LIVENESS_TIMEOUT {
             let leader_term = self.metrics().vote.leader_id;
             if self.context.acks.heard(member, leader_term) > Some(began) {
                 return true;
@@ -292,7 +292,7 @@ impl Core {
 
     /// Returns whether a member is caught up and has the latest membership entry. Without the entry
     /// that admitted it, it would not know after a restart that it is a member. Leader only.
-    fn is_level(&self, metrics: &Metrics, member: &MemberId) -> bool {
+    fn is_caught_up(&self, metrics: &Metrics, member: &MemberId) -> bool {
         let matched = metrics
             .replication
             .as_ref()
@@ -307,7 +307,7 @@ impl Core {
     fn is_near(&self, metrics: &Metrics, end: u64) -> bool {
         let last = metrics.last_log_index.map_or(0, |last| last + 1);
         let recent = self.records.ends().a_moment_ago(self.clock.now());
-        end + LEVEL >= last || recent.is_some_and(|recent| end >= recent)
+        end + CAUGHT_UP_LAG_MAX >= last || recent.is_some_and(|recent| end >= recent)
     }
 
     async fn tend_once(
@@ -332,7 +332,7 @@ impl Core {
                 false => Ok(()),
             };
         }
-        if let Some((node, member)) = self.news_of(membership) {
+        if let Some((node, member)) = self.outdated_member(membership) {
             Draft::of(&metrics)?;
             return self.describe(node, member).await;
         }
@@ -372,7 +372,7 @@ impl Core {
     ) -> Result<(), ChangeError> {
         draft.voters.insert(learner);
         if let Some(replaced) = replaced {
-            self.speaks()?;
+            self.check_authority()?;
             draft.voters.remove(&replaced);
         }
         let promoted = self.promote(learner, draft).await;
@@ -397,7 +397,7 @@ impl Core {
         let retain = configs.first().map(BTreeSet::len) == configs.last().map(BTreeSet::len);
         let _changing = self.changes.begin();
         let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
-        match timeout(STEP, self.raft.change_membership(finish, retain)).await {
+        match timeout(STEP_TIMEOUT, self.raft.change_membership(finish, retain)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(e)) => Err(self.change_error(e)),
             Err(_) => Err(ChangeError::Busy("the change is not committed yet".into())),
@@ -410,7 +410,7 @@ impl Core {
     async fn promote(&self, learner: MemberId, draft: Draft) -> Result<(), ChangeError> {
         // From here on, the witnesses retain the entries that the learner lacks.
         self.cuts().joining = Some(learner);
-        let deadline = Instant::now() + STEP;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let metrics = self.metrics();
             let began = self.applied.first_index_of(metrics.vote.leader_id);
@@ -437,7 +437,7 @@ impl Core {
 
     /// Returns a member whose self-reported attributes differ from those in the log, because it was
     /// restarted with another version.
-    fn news_of(&self, membership: &Membership) -> Option<(MemberId, Member)> {
+    fn outdated_member(&self, membership: &Membership) -> Option<(MemberId, Member)> {
         let (me, own) = (self.config.me, self.self_member());
         let told = self.records.told();
         membership.nodes().find_map(|(id, known)| {
@@ -466,7 +466,7 @@ impl Core {
         if self.excluded.0.contains(&node) {
             return Err(ChangeError::Removed);
         }
-        self.speaks()?;
+        self.check_authority()?;
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         match membership.get_node(&node) {
@@ -533,7 +533,7 @@ impl Core {
             // its vote before that.
             Some(_) => {
                 let votes = membership.voter_ids().any(|voter| voter == node);
-                let has_all = node == self.config.me || self.is_level(&metrics, &node);
+                let has_all = node == self.config.me || self.is_caught_up(&metrics, &node);
                 Ok(votes && has_all && Draft::of(&metrics).is_ok())
             }
         }
@@ -542,7 +542,7 @@ impl Core {
     /// Updates a member's attributes in the log.
     async fn describe(&self, node: MemberId, member: Member) -> Result<(), ChangeError> {
         let change = ChangeMembers::SetNodes([(node, member)].into());
-        match timeout(STEP, self.raft.change_membership(change, false)).await {
+        match timeout(STEP_TIMEOUT, self.raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(e)) => Err(self.change_error(e)),
             Err(_) => Err(ChangeError::Busy("the change is not committed yet".into())),
@@ -558,7 +558,7 @@ impl Core {
         meant: Option<MemberId>,
         asker: MemberId,
     ) -> Result<bool, ChangeError> {
-        self.speaks()?;
+        self.check_authority()?;
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let gone = membership
@@ -642,12 +642,12 @@ impl Core {
         }
     }
 
-    /// Repeats `step` until it returns `true`, fails permanently, or [`CHANGE`] elapses.
+    /// Repeats `step` until it returns `true`, fails permanently, or [`CHANGE_TIMEOUT`] elapses.
     pub async fn until_done<F>(&self, mut step: impl FnMut() -> F) -> Result<(), ChangeError>
     where
         F: Future<Output = Result<bool, ChangeError>>,
     {
-        let deadline = Instant::now() + CHANGE;
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             match step().await {
                 Ok(true) => return Ok(()),
@@ -680,7 +680,7 @@ impl Core {
         while !self.stopping.load(Ordering::Relaxed) {
             let node = nodes[turn % nodes.len()];
             turn += 1;
-            let problem = match timeout(CALL, call(node)).await {
+            let problem = match timeout(CALL_TIMEOUT, call(node)).await {
                 Ok(Ok(reply)) => match reply.outcome() {
                     Outcome::Done => return Ok(()),
                     Outcome::Refused => return Err(ChangeError::Refused(reply.error)),
@@ -705,7 +705,7 @@ impl Core {
                 Ok(Err(e)) => e,
                 Err(_) => "no answer".into(),
             };
-            if heard.elapsed() > SILENCE {
+            if heard.elapsed() > PROGRESS_TIMEOUT {
                 return Err(ChangeError::Busy(problem));
             }
             sleep(PAUSE).await;
@@ -730,7 +730,9 @@ impl Core {
                     let _ = self.context.secrets.set(secrets);
                 }
                 Ok(Err(refusal)) => return Err(ChangeError::Refused(refusal.to_string())),
-                Err(silent) if since.elapsed() > SILENCE => return Err(ChangeError::Busy(silent)),
+                Err(silent) if since.elapsed() > PROGRESS_TIMEOUT => {
+                    return Err(ChangeError::Busy(silent));
+                }
                 Err(_) => sleep(PAUSE).await,
             }
         }
@@ -809,15 +811,15 @@ impl Core {
 
     /// Returns whether the leader confirms that this node is not a member. `via` lists members that
     /// have already said so, but they may not have learned of its admission yet.
-    pub async fn is_turned_away(&self, via: &[NodeId]) -> bool {
+    pub async fn is_rejected_by_leader(&self, via: &[NodeId]) -> bool {
         if !self.is_refusal_final() {
             return false;
         }
-        let answer = timeout(STEP, self.join(via)).await;
+        let answer = timeout(STEP_TIMEOUT, self.join(via)).await;
         matches!(answer, Ok(Err(ChangeError::Removed)))
     }
 
-    /// Like [`Core::is_turned_away`], for a node that has no contact with a leader. All members
+    /// Like [`Core::is_rejected_by_leader`], for a node that has no contact with a leader. All members
     /// named in its log may be gone, so it also asks the nodes that the cluster lists for this
     /// shard.
     ///
@@ -835,7 +837,7 @@ impl Core {
         if asked.is_empty() || !self.is_refusal_final() {
             return false;
         }
-        let answer = timeout(STEP, self.ask_to_join(asked)).await;
+        let answer = timeout(STEP_TIMEOUT, self.ask_to_join(asked)).await;
         matches!(answer, Ok(Err(ChangeError::Removed)))
     }
 
@@ -849,7 +851,7 @@ impl Core {
         }
         // The order matters: check the log before reading this. See `Core::ask_to_join`.
         let asked = self.records.asked_without_log();
-        asked.is_none_or(|at| self.clock.now().since(at) >= STRAY)
+        asked.is_none_or(|at| self.clock.now().since(at) >= JOIN_DELAY_MAX)
     }
 
     /// Returns the members in this node's log, plus those of any newer membership that other
@@ -862,7 +864,7 @@ impl Core {
 
     /// Returns whether a leader counts this node as a member although its log is still empty. Its
     /// first snapshot is then in transit.
-    pub fn is_being_taken_in(&self) -> bool {
+    pub fn is_being_admitted(&self) -> bool {
         let newer = self.newer_membership();
         let is_member = newer.is_some_and(|newer| newer.get_node(&self.config.me).is_some());
         is_member && self.log.last().is_none() && self.status().is_led()
@@ -961,7 +963,7 @@ mod tests {
     /// With slow commits, every member always lags by many entries, so a limit on the entry count
     /// alone would never promote a learner.
     #[test]
-    fn who_has_the_log_of_a_moment_ago_is_not_far_behind() {
+    fn ends_reports_the_log_end_of_one_second_ago() {
         let at = |ms| Moment::default().after(Duration::from_millis(ms));
         let mut ends = Ends::default();
         for tenths in 0..=30 {
@@ -976,7 +978,7 @@ mod tests {
     /// An uncommitted change may still be discarded. Building on it could give two leaders disjoint
     /// majorities.
     #[test]
-    fn the_members_change_once_the_last_change_is_committed() {
+    fn membership_change_requires_the_previous_one_to_be_committed() {
         let [a, b] = [1, 2].map(|n| MemberId([n; 20]));
         let (one, both) = (BTreeSet::from([a]), BTreeSet::from([a, b]));
         let stored = |index, configs: &[&BTreeSet<MemberId>]| {

@@ -27,7 +27,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::acks::{Acks, Asked, UnderWay};
+use crate::acks::{Acks, Asked, InFlight};
 #[cfg(not(madsim))]
 use crate::channel::{AllSeal, SEALED};
 use crate::clock::Clock;
@@ -38,7 +38,7 @@ use crate::frames::Line;
 use crate::incarnations::Incarnations;
 #[cfg(madsim)]
 use crate::links::Place;
-use crate::links::{Carried, Links, Speech};
+use crate::links::{Carried, ConnectionKind, Links};
 use crate::log::LogStore;
 use crate::raft::{
     LogId, Malformed, Types, entry_to_wire, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
@@ -57,11 +57,11 @@ pub const MESSAGE_MAX: usize = (64 << 20) + (1 << 20);
 pub const WINDOW: u32 = 1 << 20;
 /// Connect timeout for each of a node's addresses, including authentication. [`Context::patience`]
 /// extends it on high-latency networks.
-pub const PLACE_LIMIT: Duration = Duration::from_secs(1);
+pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 /// How long unencrypted connections are still accepted after the last member without encryption
 /// support was removed, so that it can learn of its removal.
 #[cfg(not(madsim))]
-const FAREWELL: Duration = Duration::from_secs(60);
+const UNENCRYPTED_GRACE: Duration = Duration::from_secs(60);
 
 /// The state shared by all connections of a group.
 pub struct Context {
@@ -117,7 +117,7 @@ impl Context {
     /// Returns the total connect timeout. A node has at most two addresses: an IP address and a
     /// hostname.
     fn connect_limit(&self) -> Duration {
-        self.patience(PLACE_LIMIT) * 2
+        self.patience(CONNECT_TIMEOUT_PER_ADDRESS) * 2
     }
 
     /// Returns the routing header for a message to a member.
@@ -167,7 +167,7 @@ impl Context {
     /// # Errors
     /// Fails if the node is unreachable or rejects the connection. Returns
     /// [`io::ErrorKind::Unsupported`] if it does not support this kind of connection.
-    pub async fn line(&self, callee: Callee, speech: Speech) -> io::Result<Line> {
+    pub async fn line(&self, callee: Callee, speech: ConnectionKind) -> io::Result<Line> {
         self.connect(callee, speech).await.map(Line::new)
     }
 
@@ -175,7 +175,7 @@ impl Context {
     ///
     /// # Errors
     /// Same as [`Context::line`].
-    pub async fn connect(&self, callee: Callee, speech: Speech) -> io::Result<Carried> {
+    pub async fn connect(&self, callee: Callee, speech: ConnectionKind) -> io::Result<Carried> {
         let limit = self.connect_limit();
         match timeout(limit, self.connected(callee, speech)).await {
             Ok(connected) => connected,
@@ -187,14 +187,15 @@ impl Context {
     }
 
     #[cfg(not(madsim))]
-    async fn connected(&self, callee: Callee, speech: Speech) -> io::Result<Carried> {
+    async fn connected(&self, callee: Callee, speech: ConnectionKind) -> io::Result<Carried> {
         connector::connect(self, callee, speech).await
     }
 
     #[cfg(madsim)]
-    async fn connected(&self, callee: Callee, speech: Speech) -> io::Result<Carried> {
+    async fn connected(&self, callee: Callee, speech: ConnectionKind) -> io::Result<Carried> {
         let leader = self.log.leader();
-        if speech == Speech::Heartbeats && leader.is_some_and(|l| l.term.is_multiple_of(4)) {
+        if speech == ConnectionKind::Heartbeats && leader.is_some_and(|l| l.term.is_multiple_of(4))
+        {
             // Simulate a member that runs an older version.
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -202,7 +203,7 @@ impl Context {
     }
 
     /// Returns a predicate that tells whether encryption is required. It becomes true once,
-    /// according to this node's log, all members have supported encryption for [`FAREWELL`]. The
+    /// according to this node's log, all members have supported encryption for [`UNENCRYPTED_GRACE`]. The
     /// predicate is called for every unencrypted connection, so it can track when the last member
     /// without support was seen.
     #[cfg(not(madsim))]
@@ -214,7 +215,7 @@ impl Context {
             match metrics.as_ref().and_then(known_level) {
                 None => false,
                 Some(level) if level < SEALED => {
-                    until.store(now.after(FAREWELL).nanos(), Ordering::Relaxed);
+                    until.store(now.after(UNENCRYPTED_GRACE).nanos(), Ordering::Relaxed);
                     false
                 }
                 Some(_) => now.nanos() >= until.load(Ordering::Relaxed),
@@ -240,12 +241,14 @@ impl Context {
 /// # Errors
 /// Fails if the node is unknown or unreachable.
 #[cfg(madsim)]
-pub async fn dial(links: &dyn Links, name: &NodeId, speech: Speech) -> io::Result<Carried> {
+pub async fn dial(links: &dyn Links, name: &NodeId, speech: ConnectionKind) -> io::Result<Carried> {
     let place = links.places(name).into_iter().next();
     let place = place.ok_or_else(|| io::Error::other("the address of the node is unknown"))?;
     let at = (place.host, place.port + speech.simulated_offset());
     let stream = tokio::net::TcpStream::connect(at).await?;
-    Ok(Carried::Other(Box::new(crate::breaks::Frail::from(stream))))
+    Ok(Carried::Other(Box::new(crate::breaks::FaultyStream::from(
+        stream,
+    ))))
 }
 
 /// Returns the highest format level that all members support, according to this node's log.
@@ -359,7 +362,7 @@ impl Context {
     pub fn on_append_reply(
         &self,
         from: MemberId,
-        sent: &UnderWay,
+        sent: &InFlight,
         promise: Option<Duration>,
         reply: &StreamAppendResult<Types>,
     ) {

@@ -58,7 +58,7 @@ impl Promises {
             earlier: known.unwrap_or(own),
         };
         if known.is_none_or(|known| known < own) {
-            sealed::replace_when_room(&*promises.disk, &promises.path, text(own)).await?;
+            sealed::replace_retrying_if_full(&*promises.disk, &promises.path, text(own)).await?;
         }
         Ok(promises)
     }
@@ -102,7 +102,7 @@ mod tests {
     use crate::disk::MemDisk;
 
     #[test]
-    fn a_promise_outlives_a_start_with_a_shorter_one() {
+    fn longer_promise_survives_a_restart_with_a_shorter_one() {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.unwrap().block_on(async {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());

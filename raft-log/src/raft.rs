@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn wire_and_back() {
+    fn entries_round_trip_through_the_wire_format() {
         let a = MemberId([1; 20]);
         let b = MemberId([2; 20]);
         let member = |role| Member {

@@ -7,7 +7,7 @@
 //!
 //! The log may end with entries that were never committed, and that the lost members had replaced.
 //! This crate cannot interpret them. The application therefore inspects them first
-//! ([`unconfirmed`]), and decides which to blank and what to append after them ([`Amends`]).
+//! ([`unconfirmed`]), and decides which to blank and what to append after them ([`Amendments`]).
 //!
 //! The lost members are unaware of the rebuild. If they returned with their old disks, they could
 //! form a majority of the old membership and elect a leader that overwrites this log. Their ids are
@@ -41,7 +41,7 @@ pub const FILE: &str = "excluded";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-excluded 1";
 /// Staging directory next to the log, for files that take effect together with the new log tail.
-const COMING: &str = "rebuilding";
+const STAGING_DIR: &str = "rebuilding";
 /// The staged file that is written last. It holds the leader id of the new tail's entries.
 const LEADER: &str = "leader";
 const LEADER_TITLE: &str = "holdfast-rebuilding 1";
@@ -87,7 +87,7 @@ impl Survivor {
 
 /// The application's changes to the log from which its shard is rebuilt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Amends {
+pub struct Amendments {
     /// Indexes of the entries to turn into blank entries. Entries known to be committed are left
     /// unchanged.
     pub emptied: BTreeSet<u64>,
@@ -225,7 +225,7 @@ pub async fn unconfirmed(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Vec<Committ
 /// # Errors
 /// Fails on a disk error or a damaged file.
 pub async fn settle(disk: &dyn Disk, dir: &Path, last: Option<LeaderId>) -> Result<(), StartError> {
-    let coming = dir.join(COMING);
+    let coming = dir.join(STAGING_DIR);
     if disk.stat(&coming).await?.is_none() {
         return Ok(());
     }
@@ -266,7 +266,7 @@ fn line_of(leader: LeaderId) -> String {
 pub async fn rebuild(
     disk: &Arc<dyn Disk>,
     dir: &Path,
-    amends: &Amends,
+    amends: &Amendments,
 ) -> Result<Survivor, StartError> {
     let found = find(disk, dir).await?;
     let mut records = found.without(&amends.emptied).await?;
@@ -301,7 +301,7 @@ pub async fn rebuild(
         .extend(membership.nodes().map(|(id, _)| *id).filter(|id| *id != me));
     let known = Secrets::read(&**disk, dir).await?;
     let old = known.unwrap_or_else(|| Secrets::first(Secret::of_old_shard(survivor.shard)));
-    let coming = dir.join(COMING);
+    let coming = dir.join(STAGING_DIR);
     disk.create_dir_all(&coming).await?;
     excluded.write(&**disk, &coming).await?;
     old.after_rebuild().write(&**disk, &coming).await?;
@@ -471,7 +471,7 @@ mod tests {
     }
 
     /// Returns whether a node that starts with this log excludes the other members.
-    async fn gives_others_up(disk: &Arc<dyn Disk>) -> bool {
+    async fn excludes_others(disk: &Arc<dyn Disk>) -> bool {
         let dir = Path::new(DIR);
         let log = Offline::open(disk, dir).await.unwrap();
         let leader = log.state().last.map(|id| id.leader_id);
@@ -484,8 +484,8 @@ mod tests {
         secrets.is_some()
     }
 
-    fn amends(emptied: &[u64]) -> Amends {
-        Amends {
+    fn amends(emptied: &[u64]) -> Amendments {
+        Amendments {
             emptied: emptied.iter().copied().collect(),
             added: vec![Bytes::from_static(b"added")],
         }
@@ -495,7 +495,7 @@ mod tests {
     const AFTER: [&str; 8] = ["", "1", "2", "3", "", "5", "added", ""];
 
     #[tokio::test]
-    async fn only_what_is_not_known_to_be_committed_can_be_emptied() {
+    async fn only_unconfirmed_entries_can_be_blanked() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
         let dir = Path::new(DIR);
         let shown = unconfirmed(&disk, dir).await.unwrap();
@@ -513,7 +513,7 @@ mod tests {
     /// The node crashed after adopting a leader's snapshot, but before purging the log up to it.
     /// The log may end with an uncommitted entry of a later term.
     #[tokio::test]
-    async fn a_shard_is_rebuilt_behind_a_snapshot_that_the_log_does_not_reach() {
+    async fn rebuild_continues_after_a_snapshot_that_is_ahead_of_the_log() {
         for term in [2, 0] {
             let disk: Arc<dyn Disk> = Arc::new(a_log().await);
             let dir = Path::new(DIR);
@@ -533,7 +533,7 @@ mod tests {
             assert_eq!(members, present, "term {term}");
             assert!(unconfirmed(&disk, dir).await.unwrap().is_empty());
 
-            rebuild(&disk, dir, &Amends::default()).await.unwrap();
+            rebuild(&disk, dir, &Amendments::default()).await.unwrap();
             let log = Offline::open(&disk, dir).await.unwrap();
             let first = log.first().await.unwrap();
             assert_eq!(first.map(|id| id.index), Some(10), "term {term}");
@@ -545,7 +545,7 @@ mod tests {
     /// The directory may have been copied while the node was running. The rebuilt node would not
     /// start, and after an apparently successful rebuild the operator may delete the other copies.
     #[tokio::test]
-    async fn a_shard_is_not_rebuilt_from_a_part_of_its_data() {
+    async fn rebuild_rejects_incomplete_data() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
         let dir = Path::new(DIR);
         let log = Offline::open(&disk, dir).await.unwrap();
@@ -580,7 +580,7 @@ mod tests {
     /// The log may end with uncommitted entries from an earlier leader of the same term, in place
     /// of the committed ones.
     #[test]
-    fn a_log_without_committed_entries_of_its_last_term_is_known() {
+    fn missing_committed_entries_of_the_last_term_are_detected() {
         let entry = |leader, index| EntryId {
             term: 5,
             leader: MemberId([leader; 20]),
@@ -609,7 +609,7 @@ mod tests {
     /// The members that rejected this node may be healthy, and the rebuilt shard would supersede
     /// them.
     #[tokio::test]
-    async fn who_was_sent_away_is_known_before_it_rebuilds_the_shard() {
+    async fn inspect_reports_a_rejected_node_until_it_is_rebuilt() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
         let dir = Path::new(DIR);
         assert_eq!(inspect(&disk, dir).await.unwrap().ended, None);
@@ -625,7 +625,7 @@ mod tests {
     /// If a crash restored the stale-copy marker, the node would tell the operator to empty its
     /// directory, which holds the shard's only remaining copy.
     #[tokio::test]
-    async fn who_has_rebuilt_the_shard_takes_part_also_after_a_crash() {
+    async fn stale_copy_marker_stays_removed_after_a_crash() {
         let disk = a_log().await;
         let shared: Arc<dyn Disk> = Arc::new(disk.clone());
         let dir = Path::new(DIR);
@@ -638,7 +638,7 @@ mod tests {
     /// Excluded members may know of an earlier rebuild. On the cluster bus they cannot tell which
     /// of two rebuilds is later, so the lower lineage id wins.
     #[tokio::test]
-    async fn each_rebuild_gives_the_shard_a_lesser_line() {
+    async fn each_rebuild_lowers_the_lineage_id() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
         let dir = Path::new(DIR);
         let mut before = Secret::of_old_shard(ShardId([7; 20])).line();
@@ -666,7 +666,7 @@ mod tests {
                 disk.crash(mode);
                 let found = proposals(&shared).await;
                 // The other members are excluded if and only if the new log was written.
-                assert_eq!(gives_others_up(&shared).await, found == AFTER);
+                assert_eq!(excludes_others(&shared).await, found == AFTER);
                 if rebuilt.is_ok() {
                     assert_eq!(found, AFTER, "{at} {mode:?}");
                     break;
@@ -684,7 +684,7 @@ mod tests {
 
     /// An operator inspects an entry before deciding whether a node may skip it.
     #[tokio::test]
-    async fn the_entries_of_a_stopped_node_can_be_looked_at() {
+    async fn entries_of_a_stopped_node_can_be_read() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
         for (index, text) in BEFORE.iter().enumerate() {
             let index = index as u64;

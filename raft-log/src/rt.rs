@@ -21,20 +21,20 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
 }
 
 /// The runtime that openraft uses.
-pub type Runtime = Patient<Machine>;
+pub type Runtime = LongTimeouts<Machine>;
 
 /// The minimum time for which openraft waits for a member's response, and the timeout for a vote
 /// request.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A runtime wrapper that extends openraft's timeouts, so that `crate::net` controls RPC timeouts.
 ///
 /// openraft would wait only a third of an election timeout for a vote. A voter persists its vote
 /// before granting it, so with slower disks no election could succeed.
 #[derive(Debug)]
-pub struct Patient<M>(M);
+pub struct LongTimeouts<M>(M);
 
-impl<M: AsyncRuntime> AsyncRuntime for Patient<M> {
+impl<M: AsyncRuntime> AsyncRuntime for LongTimeouts<M> {
     type JoinError = M::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = M::JoinHandle<T>;
     type Sleep = M::Sleep;
@@ -64,13 +64,13 @@ impl<M: AsyncRuntime> AsyncRuntime for Patient<M> {
         M::sleep_until(deadline)
     }
 
-    /// Extends the timeout to at least [`PATIENCE`]. openraft uses this method only for RPC
+    /// Extends the timeout to at least [`VOTE_TIMEOUT`]. openraft uses this method only for RPC
     /// responses and for its own shutdown.
     fn timeout<R, F>(duration: Duration, future: F) -> Self::Timeout<R, F>
     where
         F: Future<Output = R> + OptionalSend,
     {
-        M::timeout(duration.max(PATIENCE), future)
+        M::timeout(duration.max(VOTE_TIMEOUT), future)
     }
 
     fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>
@@ -89,7 +89,7 @@ impl<M: AsyncRuntime> AsyncRuntime for Patient<M> {
     }
 
     fn new(threads: usize) -> Self {
-        Patient(M::new(threads))
+        LongTimeouts(M::new(threads))
     }
 
     fn block_on<F, T>(&mut self, future: F) -> T

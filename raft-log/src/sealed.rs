@@ -91,12 +91,12 @@ pub async fn replace(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()
     join(original, replace_copy(disk, path, text)).await.0
 }
 
-/// Replaces a file with [`disk::replace_when_room`], and updates its backup copy.
+/// Replaces a file with [`disk::replace_retrying_if_full`], and updates its backup copy.
 ///
 /// # Errors
 /// Fails only if the original cannot be replaced.
-pub async fn replace_when_room(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()> {
-    let original = disk::replace_when_room(disk, path, text.clone());
+pub async fn replace_retrying_if_full(disk: &dyn Disk, path: &Path, text: Bytes) -> io::Result<()> {
+    let original = disk::replace_retrying_if_full(disk, path, text.clone());
     join(original, replace_copy(disk, path, text)).await.0
 }
 

@@ -33,7 +33,7 @@ const ENDED_MAX: u64 = 4096;
 const ENDED_TITLE: &str = "holdfast-ended 1";
 /// Number of random candidates from which a rebuild chooses the next secret.
 #[cfg(not(madsim))]
-const DRAWN: usize = 1000;
+const SUCCESSOR_CANDIDATES: usize = 1000;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
@@ -70,7 +70,7 @@ impl Secret {
     #[cfg(not(madsim))]
     pub fn successor(&self) -> Secret {
         let line = self.line();
-        let drawn = (0..DRAWN).map(|_| Secret::draw());
+        let drawn = (0..SUCCESSOR_CANDIDATES).map(|_| Secret::draw());
         let lesser = drawn.filter(|next| next.line() < line);
         lesser.max_by_key(Secret::line).unwrap_or_else(Secret::draw)
     }
@@ -255,7 +255,7 @@ mod tests {
 
     #[cfg(not(madsim))]
     #[test]
-    fn each_secret_has_a_line_of_its_own() {
+    fn each_secret_has_its_own_lineage_id() {
         let lines = [1, 2].map(|byte| Secret([byte; 32]).line());
         assert_ne!(lines[0], lines[1]);
         assert!(lines.iter().all(|line| (1..1 << 56).contains(line)));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn text_and_back_and_damage_is_seen() {
+    fn secrets_round_trip_and_corruption_is_detected() {
         let secret = |by| Secret(std::array::from_fn(|at| at as u8 * by));
         let secrets = Secrets {
             present: secret(7),
@@ -280,7 +280,7 @@ mod tests {
 
     /// The maximum number of remembered lineages fits in the file.
     #[test]
-    fn ended_lines_are_read_as_they_were_written() {
+    fn ended_lineages_round_trip() {
         let lines: BTreeSet<u64> = (0..64).map(|n| (1 << 56) - 1 - n).collect();
         let text = text_of_ended(&lines).into_bytes();
         assert!(text.len() as u64 <= ENDED_MAX);
@@ -308,7 +308,7 @@ mod tests {
     /// Clients that can compute the seed could cause mass hash collisions.
     #[cfg(not(madsim))]
     #[tokio::test]
-    async fn keys_are_hashed_with_what_nobody_can_guess() {
+    async fn hash_secret_is_never_guessable() {
         let (disk, dir) = (crate::disk::MemDisk::new(), Path::new("/group"));
         disk.create_dir_all(dir).await.unwrap();
         let shard = ShardId([7; 20]);

@@ -31,7 +31,7 @@ use crate::frames;
 use crate::group::{Core, Group};
 #[cfg(not(madsim))]
 use crate::handshake::{self, Failure, Known, PASSWORDS, Refusal};
-use crate::links::{Carried, Links, Speech};
+use crate::links::{Carried, ConnectionKind, Links};
 #[cfg(not(madsim))]
 use crate::net::known_level;
 use crate::net::{MESSAGE_MAX, WINDOW};
@@ -55,7 +55,7 @@ const REFUSED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// A leader has one of each, and replaces a connection that stops responding. On a full disk,
 /// responses are blocked until there is space, which may take days. Without a limit, abandoned
 /// connections would accumulate, since each stays open here until its responses are ready.
-const LINES_MAX: usize = 4;
+const CONNECTIONS_MAX: usize = 4;
 
 /// A handle to the Raft server that serves all groups of this process. Clones refer to the same
 /// server.
@@ -77,7 +77,7 @@ struct Shared {
     over: watch::Sender<bool>,
     /// The open entry and heartbeat connections, oldest first. Dropping a sender closes its
     /// connection.
-    lines: Mutex<Vec<(ShardId, Speech, oneshot::Sender<()>)>>,
+    lines: Mutex<Vec<(ShardId, ConnectionKind, oneshot::Sender<()>)>>,
     /// The channel for connections that carry forwarded client commands. See
     /// [`RaftServer::clients`].
     clients: OnceLock<mpsc::Sender<Carried>>,
@@ -91,7 +91,7 @@ struct Shared {
 impl Shared {
     /// Registers a connection. The returned receiver resolves when newer connections have displaced
     /// it.
-    fn note_line(&self, shard: ShardId, speech: Speech) -> oneshot::Receiver<()> {
+    fn register_connection(&self, shard: ShardId, speech: ConnectionKind) -> oneshot::Receiver<()> {
         let (kept, replaced) = oneshot::channel();
         let lines = self.lines.lock();
         let mut lines = lines.unwrap_or_else(|poisoned| poisoned.into_inner());
@@ -100,15 +100,15 @@ impl Shared {
         let places = lines.iter().enumerate();
         let alike = places.filter(|(_, line)| (line.0, line.1) == (shard, speech));
         let alike: Vec<usize> = alike.map(|(at, _)| at).collect();
-        if alike.len() > LINES_MAX {
+        if alike.len() > CONNECTIONS_MAX {
             lines.remove(alike[0]);
         }
         replaced
     }
 
     /// Serves a connection that carries entries or heartbeats.
-    fn take(self: Arc<Self>, stream: Carried, speech: Speech, proven: Option<ShardId>) {
-        let replaced = proven.map(|shard| self.note_line(shard, speech));
+    fn take(self: Arc<Self>, stream: Carried, speech: ConnectionKind, proven: Option<ShardId>) {
+        let replaced = proven.map(|shard| self.register_connection(shard, speech));
         let replaced = async move {
             match replaced {
                 Some(replaced) => replaced.await.unwrap_or_default(),
@@ -120,7 +120,7 @@ impl Shared {
             let mut over = self.over.subscribe();
             let service = Service { shared: self };
             let served = frames::serve(stream, |requests| match speech {
-                Speech::Heartbeats => service.take_heartbeats(proven, requests),
+                ConnectionKind::Heartbeats => service.take_heartbeats(proven, requests),
                 _ => service.take_entries(proven, requests),
             });
             let ended = tokio::select! {
@@ -236,7 +236,11 @@ impl RaftServer {
             takes_clients: AtomicBool::new(false),
             scrub: Default::default(),
         });
-        for speech in [Speech::Entries, Speech::Heartbeats, Speech::Clients] {
+        for speech in [
+            ConnectionKind::Entries,
+            ConnectionKind::Heartbeats,
+            ConnectionKind::Clients,
+        ] {
             let port = addr.port() + speech.simulated_offset();
             let addr = (addr.ip(), port).into();
             tokio::task::spawn(accept(shared.clone(), speech, addr));
@@ -283,7 +287,7 @@ impl RaftServer {
                 return Some(Known {
                     me: Default::default(),
                     secrets: Secrets::first(self.shared.cluster_secret.get()?.clone()),
-                    takes_offers: true,
+                    accepts_offers: true,
                     all_seal: Arc::new(|| true),
                     all_admit: true,
                     takes_clients: true,
@@ -294,7 +298,7 @@ impl RaftServer {
             Some(Known {
                 me: core.config.me,
                 secrets: core.context.secrets.get()?.clone(),
-                takes_offers: core.config.level >= crate::channel::SEALED,
+                accepts_offers: core.config.level >= crate::channel::SEALED,
                 all_seal: core.context.all_seal(),
                 all_admit: level >= Some(PASSWORDS),
                 takes_clients: self.shared.takes_clients.load(Ordering::Relaxed),
@@ -316,12 +320,12 @@ impl RaftServer {
             }
             Ok((handshake::Proven::Entries(shard), stream)) => {
                 let shared = self.shared.clone();
-                shared.take(stream, Speech::Entries, Some(shard));
+                shared.take(stream, ConnectionKind::Entries, Some(shard));
                 Ok(())
             }
             Ok((handshake::Proven::Heartbeats(shard), stream)) => {
                 let shared = self.shared.clone();
-                shared.take(stream, Speech::Heartbeats, Some(shard));
+                shared.take(stream, ConnectionKind::Heartbeats, Some(shard));
                 Ok(())
             }
             // The peer is an excluded member. It learns that through its other connections.
@@ -374,8 +378,8 @@ impl RaftServer {
             None => crate::connector::visit(links, shard, &node).await,
             #[cfg(madsim)]
             None => {
-                let dialed = crate::net::dial(links, &node, Speech::Clients);
-                let dialed = tokio::time::timeout(crate::net::PLACE_LIMIT, dialed);
+                let dialed = crate::net::dial(links, &node, ConnectionKind::Clients);
+                let dialed = tokio::time::timeout(crate::net::CONNECT_TIMEOUT_PER_ADDRESS, dialed);
                 dialed.await.map_err(std::io::Error::other)?
             }
         }
@@ -388,7 +392,7 @@ impl RaftServer {
     /// response.
     #[cfg(not(madsim))]
     pub async fn may_join(&self, shard: ShardId, via: &NodeId) -> Result<(), ChangeError> {
-        let usual = crate::net::PLACE_LIMIT;
+        let usual = crate::net::CONNECT_TIMEOUT_PER_ADDRESS;
         // Derive the timeout from the groups that this node currently belongs to.
         let limit = |core: &Arc<Core>| core.context.patience(usual);
         let limit = self.shared.groups().values().map(limit).max();
@@ -460,7 +464,7 @@ impl RaftServer {
 
 /// Accepts simulated connections of one kind at `addr`.
 #[cfg(madsim)]
-async fn accept(shared: Arc<Shared>, speech: Speech, addr: SocketAddr) {
+async fn accept(shared: Arc<Shared>, speech: ConnectionKind, addr: SocketAddr) {
     let listener = match tokio::net::TcpListener::bind(addr).await {
         Ok(listener) => listener,
         Err(error) => {
@@ -475,9 +479,9 @@ async fn accept(shared: Arc<Shared>, speech: Speech, addr: SocketAddr) {
             _ = over.wait_for(|over| *over) => return,
         };
         if let Ok(stream) = stream {
-            let stream = Carried::Other(Box::new(crate::breaks::Frail::from(stream)));
+            let stream = Carried::Other(Box::new(crate::breaks::FaultyStream::from(stream)));
             match speech {
-                Speech::Clients => shared.take_clients(stream).await,
+                ConnectionKind::Clients => shared.take_clients(stream).await,
                 _ => shared.clone().take(stream, speech, None),
             }
         }

@@ -94,7 +94,7 @@ mod tests {
     use crate::disk::{Crash, MemDisk};
 
     #[test]
-    fn the_list_comes_back() {
+    fn skip_list_is_parsed() {
         let text = sealed::seal(TITLE, "entry 7\nentry 12\n");
         assert_eq!(parse(text.as_bytes()), Ok(Skipped(BTreeSet::from([7, 12]))));
         assert!(parse(b"entry 7\n").is_err());

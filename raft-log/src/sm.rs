@@ -358,7 +358,7 @@ mod tests {
     /// A leader's snapshot replaces an earlier leader's entries. A node with both on disk could not
     /// restart.
     #[tokio::test]
-    async fn a_snapshot_is_not_put_to_use_before_the_log_makes_room_for_it() {
+    async fn snapshot_is_adopted_only_after_the_truncation_is_durable() {
         let (log_disk, disk) = (MemDisk::new(), MemDisk::new());
         let owner = Owner {
             dir: PathBuf::from("/log"),

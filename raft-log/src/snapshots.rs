@@ -575,7 +575,7 @@ mod tests {
 
     /// A snapshot was being received when the group stopped. That transfer may fail much later.
     #[tokio::test]
-    async fn who_has_stopped_removes_nothing() {
+    async fn closed_store_removes_no_files() {
         let disk = MemDisk::new();
         let dir = Path::new("/group");
         let open = || Snapshots::open(Arc::new(disk.clone()), dir);
@@ -595,7 +595,7 @@ mod tests {
     /// An old snapshot is removed by path once its last reader is done, which must not delete a
     /// newer file.
     #[tokio::test]
-    async fn a_snapshot_that_is_still_being_sent_shares_its_path_with_none() {
+    async fn path_of_a_snapshot_in_transfer_is_not_reused() {
         let disk = MemDisk::new();
         let open = || Snapshots::open(Arc::new(disk.clone()), Path::new("/group"));
         let before = open().await.unwrap();
@@ -646,7 +646,7 @@ mod tests {
     /// The snapshot may be what fills the disk. The log would then wait for space until the node is
     /// restarted.
     #[tokio::test]
-    async fn a_snapshot_goes_if_there_is_no_room_to_put_it_to_use() {
+    async fn snapshot_is_removed_if_adoption_fails_on_a_full_disk() {
         let disk = MemDisk::new();
         let dir = Path::new("/group");
         let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
@@ -667,7 +667,7 @@ mod tests {
     /// The process is killed while replacing `current`. The next process compacts the log up to the
     /// snapshot it finds, and then the power fails.
     #[tokio::test]
-    async fn the_snapshot_that_a_start_finds_outlives_a_crash() {
+    async fn snapshot_found_at_startup_survives_a_crash() {
         let dir = Path::new("/group");
         for steps in 0.. {
             let disk = MemDisk::new();
@@ -723,7 +723,7 @@ mod tests {
 
     /// The log is compacted up to the damaged snapshot, so an older replacement would leave a gap.
     #[tokio::test]
-    async fn a_damaged_snapshot_gives_way_to_one_that_covers_as_much() {
+    async fn damaged_snapshot_is_replaced_only_by_one_that_covers_as_much() {
         let disk = Arc::new(MemDisk::new());
         let snapshots = Snapshots::open(disk, Path::new("/group")).await.unwrap();
         let path = |stored: &Stored| stored.file.as_ref().unwrap().path.clone();
@@ -740,7 +740,7 @@ mod tests {
     /// The receiving RPC can be cancelled while `current` is being replaced, and the replacement
     /// may still complete.
     #[tokio::test]
-    async fn a_file_is_kept_if_nobody_waits_until_current_names_it() {
+    async fn file_is_kept_if_adoption_is_cancelled() {
         let disk = MemDisk::new();
         let dir = Path::new("/group");
         let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
@@ -758,7 +758,7 @@ mod tests {
 
     /// The log is compacted up to the snapshot, so starting without it would lose data.
     #[tokio::test]
-    async fn no_start_does_without_a_part_of_the_snapshot() {
+    async fn open_fails_on_a_truncated_or_missing_snapshot() {
         let disk = MemDisk::new();
         let open = async || Snapshots::open(Arc::new(disk.clone()), Path::new("/group")).await;
         let snapshots = open().await.unwrap();

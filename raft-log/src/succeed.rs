@@ -23,9 +23,9 @@ use crate::types::Role;
 
 /// Retry interval for pre-votes, since other members' promises may expire slightly after this
 /// node's.
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Delay between successive candidates, to avoid a split vote.
-const APART: Duration = Duration::from_millis(50);
+const STAGGER: Duration = Duration::from_millis(50);
 
 /// Stands for election whenever the leader's connections close and the leader stays silent.
 pub async fn succeed(core: Arc<Core>) {
@@ -47,7 +47,7 @@ async fn stand(core: &Core, since: Moment) {
     let Ok(Some(promised)) = modified.await else {
         return;
     };
-    let until = promised + core.config.election_max + APART * core.turn();
+    let until = promised + core.config.election_max + STAGGER * core.turn();
     sleep(until.saturating_duration_since(promised_now())).await;
     let end = core.clock.now().after(core.config.election_max);
     let before = core.metrics().vote.leader_id;
@@ -70,7 +70,7 @@ async fn stand(core: &Core, since: Moment) {
             ServerState::Follower | ServerState::Candidate => {}
             _ => return,
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -18,7 +18,7 @@ use crate::clock::{Clock, Moment};
 pub const TICK: Duration = Duration::from_millis(128);
 /// A tick less than this far away counts as the current one, to tolerate small differences between
 /// clocks.
-const APART: Duration = Duration::from_millis(16);
+const TICK_TOLERANCE: Duration = Duration::from_millis(16);
 /// How far ticks precede the slot boundary. tokio rounds deadlines up to a millisecond, so the
 /// delay between two clock reads must not push a tick past the boundary.
 const AHEAD: Duration = Duration::from_micros(200);
@@ -57,7 +57,7 @@ pub async fn doze(time: Duration) {
 
 /// Sleeps until the next tick.
 pub async fn next() {
-    doze(APART).await;
+    doze(TICK_TOLERANCE).await;
 }
 
 /// Schedules an action on every nth tick.
@@ -150,7 +150,7 @@ mod tests {
 
     /// A busy leader must not skip heartbeats.
     #[test]
-    fn whoever_is_late_for_a_tick_leaves_out_none() {
+    fn late_tick_does_not_skip_the_next_one() {
         let ms = Duration::from_millis;
         let began = Moment::default().after(ms(1_000_000));
         let due = |pause| {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shorter_than_a_tick_stays() {
+    fn whole_keeps_durations_shorter_than_a_tick() {
         let ms = Duration::from_millis;
         assert_eq!(whole(ms(127)), ms(127));
         assert_eq!(whole(ms(128)), TICK);

@@ -251,7 +251,7 @@ impl GroupConfig {
 pub(crate) const SILENT: Duration = Duration::from_secs(2);
 /// A member counts as down after this long without a greeting. Greetings are sent every two
 /// seconds, or every five while another member is unresponsive.
-const UNGREETED: Duration = Duration::from_secs(6);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member that reported lagging by at most this many committed entries counts as caught up. It
 /// may have received them since.
 const LACKED_MAX: u64 = 1000;
@@ -410,7 +410,7 @@ impl GroupStatus {
             Leadership::Leader(_) => (member.is_reachable(), member.keeps_up),
             Leadership::Follower { .. } if self.leader == Some(member.node) => (true, true),
             Leadership::Follower { .. } => {
-                let heard = member.greeted.filter(|it| it.silent < UNGREETED);
+                let heard = member.greeted.filter(|it| it.silent < GREETING_TIMEOUT);
                 (
                     heard.is_some(),
                     heard.is_some_and(|it| it.lacked <= LACKED_MAX),
@@ -460,7 +460,7 @@ mod tests {
     /// Operators use this count to decide whether a node can be stopped. Witnesses can elect a
     /// leader, but hold no data.
     #[test]
-    fn the_last_data_node_is_not_to_spare() {
+    fn last_data_node_is_not_a_spare_voter() {
         use Role::{Data, Witness};
         let spare = |voters: &[(Role, bool, bool)]| {
             let member = |(role, is_heard, keeps_up): &(Role, bool, bool)| MemberStatus {

@@ -50,7 +50,7 @@ impl Machine {
         self.disk.crash(Crash::LoseUnsynced);
         let (n, role, disk, slot) = (self.n, self.role, self.disk.clone(), self.slot.clone());
         *slot.lock().unwrap() = None;
-        let book = Book::default();
+        let book = AddressBook::default();
         (0..3).for_each(|n| book.put(n, addr(n)));
         self.now().spawn(async move {
             let server = RaftServer::simulated(addr(n), Arc::new(book));
@@ -93,7 +93,7 @@ fn seed() -> u64 {
 }
 
 #[test]
-fn the_witness_brings_the_lagging_data_node_level() {
+fn witness_catches_up_the_lagging_data_node() {
     let runtime = Runtime::with_seed_and_config(seed(), madsim::Config::default());
     runtime.block_on(async {
         let machines = [

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_and_back() {
+    fn operations_and_states_round_trip() {
         let ops = vec![
             (3, Op::Set(0, 7)),
             (9, Op::Txn(vec![Op::Set(0, 1), Op::Get(1), Op::Incr(2)])),

@@ -679,7 +679,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_one_plan_and_seeds_differ() {
+    fn plans_are_deterministic_and_differ_by_seed() {
         let text = |seed| Plan::of(seed, Subject::Node).to_string();
         assert_eq!(text(7), text(7));
         assert_ne!(text(7), text(8));
@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_mostly_written_to_until_it_loses_a_disk() {
+    fn disk_loss_usually_follows_a_fault_free_period() {
         let plans = (0..200).map(|seed| Plan::of(seed, Subject::Log));
         // Measure from the preceding fault, which takes down one data node.
         let quiet_us = |plan: Plan| {
@@ -737,7 +737,7 @@ mod tests {
     }
 
     #[test]
-    fn no_primary_is_given_up_where_all_takeovers_are_planned() {
+    fn faults_are_short_when_all_failovers_are_planned() {
         let plans = (0..200).map(|seed| Plan::of(seed, Subject::Plain));
         let planned: Vec<Plan> = plans.filter(|plan| !plan.elects).collect();
         let has =

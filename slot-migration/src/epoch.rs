@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_what_single_slots_would_be() {
+    fn ranges_match_per_slot_model() {
         let epochs = [1, 2, 3].map(|taken| SlotEpoch::taken(taken, ShardId([9; 20])));
         let mut runs = SlotEpochs::default();
         let mut single = BTreeMap::new();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn text_and_runs_are_the_same_epochs() {
+    fn text_format_round_trips() {
         let by = ShardId([0xab; 20]);
         let runs = [
             (0, 9, SlotEpoch::taken(7, by)),

@@ -26,7 +26,7 @@ pub struct Limits {
     pub pause_lag_bytes: u64,
     /// After this long above [`Limits::pause_lag_bytes`], the threshold doubles every second, so
     /// that a constant write load cannot postpone the pause forever.
-    pub pause_patience_ms: u64,
+    pub pause_escalation_delay_ms: u64,
     /// Upper bound on the doubled threshold.
     pub pause_lag_bytes_max: u64,
     /// Flow control window: the snapshot does not advance while this many bytes are in flight to
@@ -53,7 +53,7 @@ impl Default for Limits {
             ack_interval_ms: 1_000,
             pause_timeout_ms: 5_000,
             pause_lag_bytes: 256 << 10,
-            pause_patience_ms: 5_000,
+            pause_escalation_delay_ms: 5_000,
             pause_lag_bytes_max: 64 << 20,
             window_bytes: 8 << 20,
             backlog_bytes_max: 256 << 20,

@@ -698,7 +698,7 @@ mod tests {
     /// If the link broke right after the decision, one side would query a shard that does not know
     /// the job, and the keys would be dropped.
     #[test]
-    fn nothing_is_decided_if_a_node_is_in_another_shard_than_was_heard() {
+    fn stale_peer_shard_id_prevents_handoff() {
         assert_eq!(owners_after_move([1, 2]), [false, true]);
         for heard in [[3, 2], [1, 3]] {
             assert_eq!(owners_after_move(heard), [true, false], "{heard:?}");

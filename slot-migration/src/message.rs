@@ -133,7 +133,7 @@ mod tests {
 
     /// An earlier release cannot parse a shard ID in place of the number, and would close the link.
     #[test]
-    fn shards_stand_behind_a_number() {
+    fn shard_id_follows_a_number() {
         let shard = Some(ShardId([0xab; 20]));
         for (message, expect) in [
             (LinkMessage::Paused(Some(77), shard), ["PAUSED", "77"]),

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_none() {
+    fn invalid_notices_are_rejected() {
         let job = JobId([1; 20]);
         for line in [
             "ACK".to_string(),

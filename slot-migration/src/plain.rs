@@ -804,7 +804,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_move_and_writes_wait_until_the_bus_says_so() {
+    fn writes_stay_paused_until_bus_reports_new_owner() {
         let mut pair = Pair::new();
         pair.start();
         pair.run();
@@ -817,7 +817,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_claim_writes_go_on() {
+    fn writes_resume_without_a_claim() {
         let mut pair = Pair::new();
         pair.target.hold_claims(true);
         pair.start();
@@ -980,7 +980,7 @@ mod tests {
 
     /// The node's new primary will send no notice about this job.
     #[test]
-    fn what_is_dropped_is_over_although_this_node_has_a_primary_by_now() {
+    fn dropped_import_finishes_after_node_becomes_replica() {
         let mut pair = Pair::new();
         pair.source.hold_pauses(true, pair.now);
         pair.start();

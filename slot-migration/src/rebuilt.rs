@@ -40,8 +40,8 @@ impl Staging {
             // Earlier releases staged without epochs, which implies the lowest epoch.
             let staged = self.epochs.get(slot).unwrap_or_default();
             heard(slot).is_some_and(|epoch| {
-                epoch.is_kin_of(staged) && epoch.moves >= staged.moves
-                    || staged.taken < SETTLED && epoch.is_kin_of(settled)
+                epoch.has_same_assignment(staged) && epoch.moves >= staged.moves
+                    || staged.taken < SETTLED && epoch.has_same_assignment(settled)
             })
         })
     }
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuilt_shard_asks_before_it_drops_what_looks_incomplete() {
+    fn rebuilt_shard_queries_source_before_dropping_incomplete_staging() {
         let abort = Action::Target(JOB, TargetAction::Propose(SlotRecord::Abort { job: JOB }));
         let (_, actions) = first_actions(staging());
         assert_eq!(actions, [abort], "without a rebuild nobody has to be asked");
@@ -132,7 +132,7 @@ mod tests {
 
     /// The source was rebuilt and cannot report the job's outcome.
     #[test]
-    fn what_nobody_has_decided_about_is_put_aside_for_whoever_has_the_slots() {
+    fn undecided_staging_is_quarantined_if_another_shard_owns_the_slots() {
         let mut shard = staged();
         let take = SlotRecord::Take { job: JOB, taken: 0 };
         assert!(shard.apply(&take).is_ok());
@@ -149,7 +149,7 @@ mod tests {
 
     /// A member that joins later and becomes leader gets the mark from the log or from a snapshot.
     #[test]
-    fn the_mark_is_in_snapshots_and_on_no_later_job() {
+    fn rebuilt_mark_survives_snapshots_and_skips_later_jobs() {
         let mut shard = staged();
         assert!(!shard.stagings()[&JOB].was_rebuilt());
         assert!(shard.apply(&SlotRecord::Rebuilt).is_ok());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_can_take_what_looks_incomplete_once_the_shard_was_rebuilt() {
+    fn operator_can_take_incomplete_staging_after_rebuild() {
         let mut shard = staging();
         let take = SlotRecord::Take { job: JOB, taken: 9 };
         assert!(shard.apply(&take).is_err());
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn who_had_the_slots_before_the_source_has_older_keys() {
+    fn previous_owner_has_older_keys() {
         let mut shard = staged();
         let staging = shard.stagings.get_mut(&JOB).unwrap();
         staging.epochs = crate::SlotEpochs::uniform(&staging.slots, at_source().moved());

@@ -528,7 +528,7 @@ impl SourceJob {
 
     fn pause_threshold(&self, now: Now) -> u64 {
         let waited = now.mono_ms.saturating_sub(self.entered_ms);
-        let late_s = waited.saturating_sub(self.limits.pause_patience_ms) / 1000;
+        let late_s = waited.saturating_sub(self.limits.pause_escalation_delay_ms) / 1000;
         let doubled = self
             .limits
             .pause_lag_bytes
@@ -749,7 +749,7 @@ impl SourceJob {
     pub fn poll_timeout(&self) -> Option<u64> {
         let deadline = self.deadline().map(|(at, _)| at);
         let patience = (self.state == SourceState::WaitingToPause)
-            .then(|| self.entered_ms + self.limits.pause_patience_ms + 1000)
+            .then(|| self.entered_ms + self.limits.pause_escalation_delay_ms + 1000)
             .map(|first| first.max(self.last_sent_ms + 1000));
         [deadline, self.ack_due(), self.deliver_at_ms, patience]
             .into_iter()

@@ -789,7 +789,7 @@ impl ShardSlots {
             let of = |epochs: &SlotEpochs, slot| epochs.get(slot).unwrap_or_default();
             let is_back = |slot| slots.contains(slot);
             let was_adopted = (job.slots.iter().filter(|&slot| is_back(slot)))
-                .any(|slot| of(now, slot).is_kin_of(of(&job.epochs, slot)));
+                .any(|slot| of(now, slot).has_same_assignment(of(&job.epochs, slot)));
             if job.slots.first_common(slots).is_some() {
                 job.slots = job.slots.without(slots);
             }

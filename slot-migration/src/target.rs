@@ -652,7 +652,7 @@ mod tests {
     /// On a slow network a huge key takes minutes, and nothing can be executed until it is
     /// complete.
     #[test]
-    fn a_huge_key_may_come_slowly() {
+    fn slow_huge_key_does_not_time_out() {
         let mut it = established();
         for s in 1..=300 {
             it.on_committed(0, at(s * 1000));

@@ -14,7 +14,7 @@ use tracing::{debug, info, warn};
 const RECLAIM_INTERVAL_MS: u64 = 500;
 
 /// Repoints the importing or migrating slots whose peer is `from` to `to`. Returns those slots.
-fn hand_on(open: &mut BTreeMap<u16, Ix>, from: Ix, to: Ix) -> Vec<u16> {
+fn repoint_open_slots(open: &mut BTreeMap<u16, Ix>, from: Ix, to: Ix) -> Vec<u16> {
     let its = open.iter_mut().filter(|(_, peer)| **peer == from);
     let moved = its.map(|(slot, peer)| {
         *peer = to;
@@ -194,9 +194,9 @@ impl Bus {
         for slot in slots.iter() {
             self.table.assign(slot, to);
         }
-        let importing = hand_on(&mut self.moves.importing, from, to);
-        let migrating = hand_on(&mut self.moves.migrating, from, to);
-        let (old, successor, node) = (self.titled(from), self.titled(to), self.table.node(to));
+        let importing = repoint_open_slots(&mut self.moves.importing, from, to);
+        let migrating = repoint_open_slots(&mut self.moves.migrating, from, to);
+        let (old, successor, node) = (self.log_name(from), self.log_name(to), self.table.node(to));
         let (shard, epoch) = (node.shard, node.config_epoch);
         info!(
             "A failover occurred in shard {shard}; node {old} lost {} slot(s) and failed over to \
@@ -512,8 +512,8 @@ impl Bus {
     fn tell_newer_owner(&mut self, claimant: Ix, owner: Ix) {
         debug!(
             "Node {} has old slots configuration, sending an UPDATE message about {}",
-            self.titled(claimant),
-            self.titled(owner)
+            self.log_name(claimant),
+            self.log_name(owner)
         );
         self.send_update(claimant, owner, 0);
     }
@@ -587,7 +587,7 @@ impl Bus {
         }
         let node = self.table.node(candidate);
         let (epoch, current) = (header.current_epoch, self.current_epoch);
-        let name = self.titled(candidate);
+        let name = self.log_name(candidate);
         // The log messages match Valkey's wherever Valkey denies a vote for the same reason.
         let denied = format!("Failover auth denied to {name}");
         if self.cfg.quorum && !self.my().is_followed() {

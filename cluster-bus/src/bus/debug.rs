@@ -8,7 +8,7 @@ use tracing::warn;
 
 /// A fault that `DEBUG` can inject on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Hindrance {
+pub enum DebugFault {
     /// Drop incoming messages with this wire type number; -2 drops all, -1 none.
     DropPackets(i64),
     /// Close the link on which a dropped message arrived.
@@ -21,16 +21,16 @@ pub enum Hindrance {
 
 /// The current fault injection settings.
 #[derive(Debug)]
-pub(super) struct Hindrances {
+pub(super) struct DebugFaults {
     dropped: i64,
     closes: bool,
     pub no_random_ping: bool,
     pub no_reconnection: bool,
 }
 
-impl Default for Hindrances {
+impl Default for DebugFaults {
     fn default() -> Self {
-        Hindrances {
+        DebugFaults {
             dropped: -1,
             closes: false,
             no_random_ping: false,
@@ -41,21 +41,21 @@ impl Default for Hindrances {
 
 impl Bus {
     /// Changes one fault injection setting.
-    pub fn hinder(&mut self, hindrance: Hindrance) {
+    pub fn hinder(&mut self, hindrance: DebugFault) {
         match hindrance {
-            Hindrance::DropPackets(kind) => self.hindrances.dropped = kind,
-            Hindrance::CloseOnDrop(on) => self.hindrances.closes = on,
-            Hindrance::NoRandomPing(on) => self.hindrances.no_random_ping = on,
-            Hindrance::NoReconnection(on) => self.hindrances.no_reconnection = on,
+            DebugFault::DropPackets(kind) => self.debug_faults.dropped = kind,
+            DebugFault::CloseOnDrop(on) => self.debug_faults.closes = on,
+            DebugFault::NoRandomPing(on) => self.debug_faults.no_random_ping = on,
+            DebugFault::NoReconnection(on) => self.debug_faults.no_reconnection = on,
         }
     }
 
     /// Returns whether the debug filter drops a message of this type. Also closes the link if
     /// configured to.
     pub(super) fn drops(&mut self, link: LinkId, kind: MessageType, now: Now) -> bool {
-        let Hindrances {
+        let DebugFaults {
             dropped, closes, ..
-        } = self.hindrances;
+        } = self.debug_faults;
         if dropped != -2 && dropped != kind as i64 {
             return false;
         }

@@ -4,7 +4,7 @@
 use super::{Bus, Ix, Stray, flags};
 use crate::api::{LinkId, Now, OtherNode, ShardTruth};
 use crate::claim::{ClaimsOfLeaders, SlotClaim, SlotClaims};
-use crate::node::{Node, Said};
+use crate::node::{Advertised, Node};
 use crate::wire::{Extensions, Header, MessageType, PingBody, decode_owned};
 use holdfast_ids::{ALONE, NodeId, SETTLED, ShardId, SlotSet};
 
@@ -18,9 +18,9 @@ const PROOF_MS: u64 = 2000;
 const SETTLING_MS: u64 = 5000;
 /// A joining node discovers the other nodes gradually. Discovery counts as complete after this long
 /// without a new node.
-const TOLD_OF_ALL_MS: u64 = 1000;
+const DISCOVERY_QUIET_MS: u64 = 1000;
 /// Maximum number of other shards' claims in one message (28 KiB).
-const NEWS_MAX: usize = 512;
+const FOREIGN_CLAIMS_MAX: usize = 512;
 
 /// Returns the state that `node` last advertised.
 fn other_node(node: &Node) -> OtherNode {
@@ -43,7 +43,7 @@ fn owned_by_sender(body: &PingBody<'_>) -> SlotClaims {
         .copied()
         .collect();
     let mut newest = SlotClaims::default();
-    newest.hear(&own);
+    newest.merge(&own);
     newest
 }
 
@@ -106,7 +106,7 @@ impl Bus {
     pub(super) fn take_from_logs(&mut self, slots: &SlotSet) {
         let taken = self.draw_slot_epoch();
         let claims = slots.ranges().map(|run| SlotClaim::without_log(run, taken));
-        let is_news = self.disputes.claims.hear(&claims.collect::<Vec<_>>());
+        let is_news = self.disputes.claims.merge(&claims.collect::<Vec<_>>());
         self.disputes.claims_version += u64::from(is_news);
         self.save(true);
     }
@@ -158,14 +158,14 @@ impl Bus {
             claim.owner != shard && claimed.intersects_run(claim.first, claim.last)
         };
         let news = self.disputes.claims.iter().filter(theirs);
-        news.flat_map(|claim| self.standing_parts(claim))
-            .take(NEWS_MAX)
+        news.flat_map(|claim| self.still_owned_parts(claim))
+            .take(FOREIGN_CLAIMS_MAX)
             .collect()
     }
 
     /// Returns the parts of `claim` that its shard still owns. If that shard has no reachable
     /// leader, returns the whole claim.
-    fn standing_parts(&self, claim: &SlotClaim) -> Vec<SlotClaim> {
+    fn still_owned_parts(&self, claim: &SlotClaim) -> Vec<SlotClaim> {
         let lost = flags::FAIL | flags::PFAIL | flags::HANDSHAKE;
         let speaks = |(_, node): &(Ix, &Node)| {
             node.shard == claim.owner && node.is_followed() && !node.has(lost)
@@ -282,17 +282,17 @@ impl Bus {
             false => owned_by_sender(body),
         };
         let shard = ext.shard.filter(|_| leads);
-        let heard = self.disputes.claims.hear_all(&own) | self.disputes.claims.hear(&ext.claims);
+        let heard = self.disputes.claims.merge_all(&own) | self.disputes.claims.merge(&ext.claims);
         // In addition to the shard's current claims, the message may repeat earlier ones.
         let repeated = ext.claims.iter().filter(|it| Some(it.owner) == ext.shard);
         let repeated: Vec<SlotClaim> = repeated.copied().collect();
         let mut all = own.clone();
-        all.hear(&repeated);
+        all.merge(&repeated);
         let given_up = shard.is_some_and(|shard| self.note_given_up(shard, header, &all));
         self.disputes.claims_version += u64::from(heard || given_up);
         let node = self.table.node_mut(sender);
         node.claims = own;
-        node.said = Said {
+        node.said = Advertised {
             owned: body.owned.to_vec(),
             slots: SlotSet::from_bitmap(header.slots),
             shard: ext.shard,
@@ -467,14 +467,14 @@ impl Bus {
     /// taking apparently free slots, because the newer claim would override its ownership.
     pub fn awaited(&self, now: Now) -> Option<NodeId> {
         let known = self.newcomer(now).or_else(|| self.unknown_peer());
-        known.or_else(|| self.first_greeted())
+        known.or_else(|| self.first_handshake_peer())
     }
 
     /// Returns a node with a handshake in progress, if this node has never completed one.
     ///
     /// Until then this node knows no epochs and would take slots under [`ALONE`]. Other nodes may
     /// remember a lost shard's newer claim, which would force it to give the slots up again.
-    fn first_greeted(&self) -> Option<NodeId> {
+    fn first_handshake_peer(&self) -> Option<NodeId> {
         self.find_other(|node| self.has_met_nobody && node.has(flags::HANDSHAKE))
     }
 
@@ -482,7 +482,7 @@ impl Bus {
     /// discovered very recently. In that case there may be more nodes to discover.
     pub(super) fn newcomer(&self, now: Now) -> Option<NodeId> {
         let gone = flags::HANDSHAKE | flags::NOADDR | flags::FAIL | flags::PFAIL;
-        let is_new = |node: &Node| !node.heard || now.since(node.created) < TOLD_OF_ALL_MS;
+        let is_new = |node: &Node| !node.heard || now.since(node.created) < DISCOVERY_QUIET_MS;
         self.find_other(|node| !node.has(gone) && is_new(node))
     }
 
@@ -517,7 +517,7 @@ impl Bus {
             is_heard || self.links.contains_key(&it.link)
         };
         let strays = self.forgotten.strays.values().filter(is_there);
-        let known = known.map(|(_, node)| self.spoken_for(node, now));
+        let known = known.map(|(_, node)| self.with_shard_claims(node, now));
         known.chain(strays.map(|it| it.node.clone())).collect()
     }
 
@@ -526,7 +526,7 @@ impl Bus {
     /// members return; an operator who abandons the shard forgets all of its nodes. The last known
     /// claims are also added if the node's latest message had no space for claims, like the first
     /// messages on a new link.
-    fn spoken_for(&self, node: &Node, now: Now) -> OtherNode {
+    fn with_shard_claims(&self, node: &Node, now: Now) -> OtherNode {
         let leads = |(_, it): (Ix, &Node)| {
             it.shard == node.shard && it.is_followed() && self.answers(it, now)
         };

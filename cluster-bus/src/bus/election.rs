@@ -170,7 +170,7 @@ impl Bus {
             self.my().offset
         );
         // The other replicas compare their offsets with ours.
-        self.tell_siblings(now);
+        self.notify_siblings(now);
     }
 
     /// Adjusts the start time, since other replicas may have reported newer offsets or other shards
@@ -242,7 +242,7 @@ impl Bus {
     /// best-ranked replica need not wait for the failure report to spread. After a node timeout, or
     /// once the primary responds again, the voters decide: the primary may have recovered without
     /// this node noticing.
-    fn outvotes_news(&self, primary: Ix, now: Now) -> bool {
+    fn should_force_votes(&self, primary: Ix, now: Now) -> bool {
         let node = self.table.node(primary);
         let has_just_failed = now.since(node.liveness.fail_since) < self.cfg.node_timeout_ms
             && node.liveness.data_received <= node.liveness.fail_since;
@@ -257,7 +257,7 @@ impl Bus {
             self.current_epoch,
             self.table.epoch(self.me)
         );
-        let force = self.manual.is_under_way() || self.outvotes_news(primary, now);
+        let force = self.manual.is_under_way() || self.should_force_votes(primary, now);
         self.election.asked_at = now.mono_ms;
         self.ask_for_votes(force);
         // Persist the epoch before sending the request: see `Bus::settle`.
@@ -297,7 +297,7 @@ impl Bus {
                 "Failover election in progress for epoch {epoch}, but received a claim from node \
                  {} with an equal or higher epoch {claimed}. Resetting the election since we cannot \
                  win an election in the past.",
-                self.titled(claimant)
+                self.log_name(claimant)
             );
             self.end_election();
             self.todo.failover = true;

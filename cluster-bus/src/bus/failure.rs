@@ -17,7 +17,7 @@ const FAIL_UNDO: u64 = 2;
 const WRITABLE_DELAY_MS: u64 = 2000;
 /// Maximum number of node timeouts before an unreachable node is suspected: one for the connection
 /// and one for the reply.
-const SILENCE: u64 = 2;
+const SUSPECT_AFTER_TIMEOUTS: u64 = 2;
 /// A leader broadcasts the loss of its quorum after the node timeout divided by this. Most
 /// elections finish sooner.
 const UNFOLLOWED_PARTS: u64 = 8;
@@ -330,7 +330,7 @@ impl Bus {
     fn has_just_started(&self, now: Now) -> bool {
         let age_ms = now.since(self.health.started);
         // After this long, every unresponsive node is suspected.
-        let known_ms = self.cfg.node_timeout_ms * SILENCE + WRITABLE_DELAY_MS;
+        let known_ms = self.cfg.node_timeout_ms * SUSPECT_AFTER_TIMEOUTS + WRITABLE_DELAY_MS;
         let is_heard = |(ix, node): &(Ix, &Node)| node.votes() && (*ix == self.me || node.heard);
         let hears_few = || self.table.iter().filter(is_heard).count() <= self.health.size / 2;
         self.health.is_back && (age_ms < WRITABLE_DELAY_MS || age_ms < known_ms && hears_few())

@@ -24,7 +24,7 @@ const FORGOTTEN_TTL_MAX_S: u64 = 24 * 3600;
 const FORGOTTEN_MAX: usize = 4096;
 
 /// The gossip flags that are copied when adding a newly discovered node.
-const TOLD_FLAGS: u16 = flags::PRIMARY
+const GOSSIPED_FLAGS: u16 = flags::PRIMARY
     | flags::REPLICA
     | flags::PFAIL
     | flags::FAIL
@@ -50,7 +50,7 @@ impl Bus {
             match self.table.lookup(&entry.node) {
                 Some(ix) if ix == self.me => {}
                 Some(ix) => self.take_gossip_about(sender, ix, entry, now),
-                None => self.add_told_node(sender, entry, now),
+                None => self.add_gossiped_node(sender, entry, now),
             }
         }
     }
@@ -98,7 +98,7 @@ impl Bus {
                 }
             }
         }
-        if (node.has(flags::FAIL | flags::PFAIL) || node.is_nowhere())
+        if (node.has(flags::FAIL | flags::PFAIL) || node.has_no_address())
             && !down
             && entry.flags & flags::NOADDR == 0
             && !entry.address.is_empty()
@@ -141,23 +141,23 @@ impl Bus {
 
     /// Adds a node discovered through gossip. Uses the gossiped ID instead of a handshake with its
     /// address, which may belong to another cluster's node by now.
-    fn add_told_node(&mut self, sender: Ix, entry: &Gossip<'_>, now: Now) {
+    fn add_gossiped_node(&mut self, sender: Ix, entry: &Gossip<'_>, now: Now) {
         // A sender that has not completed its handshake must not be able to fill the node table.
         let nodes_max = match self.table.node(sender).has(flags::HANDSHAKE) {
             true => HANDSHAKES_MAX,
             false => NODES_MAX,
         };
         // A node that announced an invalid address still has a port.
-        let is_nowhere = entry.address.is_empty() && entry.bus_port == 0;
+        let has_no_address = entry.address.is_empty() && entry.bus_port == 0;
         if entry.flags & flags::NOADDR != 0
-            || is_nowhere
+            || has_no_address
             || self.is_forgotten(&entry.node, now)
             || self.table.len() >= nodes_max
         {
             return;
         }
         let shard = ShardId(self.rng.bytes20());
-        let mut node = Node::new(entry.node, shard, entry.flags & TOLD_FLAGS, now.mono_ms);
+        let mut node = Node::new(entry.node, shard, entry.flags & GOSSIPED_FLAGS, now.mono_ms);
         node.shard_is_guessed = true;
         node.addr.ip = entry.address.to_owned();
         // Without an address, the node's own messages supply one later.
@@ -195,7 +195,7 @@ impl Bus {
                 // entry.
                 let ttl_max_s = self.cfg.blacklist_ttl_s.min(FORGOTTEN_TTL_MAX_S);
                 let ttl_s = gone.ttl_s.min(ttl_max_s);
-                self.banish(ix, ttl_s * 1000, now);
+                self.remove_and_blacklist(ix, ttl_s * 1000, now);
             }
         }
         let node = self.table.node_mut(sender);

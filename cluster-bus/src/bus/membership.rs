@@ -115,7 +115,7 @@ impl Bus {
     /// A node of a durable server may soon finish starting or become free to join, and retries the
     /// handshake when its link closes, so close the link. A cluster node's link stays open, because
     /// it would reconnect ten times per second.
-    pub(super) fn turn_away(&mut self, link: LinkId, other: Membership, now: Now) -> DropReason {
+    pub(super) fn reject_node(&mut self, link: LinkId, other: Membership, now: Now) -> DropReason {
         if !other.is_cluster() {
             self.on_disconnected(link, now);
             self.actions.push_back(Action::Close { link });
@@ -194,7 +194,7 @@ impl Bus {
         }
         // This may be a repeated `MEET` on the same link.
         let greeted = self.links.get(&link_id).and_then(|link| link.node);
-        if let Some(ix) = greeted.or_else(|| self.greet_back(link_id, header, now)) {
+        if let Some(ix) = greeted.or_else(|| self.handshake_with_sender(link_id, header, now)) {
             // As in Valkey, trust the sender's gossip, since this node is being added to its
             // cluster. If both sides abandon the handshake, this node still joins through the
             // gossiped nodes.
@@ -204,7 +204,12 @@ impl Bus {
 
     /// Starts a handshake with the sender of a `MEET`. Returns `None` if its address is unknown or
     /// the table is full.
-    fn greet_back(&mut self, link_id: LinkId, header: &Header<'_>, now: Now) -> Option<Ix> {
+    fn handshake_with_sender(
+        &mut self,
+        link_id: LinkId,
+        header: &Header<'_>,
+        now: Now,
+    ) -> Option<Ix> {
         let link = self.links.get(&link_id)?;
         let ip = match header.address.is_empty() {
             true => link.peer_ip.clone(),
@@ -251,13 +256,13 @@ impl Bus {
     pub fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), ForgetError> {
         self.can_forget(node, now)?;
         if let Some(ix) = self.table.lookup(node) {
-            self.banish(ix, self.cfg.blacklist_ttl_s * 1000, now);
+            self.remove_and_blacklist(ix, self.cfg.blacklist_ttl_s * 1000, now);
         }
         Ok(())
     }
 
     /// Removes a forgotten node and blacklists it for `for_ms`.
-    pub(super) fn banish(&mut self, ix: Ix, for_ms: u64, now: Now) {
+    pub(super) fn remove_and_blacklist(&mut self, ix: Ix, for_ms: u64, now: Now) {
         let node = self.table.node(ix).id;
         self.forgotten.until.insert(node, now.mono_ms + for_ms);
         self.keep_claims(ix, now);

@@ -34,7 +34,7 @@ use crate::wire::{DropReason, Membership, flags};
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-pub use debug::Hindrance;
+pub use debug::DebugFault;
 pub use following::ReplicateError;
 pub use manual::{Failover, FailoverError};
 pub use membership::{ForgetError, MeetError};
@@ -170,7 +170,7 @@ pub struct Bus {
     manual: manual::Manual,
     /// Number of write pauses requested so far; also the ID of the latest one.
     pauses: u64,
-    hindrances: debug::Hindrances,
+    debug_faults: debug::DebugFaults,
     todo: Todo,
     actions: VecDeque<Action>,
     view_version: u64,
@@ -273,7 +273,7 @@ impl Bus {
             election: Default::default(),
             manual: Default::default(),
             pauses: 0,
-            hindrances: Default::default(),
+            debug_faults: Default::default(),
             todo: Todo {
                 state: true,
                 view: true,
@@ -597,7 +597,7 @@ impl Bus {
     }
 
     /// Formats a node's ID and human-readable name for log messages.
-    fn titled(&self, ix: Ix) -> String {
+    fn log_name(&self, ix: Ix) -> String {
         format!("{} ({})", self.table.node(ix).id, self.human_name(ix))
     }
 

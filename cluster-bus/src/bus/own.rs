@@ -615,7 +615,7 @@ impl Bus {
         info!(
             "{} slot(s) moved from this node to {}",
             slots.len(),
-            self.titled(owner)
+            self.log_name(owner)
         );
         self.moves.dropped.extend(&slots);
         self.actions.push_back(Action::SlotsLost { slots });

@@ -101,7 +101,7 @@ impl Bus {
         let Some(header) = &message.header else {
             return self.take_light(link, &message.body, now);
         };
-        if self.ends_with_another(link, header, now) {
+        if self.close_if_wrong_sender(link, header, now) {
             return Ok(());
         }
         if !self.is_credible(header, &message.body, now) {
@@ -109,7 +109,7 @@ impl Bus {
         }
         let sender = self.sender_of(link, header, now);
         if sender.is_none() && !self.may_meet(header.membership) {
-            return Err(self.turn_away(link, header.membership, now));
+            return Err(self.reject_node(link, header.membership, now));
         }
         if let Some(l) = self.links.get_mut(&link) {
             l.extensions |= header.mflags & mflags::EXT_DATA != 0;
@@ -216,7 +216,7 @@ impl Bus {
     ///
     /// Any server may have taken over the address, so nothing received there is attributed to the
     /// expected node.
-    fn ends_with_another(&mut self, link_id: LinkId, header: &Header<'_>, now: Now) -> bool {
+    fn close_if_wrong_sender(&mut self, link_id: LinkId, header: &Header<'_>, now: Now) -> bool {
         let link = self.links.get(&link_id);
         let Some((ix, inbound)) = link.and_then(|link| Some((link.node?, link.inbound))) else {
             return false;
@@ -384,7 +384,7 @@ impl Bus {
             node.flags |= header.flags & (flags::PRIMARY | flags::REPLICA);
             node.membership = header.membership;
             // The node is visible to clients from now on, so record whether it is a witness.
-            node.hear_kind(header.holdfast, body.extensions.holdfast.as_ref());
+            node.update_witness_state(header.holdfast, body.extensions.holdfast.as_ref());
             let is_needed = std::mem::take(&mut node.is_needed);
             debug!("Handshake with node {} completed", header.sender);
             self.todo.state = true;
@@ -413,7 +413,10 @@ impl Bus {
         }
         if let Some(ix) = sender.filter(|ix| *ix != self.me) {
             let info = body.extensions.holdfast.as_ref();
-            self.todo.news |= self.table.node_mut(ix).hear_kind(header.holdfast, info);
+            self.todo.news |= self
+                .table
+                .node_mut(ix)
+                .update_witness_state(header.holdfast, info);
             self.note_line(ix, &body.extensions, !inbound, now);
             // Process slot epochs first: they may make the header's claims override our log.
             self.take_claims(ix, header, body, now);

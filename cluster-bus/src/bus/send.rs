@@ -6,7 +6,7 @@ use crate::claim::SlotClaim;
 use crate::node::Node;
 use crate::wire::{
     Extensions, ForgottenNode, GossipOut, HeaderOut, MessageType, encode_bare, encode_fail,
-    encode_greeting, encode_publish, encode_publish_light, encode_update, mflags,
+    encode_ping_with_owned, encode_publish, encode_publish_light, encode_update, mflags,
 };
 use bytes::Bytes;
 use tracing::trace;
@@ -29,7 +29,7 @@ impl Bus {
             bus_port: me.addr.bus_port,
             current_epoch: self.current_epoch,
             config_epoch: match me.is_primary() {
-                true => self.told_epoch(self.me),
+                true => self.advertised_epoch(self.me),
                 false => speaks_of.config_epoch,
             },
             offset: me.offset,
@@ -55,7 +55,7 @@ impl Bus {
     /// deletes their keys on seeing a greater epoch. A restarted member of that shard therefore
     /// does not advertise the epoch from `nodes.conf`. It claims the slots only once it leads or
     /// has received a message from the leader.
-    fn told_epoch(&self, primary: Ix) -> u64 {
+    fn advertised_epoch(&self, primary: Ix) -> u64 {
         let node = self.table.node(primary);
         // A witness is a member of shards whose IDs differ from its own.
         let may_be_member = self.cfg.witness || node.shard == self.my().shard;
@@ -139,7 +139,7 @@ impl Bus {
             false => &[],
         };
         let header = self.header();
-        let packet = encode_greeting(kind, &header, &gossip, extensions.as_ref(), owned);
+        let packet = encode_ping_with_owned(kind, &header, &gossip, extensions.as_ref(), owned);
         if kind != MessageType::Pong
             && let Some(link) = self.links.get_mut(&link_id)
         {
@@ -266,7 +266,7 @@ impl Bus {
     }
 
     /// Like `broadcast_pong`, but only to the other replicas of our primary, which compare offsets.
-    pub(super) fn tell_siblings(&mut self, now: Now) {
+    pub(super) fn notify_siblings(&mut self, now: Now) {
         let primary = self.my().replica_of;
         let siblings = self
             .live_links()
@@ -294,7 +294,7 @@ impl Bus {
         else {
             return;
         };
-        let epoch = self.told_epoch(about);
+        let epoch = self.advertised_epoch(about);
         if epoch == 0 {
             return;
         }

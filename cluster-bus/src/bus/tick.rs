@@ -47,7 +47,7 @@ impl Bus {
     /// Must be called every [`TICK_MS`].
     pub fn on_tick(&mut self, now: Now) {
         self.ticks.iteration += 1;
-        self.excuse_own_absence(now);
+        self.discount_own_stall(now);
         self.forgotten.expire(now);
         self.follow_wanted_leader(now);
 
@@ -58,7 +58,8 @@ impl Bus {
         for ix in self.table.places() {
             self.tend_link(ix, &mut connects_left, now);
         }
-        if self.ticks.iteration.is_multiple_of(RANDOM_PING_TICKS) && !self.hindrances.no_random_ping
+        if self.ticks.iteration.is_multiple_of(RANDOM_PING_TICKS)
+            && !self.debug_faults.no_random_ping
         {
             self.ping_a_random_node(now);
         }
@@ -93,7 +94,7 @@ impl Bus {
 
     /// Excludes time during which this node was stalled from other nodes' timeouts, since their
     /// messages were waiting unread.
-    fn excuse_own_absence(&mut self, now: Now) {
+    fn discount_own_stall(&mut self, now: Now) {
         let since = self.ticks.ticked_at.replace(now.mono_ms);
         let late = since.map_or(0, |at| now.since(at).saturating_sub(TICK_MS));
         if late <= LATE_MS {
@@ -126,7 +127,7 @@ impl Bus {
             return;
         }
         self.ticks.suspects += usize::from(node.has(flags::PFAIL));
-        if node.is_nowhere() {
+        if node.has_no_address() {
             // Without an address the node cannot be pinged, so it counts as silent until it
             // contacts us.
             self.table.node_mut(ix).liveness.await_answer(now);
@@ -161,7 +162,7 @@ impl Bus {
             }
             return;
         }
-        if self.hindrances.no_reconnection {
+        if self.debug_faults.no_reconnection {
             return;
         }
         let recently = node.conn.connect_tried.is_some_and(|at| {

@@ -84,12 +84,12 @@ pub fn encode_ping(
     gossip: &[GossipOut<'_>],
     extensions: Option<&Extensions>,
 ) -> Bytes {
-    encode_greeting(kind, from, gossip, extensions, &[])
+    encode_ping_with_owned(kind, from, gossip, extensions, &[])
 }
 
 /// Like [`encode_ping`], but includes the slots that the sender's shard owns ([`encode_owned`]),
 /// for peers that support that extension.
-pub fn encode_greeting(
+pub fn encode_ping_with_owned(
     kind: MessageType,
     from: &HeaderOut<'_>,
     gossip: &[GossipOut<'_>],

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_membership_is_read_as_it_was_written() {
+    fn membership_round_trips() {
         let shard = ShardId([7; 20]);
         for membership in [
             Membership::Cluster,

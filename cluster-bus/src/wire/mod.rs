@@ -50,8 +50,8 @@ mod owned;
 
 pub use decode::{Body, DropReason, Gossip, Header, Message, PingBody, decode, frame_len};
 pub use encode::{
-    GossipOut, HeaderOut, encode_bare, encode_fail, encode_greeting, encode_ping, encode_publish,
-    encode_publish_light, encode_update,
+    GossipOut, HeaderOut, encode_bare, encode_fail, encode_ping, encode_ping_with_owned,
+    encode_publish, encode_publish_light, encode_update,
 };
 pub use ext::{Extensions, ForgottenNode, HoldfastInfo};
 pub use membership::Membership;

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_come_back_in_order() {
+    fn claims_round_trip_in_order() {
         let few = vec![claim(0, 9, 5), claim(10, 10, 4), claim(12, 16383, 5)];
         let many: Vec<_> = (0..SLOTS)
             .map(|slot| claim(slot, slot, 1 + u64::from(slot % 2)))
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_as_described() {
+    fn encoding_matches_documented_layout() {
         let data = encode_owned(&[claim(5, 258, 9)]);
         let mut expected = vec![0, 0, 0, 0, 0, 0, 0, 9];
         expected.extend([7; 20]);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_shard_can_own_is_refused() {
+    fn invalid_encodings_are_rejected() {
         let good = encode_owned(&[claim(5, 9, 1)]);
         let twice = [good.clone(), encode_owned(&[claim(9, 9, 2)])].concat();
         let cut = good[..good.len() - 8].to_vec();

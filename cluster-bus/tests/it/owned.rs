@@ -89,7 +89,7 @@ fn scattered_slots_make_no_long_messages() {
 }
 
 #[test]
-fn a_node_of_an_earlier_version_is_told_each_claim() {
+fn older_node_receives_individual_claims() {
     let (mut bus, claims) = leader();
     let packet = answer(&mut bus, 0);
     let Ok(Body::Pong(body)) = decode(&packet).map(|message| message.body) else {

@@ -201,7 +201,7 @@ fn layout_of_every_type() {
 }
 
 #[test]
-fn every_extension_comes_back() {
+fn every_extension_round_trips() {
     let slots = SlotSet::new();
     let all = Extensions {
         hostname: "h.example".into(),
@@ -257,7 +257,7 @@ fn every_extension_comes_back() {
 /// Operators can choose these names freely in Valkey and Holdfast. A node whose messages were
 /// rejected would be marked as failed.
 #[test]
-fn no_name_keeps_a_node_from_being_heard() {
+fn invalid_names_do_not_reject_the_message() {
     let slots = SlotSet::new();
     let long = "n".repeat(300);
     for (name, taken) in [
@@ -289,7 +289,7 @@ fn no_name_keeps_a_node_from_being_heard() {
 /// Valkey also lets an operator announce any address, which every node that knows the node then
 /// gossips.
 #[test]
-fn no_address_keeps_a_node_or_others_from_being_heard() {
+fn invalid_addresses_do_not_reject_the_message() {
     let slots = SlotSet::new();
     let entry = |n: u8, address: &'static str| Gossip {
         node: NodeId([n; 20]),
@@ -319,7 +319,7 @@ fn no_address_keeps_a_node_or_others_from_being_heard() {
 }
 
 #[test]
-fn what_is_wrong_with_a_message_does_not_hide_its_type() {
+fn type_of_works_on_invalid_messages() {
     let mut packet = [0; 16];
     packet[12..14].copy_from_slice(&[0, 4]);
     assert!(decode(&packet).is_err());
@@ -332,7 +332,7 @@ fn what_is_wrong_with_a_message_does_not_hide_its_type() {
 }
 
 #[test]
-fn what_is_dropped_and_why() {
+fn invalid_messages_report_their_drop_reason() {
     let slots = SlotSet::new();
     let good = encode_ping(MessageType::Ping, &sample(&slots), &[], None).to_vec();
     let broken = |change: &dyn Fn(&mut Vec<u8>)| {

@@ -10,9 +10,9 @@ mod logged;
 use crate::durable::app::drop_elsewhere;
 use crate::migration::peer::{CONNECT_LIMIT, connect};
 use crate::sync_files::{Kept, SyncFiles};
-use dual_channel::Gathered;
+use dual_channel::StreamBuffer;
 use holdfast_executor::COMPATIBLE_VALKEY_VERSION;
-use holdfast_executor::following::{LinkPlan, LoadWay, Stage, StreamAt, StreamStart};
+use holdfast_executor::following::{LinkPlan, LoadMode, Stage, StreamAt, StreamStart};
 use holdfast_executor::persist::load::{SyncEnd, SyncLoad};
 use holdfast_executor::persist::{LoadRequest, RdbIn};
 use holdfast_executor::requests::{
@@ -55,13 +55,13 @@ const COUNT_PERIOD: Duration = Duration::from_millis(10);
 /// Maximum length of a handshake line.
 const LINE_BYTES_MAX: usize = 4096;
 /// The reply to `PSYNC FAILOVER` from a server that is not a replica.
-const LEADS: &str = "-ERR PSYNC FAILOVER can't be sent to a master";
+const NOT_A_REPLICA_ERROR: &str = "-ERR PSYNC FAILOVER can't be sent to a master";
 /// The handshake command that asks for the primary's cluster node id.
-const WHO: &str = "CLUSTER MYID";
+const MYID_COMMAND: &str = "CLUSTER MYID";
 /// The handshake command that announces this node's version.
 const VERSION: &str = "REPLCONF VERSION";
 /// The reply to `CLUSTER MYID` from a server that is not in cluster mode.
-const NOBODY: &str = "-ERR This instance has cluster support disabled";
+const CLUSTER_DISABLED_ERROR: &str = "-ERR This instance has cluster support disabled";
 /// Length of the EOF marker that terminates an RDB file of unknown size.
 const MARK_BYTES: usize = 40;
 
@@ -75,7 +75,7 @@ enum End {
     Unloadable,
     /// The primary's RDB file could not be written to the shard's log. The reason is in the server
     /// log.
-    Useless,
+    Unloggable,
 }
 
 type Step<T> = Result<T, End>;
@@ -120,7 +120,7 @@ pub async fn follow(executor: ExecutorHandle, tls: Tls, files: Arc<dyn SyncFiles
             executor: executor.clone(),
             files: files.clone(),
             link,
-            ahead: Gathered::new(plan.ahead.clone()),
+            ahead: StreamBuffer::new(plan.ahead.clone()),
             plan,
             buf: Vec::new(),
             is_file_channel: false,
@@ -130,7 +130,7 @@ pub async fn follow(executor: ExecutorHandle, tls: Tls, files: Arc<dyn SyncFiles
         };
         let retry = match session.run(&tls).await {
             Err(End::Unwanted) => return,
-            Err(End::Useless) => {
+            Err(End::Unloggable) => {
                 session.plan.failure.count_failed_load();
                 FILE_RETRY
             }
@@ -161,7 +161,7 @@ struct Session {
     /// Bytes read but not yet consumed.
     buf: Vec<u8>,
     /// Stream data buffered while the RDB file was loading. Precedes `buf`.
-    ahead: Gathered,
+    ahead: StreamBuffer,
     /// Whether this session receives only the RDB file, while another session receives the stream.
     is_file_channel: bool,
     has_streamed: bool,
@@ -193,7 +193,7 @@ impl Session {
         let mut stream = self.connect(tls).await?;
         info!("PRIMARY <-> REPLICA sync started");
         self.note(Stage::Handshake).await?;
-        self.shake_hands(&mut stream).await?;
+        self.handshake(&mut stream).await?;
         match self.ask(&mut stream).await? {
             Answer::Continue(id) => {
                 let link = self.link;
@@ -204,7 +204,7 @@ impl Session {
                 info!("PRIMARY <-> REPLICA sync: Primary accepted a Partial Resynchronization.");
             }
             Answer::Full(start) => self.receive_file(&mut stream, start).await?,
-            Answer::DualChannel => self.receive_apart(&mut stream, tls).await?,
+            Answer::DualChannel => self.receive_dual_channel(&mut stream, tls).await?,
         }
         self.has_streamed = true;
         self.plan.failure.clear();
@@ -288,7 +288,7 @@ impl Session {
         true
     }
 
-    async fn shake_hands(&mut self, stream: &mut PeerStream) -> Step<()> {
+    async fn handshake(&mut self, stream: &mut PeerStream) -> Step<()> {
         let mut out = Vec::new();
         write::command(&mut out, &["PING"]);
         self.send(stream, &out).await?;
@@ -309,7 +309,7 @@ impl Session {
         }
         if plan.primary.is_some() {
             write::command(&mut out, &["CLUSTER", "MYID"]);
-            told.push(WHO);
+            told.push(MYID_COMMAND);
         }
         let port = plan.announced_port.to_string();
         write::command(&mut out, &["REPLCONF", "listening-port", &port]);
@@ -341,7 +341,7 @@ impl Session {
                 // Skip the bulk string's length header.
                 answer = self.line(stream).await?;
             }
-            let meant = self.plan.primary.as_ref().filter(|_| what == WHO);
+            let meant = self.plan.primary.as_ref().filter(|_| what == MYID_COMMAND);
             if let Some(meant) = meant.filter(|meant| is_unrelated(&answer, meant)) {
                 let LinkPlan { host, port, .. } = &self.plan;
                 return Err(broken(format!(
@@ -385,7 +385,7 @@ impl Session {
         let (usual, takes_over) = (&asked[..3], self.plan.takes_over);
         let first = if takes_over { &asked[..] } else { usual };
         let mut answer = self.question(stream, first).await?;
-        if takes_over && answer.starts_with(LEADS) {
+        if takes_over && answer.starts_with(NOT_A_REPLICA_ERROR) {
             // The target may already have taken over, with its reply lost. In that case it can
             // continue from this node's offset. Do not accept a full resynchronization, which would
             // bring different data.
@@ -452,8 +452,8 @@ impl Session {
             Length::Mark(_) => None,
         };
         let to = match self.plan.load {
-            LoadWay::FromDisk => "to disk",
-            LoadWay::AsItComes | LoadWay::Beside => "to parser",
+            LoadMode::FromDisk => "to disk",
+            LoadMode::Streaming | LoadMode::Beside => "to parser",
         };
         match total {
             Some(bytes) => {
@@ -476,11 +476,11 @@ impl Session {
                 "Opening the temp file needed for PRIMARY <-> REPLICA synchronization: {e}"
             ))
         };
-        if self.plan.load == LoadWay::FromDisk {
+        if self.plan.load == LoadMode::FromDisk {
             let (files, names) = (self.files.clone(), self.plan.file.clone());
             let kept = beside(move || files.keep(&names)).await;
             let Kept { to, whole } = kept.map_err(failed)?;
-            self.pass_on(stream, length, &to, add).await?;
+            self.forward_file(stream, length, &to, add).await?;
             let make_way = self.executor.run(MakeWayForSync(self.link));
             // If the executor has exited, no concurrent save can be writing the file.
             if !make_way.await.unwrap_or(true) {
@@ -518,7 +518,7 @@ impl Session {
         let fed = self.files.open_fed(self.plan.request.clone(), total);
         let (input, to) = fed.map_err(failed)?;
         let loaded = self.load(input, start);
-        self.pass_on(stream, length, &to, add).await?;
+        self.forward_file(stream, length, &to, add).await?;
         drop(to);
         self.wait_loaded(stream, loaded).await
     }
@@ -534,7 +534,7 @@ impl Session {
             }));
             return told;
         }
-        let beside = self.plan.load == LoadWay::Beside;
+        let beside = self.plan.load == LoadMode::Beside;
         let done = Box::new(move |end, gone: Option<_>| {
             if gone.is_some() {
                 drop_elsewhere(gone);
@@ -543,7 +543,7 @@ impl Session {
             let _ = tell.send(end);
         });
         let mut load = SyncLoad::new(start, beside, done);
-        let is_kept = self.plan.load == LoadWay::FromDisk;
+        let is_kept = self.plan.load == LoadMode::FromDisk;
         load.kept = is_kept.then(|| self.plan.file[0].clone());
         let (executor, link) = (self.executor.clone(), self.link);
         tokio::spawn(async move {
@@ -576,7 +576,7 @@ impl Session {
     }
 
     /// Forwards the bytes of the RDB file to `to`, up to the end of the file.
-    async fn pass_on(
+    async fn forward_file(
         &mut self,
         stream: &mut PeerStream,
         length: Length,
@@ -624,7 +624,7 @@ impl Session {
         let mut ticks = interval(ACK_PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last: Option<StreamAt> = None;
-        let mut asked = Asked::default();
+        let mut asked = PendingAcks::default();
         let mut density = Density::new(Instant::now());
         let mut looks = true;
         let mut heard = Instant::now();
@@ -750,7 +750,7 @@ impl Session {
 /// otherwise send its data without having been identified.
 fn is_unrelated(answer: &str, meant: &str) -> bool {
     match answer.starts_with('-') {
-        true => answer == NOBODY || answer.starts_with("-LOADING "),
+        true => answer == CLUSTER_DISABLED_ERROR || answer.starts_with("-LOADING "),
         false => answer != meant,
     }
 }
@@ -821,9 +821,9 @@ impl Density {
 
 /// The first and last offsets of the primary's unanswered acknowledgement requests.
 #[derive(Default)]
-struct Asked(Option<(u64, u64)>);
+struct PendingAcks(Option<(u64, u64)>);
 
-impl Asked {
+impl PendingAcks {
     fn note(&mut self, upto: u64) {
         let first = self.0.map_or(upto, |(first, _)| first);
         self.0 = Some((first, upto));
@@ -867,7 +867,7 @@ mod tests {
 
     #[cfg(not(madsim))]
     #[tokio::test]
-    async fn others_go_on_while_a_disk_hangs() {
+    async fn blocking_disk_io_does_not_stall_other_tasks() {
         let (answer, disk) = std::sync::mpsc::channel();
         let asks = beside(move || disk.recv().map_err(io::Error::other));
         let goes_on = async { answer.send(7) };
@@ -877,12 +877,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_unrelated_if_it_says_so() {
+    fn wrong_primary_is_detected_from_myid_reply() {
         let [meant, other] = ["a", "b"].map(|digit| digit.repeat(40));
         let known = [
             (&meant[..], false),
             (&other[..], true),
-            (NOBODY, true),
+            (CLUSTER_DISABLED_ERROR, true),
             ("-LOADING Valkey is loading the dataset in memory", true),
             ("-ERR unknown command 'CLUSTER'", false),
             ("-NOPERM this user has no permissions", false),
@@ -894,8 +894,8 @@ mod tests {
 
     /// Otherwise `WAIT` would block until the next periodic acknowledgement, up to a second later.
     #[test]
-    fn a_primary_that_asks_again_and_again_is_answered() {
-        let mut asked = Asked::default();
+    fn repeated_ack_requests_are_answered() {
+        let mut asked = PendingAcks::default();
         assert!(!asked.is_answered_by(10));
         let mut answers = 0;
         for place in 1..=10 {
@@ -918,7 +918,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_dense_stream_gathers() {
+    fn only_a_dense_stream_is_batched() {
         let begin = Instant::now();
         let mut density = Density::new(begin);
         let now = send(&mut density, begin, 100);
@@ -931,7 +931,7 @@ mod tests {
 
     /// Batching would add latency to `WAIT`.
     #[test]
-    fn a_stream_that_asks_for_acknowledgements_does_not_gather() {
+    fn ack_requests_disable_batching() {
         let begin = Instant::now();
         let mut density = Density::new(begin);
         let mut now = send(&mut density, begin, 10);
@@ -948,7 +948,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_that_is_there_is_one_piece() {
+    async fn available_input_is_read_as_one_chunk() {
         let mut stream = (&b"one"[..]).chain(&b"two"[..]).chain(&b"three"[..]);
         let mut buf = Vec::with_capacity(CHUNK_BYTES);
         assert_eq!(stream.read_buf(&mut buf).await.ok(), Some(3));

@@ -6,7 +6,7 @@
 
 use holdfast_ids::{JobId, SlotRanges};
 use holdfast_raft_log::disk::Disk;
-use holdfast_raft_log::{Amends, Committed, Survivor};
+use holdfast_raft_log::{Amendments, Committed, Survivor};
 use holdfast_shard::entry::{Body, Entry, Level};
 use holdfast_slot_migration::SlotRecord;
 use std::collections::BTreeMap;
@@ -62,11 +62,11 @@ fn undecided_among(unconfirmed: &[Committed]) -> BTreeMap<u64, JobId> {
 
 /// Returns the changes to the survivor's log: the `undecided` hand-offs are revoked, and a
 /// `Rebuilt` record is appended.
-fn amends(undecided: &BTreeMap<u64, JobId>) -> Result<Amends, String> {
+fn amends(undecided: &BTreeMap<u64, JobId>) -> Result<Amendments, String> {
     // The journal position is unused in this entry.
     let rebuilt = Entry::new(0, Body::Record(SlotRecord::Rebuilt));
     let rebuilt = rebuilt.encode(Level::REBUILT).map_err(|e| e.to_string())?;
-    Ok(Amends {
+    Ok(Amendments {
         emptied: undecided.keys().copied().collect(),
         added: vec![rebuilt],
     })
@@ -104,7 +104,7 @@ mod tests {
     /// A node that was offline receives all of these records at once. If it kept the old keys, it
     /// could not apply later writes and would fail to start.
     #[test]
-    fn a_hand_off_counts_if_its_slots_were_taken_back_since() {
+    fn hand_off_is_committed_if_its_slots_came_back() {
         let job = JobId([1; 20]);
         let found = |taken_back| {
             let export = SlotRecord::Export {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hand_off_is_taken_back_unless_its_target_has_confirmed_it() {
+    fn hand_off_is_revoked_unless_confirmed() {
         let [kept, taken_back] = [JobId([1; 20]), JobId([2; 20])];
         let mut log = log_of(&[
             SlotRecord::HandOff { job: kept },

@@ -92,7 +92,7 @@ impl Executor {
     /// Whether the shutdown need not wait any longer. A replica that is about to take over must
     /// know which slots this node owns.
     fn may_end(&self, options: ShutdownOptions) -> bool {
-        self.followers.followers_are_level(&self.core)
+        self.followers.followers_are_caught_up(&self.core)
             && !(options.failover && self.migrate.awaits_claim(&self.core))
     }
 
@@ -132,7 +132,7 @@ impl Executor {
     }
 
     /// Logs how far the replicas lag at shutdown.
-    fn tell_of_replicas(&self) {
+    fn log_replica_lag(&self) {
         let end = self.core.shard.journal.position().0;
         let all = replicas(&self.core, &self.followers);
         let lagging = all.iter().filter(|replica| replica.acked != end);
@@ -161,7 +161,7 @@ impl Executor {
     fn finish_shutdown(&mut self, options: ShutdownOptions) -> bool {
         // The replicas of a durable shard already have every acknowledged write.
         if self.core.shard.journal.slots().is_none() {
-            self.tell_of_replicas();
+            self.log_replica_lag();
         }
         let ends = may_leave_slots(&self.core, options) && self.close_files(options);
         if ends && options.failover {
@@ -272,7 +272,7 @@ mod tests {
 
     /// An operator fails over to a replica and then stops this node.
     #[test]
-    fn a_node_that_has_just_led_goes_on_until_its_successor_is_known() {
+    fn former_leader_serves_until_successor_is_known() {
         for (later_ms, ends) in [(0, false), (2000, true)] {
             let (mut t, mut inbox) = leader();
             t.ex.core.note_leader(true, None);
@@ -288,7 +288,7 @@ mod tests {
 
     /// The control thread may be stuck on a hung disk.
     #[test]
-    fn a_leader_waits_for_its_successor_only_so_long() {
+    fn wait_for_successor_times_out() {
         let wait = ShutdownOptions::default();
         let now = ShutdownOptions { now: true, ..wait };
         let force = ShutdownOptions {
@@ -313,7 +313,7 @@ mod tests {
 
     /// The load may have started while the shutdown waited for replicas.
     #[test]
-    fn half_of_a_file_is_not_saved() {
+    fn partially_loaded_data_is_not_saved() {
         let mut t = Test::new(false);
         t.ex.persist.enable();
         assert!(!t.ex.close_files(ShutdownOptions::default()), "no disk");

@@ -17,7 +17,7 @@ pub use crate::connection::flow::{Flow, Trim};
 pub use crate::connection::held::Held;
 pub use crate::connection::input::shrink_large;
 pub use crate::connection::large_argument::{
-    Intake, LargeArgument, LargeArguments, told_query_len,
+    Intake, LargeArgument, LargeArguments, reported_query_len,
 };
 pub use crate::connection::output::{FIRST_CHUNK_BYTES, HeldKind, Output};
 pub use crate::connection::query::{QUERY_BYTES_MIN, QUERY_KEEP_BYTES, shrink_query};

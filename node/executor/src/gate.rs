@@ -136,7 +136,7 @@ mod tests {
     /// Compares the gate with a plain list of all writes, under a random sequence of writes,
     /// commits and reads.
     #[test]
-    fn a_read_waits_for_whatever_has_changed_its_key_and_is_not_committed() {
+    fn gate_matches_model_of_uncommitted_writes() {
         let mut random = 1u64;
         let mut draw = |n: u64| {
             random = random.wrapping_mul(6364136223846793005).wrapping_add(1);

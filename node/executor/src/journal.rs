@@ -40,7 +40,7 @@ pub trait Journal: Send {
 
     /// Returns the replication offset to advertise to the cluster. A replica is offered to clients
     /// for reads only if its offset is not 0.
-    fn told_offset(&self) -> u64 {
+    fn advertised_offset(&self) -> u64 {
         self.position().0
     }
 
@@ -195,13 +195,13 @@ pub trait Journal: Send {
 
     /// On a replica without a leader, returns the seconds since the last contact with one, or -1 if
     /// there never was any.
-    fn unled_s(&self) -> Option<i64> {
+    fn leaderless_s(&self) -> Option<i64> {
         None
     }
 
     /// On a replica, returns the number of committed entries as of the last contact with the
     /// leader, and how many of them are applied.
-    fn told_entries(&self) -> (u64, u64) {
+    fn entry_progress(&self) -> (u64, u64) {
         (0, 0)
     }
 

@@ -17,7 +17,7 @@ use crate::following::{
 use crate::health::LogsView;
 use crate::journal::JournalPos;
 use crate::migrate::command::{Dumped, Hindrance};
-use crate::migrate::exec::{Events, ExportStep, Flow, Lasts, PauseId};
+use crate::migrate::exec::{Events, ExportStep, Flow, PauseId, ShardStillNeeded};
 use crate::migrate::held::DropStep;
 use crate::migrate::held::begin_held_export;
 use crate::migrate::held::export_held_step;
@@ -262,7 +262,7 @@ requests! { ex:
     EndLogRead() -> () { ex.end_log_read() }
     ProposeByCommand(record: SlotRecord) -> Result<Proposed, String> { ex.propose_by_command(record) }
     SettleSlots() -> () { ex.settle_slots(); }
-    EndShard(with_slots: bool) -> Result<(), Lasts> { ex.end_shard(with_slots) }
+    EndShard(with_slots: bool) -> Result<(), ShardStillNeeded> { ex.end_shard(with_slots) }
     EndHandOver() -> () { ex.end_hand_over() }
     FollowByLog(host: String, port: u16) -> Result<JournalPos, &'static str> {
         ex.replicate_by_log(host, port)

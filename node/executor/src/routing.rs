@@ -609,7 +609,7 @@ mod tests {
     /// Another server has taken over the owner's address. A redirection without a host would send
     /// clients back to this node.
     #[test]
-    fn nobody_is_sent_to_a_node_that_nobody_finds() {
+    fn no_redirection_to_a_node_without_an_address() {
         let lost = Endpoint {
             host: String::new(),
             port: 0,

@@ -13,7 +13,7 @@ use crate::passing::messages::FromLinks;
 use crate::requests::{Ask, Request};
 use crate::routing::Routing;
 use bytes::Bytes;
-use holdfast_queue::Bell;
+use holdfast_queue::WakeFlag;
 use std::fmt;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
@@ -112,7 +112,7 @@ pub struct ExecutorHandle {
     wake: Wake,
     /// Coalesces wakeups. Only the first sender wakes the executor, until the executor rearms the
     /// waker.
-    bell: Arc<Bell>,
+    bell: Arc<WakeFlag>,
 }
 
 impl fmt::Debug for ExecutorHandle {
@@ -278,7 +278,7 @@ async fn answer_of<T>(told: oneshot::Receiver<T>) -> Result<T, ExecutorGone> {
 /// The receiving half of the executor's queue.
 pub struct ExecutorInbox {
     rx: mpsc::Receiver<ToExecutor>,
-    bell: Arc<Bell>,
+    bell: Arc<WakeFlag>,
 }
 
 impl fmt::Debug for ExecutorInbox {
@@ -311,7 +311,7 @@ impl ExecutorInbox {
 /// Creates the queue for an executor that is woken through `wake`.
 pub fn executor_queue(wake: Wake) -> (ExecutorHandle, ExecutorInbox) {
     let (tx, rx) = mpsc::channel(TO_EXECUTOR_MAX);
-    let bell = Arc::new(Bell::default());
+    let bell = Arc::new(WakeFlag::default());
     bell.lie_down();
     (
         ExecutorHandle {
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_may_be_kept_for_a_while() {
+    fn control_messages_can_be_held_and_released() {
         let (mut out, mut inbox) = control_queue();
         out.hold();
         out.send(ToControl::Follow(Some(1)));
@@ -347,7 +347,7 @@ mod tests {
     /// Client commands wait while the queue is congested, and the end of a transaction must not
     /// resume them.
     #[test]
-    fn a_full_queue_is_full_until_it_is_tried_again() {
+    fn queue_stays_congested_until_retried() {
         let (mut out, mut inbox) = control_queue();
         for _ in 0..=TO_CONTROL_MAX {
             out.send(ToControl::ResetStats);
@@ -362,7 +362,7 @@ mod tests {
 
     /// Otherwise a command could be executed before an earlier one.
     #[test]
-    fn no_message_overtakes_those_that_wait_for_room() {
+    fn messages_keep_their_order_when_the_queue_is_full() {
         let (mut out, mut inbox) = control_queue();
         for _ in 0..TO_CONTROL_MAX {
             out.send(ToControl::ResetStats);

@@ -53,7 +53,7 @@ impl<'a> Piece<'a> {
 }
 
 /// The executor state that sinks can access.
-pub(crate) struct Around<'a> {
+pub(crate) struct SinkContext<'a> {
     pub now: Now,
     pub settings: &'a Settings,
     /// The command table with the names used in the stream.
@@ -67,19 +67,19 @@ pub(crate) struct Around<'a> {
 /// A consumer of the effect stream. Implementations must not block.
 pub(crate) trait Sink {
     /// Consumes the next chunk.
-    fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>);
+    fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>);
 
     /// Called when everything up to `_upto` has been committed.
-    fn on_durable(&mut self, _upto: JournalPos, _around: &mut Around<'_>) {}
+    fn on_durable(&mut self, _upto: JournalPos, _around: &mut SinkContext<'_>) {}
 
     /// Called when a durable shard's stream is interrupted, because leadership was lost or slots
     /// have moved. Uncommitted effects may never be committed, and keys may appear or disappear
     /// without an effect.
-    fn on_break(&mut self, around: &mut Around<'_>);
+    fn on_break(&mut self, around: &mut SinkContext<'_>);
 }
 
 impl Sink for Box<dyn Journal> {
-    fn take(&mut self, piece: &mut Piece<'_>, _: &mut Around<'_>) {
+    fn take(&mut self, piece: &mut Piece<'_>, _: &mut SinkContext<'_>) {
         piece.end = match piece.unit {
             // A script may have written for the append-only file alone.
             _ if piece.stream.is_empty() => self.position(),
@@ -89,5 +89,5 @@ impl Sink for Box<dyn Journal> {
     }
 
     /// Does nothing, because the log itself determines what is committed.
-    fn on_break(&mut self, _: &mut Around<'_>) {}
+    fn on_break(&mut self, _: &mut SinkContext<'_>) {}
 }

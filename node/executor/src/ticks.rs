@@ -103,7 +103,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     #[test]
-    fn it_goes_as_the_system_s_clock_does() {
+    fn clock_matches_the_system_clock() {
         let ticks = Ticks::new();
         let (start, from) = (Instant::now(), ticks.now());
         std::thread::sleep(Duration::from_millis(30));

@@ -16,7 +16,7 @@ pub enum Part {
 }
 
 /// The CPU set of each [`Part`]. Unset if no CPU list is configured.
-static PLACES: OnceLock<[CpuSet; 3]> = OnceLock::new();
+static CPU_SETS: OnceLock<[CpuSet; 3]> = OnceLock::new();
 
 /// Reads the CPU list directives. Must be called before other threads are spawned.
 pub fn prepare(config: &Config) {
@@ -36,12 +36,12 @@ pub fn prepare(config: &Config) {
             all
         }),
     });
-    let _ = PLACES.set(places);
+    let _ = CPU_SETS.set(places);
 }
 
 /// Pins the calling thread to the CPUs of `part`. Threads that it spawns inherit the affinity.
 pub fn join(part: Part) {
-    if let Some(places) = PLACES.get()
+    if let Some(places) = CPU_SETS.get()
         && let Err(error) = sched_setaffinity(None, &places[part as usize])
     {
         tracing::warn!(
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_those_of_taskset() {
+    fn parses_taskset_cpu_lists() {
         for (list, expected) in [
             ("1", Some(&[1][..])),
             ("0-3", Some(&[0, 1, 2, 3])),

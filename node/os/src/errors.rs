@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 /// Returns an I/O error's message without the `(os error N)` suffix.
-pub fn system_words(e: &io::Error) -> String {
+pub fn os_error_message(e: &io::Error) -> String {
     let text = e.to_string();
     let words = text.split(" (os error ").next();
     words.unwrap_or(&text).to_string()

@@ -68,7 +68,7 @@ pub fn raise(config: &mut Config) {
 }
 
 /// Returns whether enough descriptors remain for the node after accepting a client on `fd`.
-pub fn has_room_beside(fd: i32) -> bool {
+pub fn has_spare_descriptors(fd: i32) -> bool {
     let files = getrlimit(Resource::Nofile).current;
     let open = u64::try_from(fd).unwrap_or(0);
     files.is_none_or(|files| open + spare(files) < files)
@@ -80,7 +80,7 @@ mod tests {
 
     /// Some hosts and service managers impose limits this low.
     #[test]
-    fn few_files_are_enough_for_many_clients() {
+    fn low_descriptor_limit_still_admits_many_clients() {
         let files = [40, 256, 1024, 4096, 20_000];
         assert_eq!(files.map(room), [1, 192, 864, 3808, 19_712]);
     }

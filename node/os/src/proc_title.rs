@@ -146,7 +146,7 @@ mod tests {
     };
 
     #[test]
-    fn places_are_found_behind_any_name() {
+    fn stat_is_parsed_with_any_program_name() {
         let mut stat = "7 (a) b) (c) S".to_string();
         (4..=52).for_each(|n| stat += &format!(" {}", n * 10));
         assert_eq!(parse_stat(&stat), Some((200, [480, 490, 500, 510])));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_is_used_if_it_lies_behind_the_arguments() {
+    fn environment_area_is_used_if_adjacent_to_the_arguments() {
         let room = |addresses, uses_env| Place::new(addresses, uses_env).map(|p| p.room);
         assert_eq!(Place::new([100, 106, 106, 110], true), Some(PLACE));
         assert_eq!(room([100, 106, 106, 110], false), Some(6));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_title_is_shown_without_what_is_behind_it() {
+    fn title_is_truncated_and_padded() {
         for (title, expect) in [
             ("abc", b"abc\0\0.\0\0\0\0"),
             ("abcd", b"abcd\0.\0\0\0\0"),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn other_threads_are_seen() {
+    fn fails_if_other_threads_exist() {
         let (to, from) = std::sync::mpsc::channel::<()>();
         let other = std::thread::spawn(move || from.recv());
         let refused = ProcTitle::new("x").map(|_| ()).expect_err("two threads");

@@ -7,7 +7,7 @@ use std::path::Path;
 ///
 /// The unprivileged alternative, a shorter time slice (`sched_setattr`), made no difference on two
 /// cores at a load of 10.
-pub fn run_first() {
+pub fn raise_priority() {
     // The nice value is per-thread only on Linux.
     #[cfg(target_os = "linux")]
     {

@@ -1,7 +1,7 @@
 //! Restricts the server's files to its own user, because they contain data, passwords and secrets.
 //!
 //! This is done through the process umask, so that no file is missed. A file that replaces another
-//! keeps the old file's permissions (`holdfast_raft_log::disk::give_access`).
+//! keeps the old file's permissions (`holdfast_raft_log::disk::copy_access_rights`).
 
 use std::fs::Permissions;
 use std::io;
@@ -17,7 +17,7 @@ static GIVEN: OnceLock<Mode> = OnceLock::new();
 
 /// Sets the umask so that new files are accessible only to this user. Must be called before other
 /// threads start.
-pub fn keep_files_private() {
+pub fn restrict_new_files() {
     let closed = Mode::RWXG | Mode::RWXO;
     let given = umask(closed);
     // Keep any stricter bits of the original umask.
@@ -34,7 +34,7 @@ pub fn give_back() {
 }
 
 /// Gives a file that other users need the permissions it would have had without
-/// [`keep_files_private`].
+/// [`restrict_new_files`].
 pub fn open_to_others(path: &Path, mode: u32) {
     if let Some(given) = GIVEN.get() {
         let mode = mode & !given.as_raw_mode();
@@ -49,7 +49,7 @@ pub fn open_to_others(path: &Path, mode: u32) {
 
 /// Removes group and other permissions from the shard secret files. Earlier versions created them
 /// with the default permissions.
-pub fn close_secrets(logs: &Path) {
+pub fn restrict_secrets(logs: &Path) {
     let Ok(shards) = std::fs::read_dir(logs) else {
         return;
     };
@@ -96,14 +96,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_closed() {
+    fn secrets_are_made_private() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("shard").join("secret");
-        close_secrets(dir.path());
+        restrict_secrets(dir.path());
         std::fs::create_dir(path.parent().expect("a folder")).expect("a folder");
         std::fs::write(&path, "a secret").expect("written");
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("set");
-        close_secrets(dir.path());
+        restrict_secrets(dir.path());
         let mode = std::fs::metadata(&path)
             .expect("a file")
             .permissions()

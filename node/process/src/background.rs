@@ -17,14 +17,14 @@ const MARK: &str = "HOLDFAST_IN_BACKGROUND";
 /// The byte that the daemon writes to its startup output once it is listening.
 const LISTENS: u8 = 0;
 
-fn is_behind() -> bool {
+fn is_daemon() -> bool {
     std::env::var_os(MARK).is_some()
 }
 
 /// Returns whether this process should spawn a daemon. As in Valkey, the server stays in the
 /// foreground when a service manager supervises it.
 pub fn is_wanted(config: &Config) -> bool {
-    config.yes("daemonize") && Manager::of(config) == Manager::None && !is_behind()
+    config.yes("daemonize") && Manager::of(config) == Manager::None && !is_daemon()
 }
 
 /// Spawns the daemon and waits until it is listening or has exited.
@@ -68,7 +68,7 @@ pub fn start(options: &[String]) -> io::Result<ExitCode> {
 
 /// Detaches from the terminal and its session if this process is the daemon.
 pub fn leave_session() {
-    if is_behind() {
+    if is_daemon() {
         // This fails harmlessly after a re-exec, when the process already has its own session.
         let _ = rustix::process::setsid();
     }
@@ -77,7 +77,7 @@ pub fn leave_session() {
 /// Notifies the parent that the daemon is listening, and redirects stdout and stderr to
 /// `/dev/null`. Later output only goes to the log file.
 pub fn on_listening() {
-    if !is_behind() {
+    if !is_daemon() {
         return;
     }
     let _ = io::stdout().write_all(&[LISTENS]);

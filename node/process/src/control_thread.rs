@@ -52,7 +52,7 @@ fn spawn(parts: Parts, inbox: ControlInbox) -> io::Result<()> {
         .spawn(move || {
             // Raise the priority: heartbeats, votes and the log depend on this thread, and it is
             // rarely busy.
-            holdfast_os::resources::run_first();
+            holdfast_os::resources::raise_priority();
             if is_needed(&parts.config) {
                 let unix = std::time::SystemTime::UNIX_EPOCH.elapsed();
                 std::thread::sleep(ticks::until_common(unix.unwrap_or_default()));

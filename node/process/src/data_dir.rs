@@ -32,7 +32,7 @@ pub fn lock_cluster_file(config: &Config) -> io::Result<Option<File>> {
 
 /// Checks that the data in the directory matches the configured `durability`. Otherwise the node
 /// would ignore the data and serve its slots as empty.
-pub fn reads_what_is_kept(config: &Config) -> io::Result<()> {
+pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
     let logs = config.raft_dir();
     let has_logs = match std::fs::read_dir(&logs) {
         Ok(mut entries) => entries.next().is_some(),

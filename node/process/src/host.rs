@@ -1,7 +1,7 @@
 //! The production implementation of the executor's [`Host`]: files, limits and process facts.
 
 use crate::logging;
-use crate::run::{Build, begin_anew};
+use crate::run::{Build, re_exec};
 use holdfast_engine::{Collate, Reaper};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Host, TlsInfo};
@@ -11,7 +11,7 @@ use holdfast_executor::persist::{
 use holdfast_executor::seam::ExecutorHandle;
 use holdfast_executor::ticks::Ticks;
 use holdfast_net::tls::Tls;
-use holdfast_os::errors::system_words;
+use holdfast_os::errors::os_error_message;
 use holdfast_os::oom_score::OomScore;
 use holdfast_os::resources::{cpu_seconds, memory_limit_of_group, thread_cpu_us};
 use holdfast_os::supervised::Manager;
@@ -100,15 +100,15 @@ impl Host for StdHost {
         file_limit::allow_clients(clients)
     }
 
-    fn has_files_beside(&self, fd: i32) -> bool {
-        file_limit::has_room_beside(fd)
+    fn has_spare_fds(&self, fd: i32) -> bool {
+        file_limit::has_spare_descriptors(fd)
     }
 
     fn can_use_dir(&self, path: &std::path::Path) -> Result<(), String> {
         // Append `.`, so that the path must be a directory with search permission.
         match std::fs::metadata(path.join(".")) {
             Ok(_) => Ok(()),
-            Err(e) => Err(system_words(&e)),
+            Err(e) => Err(os_error_message(&e)),
         }
     }
 
@@ -131,7 +131,7 @@ impl Host for StdHost {
         Ok((file.metadata()?.len(), head))
     }
 
-    fn cut_file(&self, path: &Path, len: u64) -> io::Result<()> {
+    fn truncate_file(&self, path: &Path, len: u64) -> io::Result<()> {
         let file = File::options().write(true).open(path)?;
         file.set_len(len)?;
         file.sync_all()
@@ -165,9 +165,9 @@ impl Host for StdHost {
         sync_dir_of(to)
     }
 
-    fn permit_as(&self, path: &Path, other: &Path) {
-        let given =
-            File::open(path).and_then(|file| disk::give_access(&file, &std::fs::metadata(other)?));
+    fn copy_permissions(&self, path: &Path, other: &Path) {
+        let given = File::open(path)
+            .and_then(|file| disk::copy_access_rights(&file, &std::fs::metadata(other)?));
         match given {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(
@@ -230,7 +230,7 @@ impl Host for StdHost {
     }
 
     fn restart_process(&self) -> io::Error {
-        begin_anew(&self.arguments)
+        re_exec(&self.arguments)
     }
 
     fn pause_process(&self) {
@@ -302,7 +302,7 @@ mod tests {
     /// not start there with an AOF, and would reject writes after a supposedly failed save.
     #[cfg(target_os = "linux")]
     #[test]
-    fn directories_that_cannot_be_synced_are_taken_as_they_are() {
+    fn unsyncable_directories_are_accepted() {
         // procfs does not support syncing directories.
         let dir = Path::new("/proc");
         StdHost::default().sync_dir(dir).expect("nothing to do");

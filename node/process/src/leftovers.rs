@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_what_was_not_finished() {
+    fn temporary_file_names_are_recognized() {
         for name in [
             "temp-7.rdb",
             "temp-7-1.rdb",
@@ -142,7 +142,7 @@ mod tests {
 
     /// Another server that shares the directory may be in the middle of a save.
     #[test]
-    fn files_in_use_stay() {
+    fn open_files_are_not_removed() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut config = Config::default();
         let set = config.force("dir", &dir.path().to_string_lossy());

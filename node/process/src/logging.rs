@@ -144,7 +144,7 @@ impl LogFile {
             && let Ok(old) = self.file.metadata()
         {
             // Best effort: logging continues either way.
-            let _ = holdfast_raft_log::disk::give_access(new, &old);
+            let _ = holdfast_raft_log::disk::copy_access_rights(new, &old);
         }
     }
 
@@ -175,7 +175,7 @@ fn line_of(rank: u8, text: &str) -> Line<'_> {
         is_replica: IS_REPLICA.load(Ordering::Relaxed),
         rank,
         unix_ms: now_ms(),
-        ahead_s: zone::ahead_s(),
+        utc_offset_s: zone::utc_offset_s(),
         text,
     }
 }
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_moved_away_is_begun_anew() {
+    fn rotated_log_file_is_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let (path, old) = (dir.path().join("log"), dir.path().join("log.1"));
         let mut log = LogFile::open(&path).unwrap();

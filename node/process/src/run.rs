@@ -1,6 +1,6 @@
 //! Runs the server: from its arguments to a running executor, and through shutdown.
 
-use crate::data_dir::{lock_cluster_file, reads_what_is_kept};
+use crate::data_dir::{check_data_matches_durability, lock_cluster_file};
 use crate::driver::mio::{MioDriver, prepare};
 use crate::host::{StdHost, make_dir};
 use crate::signals::watch_signals;
@@ -105,7 +105,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
         });
     }
     background::leave_session();
-    umask::keep_files_private();
+    umask::restrict_new_files();
     // The log file may be in this directory. A failure to create it is reported later.
     let _ = std::fs::create_dir_all(config.dir());
     if let Err(e) = logging::init(&config) {
@@ -119,7 +119,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(delay)) => {
             std::thread::sleep(delay);
-            let error = begin_anew(&arguments);
+            let error = re_exec(&arguments);
             tracing::error!("Failed to restart the server: {error}");
             ExitCode::FAILURE
         }
@@ -135,7 +135,7 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
 
 /// Re-executes the program with `arguments`, which start with the program's name. Returns only on
 /// failure.
-pub(crate) fn begin_anew(arguments: &[OsString]) -> io::Error {
+pub(crate) fn re_exec(arguments: &[OsString]) -> io::Error {
     let Some((name, arguments)) = arguments.split_first() else {
         return io::ErrorKind::Unsupported.into();
     };
@@ -187,9 +187,9 @@ fn start(
     // The locks are held until the process exits for any reason.
     let _locks = (lock_dir(&config)?, lock_cluster_file(&config)?);
     let _in_use = mark_in_use(&config)?;
-    umask::close_secrets(&config.raft_dir());
+    umask::restrict_secrets(&config.raft_dir());
     crate::leftovers::remove(&config);
-    reads_what_is_kept(&config)?;
+    check_data_matches_durability(&config)?;
     let factors = config.hash_numbers().map(|[_, _, factors @ ..]| factors);
     holdfast_engine::hash_with_secret(factors.unwrap_or_else(rand::random));
     select_locale(config.get("locale-collate"));

@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 /// A second SIGINT within this time exits immediately.
-const INSISTS_WITHIN: Duration = Duration::from_secs(10);
+const FORCE_EXIT_WINDOW: Duration = Duration::from_secs(10);
 
 /// Spawns the signal handling thread. SIGINT and SIGTERM start a graceful shutdown, and a second
 /// SIGINT soon after the first exits immediately. SIGHUP, sent when a terminal closes, is ignored.
@@ -32,7 +32,7 @@ pub fn watch_signals(handle: ExecutorHandle) -> io::Result<()> {
                 };
                 if signal == SIGINT {
                     let before = interrupted.replace(Instant::now());
-                    if before.is_some_and(|at| at.elapsed() < INSISTS_WITHIN) {
+                    if before.is_some_and(|at| at.elapsed() < FORCE_EXIT_WINDOW) {
                         tracing::warn!("You insist... exiting now.");
                         crate::files::file::end_process();
                     }

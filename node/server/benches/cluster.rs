@@ -121,7 +121,7 @@ fn moved(program: PathBuf, directive: &str, slots: &[Vec<u16>; 2]) -> Duration {
         });
     }
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     let to = cluster.id(nodes[2]);
     let mut source = cluster.client(nodes[0]);
     let begin = used(&cluster);

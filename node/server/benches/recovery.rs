@@ -21,7 +21,7 @@ fn main() {
     let lone = cluster.add_node(&["durability quorum", "raft-log-max-bytes 16gb"]);
     cluster.start(lone);
     cluster.add_slots(lone, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     fill(cluster.port(lone), mib);
     cluster.kill(lone);
     let log_bytes = size_of(cluster.node_dir(lone));

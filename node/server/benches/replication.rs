@@ -121,10 +121,10 @@ fn plain_shard(program: PathBuf) -> (Cluster, [NodeRef; 3]) {
     cluster.add_slots(primary, 0, 16383);
     cluster.meet(primary, replica);
     cluster.meet(primary, other);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     cluster.replicate(replica, primary);
     wait_linked(cluster.port(replica));
-    cluster.wait_well();
+    cluster.wait_healthy();
     (cluster, nodes)
 }
 

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 /// directives. A subcommand is then still recognized as the first argument, unless a file of that
 /// name exists. A directory of that name does not count, since `local-server` creates one.
 pub fn main() -> ExitCode {
-    end_with_reader();
+    exit_on_broken_pipe();
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();
     if holdfast_offline::check_rdb::is_name(&name) {
@@ -36,7 +36,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Exits quietly instead of panicking when stdout is a closed pipe, as with `| head`.
-fn end_with_reader() {
+fn exit_on_broken_pipe() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         let text = info.payload_as_str().unwrap_or_default();

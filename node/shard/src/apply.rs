@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_with_a_slot_that_is_handed_off_only() {
+    fn only_hand_off_deletes_a_slots_keys() {
         let mut member = owner();
         member.record(SlotRecord::Export {
             job: JOB,
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_put_aside_are_hidden_until_they_are_dropped_or_taken() {
+    fn held_keys_are_hidden_until_dropped_or_taken() {
         for is_taken in [false, true] {
             let mut member = owner();
             member.record(SlotRecord::PutAside {
@@ -317,7 +317,7 @@ mod tests {
 
     /// Keys left by an earlier migration must not mix with the imported keys.
     #[test]
-    fn keys_come_into_an_empty_slot_and_are_hidden_until_it_is_adopted() {
+    fn staging_empties_the_slot_and_hides_keys_until_adoption() {
         for is_adopted in [false, true] {
             let mut member = Member::new();
             member.set();

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn all_kinds_come_back() {
+    fn all_entry_kinds_round_trip() {
         let followed = Origin {
             host: "::1".into(),
             port: 6379,
@@ -311,7 +311,7 @@ mod tests {
     /// Nothing is written that an older version would misread, and if it meets such an entry
     /// anyway, it reports the required level.
     #[test]
-    fn an_older_version_is_written_for_and_says_what_is_too_new() {
+    fn encoding_and_decoding_respect_format_levels() {
         for body in all_kinds() {
             let needs = body.level();
             let entry = Entry::new(7, body);
@@ -331,7 +331,7 @@ mod tests {
 
     /// Golden bytes from the first release.
     #[test]
-    fn the_first_level_is_written_as_it_always_was() {
+    fn first_level_encoding_is_stable() {
         let entry = Entry::new(5, Body::Effects(Bytes::from_static(b"abc")));
         let bytes = entry.encode(Level::NEWEST).unwrap();
         assert_eq!(&bytes[..], b"\x08\x05\x12\x03abc");
@@ -339,7 +339,7 @@ mod tests {
 
     /// A member that ignored the origin would accept writes once it became leader.
     #[test]
-    fn an_older_version_reads_no_entry_that_says_whom_the_shard_follows() {
+    fn origin_requires_its_format_level() {
         let entry = Entry {
             metadata: Metadata { origin: Some(None) },
             ..Entry::new(5, Body::Effects(Bytes::from_static(b"abc")))

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read() {
+    fn fields_round_trip() {
         for ranges in [&[][..], &[(7, 7)], &[(0, 5), (7, 7), (100, 16383)]] {
             let slots = SlotRanges::new(ranges).unwrap_or_default();
             let text = ranges_to_text(&slots);
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_is_not_read() {
+    fn malformed_fields_are_rejected() {
         for text in ["5", "5-", "x-7", "7-5", "0-16384"] {
             assert_eq!(ranges_from_text(text.as_bytes()), None, "{text}");
         }

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_states_come_back() {
+    fn all_states_round_trip() {
         let place = Reached::Place {
             stream: "a".repeat(40),
             offset: 1 << 40,

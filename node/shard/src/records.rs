@@ -246,7 +246,7 @@ mod tests {
     use holdfast_proto::Message;
 
     #[test]
-    fn every_record_survives_the_journal() {
+    fn every_record_round_trips() {
         let (job, shard, node) = (JobId([1; 20]), ShardId([2; 20]), NodeId([3; 20]));
         let slots = SlotRanges::new(&[(0, 9), (16383, 16383)]).unwrap();
         let epochs = SlotEpochs::uniform(&slots, SlotEpoch::taken(7, shard).moved());
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_bytes_are_refused() {
+    fn malformed_records_are_rejected() {
         let refused = |change: fn(&mut pb::SlotRecord), expect| {
             let mut record = to_proto(&SlotRecord::Adopt {
                 job: JobId([1; 20]),

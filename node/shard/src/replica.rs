@@ -274,14 +274,14 @@ impl Replica {
 
     /// Continues the record and unit ids of `before`, the replica being replaced, so that no id is
     /// reused. `before` may belong to another shard.
-    pub fn continue_names(&mut self, before: &Replica) {
+    pub fn continue_ids(&mut self, before: &Replica) {
         self.next_record = self.next_record.max(before.next_record);
         self.next_unit = self.next_unit.max(before.next_unit);
     }
 
     /// Takes over the id counters and node-local settings of `before`, a replica of the same shard.
     pub fn replace(&mut self, before: &Replica) {
-        self.continue_names(before);
+        self.continue_ids(before);
         self.skipped = before.skipped.clone();
         self.knows = before.knows;
     }

@@ -73,7 +73,7 @@ fn a_leaders_own_entries_commit_in_order() {
 }
 
 #[test]
-fn own_effects_are_told_from_all_else() {
+fn own_effects_are_recognized() {
     let (mut replica, proposals) = leading();
     let job = JobId([1; 20]);
     let (_, record) = replica.propose_record(SlotRecord::HandOff { job }).unwrap();
@@ -115,7 +115,7 @@ fn the_entry_of_a_position_is_known_once_it_is_committed() {
 }
 
 #[test]
-fn a_skipped_proposal_is_not_survived() {
+fn skipped_proposal_is_fatal() {
     let (mut replica, proposals) = leading();
     let step = replica.on_committed(&entry(1, 1, ME, Some(proposals[1].payload.clone())));
     assert_eq!(
@@ -129,7 +129,7 @@ fn a_skipped_proposal_is_not_survived() {
 }
 
 #[test]
-fn what_turns_out_committed_is_kept_and_the_rest_is_rebuilt() {
+fn deposed_leader_keeps_committed_writes_and_rebuilds() {
     let (mut replica, proposals) = leading();
     assert!(!replica.on_leadership(Leadership::Follower {
         leader: None,
@@ -185,7 +185,7 @@ fn a_new_leadership_with_something_pending_serves_only_after_a_rebuild() {
 /// Otherwise the node would execute writes that are never logged, and answer no reads until the
 /// next write.
 #[test]
-fn news_of_a_leadership_that_a_later_leader_has_ended_is_too_late() {
+fn stale_leadership_notification_is_ignored() {
     for term in [1, 2] {
         let mut replica = replica();
         let first = replica.on_committed(&entry(3, term, OTHER, None));
@@ -200,7 +200,7 @@ fn news_of_a_leadership_that_a_later_leader_has_ended_is_too_late() {
 }
 
 #[test]
-fn entries_of_an_earlier_life_are_applied() {
+fn own_entries_from_before_a_restart_are_applied() {
     let mut replica = replica();
     let step = replica.on_committed(&entry(4, 1, ME, Some(effects(0, b"abc"))));
     assert!(matches!(step, Ok(Step::Effects(_))));
@@ -208,7 +208,7 @@ fn entries_of_an_earlier_life_are_applied() {
 }
 
 #[test]
-fn gaps_and_disorder_are_not_survived() {
+fn gaps_and_reordering_are_fatal() {
     let mut replica = replica();
     replica
         .on_committed(&entry(4, 1, OTHER, Some(effects(0, b"abc"))))
@@ -272,7 +272,7 @@ fn follower(level: Level) -> Replica {
 }
 
 #[test]
-fn slots_that_left_are_not_taken_back_without_an_epoch() {
+fn reassigning_exported_slots_waits_for_epochs() {
     let slots = |from, to| SlotRanges::new(&[(from, to)]).expect("slots");
     let assign = |slots| SlotRecord::Assign { slots, taken: 3 };
     let job = JobId([4; 20]);
@@ -361,7 +361,7 @@ fn a_unit_takes_effect_with_its_last_entry() {
 }
 
 #[test]
-fn another_term_leaves_nothing_of_a_unit() {
+fn new_term_discards_open_units() {
     let (mut leader, mut follower) = (leader(Level::UNITS), follower(Level::UNITS));
     let mut log = a_unit(&mut leader);
     let end = log.pop();
@@ -388,7 +388,7 @@ fn another_term_leaves_nothing_of_a_unit() {
 }
 
 #[test]
-fn a_later_leadership_of_the_same_term_ends_what_it_left_open() {
+fn new_leadership_in_same_term_aborts_stale_units() {
     let mut leader = leader(Level::UNITS);
     let unit = leader.begin_unit().expect("units are known");
     let part = leader.propose_part(unit, Bytes::from_static(b"x"));
@@ -431,7 +431,7 @@ fn a_unit_of_an_earlier_leadership_takes_no_effect() {
 /// Parts of a command that was never executed do not change memory, so losing them needs no
 /// rebuild.
 #[test]
-fn lost_parts_do_no_harm() {
+fn lost_parts_need_no_rebuild() {
     let begun = || {
         let mut leader = leader(Level::UNITS);
         let unit = leader.begin_unit().expect("units are known");
@@ -473,7 +473,7 @@ fn units_wait_for_their_level() {
 
 /// The tool that writes the `Rebuilt` record knows neither the position nor the slots.
 #[test]
-fn a_rebuilt_shard_has_its_stagings_in_doubt_and_takes_no_older_member() {
+fn rebuilt_record_marks_stagings_and_raises_the_level() {
     let mut replica = follower(Level::FUNCTIONS);
     let job = JobId([1; 20]);
     let stage = SlotRecord::Stage {
@@ -500,7 +500,7 @@ fn a_rebuilt_shard_has_its_stagings_in_doubt_and_takes_no_older_member() {
 }
 
 #[test]
-fn an_entry_of_a_later_version_is_named() {
+fn too_new_entry_is_reported_with_its_index() {
     let later = Level(Level::NEWEST.0 + 1);
     let entry_of = Entry::new(0, Body::Raise(later));
     let payload = entry_of.encode(later).expect("that level");
@@ -518,7 +518,7 @@ fn an_entry_of_a_later_version_is_named() {
 
 /// The next leader must resume the primary's stream exactly where the committed effects end.
 #[test]
-fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
+fn origin_offset_commits_with_the_effects() {
     let at = |offset| Origin {
         host: "primary".into(),
         port: 6379,
@@ -569,7 +569,7 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
 /// The two changes must be atomic. Otherwise the next leader could serve stale data or keep
 /// replicating forever.
 #[test]
-fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
+fn slot_takeover_and_end_of_replication_are_atomic() {
     let followed = Origin {
         host: "primary".into(),
         port: 6379,
@@ -602,7 +602,7 @@ fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
 }
 
 #[test]
-fn effects_are_left_out_where_an_operator_says_so() {
+fn operator_can_skip_effects() {
     let skipped = std::sync::Arc::new([1].into());
     let mut replica = follower(Level::FIRST).skipping(skipped);
     let first = replica.on_committed(&entry(1, 1, ME, Some(effects(0, b"bad"))));
@@ -691,7 +691,7 @@ proptest! {
     /// Starting from a snapshot taken at any point, even with open units, yields the same data as
     /// applying the whole log.
     #[test]
-    fn a_snapshot_and_the_rest_of_the_log_are_the_whole(
+    fn snapshot_plus_log_tail_equals_full_log(
         events in prop::collection::vec(event(), 0..60),
         cut in any::<prop::sample::Index>(),
     ) {
@@ -728,7 +728,7 @@ fn from_snapshot(upto: u64) -> Replica {
 /// A shard rebuilt from such a snapshot reuses those indices for new entries, whose writes must not
 /// be skipped.
 #[test]
-fn entries_are_passed_over_only_while_a_large_write_is_open() {
+fn contained_entries_are_skipped_only_while_a_unit_is_open() {
     for upto in [3, 5] {
         assert_eq!(from_snapshot(upto).is_ahead(), upto > 3);
         let mut replica = from_snapshot(upto);
@@ -757,7 +757,7 @@ fn entries_are_passed_over_only_while_a_large_write_is_open() {
 
 /// If an id were reused, a waiter could mistake another proposal's outcome for its own.
 #[test]
-fn no_name_is_given_twice_also_by_who_takes_a_replicas_place() {
+fn ids_are_not_reused_after_replacing_a_replica() {
     let name = |replica: &mut Replica| {
         let slots = SlotRanges::single(1);
         let record = replica.propose_record(SlotRecord::Unassign { slots });
@@ -778,7 +778,7 @@ fn no_name_is_given_twice_also_by_who_takes_a_replicas_place() {
 /// Otherwise it would keep serving and apply the new leader's writes on top of its own uncommitted
 /// ones.
 #[test]
-fn a_leader_knows_the_entries_of_its_successors() {
+fn leader_detects_entries_of_a_later_leader() {
     let (mut replica, _) = leading();
     for (term, leader, is_later) in [
         (0, OTHER, false),
@@ -795,7 +795,7 @@ fn a_leader_knows_the_entries_of_its_successors() {
 }
 
 #[test]
-fn a_copys_log_says_which_effects_it_has() {
+fn position_at_maps_log_index_to_position() {
     let (mut replica, proposals) = leading();
     for (index, proposal) in (1..).zip(proposals) {
         assert!(

@@ -330,7 +330,7 @@ pub fn text_len(text: &(impl Words + ?Sized)) -> u64 {
 
 /// Iterates over the arguments of at least `bytes_min` bytes, with their offsets in the RESP
 /// encoding.
-pub fn long_words(
+pub fn long_arguments(
     text: &(impl Words + ?Sized),
     bytes_min: usize,
 ) -> impl Iterator<Item = (&[u8], u64)> {
@@ -352,7 +352,7 @@ pub fn long_words(
 /// expected position.
 const SEEK_BYTES_MIN: usize = 16;
 /// The maximum lookahead, in tokens.
-const SEEK_WORDS: usize = 16;
+const SEEK_TOKENS: usize = 16;
 /// Matches shorter than this are stored as literals instead of references.
 const REFER_BYTES_MIN: u64 = 64;
 /// The maximum number of spans. More would save little and might not fit in one entry.
@@ -395,7 +395,7 @@ fn refer(
             break;
         };
         let seeks = match token {
-            Token::Argument(bytes) if bytes.len() >= SEEK_BYTES_MIN => SEEK_WORDS,
+            Token::Argument(bytes) if bytes.len() >= SEEK_BYTES_MIN => SEEK_TOKENS,
             Token::Argument(_) | Token::Argc(_) => 1,
         };
         let mut place = *expected;
@@ -559,12 +559,13 @@ mod tests {
 
     /// Arguments omitted from the effects are reassembled at the right positions.
     #[test]
-    fn what_is_omitted_is_referred_to() {
+    fn omitted_arguments_become_references() {
         let text = vec![
             vec![b"SET".to_vec(), b"a".to_vec(), vec![b'x'; 100]],
             vec![b"SET".to_vec(), b"b".to_vec(), vec![b'y'; 90]],
         ];
-        let logged = long_words(&text[..], 50).map(|(word, from)| LoggedArgument::new(word, from));
+        let logged =
+            long_arguments(&text[..], 50).map(|(word, from)| LoggedArgument::new(word, from));
         let mut fx = Effects::new();
         fx.set_enabled(true);
         fx.set_logged(logged.collect());
@@ -588,13 +589,14 @@ mod tests {
 
     /// Otherwise they would all be logged again in one entry, delaying other writes.
     #[test]
-    fn words_behind_long_ones_are_not_repeated() {
+    fn arguments_after_omitted_ones_are_referenced() {
         let set = |n: u8| {
             let len = if n.is_multiple_of(3) { 5000 } else { 1000 };
             vec![b"SET".to_vec(), vec![n], vec![n; len]]
         };
         let text: Vec<_> = (0..60).map(set).collect();
-        let logged = long_words(&text[..], 5000).map(|(word, at)| LoggedArgument::new(word, at));
+        let logged =
+            long_arguments(&text[..], 5000).map(|(word, at)| LoggedArgument::new(word, at));
         let mut fx = Effects::new();
         fx.set_enabled(true);
         fx.set_logged(logged.collect());
@@ -621,7 +623,7 @@ mod tests {
     /// Each stretch between two long arguments is within the span limit, but together they would
     /// not fit in one entry.
     #[test]
-    fn many_stretches_have_no_more_pieces_than_one() {
+    fn span_limit_applies_across_stretches() {
         let value = "v".repeat(100);
         let sent = words(&format!("SETEX k 10 {value}"));
         let kept = words(&format!("SET k {value} PXAT 123"));
@@ -639,7 +641,7 @@ mod tests {
             expected.extend(effect);
             expected.extend(resp(std::slice::from_ref(&long)));
         }
-        let from = long_words(&text[..], 5000).map(|(_, from)| from);
+        let from = long_arguments(&text[..], 5000).map(|(_, from)| from);
         let len = "$5000\r\n\r\n".len() + 5000;
         let omitted = places.into_iter().zip(from);
         let omitted: Vec<_> = omitted
@@ -674,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_is_not_repeated() {
+    fn logged_arguments_are_referenced() {
         let select = "*2 $6 SELECT $1 0 ";
         assert_eq!(literal(&["SET k BIG"], &["SET k BIG"]), "~");
         assert_eq!(
@@ -702,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_are_not_there_are_noticed() {
+    fn missing_parts_are_detected() {
         let piece = Piece::Logged { from: 3, len: 3 };
         let part = Bytes::from_static(b"abcde");
         assert_eq!(
@@ -730,7 +732,7 @@ mod tests {
         /// For any effects and part size, the parts concatenate to the request and the pieces
         /// reassemble to the effects.
         #[test]
-        fn pieces_are_the_effects(
+        fn pieces_reassemble_to_the_effects(
             text in prop::collection::vec(prop::collection::vec(word(), 1..6), 0..6),
             others in prop::collection::vec(prop::collection::vec(word(), 1..6), 0..4),
             order in prop::collection::vec(any::<prop::sample::Index>(), 0..8),
@@ -750,7 +752,7 @@ mod tests {
 
         /// Malformed RESP also round-trips unchanged.
         #[test]
-        fn any_bytes_come_back(effects in prop::collection::vec(prop_oneof![Just(b'*'), Just(b'$'), Just(b'1'), Just(b'\r'), Just(b'\n')], 0..60)) {
+        fn arbitrary_bytes_round_trip(effects in prop::collection::vec(prop_oneof![Just(b'*'), Just(b'$'), Just(b'1'), Just(b'\r'), Just(b'\n')], 0..60)) {
             let text = vec![vec![b"1".to_vec()]];
             let spans = refer(&effects, &text[..], &mut Place::default(), SPANS_MAX);
             let pieces = pieces(&effects, spans);

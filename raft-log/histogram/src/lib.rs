@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_is_in_the_bucket_that_begins_at_or_below_it() {
+    fn every_value_is_within_its_bucket_bounds() {
         for shift in 0..64 {
             for value in [1u64 << shift, (1 << shift) + 1, u64::MAX >> shift] {
                 let index = bucket(value);

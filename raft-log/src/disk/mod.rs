@@ -37,11 +37,11 @@ mod taken;
 
 pub use mem::{Crash, MemDisk};
 #[cfg(not(madsim))]
-pub use replace::{cannot_replace, create_for, give_access, replace_now};
+pub use replace::{cannot_replace, copy_access_rights, create_for, replace_now};
 #[cfg(not(madsim))]
 pub use std_disk::{StdDisk, sync_names};
 #[cfg(not(madsim))]
-pub use taken::take_parts;
+pub use taken::write_back_parts;
 pub use taken::{Parts, Taken};
 
 /// The future returned by the methods of [`Disk`] and [`DiskFile`].
@@ -279,7 +279,7 @@ pub async fn replace(disk: &dyn Disk, path: &Path, data: Bytes) -> io::Result<()
 ///
 /// # Errors
 /// Returns any disk error other than a full disk.
-pub async fn replace_when_room(disk: &dyn Disk, path: &Path, data: Bytes) -> io::Result<()> {
+pub async fn replace_retrying_if_full(disk: &dyn Disk, path: &Path, data: Bytes) -> io::Result<()> {
     let mut is_told = false;
     loop {
         match replace(disk, path, data.clone()).await {
@@ -322,7 +322,7 @@ mod tests {
 
     /// This can happen when one sender abandons a snapshot transfer and another starts a new one.
     #[tokio::test]
-    async fn two_that_replace_a_file_at_once_do_not_mix() {
+    async fn concurrent_replacements_do_not_mix() {
         let (disk, path) = (new_disk().await, Path::new(PATH));
         disk.hold_syncs(true);
         let texts = ["a long text", "short"];
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_replacement_leaves_is_removed() {
+    async fn leftover_temporary_files_are_removed() {
         let (disk, path) = (new_disk().await, Path::new(PATH));
         disk.fail_syncs(true);
         let failed = disk.replace(path, Bytes::from("new")).await;

@@ -39,8 +39,10 @@ pub fn replace_file(
     };
     is_wanted()?;
     let put = || {
-        let (file, tmp) = create_beside(path)?;
-        let written = old.as_ref().map_or(Ok(()), |old| give_access(&file, old));
+        let (file, tmp) = create_temporary(path)?;
+        let written = old
+            .as_ref()
+            .map_or(Ok(()), |old| copy_access_rights(&file, old));
         let renamed = written
             .and_then(|()| file.write_all_at(data, 0))
             .and_then(|()| sync_file(&file, &tmp))
@@ -71,7 +73,7 @@ pub fn replace_now(path: &Path, data: &[u8]) -> io::Result<()> {
 
 /// Creates a temporary file next to `path`. Skips existing names, which may belong to earlier or
 /// concurrent processes.
-fn create_beside(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
+fn create_temporary(path: &Path) -> io::Result<(File, std::path::PathBuf)> {
     loop {
         let tmp = temporary(path);
         match File::create_new(&tmp) {
@@ -96,7 +98,7 @@ fn write_in_place(path: &Path, data: &[u8]) -> io::Result<()> {
     let mut file = File::options().read(true).write(true).open(path)?;
     let mut old = Vec::new();
     file.read_to_end(&mut old)?;
-    make_room(&file, data.len())?;
+    reserve_space(&file, data.len())?;
     let put = |text: &[u8], len: usize| {
         file.write_all_at(text, 0)?;
         file.set_len(len as u64)?;
@@ -111,7 +113,7 @@ fn write_in_place(path: &Path, data: &[u8]) -> io::Result<()> {
 }
 
 /// Reserves `len` bytes for `file`. Fails only if the disk is full or the quota is exceeded.
-fn make_room(file: &File, len: usize) -> io::Result<()> {
+fn reserve_space(file: &File, len: usize) -> io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
     match fallocate(file, FallocateFlags::KEEP_SIZE, 0, len.max(1) as u64) {
         Err(e @ (rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT)) => Err(e.into()),
@@ -129,7 +131,7 @@ pub fn create_for(path: &Path, old: &Path) -> io::Result<File> {
     let file = File::create(path)?;
     // The old file may not exist.
     if let Ok(old) = std::fs::metadata(old) {
-        give_access(&file, &old)?;
+        copy_access_rights(&file, &old)?;
     }
     Ok(file)
 }
@@ -139,7 +141,7 @@ pub fn create_for(path: &Path, old: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// Returns any disk error.
-pub fn give_access(file: &File, old: &Metadata) -> io::Result<()> {
+pub fn copy_access_rights(file: &File, old: &Metadata) -> io::Result<()> {
     let own = file.metadata()?;
     let mut mode = old.permissions().mode();
     if own.uid() != old.uid() {
@@ -173,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn links_and_permissions_stay() {
+    fn symlinks_and_permissions_are_preserved() {
         let dir = tempfile::tempdir().expect("a folder");
         let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
         std::fs::write(&file, "a long text").expect("written");
@@ -190,7 +192,7 @@ mod tests {
 
     /// Several nodes may share an ACL file, and a cancelled replacement may keep running briefly.
     #[test]
-    fn each_replacement_writes_to_a_file_of_its_own() {
+    fn each_replacement_uses_a_unique_temporary_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("users.acl");
         let number_of = |tmp: &Path| {
@@ -198,18 +200,18 @@ mod tests {
             let digits = name.extension().expect("a number");
             digits.to_string_lossy().parse::<u64>().expect("a number")
         };
-        let (_, first) = create_beside(&path).expect("created");
+        let (_, first) = create_temporary(&path).expect("created");
         for ahead in 1..100 {
             let number = number_of(&first) + ahead;
             let taken = dir.path().join(format!("users.acl.{number:010}.tmp"));
             std::fs::write(taken, "of another process").expect("written");
         }
-        let (_, next) = create_beside(&path).expect("created");
+        let (_, next) = create_temporary(&path).expect("created");
         assert!(number_of(&next) >= number_of(&first) + 100);
     }
 
     #[test]
-    fn a_file_that_is_written_in_place_has_the_new_text_only() {
+    fn in_place_write_leaves_only_the_new_content() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("server.conf");
         for text in ["port 7000\n", "port 7000\nmaxmemory 5\n", "port 1\n"] {
@@ -223,7 +225,7 @@ mod tests {
     /// be replaced, and the file would grow without bound.
     #[cfg(target_os = "linux")]
     #[test]
-    fn permissions_that_are_right_are_left_alone() {
+    fn chmod_is_skipped_when_permissions_match() {
         // Not even root can change the permissions of a process's `/proc` files.
         let file = File::open("/proc/self/status").expect("a file");
         let permissions = file.metadata().expect("it is there").permissions();

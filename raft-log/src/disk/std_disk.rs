@@ -10,7 +10,8 @@ use bytes::Bytes;
 
 use super::replace::replace_file;
 use super::{
-    DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Parts, take_parts, with_suffix,
+    DirEntry, Disk, DiskFile, DiskFuture, DiskLock, GONE, OpenMode, Parts, with_suffix,
+    write_back_parts,
 };
 
 /// The block of zeros written at a time during preallocation.
@@ -148,7 +149,7 @@ impl DiskFile for StdFile {
     }
 
     fn take(&self, parts: Parts) -> DiskFuture<'_, ()> {
-        self.run(move |file| take_parts(file, parts))
+        self.run(move |file| write_back_parts(file, parts))
     }
 
     fn sync(&self) -> DiskFuture<'_, ()> {
@@ -391,7 +392,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_file_is_replaced_as_a_whole() {
+    async fn replace_overwrites_the_whole_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("nodes.conf");
         for text in ["a long text", "short"] {
@@ -424,7 +425,7 @@ mod tests {
     /// data.
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn what_must_outlive_a_power_failure_is_synced() {
+    async fn durable_operations_issue_syncs() {
         let disk = StdDisk::new();
         // `/dev/null` cannot be synced, so an error proves that the sync reached the kernel.
         let null = disk.open(Path::new("/dev/null"), OpenMode::ReadWrite).await;
@@ -481,7 +482,7 @@ mod tests {
     /// A late replacement could overwrite newer content, or refer to files that have since been
     /// removed.
     #[test]
-    fn a_file_is_not_replaced_once_nobody_waits_for_it() {
+    fn dropping_the_future_cancels_the_replacement() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.max_blocking_threads(1).build();
         runtime.expect("a runtime").block_on(async {
@@ -502,7 +503,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn room_made_ahead_is_blank_and_takes_nothing_away() {
+    async fn reserve_zero_fills_and_preserves_content() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("log");
         let opened = StdDisk::new().open(&path, OpenMode::CreateNew).await;
@@ -522,7 +523,7 @@ mod tests {
 
     /// Without the lock, two processes could write to the same log.
     #[tokio::test]
-    async fn a_directory_is_in_use_by_one_at_a_time() {
+    async fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().expect("a directory");
         let (disk, path) = (StdDisk::new(), dir.path().join("lock"));
         let held = disk.lock(&path).await.expect("it is free");
@@ -534,7 +535,7 @@ mod tests {
 
     /// Truncating in any other mode would lose data.
     #[tokio::test]
-    async fn only_a_file_that_is_to_be_empty_loses_its_content() {
+    async fn only_truncate_mode_discards_content() {
         let dir = tempfile::tempdir().expect("a directory");
         let (disk, path) = (StdDisk::new(), dir.path().join("log"));
         for (mode, left) in [
@@ -557,7 +558,7 @@ mod tests {
     /// Otherwise a brief spike in client connections would stop the log permanently.
     #[cfg(target_os = "linux")]
     #[test]
-    fn file_descriptors_are_waited_for_like_room() {
+    fn descriptor_exhaustion_is_retried_like_a_full_disk() {
         let is_waited_for = |code| {
             let failed = at::<()>(Path::new("log"), Err(io::Error::from_raw_os_error(code)));
             crate::disk::is_full(&failed.expect_err("it has failed"))

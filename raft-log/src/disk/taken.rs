@@ -49,7 +49,7 @@ impl Taken {
 /// # Errors
 /// Returns any disk error.
 #[cfg(not(madsim))]
-pub fn take_parts(file: &File, [next, before]: Parts) -> io::Result<()> {
+pub fn write_back_parts(file: &File, [next, before]: Parts) -> io::Result<()> {
     take(file, next, libc::SYNC_FILE_RANGE_WRITE)?;
     take(file, before, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
 }
@@ -81,7 +81,7 @@ mod tests {
 
     /// Otherwise the final sync would be slow and would stall other writers on the disk.
     #[test]
-    fn the_disk_takes_a_file_while_it_grows() {
+    fn growing_file_is_written_back_incrementally() {
         let mut file = tempfile::tempfile().expect("a file");
         let mut taken = Taken::default();
         let half = vec![b'x'; PART_BYTES as usize / 2];
@@ -92,17 +92,17 @@ mod tests {
             let parts = taken.add(half.len()).expect("it is due");
             let ends = [&parts[1], &parts[0]].map(|part| part.end);
             assert_eq!(ends, [n - 1, n].map(|parts| parts * PART_BYTES));
-            take_parts(&file, parts).expect("taken");
+            write_back_parts(&file, parts).expect("taken");
         }
     }
 
     /// `sync_file_range` fails on `/dev/null`, so an error proves that the call was made.
     #[test]
-    fn the_disk_is_asked_to_take_each_of_both_parts() {
+    fn writeback_is_requested_for_both_ranges() {
         let null = File::open("/dev/null").expect("open");
         for parts in [[0..8, 0..0], [8..16, 0..8], [0..0, 8..16]] {
-            take_parts(&null, parts).expect_err("it is no file");
+            write_back_parts(&null, parts).expect_err("it is no file");
         }
-        take_parts(&null, [0..0, 0..0]).expect("nothing is to be taken");
+        write_back_parts(&null, [0..0, 0..0]).expect("nothing is to be taken");
     }
 }

@@ -19,7 +19,7 @@ use crate::snapshots::{Stored, header_of};
 use crate::types::Role;
 
 /// Interval between checks of the log's size, rounded up to the next tick.
-const LOG_PAUSE: Duration = Duration::from_millis(200);
+const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Bounds on the delay before a failed snapshot is retried. Within these bounds, the delay equals
 /// the duration of the failed attempt, because on a disk that is too small each attempt fills it
 /// temporarily.
@@ -34,7 +34,7 @@ const SLOW_MEMBER: u64 = 6;
 /// writes the whole dataset, and many entries arrive while a large one is written, sent and loaded.
 /// With a fixed limit, a large shard would snapshot continuously and its members would never catch
 /// up.
-const SNAPSHOT_PART: u64 = 8;
+const SNAPSHOT_SIZE_DIVISOR: u64 = 8;
 /// A witness compacts its log when the log is larger than this many segments.
 const WITNESS_SEGMENTS: u64 = 2;
 
@@ -48,7 +48,7 @@ pub(super) async fn cut(core: Arc<Core>) {
     let mut giving: Option<JoinHandle<()>> = None;
     let mut damage = None;
     loop {
-        core.doze(LOG_PAUSE).await;
+        core.doze(LOG_CHECK_INTERVAL).await;
         if core.stopping.load(Ordering::Relaxed) {
             if let Some(giving) = giving {
                 giving.abort();
@@ -83,16 +83,16 @@ pub(super) async fn cut(core: Arc<Core>) {
                     match snapshot(&core).await {
                         Ok(stored) => {
                             taken = Some(stored);
-                            cut_data(&core).await
+                            compact_data_log(&core).await
                         }
                         Err(e) => Err(e),
                     }
                 } else {
-                    cut_data(&core).await
+                    compact_data_log(&core).await
                 }
             }
             Role::Witness if began < not_before => Ok(()),
-            Role::Witness => cut_witness(&core).await,
+            Role::Witness => compact_witness_log(&core).await,
         };
         if let Err(e) = result {
             tracing::warn!(shard = %core.config.shard, "no snapshot: {e}");
@@ -104,7 +104,7 @@ pub(super) async fn cut(core: Arc<Core>) {
             && let Some(stored) = taken.take()
         {
             let core = core.clone();
-            let give = async move { give_to_witnesses(&core, &stored).await };
+            let give = async move { send_to_witnesses(&core, &stored).await };
             giving = Some(rt::spawn(give));
         }
     }
@@ -138,23 +138,23 @@ fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
 /// hours. Another snapshot would not allow any compaction then, so it is deferred until enough new
 /// data has been written since `current`.
 fn has_grown(core: &Core, current: Option<&Stored>, applied: u64) -> bool {
-    let max = usual_bytes(core, current);
+    let max = target_log_bytes(core, current);
     if core.log.bytes() <= max {
         return false;
     }
     let Some(current) = current else { return true };
     let purged = core.log.purged().map(|id| id.index);
-    let is_cut = cut_to(core, current).is_none_or(|upto| purged >= Some(upto));
-    let half = core.log.keep_behind(applied, max / 2);
+    let is_cut = compaction_limit(core, current).is_none_or(|upto| purged >= Some(upto));
+    let half = core.log.purge_point_retaining(applied, max / 2);
     is_cut || half.is_some_and(|from| from >= current.index())
 }
 
 /// Returns the log size above which a new snapshot is due. `current` is the snapshot in use.
-fn usual_bytes(core: &Core, current: Option<&Stored>) -> u64 {
+fn target_log_bytes(core: &Core, current: Option<&Stored>) -> u64 {
     let file = current.and_then(|stored| stored.file.as_ref());
     let data = file.map_or(0, |file| file.len);
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
-    max.max(data / SNAPSHOT_PART)
+    max.max(data / SNAPSHOT_SIZE_DIVISOR)
 }
 
 /// Makes the `App` write a snapshot, and adopts it as the current one.
@@ -231,7 +231,7 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
 
 /// Sends the snapshot to the witnesses. While a data voter is absent, they must keep every entry
 /// that it lacks, unless they hold a snapshot that covers those entries.
-async fn give_to_witnesses(core: &Core, stored: &Stored) {
+async fn send_to_witnesses(core: &Core, stored: &Stored) {
     let metrics = core.metrics();
     if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
         return;
@@ -240,7 +240,13 @@ async fn give_to_witnesses(core: &Core, stored: &Stored) {
     let mut given = Vec::new();
     for (node, member) in membership.nodes() {
         if member.role == Role::Witness {
-            given.push(give_to(core, stored, metrics.vote, *node, member.name));
+            given.push(send_to_witness(
+                core,
+                stored,
+                metrics.vote,
+                *node,
+                member.name,
+            ));
         }
     }
     // Send concurrently: a transfer over a slow network takes hours and must not delay the other
@@ -253,7 +259,7 @@ async fn give_to_witnesses(core: &Core, stored: &Stored) {
 }
 
 /// Sends a snapshot to one witness, which stores it without installing it.
-async fn give_to(core: &Core, stored: &Stored, vote: Vote, node: MemberId, name: NodeId) {
+async fn send_to_witness(core: &Core, stored: &Stored, vote: Vote, node: MemberId, name: NodeId) {
     let callee = Callee {
         name,
         id: Some(node),
@@ -285,7 +291,7 @@ fn is_needless(core: &Core, stored: &Stored) -> bool {
 
 async fn until_needless(core: &Core, stored: &Stored) {
     while !is_needless(core, stored) {
-        core.doze(LOG_PAUSE).await;
+        core.doze(LOG_CHECK_INTERVAL).await;
     }
 }
 
@@ -309,14 +315,14 @@ async fn purge(core: &Core, index: u64) -> Result<(), String> {
 
 /// Returns the index up to which the log may be compacted given this snapshot, or `None` if nothing
 /// more can be removed.
-fn cut_to(core: &Core, stored: &Stored) -> Option<u64> {
+fn compaction_limit(core: &Core, stored: &Stored) -> Option<u64> {
     let max = core.tuning.log_bytes_max.load(Ordering::Relaxed);
     let keep = core.config.log_bytes_keep.min(max / 2);
-    let upto = core.log.keep_behind(stored.index(), keep)?;
+    let upto = core.log.purge_point_retaining(stored.index(), keep)?;
     Some(upto.min(stored.index()))
 }
 
-async fn cut_data(core: &Core) -> Result<(), String> {
+async fn compact_data_log(core: &Core) -> Result<(), String> {
     let Some(stored) = core.snapshots.current() else {
         return Ok(());
     };
@@ -326,10 +332,10 @@ async fn cut_data(core: &Core) -> Result<(), String> {
         core.log.interrupt();
         return purge(core, upto).await;
     }
-    let Some(upto) = cut_to(core, &stored) else {
+    let Some(upto) = compaction_limit(core, &stored) else {
         return Ok(());
     };
-    let usual = usual_bytes(core, Some(&stored));
+    let usual = target_log_bytes(core, Some(&stored));
     let is_long = |times| core.log.bytes() > usual.saturating_mul(times);
     if is_long(SLOW_MEMBER) && core.log.purged().map(|id| id.index) < Some(upto) {
         // openraft does not purge entries that are being sent to a member, however slow that member
@@ -345,7 +351,7 @@ async fn cut_data(core: &Core) -> Result<(), String> {
 ///
 /// Once every data voter has the entries that this snapshot covers, its file is removed even if the
 /// log is small. Other shards may need the space, and this shard may see few further writes.
-async fn cut_witness(core: &Core) -> Result<(), String> {
+async fn compact_witness_log(core: &Core) -> Result<(), String> {
     let is_long = core.log.bytes() > core.config.segment_bytes * WITNESS_SEGMENTS;
     let has_file = |stored: Stored| stored.file.is_some();
     if !is_long && !core.snapshots.current().is_some_and(has_file) {

@@ -10,7 +10,7 @@ use openraft::errors::Fatal;
 use openraft_rt::Instant as _;
 use tokio::time::{sleep, timeout};
 
-use super::{ABSENT, POLL};
+use super::{POLL, UNAVAILABLE_ELECTION_TIMEOUTS};
 use crate::clock::{Moment, promised_now};
 use crate::group::{Core, Metrics, SharedState};
 use crate::lease::speaks;
@@ -28,7 +28,7 @@ pub(super) async fn leadership(core: Arc<Core>) {
     let mut standing = core.raft.server_metrics();
     let mut applied = core.applied.index.subscribe();
     let mut failed = core.log.watch_failed();
-    let mut absent = Absent::default();
+    let mut absent = NotServing::default();
     loop {
         // A newly elected leader waits until the entry that opens its leadership is applied.
         let is_elected = standing.borrow_watched().state == ServerState::Leader;
@@ -74,9 +74,9 @@ pub(super) async fn leadership(core: Arc<Core>) {
 /// minutes, for example if it has just started to load a snapshot, while another member may already
 /// be able to serve.
 #[derive(Default)]
-struct Absent(Option<(LeaderId, Moment)>);
+struct NotServing(Option<(LeaderId, Moment)>);
 
-impl Absent {
+impl NotServing {
     fn look(&mut self, core: &Arc<Core>, metrics: &Metrics) {
         let waits = |leader_term: &LeaderId| {
             core.config.role == Role::Data
@@ -96,7 +96,7 @@ impl Absent {
             _ => now,
         };
         self.0 = Some((leader_term, since));
-        if now.since(since) < core.config.election_max * ABSENT {
+        if now.since(since) < core.config.election_max * UNAVAILABLE_ELECTION_TIMEOUTS {
             return;
         }
         // Choose any member, because the one with the longest log may be just as busy.
@@ -162,7 +162,7 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
         leader_term(core, metrics).filter(|_| core.log.watch_failed().get().is_none());
     // A sole voter gets no responses, so flush notifications cannot be batched with them.
     let with_answers = leader_term.is_some() && !is_alone(core, metrics);
-    core.log.tell_with_answers(with_answers);
+    core.log.defer_flush_notifications(with_answers);
     let Some(leader_term) = leader_term else {
         core.leases.writable.revoke();
         core.leases.followed.revoke();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::ABSENT;
+use super::UNAVAILABLE_ELECTION_TIMEOUTS;
 use crate::group::{Core, SharedState};
 use crate::propose::{Pending, Responder};
 use crate::raft::{Fence, Proposal};
@@ -15,7 +15,7 @@ use crate::rt;
 
 /// Proposals are held back while the leader's disk lags the committed entries by more than
 /// `backlog_bytes_max` divided by this.
-const OVERDUE: u64 = 8;
+const DISK_LAG_DIVISOR: u64 = 8;
 /// Submits proposals to openraft in order.
 pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     while let Some(Some(pending)) = proposals.recv().await {
@@ -58,7 +58,7 @@ pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver
 async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
     let flushed = core.log.watch_flushed();
     let (mut last, mut since) = (flushed.get(), core.clock.now());
-    while core.log.overdue_bytes() > core.config.backlog_bytes_max / OVERDUE
+    while core.log.overdue_bytes() > core.config.backlog_bytes_max / DISK_LAG_DIVISOR
         && !fence.is_broken()
         && !core.stopping.load(Ordering::Relaxed)
     {
@@ -70,7 +70,7 @@ async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
         let now = core.clock.now();
         if flushed.get() != last {
             (last, since) = (flushed.get(), now);
-        } else if now.since(since) > core.config.election_max * ABSENT
+        } else if now.since(since) > core.config.election_max * UNAVAILABLE_ELECTION_TIMEOUTS
             && let Some(next) = core.any_next_leader()
         {
             since = now;

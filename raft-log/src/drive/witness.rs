@@ -24,7 +24,7 @@ pub(super) async fn witness(core: Arc<Core>) {
         let metrics = core.metrics();
         if leader_term(&core, &metrics).is_some() {
             let meant = core.successor().map(|(member, _)| member);
-            let level = level_data_nodes(&metrics, meant);
+            let level = caught_up_data_nodes(&metrics, meant);
             if let Some(successor) = core.first_ready(&level).await {
                 tracing::info!(
                     shard = %core.config.shard, to = %core.name_of(&successor),
@@ -68,7 +68,7 @@ pub(super) async fn witness(core: Arc<Core>) {
 }
 
 /// Returns the data voters that have the entire log, with the preferred successor `meant` first.
-fn level_data_nodes(metrics: &Metrics, meant: Option<MemberId>) -> Vec<MemberId> {
+fn caught_up_data_nodes(metrics: &Metrics, meant: Option<MemberId>) -> Vec<MemberId> {
     let membership = metrics.membership_config.membership();
     let Some(replication) = &metrics.replication else {
         return Vec::new();
@@ -96,7 +96,7 @@ mod tests {
     /// A node with an incomplete log would not be elected, leaving the shard without a leader for a
     /// while.
     #[test]
-    fn a_witness_hands_over_to_a_data_node_that_has_everything() {
+    fn witness_transfers_leadership_to_a_caught_up_data_node() {
         let all = [1, 2, 3, 4, 5].map(|n| MemberId([n; 20]));
         let [witness, late, level, other, learner] = all;
         let member = |id: MemberId| {
@@ -119,7 +119,7 @@ mod tests {
         metrics.last_log_index = Some(9);
         metrics.membership_config = Arc::new(StoredMembership::new(entry(0), membership));
         assert!(
-            level_data_nodes(&metrics, None).is_empty(),
+            caught_up_data_nodes(&metrics, None).is_empty(),
             "it does not lead"
         );
         let matched = all.map(|id| (id, entry(if id == late { 8 } else { 9 })));
@@ -130,7 +130,7 @@ mod tests {
             (Some(late), [level, other]),
             (Some(learner), [level, other]),
         ] {
-            assert_eq!(level_data_nodes(&metrics, meant), expected, "{meant:?}");
+            assert_eq!(caught_up_data_nodes(&metrics, meant), expected, "{meant:?}");
         }
     }
 }

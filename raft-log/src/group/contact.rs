@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use holdfast_proto::raft::AppendRequest;
 
 use crate::clock::Moment;
-use crate::lease::Hearing;
+use crate::lease::Freshness;
 use crate::types::SILENT;
 
 /// Records of the leaders' messages. Readable from any thread without a lock.
 #[derive(Default)]
 pub(crate) struct LeaderContact {
     /// Tracks whether messages from a leader are fresh. A leader counts as hearing from itself.
-    hearing: Hearing,
+    hearing: Freshness,
     /// When the last message from a leader arrived, as [`Moment::nanos`], or 0 if never.
     led_at: AtomicU64,
     /// When a leader with a quorum last sent a fresh commit count. Encoded like `led_at`.
@@ -20,7 +20,7 @@ pub(crate) struct LeaderContact {
     /// The number of committed entries reported at `told_at`.
     told_commits: AtomicU64,
     /// When the last heartbeat from the accepted leader arrived. Encoded like `led_at`.
-    heeded_at: AtomicU64,
+    heartbeat_accepted_at: AtomicU64,
 }
 
 impl LeaderContact {
@@ -48,8 +48,9 @@ impl LeaderContact {
     }
 
     /// Records that this node accepted a heartbeat that arrived at `moment`.
-    pub fn on_heeded(&self, moment: Moment) {
-        self.heeded_at.fetch_max(moment.nanos(), Ordering::Relaxed);
+    pub fn on_heartbeat_accepted(&self, moment: Moment) {
+        self.heartbeat_accepted_at
+            .fetch_max(moment.nanos(), Ordering::Relaxed);
     }
 
     /// When the last message from a leader arrived.
@@ -58,8 +59,8 @@ impl LeaderContact {
     }
 
     /// When the last accepted heartbeat arrived.
-    pub fn heeded_at(&self) -> Option<Moment> {
-        moment_of(self.heeded_at.load(Ordering::Relaxed))
+    pub fn heartbeat_accepted_at(&self) -> Option<Moment> {
+        moment_of(self.heartbeat_accepted_at.load(Ordering::Relaxed))
     }
 
     /// When a leader with a quorum last reported its commits. A later call of

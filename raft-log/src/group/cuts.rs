@@ -1,4 +1,4 @@
-//! What the witnesses may cut from their logs. How much they keep is in `drive/compaction.rs` (`cut_witness`).
+//! What the witnesses may cut from their logs. How much they keep is in `drive/compaction.rs` (`compact_witness_log`).
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard};
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_votes_holds_what_the_witnesses_may_have_cut() {
+    fn new_voter_must_have_entries_that_witnesses_may_have_discarded() {
         let mut cuts = Cuts::default();
         assert!(
             !cuts.are_held(9, None),

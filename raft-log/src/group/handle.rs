@@ -16,7 +16,7 @@ use crate::clock::{Clock, Moment};
 use crate::disk::Disk;
 use crate::error::{ChangeError, ProposeError, ReadError, StartError};
 use crate::health::Condition;
-use crate::links::{Carried, Speech};
+use crate::links::{Carried, ConnectionKind};
 use crate::net::{Callee, MESSAGE_MAX};
 use crate::propose::Pending;
 use crate::secret::{Secret, Secrets};
@@ -150,8 +150,8 @@ impl Group {
 
     /// Returns whether a leader has admitted this node and its first snapshot is still in transit.
     /// Until it arrives, the log contains no membership.
-    pub fn is_being_taken_in(&self) -> bool {
-        self.core.is_being_taken_in()
+    pub fn is_being_admitted(&self) -> bool {
+        self.core.is_being_admitted()
     }
 
     /// Creates a new group with this node as its only voter. Must be called only once per shard.
@@ -213,7 +213,10 @@ impl Group {
             name: node,
             id: None,
         };
-        self.core.context.connect(callee, Speech::Clients).await
+        self.core
+            .context
+            .connect(callee, ConnectionKind::Clients)
+            .await
     }
 
     /// Removes `node` from the group, and returns once the removal is committed. May be called on
@@ -379,13 +382,13 @@ impl Group {
     /// cluster bus are not authenticated. Returns `None` if the node does not respond or fails the
     /// proof.
     #[cfg(not(madsim))]
-    pub async fn line_at(&self, node: &NodeId) -> Option<u64> {
-        crate::connector::ask_line(&self.core.context, node).await
+    pub async fn lineage_at(&self, node: &NodeId) -> Option<u64> {
+        crate::connector::query_lineage(&self.core.context, node).await
     }
 
     /// Always returns `None`, because simulated shards have no secrets.
     #[cfg(madsim)]
-    pub async fn line_at(&self, _node: &NodeId) -> Option<u64> {
+    pub async fn lineage_at(&self, _node: &NodeId) -> Option<u64> {
         None
     }
 

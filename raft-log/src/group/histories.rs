@@ -9,7 +9,7 @@ use crate::secret;
 use crate::secret::Secret;
 
 /// Maximum number of ended lineages that are remembered per shard.
-const LINES_MAX: usize = 64;
+const LINEAGES_MAX: usize = 64;
 
 /// Lineages that ended with a rebuild of the shard, as reported by other members.
 pub(super) struct Ended {
@@ -55,11 +55,11 @@ impl Core {
 
     /// Records ended lineages reported by a member. Persists them before returning, because after a
     /// restart there may be no other member left that knows them.
-    pub async fn on_ended_lines(&self, told: &[u64]) {
+    pub async fn on_ended_lineages(&self, told: &[u64]) {
         {
             let mut ended = self.ended();
             for line in told {
-                if ended.lines.len() < LINES_MAX {
+                if ended.lines.len() < LINEAGES_MAX {
                     ended.lines.insert(*line);
                 }
             }

@@ -9,7 +9,7 @@ use crate::watch;
 
 /// Number of election timeouts without a quorum after which a leader pauses its heartbeats, so that
 /// others can stand for election.
-const PATIENCE: u32 = 3;
+const QUORUM_LOSS_ELECTION_TIMEOUTS: u32 = 3;
 
 /// A leader's leases. The leadership task renews them when a quorum acknowledges its messages.
 pub(crate) struct Leases {
@@ -34,7 +34,7 @@ impl Leases {
             // Shorter than openraft's own lease. The margin covers the time that a proposal waits
             // in openraft's queue.
             writable: Lease::new(config.election_max - config.lease_margin * 2),
-            followed: Lease::new(config.election_max * PATIENCE),
+            followed: Lease::new(config.election_max * QUORUM_LOSS_ELECTION_TIMEOUTS),
             confirmed: watch::channel(None).0,
             speaks: AtomicBool::new(true),
         }

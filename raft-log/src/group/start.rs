@@ -253,7 +253,7 @@ impl Group {
             on_applied,
         );
         if let Some(covered) = snapshots.current().and_then(|s| s.meta.last_log_id) {
-            log.begin_behind(covered).await?;
+            log.purge_to_snapshot(covered).await?;
         }
         let factory = Factory(context.clone());
         let raft = match Raft::new(config.me, raft_config, factory, log.clone(), machine).await {

@@ -13,19 +13,19 @@ use tokio::sync::Notify;
 use super::Core;
 use crate::clock::{Moment, Promised, promised_now};
 use crate::incarnations::Mark;
-use crate::lease::Punctuality;
+use crate::lease::StarvationDetector;
 use crate::raft::{LogId, Types};
 use crate::types::{GroupConfig, Role};
 
 /// Timer delays shorter than the election timeout divided by this do not count as CPU starvation.
-const LATE: u32 = 5;
+const LATENESS_DIVISOR: u32 = 5;
 /// After being starved for this many election timeouts, a node is considered merely slow and may
 /// stand for election again.
 const STARVED_MAX: u32 = 5;
 
 /// What decides, apart from the log, whether this node may vote and stand for election.
 pub(crate) struct Candidacy {
-    punctuality: Mutex<Punctuality>,
+    punctuality: Mutex<StarvationDetector>,
     /// Whether this node is CPU-starved, according to `punctuality`.
     starved: AtomicBool,
     /// Number of times that this node has become starved.
@@ -44,8 +44,8 @@ pub(crate) struct Candidacy {
 impl Candidacy {
     pub(super) fn new(config: &GroupConfig, mute_until: Option<Promised>) -> Candidacy {
         Candidacy {
-            punctuality: Mutex::new(Punctuality::new(
-                config.election_max / LATE,
+            punctuality: Mutex::new(StarvationDetector::new(
+                config.election_max / LATENESS_DIVISOR,
                 config.election_max * STARVED_MAX,
             )),
             starved: AtomicBool::new(false),
@@ -139,15 +139,15 @@ impl Core {
     }
 
     /// Records that this node accepted a heartbeat that arrived at `moment`.
-    pub fn on_heeded(&self, moment: Moment) {
-        self.contact.on_heeded(moment);
+    pub fn on_heartbeat_accepted(&self, moment: Moment) {
+        self.contact.on_heartbeat_accepted(moment);
     }
 
     /// Returns whether this node accepted a heartbeat so recently that no election can be due
     /// before the next check. A node does not stand for election within `election_max` of a
     /// heartbeat.
-    pub fn heeds(&self, now: Moment) -> bool {
-        let Some(heeded) = self.contact.heeded_at() else {
+    pub fn has_recent_heartbeat(&self, now: Moment) -> bool {
+        let Some(heeded) = self.contact.heartbeat_accepted_at() else {
             return false;
         };
         now.since(heeded) < self.config.election_max / 2
@@ -289,7 +289,7 @@ impl Core {
     /// the witness has. Does nothing while there is a live leader: that leader will send the
     /// entries, and the node may merely be its successor requesting votes too early.
     fn note_behind(&self, member: MemberId) {
-        if self.config.role != Role::Witness || self.heeds(self.clock.now()) {
+        if self.config.role != Role::Witness || self.has_recent_heartbeat(self.clock.now()) {
             return;
         }
         self.lagging.note(member);

@@ -54,7 +54,7 @@ async fn receive(
         (*shard == SHARD).then(|| Known {
             me: ME,
             secrets: secrets(),
-            takes_offers: true,
+            accepts_offers: true,
             all_seal: Arc::new(move || all_seal),
             all_admit: all_seal,
             takes_clients: all_seal,
@@ -91,17 +91,17 @@ fn members_prove_that_they_know_the_secret() {
     };
     for to in [ME, MemberId::default()] {
         for (speech, proven) in [
-            (Speech::Calls, Proven::Member(SHARD)),
-            (Speech::Entries, Proven::Entries(SHARD)),
-            (Speech::Heartbeats, Proven::Heartbeats(SHARD)),
-            (Speech::Clients, Proven::Clients(SHARD)),
+            (ConnectionKind::Calls, Proven::Member(SHARD)),
+            (ConnectionKind::Entries, Proven::Entries(SHARD)),
+            (ConnectionKind::Heartbeats, Proven::Heartbeats(SHARD)),
+            (ConnectionKind::Clients, Proven::Clients(SHARD)),
         ] {
             let (caller, receiver) = speak(SHARD, to, SECRET, speech);
             assert!(caller.is_ok());
             assert_eq!(receiver.unwrap(), proven);
         }
     }
-    let (caller, receiver) = speak(SHARD, ME, FORMER, Speech::Calls);
+    let (caller, receiver) = speak(SHARD, ME, FORMER, ConnectionKind::Calls);
     assert!(caller.is_ok());
     let given_up = Proven::Member(ShardId::default());
     assert_eq!(
@@ -115,14 +115,14 @@ fn members_prove_that_they_know_the_secret() {
         (SHARD, OTHER, SECRET, Refusal::AnotherMember),
         (SHARD, ME, Secret([3; 32]), Refusal::WrongSecret),
     ] {
-        let (caller, receiver) = speak(shard, to, secret, Speech::Calls);
+        let (caller, receiver) = speak(shard, to, secret, ConnectionKind::Calls);
         assert_eq!((refused(caller), refused(receiver)), (why, why));
     }
 }
 
 /// Older versions reject unknown purposes in the same way, and callers rely on that to fall back.
 #[test]
-fn an_unknown_purpose_is_refused_as_such() {
+fn unknown_purpose_is_rejected_as_unknown() {
     let (caller, receiver) = talk(Admission::Open, async |mut stream| {
         let mut hello = [0; HELLO];
         hello[0] = u8::MAX;
@@ -134,10 +134,10 @@ fn an_unknown_purpose_is_refused_as_such() {
 }
 
 #[test]
-fn members_of_any_time_are_told_the_present_line() {
+fn current_and_former_members_can_query_the_lineage() {
     let ask = |secret: Secret| {
         talk(Admission::Open, async move |mut stream| {
-            ask_line(&mut stream, SHARD, &secret, false).await
+            query_lineage(&mut stream, SHARD, &secret, false).await
         })
     };
     for secret in [SECRET, FORMER] {
@@ -158,7 +158,7 @@ fn shows(password: &str) -> Credentials {
 }
 
 #[test]
-fn a_joining_node_learns_the_secrets_for_the_password() {
+fn joining_node_gets_the_secrets_with_the_right_password() {
     let ask = |admission: &Admission, password| {
         talk(admission.clone(), async move |stream| {
             join(stream, SHARD, &shows(password), false).await
@@ -217,14 +217,14 @@ fn the_hash_of_a_password_is_not_enough_to_join() {
 }
 
 #[test]
-fn whoever_does_not_know_the_secret_cannot_pose_as_a_member() {
+fn receiver_without_the_secret_cannot_impersonate_a_member() {
     // A receiver without the secret either forges a proof or claims that none is needed.
     for status in [OK, OPEN] {
         let end = run(async {
             let (a, mut b) = tokio::io::duplex(4096);
             let caller = async move {
                 let a = Carried::Other(Box::new(a));
-                let connected = connect(a, SHARD, ME, &SECRET, Speech::Calls, true).await;
+                let connected = connect(a, SHARD, ME, &SECRET, ConnectionKind::Calls, true).await;
                 connected.map(drop)
             };
             let impostor = async move {
@@ -261,7 +261,7 @@ fn is_forged<T>(end: &Result<T, Failure>) -> bool {
 /// An attacker can become a relay through the cluster bus, which trusts any claim that a node has
 /// moved.
 #[test]
-fn whoever_passes_a_handshake_on_speaks_for_neither_side() {
+fn relay_cannot_impersonate_either_side() {
     type Change = fn(&[u8]) -> Vec<u8>;
     let changes: [(&str, Change); 4] = [
         ("nothing is changed", |record| record.to_vec()),
@@ -281,7 +281,7 @@ fn whoever_passes_a_handshake_on_speaks_for_neither_side() {
             let (b, mut to_b) = tokio::io::duplex(4096);
             let caller = async move {
                 let a = Carried::Other(Box::new(a));
-                let mut a = connect(a, SHARD, ME, &SECRET, Speech::Calls, true).await?;
+                let mut a = connect(a, SHARD, ME, &SECRET, ConnectionKind::Calls, true).await?;
                 a.write_all(b"text").await?;
                 a.flush().await?;
                 a.read_exact(&mut [0; 4]).await?;
@@ -357,7 +357,7 @@ fn keys_are_rotated_only_if_the_caller_offers_it() {
 fn current_versions_cannot_be_downgraded() {
     run(async {
         for (a, b) in [with_tls(), without_tls().await] {
-            let caller = connect(a, SHARD, ME, &SECRET, Speech::Entries, false);
+            let caller = connect(a, SHARD, ME, &SECRET, ConnectionKind::Entries, false);
             let (caller, receiver) = tokio::join!(caller, receive(b, Admission::Open, false));
             assert_eq!(refused(caller.map(drop)), Refusal::Unknown);
             assert_eq!(refused(receiver.map(drop)), Refusal::Unknown);
@@ -366,7 +366,7 @@ fn current_versions_cannot_be_downgraded() {
 }
 
 #[test]
-fn nobody_does_without_seals_once_all_members_know_them() {
+fn encryption_is_required_once_all_members_support_it() {
     let speak = |secret: Secret, seals, all_seal| {
         run(async {
             let (a, b) = without_tls().await;

@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn only_records_of_the_same_salt_are_records() {
+    fn records_with_another_salt_are_rejected() {
         let (salt, other) = (Salt((7 << 32) | 5), Salt((7 << 32) | 9));
         let mut buf = BytesMut::new();
         encode(&mut buf, &entry(b"hello"), 4096, 0, salt);
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_tells_its_salt() {
+    fn segment_header_round_trips_its_salt() {
         for (salt, version) in [(Salt::NONE, 1), (Salt((1 << 40) | 3), 2)] {
             let head = SegmentHead {
                 shard: ShardId([7; 20]),
@@ -592,7 +592,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_flipped_bit_is_seen(
+        fn any_flipped_bit_is_detected(
             data in proptest::collection::vec(any::<u8>(), 0..64),
             bit in any::<usize>(),
             salt in any::<u64>(),
@@ -614,7 +614,7 @@ mod tests {
         }
 
         #[test]
-        fn any_truncation_is_seen(cut in 0usize..80) {
+        fn any_truncation_is_detected(cut in 0usize..80) {
             let mut buf = BytesMut::new();
             encode(&mut buf, &entry(b"hello"), 64, 1, Salt::NONE);
             let cut = cut.min(buf.len() - 1);

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_back_and_any_damage_is_seen() {
+    fn identity_round_trips_and_detects_corruption() {
         let identity = Identity {
             node: MemberId([1; 20]),
             shard: ShardId([2; 20]),

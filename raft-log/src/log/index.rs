@@ -99,7 +99,7 @@ impl Index {
 
     /// Returns the index up to which to purge so that about `bytes` of the entries up to `upto`
     /// remain. Returns `None` if those entries are no larger than `bytes`.
-    pub fn keep_behind(&self, upto: u64, bytes: u64) -> Option<u64> {
+    pub fn purge_point_retaining(&self, upto: u64, bytes: u64) -> Option<u64> {
         let mut sum = 0;
         for run in self.runs.iter().rev().skip_while(|run| run.first > upto) {
             sum += run.end - run.start;
@@ -155,9 +155,9 @@ mod tests {
     fn the_last_entries_are_kept() {
         let mut index = Index::default();
         (0..10).for_each(|i| index.push(i, i, 0, 1000));
-        assert_eq!(index.keep_behind(9, 0), Some(9));
-        assert_eq!(index.keep_behind(9, 2500), Some(7));
-        assert_eq!(index.keep_behind(5, 2500), Some(3));
-        assert_eq!(index.keep_behind(9, 10_000), None);
+        assert_eq!(index.purge_point_retaining(9, 0), Some(9));
+        assert_eq!(index.purge_point_retaining(9, 2500), Some(7));
+        assert_eq!(index.purge_point_retaining(5, 2500), Some(3));
+        assert_eq!(index.purge_point_retaining(9, 10_000), None);
     }
 }

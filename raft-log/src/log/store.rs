@@ -32,7 +32,7 @@ use crate::watch;
 pub const READ_BYTES: u64 = 512 << 10;
 /// Interval at which [`LogStore::settle_unless_full`] checks whether the log is stalled on a full
 /// disk.
-const FULL_PATIENCE: Duration = Duration::from_secs(1);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry delay of a replication stream whose entries are in a damaged segment.
 const DAMAGE_RETRY: Duration = Duration::from_millis(250);
 
@@ -70,11 +70,11 @@ pub struct Mem {
     /// Index of the durable entries only.
     pub index: Index,
     pub segments: BTreeMap<u64, Segment>,
-    tells_with_answers: bool,
+    defers_flush_notifications: bool,
     /// The highest index that another member has acknowledged.
     copied: Option<u64>,
     /// A deferred flush notification for openraft. A newer one supersedes it.
-    untold: Option<IOFlushed<Types>>,
+    deferred_flush: Option<IOFlushed<Types>>,
     /// When the current vote write started, if one is in progress.
     voting: Option<Instant>,
     /// When the last vote became durable.
@@ -168,7 +168,7 @@ impl Shared {
 
     /// Returns the purge point if it would allow segments before `current` to be deleted, and the
     /// entry at that point is durable.
-    pub fn cut_meanwhile(&self, current: u64) -> Option<LogId> {
+    pub fn pending_purge(&self, current: u64) -> Option<LogId> {
         let mem = self.lock();
         let upto = mem.state.purged?;
         let next = mem.index.find(upto.index + 1);
@@ -178,7 +178,7 @@ impl Shared {
     }
 
     /// Updates the index after a purge up to `upto` has become durable.
-    pub fn note_cut(&self, upto: &LogId) {
+    pub fn note_purged(&self, upto: &LogId) {
         self.lock().index.purge_upto(upto.index);
     }
 
@@ -208,11 +208,11 @@ impl Shared {
     pub fn tell(&self, done: IOFlushed<Types>, before: Option<u64>) {
         {
             let mut mem = self.lock();
-            if mem.tells_with_answers && mem.copied <= before {
-                mem.untold = Some(done);
+            if mem.defers_flush_notifications && mem.copied <= before {
+                mem.deferred_flush = Some(done);
                 return;
             }
-            mem.untold = None;
+            mem.deferred_flush = None;
         }
         done.io_completed(Ok(()));
     }
@@ -339,9 +339,9 @@ impl LogStore {
                 truncations: VecDeque::new(),
                 index: std::mem::take(&mut opened.index),
                 segments: opened.segments.clone(),
-                tells_with_answers: false,
+                defers_flush_notifications: false,
                 copied: None,
-                untold: None,
+                deferred_flush: None,
                 voting: None,
                 voted: None,
                 failed: None,
@@ -468,17 +468,17 @@ impl LogStore {
 
     /// Returns the index up to which to purge so that about `bytes` of the durable entries up to
     /// `upto` remain.
-    pub fn keep_behind(&self, upto: u64, bytes: u64) -> Option<u64> {
-        self.shared.lock().index.keep_behind(upto, bytes)
+    pub fn purge_point_retaining(&self, upto: u64, bytes: u64) -> Option<u64> {
+        self.shared.lock().index.purge_point_retaining(upto, bytes)
     }
 
     /// Sets whether flush notifications to openraft are deferred until another member responds.
     /// With several voters, nothing can be committed without such a response, and every
     /// notification makes openraft re-evaluate its whole state. Any deferred notification is
     /// delivered now.
-    pub fn tell_with_answers(&self, with_answers: bool) {
-        self.tell_rest(|mem| {
-            mem.tells_with_answers = with_answers;
+    pub fn defer_flush_notifications(&self, with_answers: bool) {
+        self.deliver_deferred_flush(|mem| {
+            mem.defers_flush_notifications = with_answers;
             if !with_answers {
                 mem.copied = None;
             }
@@ -488,16 +488,16 @@ impl LogStore {
     /// Records that another member has acknowledged the log up to `upto`, and delivers any deferred
     /// flush notification. Call this just before passing the response to openraft.
     pub fn on_copied(&self, upto: Option<u64>) {
-        self.tell_rest(|mem| mem.copied = mem.copied.max(upto));
+        self.deliver_deferred_flush(|mem| mem.copied = mem.copied.max(upto));
     }
 
-    fn tell_rest(&self, note: impl FnOnce(&mut Mem)) {
-        let untold = {
+    fn deliver_deferred_flush(&self, note: impl FnOnce(&mut Mem)) {
+        let deferred_flush = {
             let mut mem = self.shared.lock();
             note(&mut mem);
-            mem.untold.take()
+            mem.deferred_flush.take()
         };
-        if let Some(done) = untold {
+        if let Some(done) = deferred_flush {
             done.io_completed(Ok(()));
         }
     }
@@ -528,7 +528,7 @@ impl LogStore {
     pub async fn settle_unless_full(&self) -> io::Result<()> {
         let mut settled = std::pin::pin!(self.settle());
         loop {
-            if let Ok(settled) = timeout(FULL_PATIENCE, settled.as_mut()).await {
+            if let Ok(settled) = timeout(STALL_CHECK_INTERVAL, settled.as_mut()).await {
                 return settled;
             }
             if let Some(why) = self.stalled() {
@@ -547,7 +547,7 @@ impl LogStore {
     ///
     /// # Errors
     /// Fails if the log has failed or is closed.
-    pub async fn begin_behind(&self, covered: LogId) -> io::Result<()> {
+    pub async fn purge_to_snapshot(&self, covered: LogId) -> io::Result<()> {
         let is_short = |last: LogId| last.index < covered.index && last > covered;
         if self.last().is_some_and(is_short) {
             self.clone().purge(covered).await?;
@@ -557,14 +557,14 @@ impl LogStore {
 
     /// Stops the writer from waiting for disk space. On a full disk it now exits, as if it had
     /// crashed. Otherwise a node that leaves its shard could not free the space used by its log.
-    pub fn wait_no_more(&self) {
+    pub fn stop_waiting_for_space(&self) {
         self.shared.ending.store(true, Ordering::Relaxed);
     }
 
     /// Stops the writer once it has written all pending records or the disk is full. The log can
     /// then be reopened.
     pub async fn close(&self) {
-        self.wait_no_more();
+        self.stop_waiting_for_space();
         let (done, wait) = oneshot::channel();
         if self.commands.send(Command::Close { done }).is_ok() {
             let _ = wait.await;

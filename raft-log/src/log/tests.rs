@@ -176,7 +176,7 @@ async fn perform(log: &mut LogStore, op: &Op) -> bool {
 }
 
 #[test]
-fn what_was_written_is_there_with_and_without_cache() {
+fn written_state_is_readable_with_any_cache_size() {
     for cache in [0, 300, 1 << 20] {
         run(async {
             let disk = MemDisk::new();
@@ -205,7 +205,7 @@ fn what_was_written_is_there_with_and_without_cache() {
 }
 
 #[test]
-fn a_crash_at_any_moment_leaves_a_state_that_was_and_all_that_was_acknowledged() {
+fn crash_at_any_point_recovers_a_past_state_with_all_acknowledged_writes() {
     let script = script();
     let total = run(async {
         let disk = MemDisk::new();
@@ -270,7 +270,7 @@ fn a_crash_at_any_moment_leaves_a_state_that_was_and_all_that_was_acknowledged()
 /// Kills the process at every possible point. The next process recovers and appends, and then the
 /// power fails.
 #[test]
-fn what_a_start_goes_on_from_outlives_a_crash() {
+fn recovered_state_survives_a_later_power_failure() {
     let script = script();
     for at in 0.. {
         let is_over = run(async {
@@ -306,7 +306,7 @@ fn what_a_start_goes_on_from_outlives_a_crash() {
 }
 
 #[test]
-fn a_start_removes_what_was_to_replace_a_file() {
+fn startup_removes_leftover_temporary_files() {
     run(async {
         let disk = MemDisk::new();
         drop(open(&disk).await.unwrap());
@@ -336,7 +336,7 @@ fn lose_power(disk: &MemDisk, segment: &Path, content: Vec<u8>) {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_damage_inside_stops_the_start() {
+fn torn_tail_is_truncated_and_corruption_fails_startup() {
     run(async {
         let disk = MemDisk::new();
         let limits = Limits {
@@ -429,7 +429,7 @@ fn a_flipped_bit_in_a_value_of_zeros_is_not_a_torn_tail() {
 }
 
 #[test]
-fn the_watermark_tells_a_lost_tail_from_a_torn_one() {
+fn watermark_distinguishes_a_lost_tail_from_a_torn_one() {
     run(async {
         let disk = MemDisk::new();
         let (path, content) = closed_log(&disk, vec![b'x'; 4096]).await;
@@ -453,7 +453,7 @@ fn the_watermark_tells_a_lost_tail_from_a_torn_one() {
 
 /// The payload of a torn entry may contain bytes that look like a later record.
 #[test]
-fn what_clients_write_vouches_for_nothing() {
+fn record_forged_in_a_payload_is_ignored_by_recovery() {
     run(async {
         let disk = MemDisk::new();
         let limits = Limits {
@@ -489,7 +489,7 @@ fn what_clients_write_vouches_for_nothing() {
 /// Like the previous test, but the client knows the record format and the entry's approximate
 /// offset.
 #[test]
-fn nobody_can_write_what_vouches_for_a_torn_entry_once_records_have_a_salt() {
+fn salt_defeats_records_forged_with_a_plausible_offset() {
     for salted in [false, true] {
         run(async {
             let disk = MemDisk::new();
@@ -561,7 +561,7 @@ fn segments_with_and_without_salt_are_one_log() {
 }
 
 #[test]
-fn a_lost_log_does_not_start() {
+fn incomplete_or_foreign_log_fails_to_open() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -628,7 +628,7 @@ fn a_lost_log_does_not_start() {
 
 /// Creating a new log in its place would lose acknowledged entries and let the node vote twice.
 #[test]
-fn a_log_that_has_lost_its_identity_stays_as_it_is() {
+fn log_without_its_identity_file_is_left_untouched() {
     // Test with one segment and with several.
     for count in [1, 30] {
         run(async {
@@ -653,7 +653,7 @@ fn a_log_that_has_lost_its_identity_stays_as_it_is() {
 
 /// Otherwise the node would choose a new identity at each start, and its shard would lose a member.
 #[test]
-fn a_start_finds_out_whose_log_it_is() {
+fn owner_is_read_from_the_identity_file() {
     run(async {
         let (disk, dir) = (MemDisk::new(), owner().dir);
         assert_eq!(identity_of(&disk, &dir).await.unwrap(), None);
@@ -667,7 +667,7 @@ fn a_start_finds_out_whose_log_it_is() {
 /// An open log may be stuck on a hung disk. Once the disk recovered, it would write into the next
 /// log's directory.
 #[test]
-fn a_log_is_removed_once_it_is_closed() {
+fn log_can_be_removed_only_after_it_is_closed() {
     run(async {
         let (disk, dir) = (MemDisk::new(), owner().dir);
         let (log, _) = open(&disk).await.unwrap();

@@ -343,9 +343,9 @@ impl Writer {
                     if file.set_len(self.offset).await.is_ok() {
                         self.reserved = self.offset;
                     }
-                    match self.cut_first(&*file, &data, changes).await? {
+                    match self.write_purge_first(&*file, &data, changes).await? {
                         Some(behind) => data = behind,
-                        None => self.wait_for_room(e).await?,
+                        None => self.wait_for_space(e).await?,
                     }
                 }
                 Err(e) => return Err(e),
@@ -392,13 +392,13 @@ impl Writer {
     /// checksums updated to follow that record, or `None` if no record was written.
     ///
     /// Without this, the log could wait forever for space that its own old segments occupy.
-    async fn cut_first(
+    async fn write_purge_first(
         &mut self,
         file: &dyn DiskFile,
         data: &[u8],
         changes: &mut [Change],
     ) -> std::io::Result<Option<Bytes>> {
-        let Some(upto) = self.shared.cut_meanwhile(self.number) else {
+        let Some(upto) = self.shared.pending_purge(self.number) else {
             return Ok(None);
         };
         let (record, before) = (Record::Purge(upto), self.flushed_running);
@@ -419,7 +419,7 @@ impl Writer {
         self.offset += len;
         self.flushed_running = running;
         self.state.purged = self.state.purged.max(Some(upto));
-        self.shared.note_cut(&upto);
+        self.shared.note_purged(&upto);
         self.remove_segments().await?;
         for change in changes {
             if let Change::Entry { start, end, .. } = change {
@@ -436,10 +436,10 @@ impl Writer {
     /// removes the obsolete segments. Otherwise waits briefly.
     ///
     /// # Errors
-    /// Fails on a disk error, or as [`Writer::wait_for_room`] does.
-    async fn cut_or_wait(&mut self, error: std::io::Error) -> std::io::Result<()> {
-        if self.shared.cut_meanwhile(self.number).is_none() {
-            return self.wait_for_room(error).await;
+    /// Fails on a disk error, or as [`Writer::wait_for_space`] does.
+    async fn purge_or_wait(&mut self, error: std::io::Error) -> std::io::Result<()> {
+        if self.shared.pending_purge(self.number).is_none() {
+            return self.wait_for_space(error).await;
         }
         // Only the last segment may be written to, so remove any partially created next segment.
         let next = recover::segment_path(&self.owner.dir, self.number + 1);
@@ -448,13 +448,13 @@ impl Writer {
             _ => self.disk.sync_dir(&self.owner.dir).await,
         };
         match removed {
-            Err(e) if is_full(&e) => return self.wait_for_room(e).await,
+            Err(e) if is_full(&e) => return self.wait_for_space(e).await,
             removed => removed?,
         }
         let file = self.shared.segment_file(self.number)?;
-        match self.cut_first(&*file, &[], &mut []).await? {
+        match self.write_purge_first(&*file, &[], &mut []).await? {
             Some(_) => Ok(()),
-            None => self.wait_for_room(error).await,
+            None => self.wait_for_space(error).await,
         }
     }
 
@@ -462,7 +462,7 @@ impl Writer {
     ///
     /// # Errors
     /// Returns `error` if the log is shutting down.
-    async fn wait_for_room(&mut self, error: std::io::Error) -> std::io::Result<()> {
+    async fn wait_for_space(&mut self, error: std::io::Error) -> std::io::Result<()> {
         self.shared.stall(Some(error.to_string()));
         pause(FULL_RETRY).await;
         match self.commands.is_closed() || self.shared.is_ending() {
@@ -537,7 +537,7 @@ impl Writer {
             let head = self.head(self.number + 1, salt);
             match recover::create_segment(&*self.disk, &self.owner.dir, &head).await {
                 Ok(created) => break created,
-                Err(e) if is_full(&e) => self.cut_or_wait(e).await?,
+                Err(e) if is_full(&e) => self.purge_or_wait(e).await?,
                 Err(e) => return Err(e),
             }
         };
@@ -551,7 +551,7 @@ impl Writer {
         loop {
             match recover::write_identity(&*self.disk, &self.owner.dir, &self.identity).await {
                 Ok(()) => break,
-                Err(e) if is_full(&e) => self.cut_or_wait(e).await?,
+                Err(e) if is_full(&e) => self.purge_or_wait(e).await?,
                 Err(e) => return Err(e),
             }
         }

@@ -104,7 +104,7 @@ impl Core {
         voter: MemberId,
         mut draft: Draft,
     ) -> Result<(), ChangeError> {
-        self.speaks()?;
+        self.check_authority()?;
         draft.voters.remove(&voter);
         self.check_min_voters(&draft)?;
         let name = draft.nodes.get(&voter).map(|member| member.name);
@@ -124,7 +124,7 @@ impl Core {
         absent: MemberId,
         mut draft: Draft,
     ) -> Result<(), ChangeError> {
-        self.speaks()?;
+        self.check_authority()?;
         draft.voters.insert(absent);
         let name = draft.nodes.get(&absent).map(|member| member.name);
         self.change(draft).await?;
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_back_is_not_missed_any_more() {
+    fn absence_timer_resets_when_the_member_responds() {
         let [a, b] = [1, 2].map(|n| MemberId([n; 20]));
         let limit = Duration::from_secs(10);
         let mut missed = Silent::default();

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_one_change_is_not_that_of_another() {
+    fn overlapping_changes_are_tracked_separately() {
         let changes = Changes::default();
         let fails = changes.begin();
         let goes_on = changes.begin();

@@ -9,7 +9,7 @@ use openraft::ServerState;
 use openraft::raft::VoteRequest;
 use tokio::time::sleep;
 
-use super::STEP;
+use super::STEP_TIMEOUT;
 use crate::error::ChangeError;
 use crate::group::{Core, SharedState, rand_u64};
 use crate::raft::{LeaderId, LogId, Vote};
@@ -90,7 +90,7 @@ impl Core {
     /// Waits until no transfer is in progress. The caller may stop this node next, which in
     /// mid-transfer would leave the shard without a leader. Leader only.
     async fn until_settled(&self) -> Result<(), ChangeError> {
-        let deadline = Instant::now() + STEP;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             self.leads()?;
             if SharedState::lock(&self.shared).leaving.is_none() {
@@ -131,20 +131,20 @@ impl Core {
             }
             None => return Err(ChangeError::Refused("not a member".into())),
         }
-        let is_ready = |must_be_level: bool| {
+        let is_ready = |must_have_all: bool| {
             let metrics = self.metrics();
             let end = Self::matched(&metrics, &node);
             let last = metrics.last_log_index.map_or(0, |last| last + 1);
             // The successor must be alive, because no other member can complete the transfer.
             self.answers(&metrics, &node)
-                && match must_be_level {
+                && match must_have_all {
                     true => end >= last,
                     false => self.is_near(&metrics, end),
                 }
         };
-        let wait = |must_be_level: bool, time: Duration| async move {
+        let wait = |must_have_all: bool, time: Duration| async move {
             let deadline = Instant::now() + time;
-            while !is_ready(must_be_level) {
+            while !is_ready(must_have_all) {
                 if Instant::now() > deadline {
                     return Err(ChangeError::Busy(
                         "the successor does not answer, or its log has not caught up".into(),
@@ -155,9 +155,9 @@ impl Core {
             }
             Ok(())
         };
-        self.until_ready(node, STEP).await?;
+        self.until_ready(node, STEP_TIMEOUT).await?;
         // Let the successor nearly catch up before stopping writes.
-        wait(false, STEP).await?;
+        wait(false, STEP_TIMEOUT).await?;
         if self.metrics().vote.leader_id != leader_term {
             // This node may have been re-elected, and the new term's lease would stay valid.
             return Err(ChangeError::Busy("this leadership term has ended".into()));

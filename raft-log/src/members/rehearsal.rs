@@ -21,7 +21,7 @@ use crate::raft::{LeaderId, Vote, id_bytes, log_id_to_wire, vote_to_wire};
 
 /// Timeout for a voter's response, including connection setup. Only a prompt response counts as a
 /// vote. `Context::patience` extends the timeout on high-latency networks.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Core {
@@ -83,7 +83,7 @@ impl Core {
         };
         let mut client = self.context.kept_client(node, name)?;
         // Allow extra time, because the successor waits for the other voters.
-        let limit = self.context.patience(ANSWER) * 2;
+        let limit = self.context.patience(RESPONSE_TIMEOUT) * 2;
         match timeout(limit, client.pre_transfer(request)).await {
             Ok(Ok(reply)) => match reply.into_inner().refused {
                 why if why.is_empty() => Ok(()),
@@ -160,7 +160,7 @@ async fn ask(core: Arc<Core>, id: MemberId, name: NodeId) -> (MemberId, Result<(
         membership: core.context.membership_id().as_ref().map(log_id_to_wire),
     };
     let began = Instant::now();
-    let limit = core.context.patience(ANSWER);
+    let limit = core.context.patience(RESPONSE_TIMEOUT);
     let answered = timeout(limit, client.pre_vote(request)).await;
     if matches!(answered, Ok(Ok(_))) {
         core.context.kept.keep(id, client);

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use holdfast_ids::MemberId;
 
-use super::ALIVE;
+use super::LIVENESS_TIMEOUT;
 use crate::clock::Moment;
 use crate::group::{Core, Metrics};
 use crate::types::Role;
@@ -118,13 +118,15 @@ impl Core {
             let seat = choose(learner.role, may_displace, &voters, links.max_voters());
             Some((id, seat))
         };
-        let level = learners.into_iter().filter(|id| self.is_level(metrics, id));
+        let level = learners
+            .into_iter()
+            .filter(|id| self.is_caught_up(metrics, id));
         level.filter_map(seat).collect()
     }
 
     fn voters_since(&self, metrics: &Metrics, since: Moment) -> Vec<Voter> {
         let membership = metrics.membership_config.membership();
-        let limit = ALIVE.max(self.config.election_max * 2);
+        let limit = LIVENESS_TIMEOUT.max(self.config.election_max * 2);
         let voter = |id: MemberId| {
             let member = membership.get_node(&id)?;
             let is_leader = id == self.config.me;
@@ -162,7 +164,7 @@ mod tests {
             id: id(n),
             role: *role,
             presence: match absent.contains(&n) {
-                true => Presence::Absent(ALIVE),
+                true => Presence::Absent(LIVENESS_TIMEOUT),
                 false => Presence::Present,
             },
             keeps_up: !absent.contains(&n),

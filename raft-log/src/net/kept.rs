@@ -130,7 +130,7 @@ mod tests {
 
     /// After an unanswered call, the member may have moved or the connection may be dead.
     #[tokio::test]
-    async fn a_vote_is_asked_for_only_where_the_last_question_was_answered() {
+    async fn vote_reuses_a_connection_only_if_its_last_call_was_answered() {
         let (kept, member) = (Kept::default(), MemberId([1; 20]));
         assert!(kept.for_vote(&member).is_none());
         let channel = Endpoint::from_static("http://member").connect_lazy();

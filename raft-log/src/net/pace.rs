@@ -34,8 +34,8 @@ const LATE: Duration = Duration::from_millis(4);
 /// Initial period for which a witness receives entries without delay, after two consecutive late
 /// commits. It doubles with each further late commit. An occasional disk stall does not disable the
 /// delay.
-const FIRST_HASTE: Duration = Duration::from_millis(10);
-const LONGEST_HASTE: Duration = Duration::from_secs(1);
+const URGENCY_MIN: Duration = Duration::from_millis(10);
+const URGENCY_MAX: Duration = Duration::from_secs(1);
 
 /// The paced requests of one append stream.
 pub(super) struct Requests<'s, S> {
@@ -47,7 +47,7 @@ pub(super) struct Requests<'s, S> {
     /// Whether the member has no readers.
     unread: &'s AtomicBool,
     /// Set if the member is a witness.
-    witness: Option<(&'s Context, &'s Haste)>,
+    witness: Option<(&'s Context, &'s WitnessUrgency)>,
     /// Number of requests taken from `input`.
     taken: u64,
     /// Index of the last request's last entry, or of its preceding entry if it had none.
@@ -72,7 +72,7 @@ where
         clock: Clock,
         leader: Option<LeaderId>,
         unread: &'s AtomicBool,
-        witness: Option<(&'s Context, &'s Haste)>,
+        witness: Option<(&'s Context, &'s WitnessUrgency)>,
     ) -> Self {
         Requests {
             input,
@@ -106,10 +106,10 @@ where
         loop {
             if self.taken > 1 && self.unread.load(Ordering::Relaxed) {
                 until_more(self.log, self.sent, self.unread).await;
-                if let Some((context, haste)) = self.witness
+                if let Some((context, urgency)) = self.witness
                     && !self.is_behind
                 {
-                    context.linger(haste).await;
+                    context.linger(urgency).await;
                 }
             }
             let mut rpc = self.take().await?;
@@ -191,19 +191,19 @@ impl Context {
     /// separately on the witness would cost as much as on a data node, for no benefit. The witness
     /// receives entries immediately when a data node is missing or slow. Otherwise it lags
     /// slightly, as any follower may.
-    async fn linger(&self, haste: &Haste) {
+    async fn linger(&self, urgency: &WitnessUrgency) {
         let end = || self.log.last().map_or(0, |id| id.index);
         let began = self.clock.now();
         let mut seen = end();
-        if haste.is_on(began) {
+        if urgency.is_on(began) {
             return;
         }
         while self.commits_without_witnesses() && self.clock.now().since(began) < WITNESS_LAG {
             tokio::time::sleep(LATE).await;
             if self.committed() < seen {
-                return haste.on_late(self.clock.now());
+                return urgency.on_late(self.clock.now());
             }
-            haste.on_time();
+            urgency.on_time();
             let before = seen;
             seen = end();
             if seen == before {
@@ -249,23 +249,20 @@ impl Context {
 /// Tracks the period during which a witness receives entries without delay, because the data nodes
 /// were slow to commit without it.
 #[derive(Default)]
-pub(super) struct Haste {
+pub(super) struct WitnessUrgency {
     /// End of the current period, as [`Moment::nanos`].
     end: AtomicU64,
     /// Length of the period that the next late commit starts, in nanoseconds.
     next: AtomicU64,
 }
 
-impl Haste {
+impl WitnessUrgency {
     fn is_on(&self, now: Moment) -> bool {
         now.nanos() < self.end.load(Ordering::Relaxed)
     }
 
     fn on_late(&self, now: Moment) {
-        let (first, longest) = (
-            FIRST_HASTE.as_nanos() as u64,
-            LONGEST_HASTE.as_nanos() as u64,
-        );
+        let (first, longest) = (URGENCY_MIN.as_nanos() as u64, URGENCY_MAX.as_nanos() as u64);
         let length = self.next.load(Ordering::Relaxed);
         let next = (length * 2).clamp(first, longest);
         self.next.store(next, Ordering::Relaxed);
@@ -334,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_nobody_reads_openraft_is_asked_for_entries_only() {
+    async fn member_without_readers_gets_no_commit_only_requests() {
         let mut log = a_log().await;
         let shown = log.clone();
         let (input, mut waiting) = mpsc::unbounded_channel();
@@ -385,25 +382,25 @@ mod tests {
     #[test]
     fn only_a_disk_that_stays_slow_ends_the_delay() {
         let at = |ms: u64| Moment::of_nanos((1_000_000 + ms) * 1_000_000);
-        let haste = Haste::default();
-        assert!(!haste.is_on(at(0)));
+        let urgency = WitnessUrgency::default();
+        assert!(!urgency.is_on(at(0)));
         // Occasional stalls.
         for ms in [0, 5, 10, 15] {
-            haste.on_late(at(ms));
-            assert!(!haste.is_on(at(ms)));
-            haste.on_time();
+            urgency.on_late(at(ms));
+            assert!(!urgency.is_on(at(ms)));
+            urgency.on_time();
         }
         // A persistently slow disk.
         let mut now = 1000;
         for _ in 0..12 {
-            haste.on_late(at(now));
-            while haste.is_on(at(now)) {
+            urgency.on_late(at(now));
+            while urgency.is_on(at(now)) {
                 now += 1;
             }
             now += 4;
         }
-        haste.on_late(at(now));
-        assert!(haste.is_on(at(now + 999)));
-        assert!(!haste.is_on(at(now + 1000)));
+        urgency.on_late(at(now));
+        assert!(urgency.is_on(at(now + 999)));
+        assert!(!urgency.is_on(at(now + 1000)));
     }
 }

@@ -21,24 +21,24 @@ use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::pace::{Haste, Requests};
+use super::pace::{Requests, WitnessUrgency};
 use super::snapshot::send_snapshot;
 use super::{
     Answer, Callee, Context, append_reply, append_to_wire, malformed, promise_of, unreachable,
     within,
 };
-use crate::acks::UnderWay;
+use crate::acks::InFlight;
 use crate::beats::Heartbeats;
 use crate::frames::{Exchange, Line};
+use crate::links::ConnectionKind;
 #[cfg(madsim)]
 use crate::links::Place;
-use crate::links::Speech;
 use crate::planted::planted;
 use crate::raft::{
     Entry, LeaderId, Types, Vote, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
 };
-use crate::rt::PATIENCE;
+use crate::rt::VOTE_TIMEOUT;
 use crate::snapshots::{Stored, header_of};
 use crate::types::{Member, Role};
 
@@ -47,9 +47,9 @@ use crate::types::{Member, Role};
 const STREAM_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of times that the response timeout is doubled. It doubles whenever an append
 /// stream times out.
-const LONGER_MAX: u32 = 4;
+const TIMEOUT_DOUBLINGS_MAX: u32 = 4;
 /// Retry delay after a member rejects a snapshot for lack of disk space.
-const ROOM_PAUSE: Duration = Duration::from_secs(5);
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
 
 pub struct Factory(pub Arc<Context>);
 
@@ -65,7 +65,7 @@ impl Factory {
             silences: AtomicU32::new(0),
             unread: AtomicBool::new(member.role == Role::Witness),
             is_witness: member.role == Role::Witness,
-            haste: Haste::default(),
+            urgency: WitnessUrgency::default(),
             client: self.0.client(callee),
             #[cfg(madsim)]
             place: self.0.place_of(&member.name),
@@ -73,7 +73,7 @@ impl Factory {
             target,
             callee,
             line: Mutex::default(),
-            under_way: UnderWay::default(),
+            under_way: InFlight::default(),
             heartbeat: heartbeat.then(|| Heartbeats::new(self.0.clone(), target, callee)),
         }
     }
@@ -105,13 +105,13 @@ pub struct Peer {
     unread: AtomicBool,
     is_witness: bool,
     /// Whether this witness receives entries without delay.
-    haste: Haste,
+    urgency: WitnessUrgency,
     target: MemberId,
     callee: Callee,
     /// The connection of the last append stream, kept for reuse. The mutex is only accessed through
     /// `get_mut`.
     line: Mutex<Option<Line>>,
-    under_way: UnderWay,
+    under_way: InFlight,
     client: Result<RaftServiceClient<Channel>, String>,
     /// The address that `client` was created for.
     #[cfg(madsim)]
@@ -191,7 +191,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let mut client = self.client()?;
-        let under_way = UnderWay::default();
+        let under_way = InFlight::default();
         under_way.sent(rpc.vote.leader_id, self.context.clock.now(), 0);
         let request = append_to_wire(&self.context, self.route(), rpc);
         let reply = within(option.hard_ttl(), client.append(request)).await?;
@@ -240,16 +240,16 @@ impl RaftNetworkV2<Types> for Peer {
             let line = match place.take_if(|line| line.is_open()) {
                 Some(line) => line,
                 None => context
-                    .line(self.callee, Speech::Entries)
+                    .line(self.callee, ConnectionKind::Entries)
                     .await
                     .map_err(unreachable)?,
             };
-            self.under_way = UnderWay::default();
+            self.under_way = InFlight::default();
             let (under_way, clock) = (&self.under_way, context.clock);
             let (unread, unanswered) = (&self.unread, &self.unanswered);
             let silences = &self.silences;
             let (target, is_witness) = (self.target, self.is_witness);
-            let witness = is_witness.then_some((context, &self.haste));
+            let witness = is_witness.then_some((context, &self.urgency));
             let requests = Requests::new(input, &context.log, clock, self.leader, unread, witness);
             let requests = stream::unfold(requests, move |mut requests| {
                 let route = route.clone();
@@ -267,7 +267,7 @@ impl RaftNetworkV2<Types> for Peer {
             // On a slow or congested network, a large request can exceed the timeout. The next
             // stream starts with the same entries, so without a longer timeout it would fail in the
             // same way and the member would never catch up.
-            let longer = silences.load(Ordering::Relaxed).min(LONGER_MAX);
+            let longer = silences.load(Ordering::Relaxed).min(TIMEOUT_DOUBLINGS_MAX);
             let patience = (context.election_max * 4).max(Duration::from_secs(1));
             let patience = patience * 2_u32.pow(longer);
             let mut missed = context.log.watch_missed();
@@ -318,7 +318,7 @@ impl RaftNetworkV2<Types> for Peer {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let mut client = self.client_for_vote()?;
         let call = client.vote(self.vote_to_wire(&rpc));
-        let reply = within(PATIENCE, call).await?;
+        let reply = within(VOTE_TIMEOUT, call).await?;
         self.context.kept.keep(self.target, client);
         Self::vote_reply(reply)
     }
@@ -358,7 +358,7 @@ impl RaftNetworkV2<Types> for Peer {
             let sent = send_snapshot(disk, client, header, stored).await;
             drop(needed);
             if (sent.as_ref()).is_err_and(|status| status.code() == Code::ResourceExhausted) {
-                tokio::time::sleep(ROOM_PAUSE).await;
+                tokio::time::sleep(DISK_FULL_PAUSE).await;
             }
             sent
         };

@@ -22,7 +22,7 @@ use crate::snapshots::{File, Stored};
 const CHUNK: usize = 256 << 10;
 /// How long entries are retained after a snapshot transfer, until the receiver starts requesting
 /// them.
-const ASKED_SOON: Duration = Duration::from_secs(5);
+const RETAIN_AFTER_SEND: Duration = Duration::from_secs(5);
 /// A snapshot transfer is aborted after this long without progress.
 pub(super) const SNAPSHOT_STALL: Duration = Duration::from_secs(15);
 /// Timeout for a witness to store a received snapshot.
@@ -54,7 +54,7 @@ impl Needed {
                 let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
                 let mut all = all.iter_mut();
                 if let Some(one) = all.find(|one| one.index == self.1 && one.until.is_none()) {
-                    one.until = Some(Instant::now() + ASKED_SOON);
+                    one.until = Some(Instant::now() + RETAIN_AFTER_SEND);
                 }
             }
         }
@@ -217,7 +217,7 @@ mod tests {
 
     /// Otherwise a member would receive one snapshot after another and never catch up.
     #[test]
-    fn entries_behind_a_snapshot_are_kept_until_its_receiver_has_asked_for_them() {
+    fn entries_after_a_snapshot_are_retained_for_its_receiver() {
         let needed = Needed::default();
         assert_eq!(needed.upto(), None);
         let (later, earlier) = (needed.begin(9), needed.begin(5));

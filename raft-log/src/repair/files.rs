@@ -162,7 +162,7 @@ async fn truncate(
     };
     let what = cause.to_string().replace(['\r', '\n'], " ");
     let text = encode(&Damage { what, floor });
-    sealed::replace_when_room(&**disk, &owner.dir.join(FILE), text.into()).await?;
+    sealed::replace_retrying_if_full(&**disk, &owner.dir.join(FILE), text.into()).await?;
     let covered = intact_snapshot(disk, &owner.dir).await?;
     if covered.is_none() {
         Snapshots::quarantine(&**disk, &owner.dir).await?;

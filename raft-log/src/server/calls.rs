@@ -7,7 +7,7 @@ use holdfast_proto::raft::raft_service_server::RaftService;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::sender::{believable, counts};
+use super::sender::{check_may_acknowledge, check_vote};
 use super::snapshot::{install, receive};
 use super::{Service, bad, stopped};
 use crate::error::ChangeError;
@@ -58,8 +58,8 @@ impl RaftService for Service {
         };
         let (core, from) = self.member(proven, header.route.as_ref()).await?;
         let vote = vote_from_wire(header.vote.clone()).map_err(bad)?;
-        believable(&core, from, &vote)?;
-        counts(&core, &vote).await?;
+        check_vote(&core, from, &vote)?;
+        check_may_acknowledge(&core, &vote).await?;
         // Remove partial files left by aborted transfers.
         core.snapshots.clean().await;
         let path = core.snapshots.new_path();
@@ -91,7 +91,7 @@ impl RaftService for Service {
         let request = request.into_inner();
         let (core, from) = self.member(proven, request.route.as_ref()).await?;
         let vote = vote_from_wire(request.from_leader).map_err(bad)?;
-        believable(&core, from, &vote)?;
+        check_vote(&core, from, &vote)?;
         let last = opt_log_id(request.last).map_err(bad)?;
         let to = MemberId::from_slice(&request.successor)
             .map_err(|_| bad(Malformed("a node id has 20 bytes")))?;
@@ -118,7 +118,7 @@ impl RaftService for Service {
         let request = request.into_inner();
         let (core, from) = self.member(proven, request.route.as_ref()).await?;
         let vote = vote_from_wire(request.from_leader).map_err(bad)?;
-        believable(&core, from, &vote)?;
+        check_vote(&core, from, &vote)?;
         let refused = core.rehearse().await.err().unwrap_or_default();
         Ok(Response::new(wire::TransferReply { refused }))
     }
@@ -144,7 +144,7 @@ impl RaftService for Service {
         }
         let committed = opt_log_id(request.committed).map_err(bad)?;
         let step = core.step_add(node, member, request.has_log).await;
-        let step = unless_old(&core, committed, step);
+        let step = unless_stale_copy(&core, committed, step);
         Ok(Response::new(member_reply(step)))
     }
 
@@ -162,7 +162,7 @@ impl RaftService for Service {
         let meant = meant.map_err(|_| bad(Malformed("a node id has 20 bytes")))?;
         let committed = opt_log_id(request.committed).map_err(bad)?;
         let step = core.step_remove(name, meant, from).await;
-        let step = unless_old(&core, committed, step);
+        let step = unless_stale_copy(&core, committed, step);
         Ok(Response::new(member_reply(step)))
     }
 
@@ -228,7 +228,7 @@ impl Service {
         let (core, from) = self.member(proven, request.route.as_ref()).await?;
         let known = opt_log_id(request.membership.clone()).map_err(bad)?;
         let mut rpc = vote_request(request)?;
-        believable(&core, from, &rpc.vote)?;
+        check_vote(&core, from, &rpc.vote)?;
         if core.standing(&from, known) == Standing::Removed {
             return Err(Status::permission_denied("no longer a member of the shard"));
         }
@@ -305,7 +305,7 @@ fn vote_reply(response: &VoteResponse<Types>) -> wire::VoteReply {
 /// node lacks. This leader is then a stale copy from when it was the only voter. It must not make
 /// the requester delete its log, which may be the shard's only remaining copy. The real leader may
 /// be another node.
-fn unless_old(
+fn unless_stale_copy(
     core: &Core,
     committed: Option<LogId>,
     step: Result<bool, ChangeError>,
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_ends_refuses_nothing() {
+    fn stopping_member_replies_not_leader() {
         let reply = member_reply(Err(ChangeError::Stopped));
         assert_eq!(reply.outcome(), wire::member_reply::Outcome::NotLeader);
     }

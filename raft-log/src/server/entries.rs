@@ -10,7 +10,7 @@ use holdfast_proto::raft as wire;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use tonic::Status;
 
-use super::sender::{believable, counts, may_follow, superseded};
+use super::sender::{check_may_acknowledge, check_vote, may_follow, superseded};
 use super::{Service, bad, stopped};
 use crate::beats::HEARTBEATS_MAX;
 use crate::clock::promised_now;
@@ -51,12 +51,12 @@ impl Service {
         core.on_append(&request);
         let has_quorum = !request.unfollowed;
         let rpc = append_from_wire(request).map_err(bad)?;
-        believable(&core, from, &rpc.vote)?;
-        counts(&core, &rpc.vote).await?;
+        check_vote(&core, from, &rpc.vote)?;
+        check_may_acknowledge(&core, &rpc.vote).await?;
         let came = core.clock.now();
         let result = append(&core, rpc).await?;
         if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
-            core.on_heeded(came);
+            core.on_heartbeat_accepted(came);
             if has_quorum {
                 core.on_quorum_contact(came);
             }
@@ -86,8 +86,8 @@ impl Service {
                 Ok((core, from)) => {
                     let counted = async {
                         let vote = vote_from_wire(first.vote.clone()).map_err(bad)?;
-                        believable(&core, from, &vote)?;
-                        counts(&core, &vote).await
+                        check_vote(&core, from, &vote)?;
+                        check_may_acknowledge(&core, &vote).await
                     };
                     let counted = counted.await;
                     match counted {
@@ -110,7 +110,7 @@ impl Service {
                     let rpc = append_from_wire(request);
                     rpc.inspect_err(|e| core.complain(e)).map_err(bad)
                 });
-                take_in(core.clone(), rpc)
+                append_durably(core.clone(), rpc)
             });
             Box::pin(in_order(replies)) as Replies
         });
@@ -201,7 +201,7 @@ async fn append(
 }
 
 /// Appends entries, and responds once they are durable.
-async fn take_in(
+async fn append_durably(
     core: Arc<Core>,
     rpc: Result<AppendEntriesRequest<Types>, Status>,
 ) -> Result<wire::AppendReply, Status> {

@@ -118,7 +118,7 @@ impl Service {
 }
 
 /// Checks that a vote sent by `from` is for `from` itself and has a plausible term.
-pub(super) fn believable(core: &Core, from: MemberId, vote: &Vote) -> Result<(), Status> {
+pub(super) fn check_vote(core: &Core, from: MemberId, vote: &Vote) -> Result<(), Status> {
     if vote.leader_id.node_id != from {
         return Err(bad(Malformed("a vote for another member")));
     }
@@ -136,7 +136,7 @@ pub(super) fn believable(core: &Core, from: MemberId, vote: &Vote) -> Result<(),
 ///
 /// A node that is the only voter according to its log needs no acceptance. The existence of
 /// `leader` may instead prove that it is a stale copy.
-pub(super) async fn counts(core: &Core, leader: &Vote) -> Result<(), Status> {
+pub(super) async fn check_may_acknowledge(core: &Core, leader: &Vote) -> Result<(), Status> {
     may_follow(core)?;
     core.repair.floor().map_err(Status::unavailable)?;
     if core.is_disproved_by(leader.leader_id) {

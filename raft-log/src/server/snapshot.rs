@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tonic::{Status, Streaming};
 
 use super::{bad, stopped};
-use crate::app::{SnapshotWriter, check_room};
+use crate::app::{SnapshotWriter, check_free_space};
 use crate::disk::{OpenMode, is_full};
 use crate::group::Core;
 use crate::raft::{Malformed, vote_from_wire, vote_to_wire};
@@ -39,7 +39,7 @@ pub(super) async fn receive(
     let mut file = file.map_err(unwritten)?;
     // Leave space for the log, which keeps growing in the meantime.
     let bytes = header.len.saturating_add(core.config.segment_bytes);
-    if let Err(error) = file.check_room(bytes).await {
+    if let Err(error) = file.check_free_space(bytes).await {
         tracing::warn!(shard = %core.config.shard, "rejected a snapshot: {error}");
         return Err(unwritten(error));
     }
@@ -61,7 +61,7 @@ pub(super) async fn receive(
     // The disk may have filled up in the meantime, and adopting the snapshot needs a little more
     // space. openraft would wait for that space, and neither vote nor accept entries while this
     // file exists.
-    file.check_room(ROOM_LEFT).await.map_err(unwritten)?;
+    file.check_free_space(ROOM_LEFT).await.map_err(unwritten)?;
     Ok(file.checksum)
 }
 
@@ -105,7 +105,7 @@ async fn check_room_again(core: &Core, stored: &Stored) -> Result<(), Status> {
     };
     let open = core.snapshots.disk().open(&file.path, OpenMode::Read).await;
     let open = open.map_err(unwritten)?;
-    check_room(&*open, ROOM_LEFT).await.map_err(unwritten)
+    check_free_space(&*open, ROOM_LEFT).await.map_err(unwritten)
 }
 
 /// Installs a received snapshot, or only stores it if `keep_only` is set.

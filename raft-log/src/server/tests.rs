@@ -57,7 +57,7 @@ async fn start(config: GroupConfig, disk: MemDisk, server: &RaftServer) -> (Grou
 
 /// Deleted files occupy disk space for as long as they are open.
 #[tokio::test]
-async fn nobody_holds_a_group_that_has_stopped() {
+async fn stopped_group_is_dropped() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let (name, me) = (NodeId([2; 20]), MemberId([3; 20]));
@@ -81,7 +81,7 @@ async fn nobody_holds_a_group_that_has_stopped() {
 /// The successor's vote request is delayed after a leadership transfer. By then another node may be
 /// leader, in the same term that the successor is standing for.
 #[tokio::test]
-async fn a_late_successor_ends_no_promise_to_a_later_leader() {
+async fn late_transfer_does_not_release_a_promise_to_a_later_leader() {
     let shard = ShardId([1; 20]);
     let [former, me, later, successor] = [2, 3, 4, 5].map(|n| MemberId([n; 20]));
     let voters = [former, me, later, successor];
@@ -166,7 +166,7 @@ async fn a_late_successor_ends_no_promise_to_a_later_leader() {
 
 /// Otherwise there could be two leaders: the old one with a valid lease, and its successor.
 #[tokio::test]
-async fn no_vote_breaks_a_promise_also_after_a_restart() {
+async fn votes_honor_promises_across_restarts() {
     let shard = ShardId([1; 20]);
     let [leader, me, other] = [2, 3, 4].map(|n| MemberId([n; 20]));
     let voters = [leader, me, other];
@@ -241,7 +241,7 @@ async fn no_vote_breaks_a_promise_also_after_a_restart() {
 /// Otherwise one shard's secret would grant access to other shards, and a member could impersonate
 /// any other.
 #[tokio::test]
-async fn a_message_counts_in_its_own_shard_and_for_its_own_sender() {
+async fn messages_are_bound_to_their_shard_and_sender() {
     let [shard, another] = [1, 2].map(|n| ShardId([n; 20]));
     let [me, from] = [3, 4].map(|n| MemberId([n; 20]));
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -277,7 +277,7 @@ async fn a_message_counts_in_its_own_shard_and_for_its_own_sender() {
         leader_id: LeaderId { term, node_id },
         committed: true,
     };
-    let is_believed = |vote| sender::believable(&core, from, &vote).is_ok();
+    let is_believed = |vote| sender::check_vote(&core, from, &vote).is_ok();
     assert!(is_believed(vote(1, from)) && !is_believed(vote(1, me)));
     // The maximal term would make further elections impossible.
     assert!(is_believed(vote(1 << 20, from)) && !is_believed(vote(u64::MAX, from)));
@@ -288,7 +288,7 @@ async fn a_message_counts_in_its_own_shard_and_for_its_own_sender() {
 /// openraft writes no vote while it is storing a snapshot. After a crash, the voter would remember
 /// only the previous leader, and would vote for that leader's successor despite its newer promise.
 #[tokio::test]
-async fn a_voter_follows_nobody_before_its_disk_knows() {
+async fn voter_acknowledges_a_leader_only_after_persisting_its_vote() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let voters = [2, 3, 4].map(|n| MemberId([n; 20]));
@@ -459,7 +459,7 @@ async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
 /// The successor sent a greeting before it learned of its promotion, and the greeting arrived
 /// during the leadership transfer.
 #[tokio::test]
-async fn a_witness_does_not_stand_for_a_successor_that_has_everything() {
+async fn witness_does_not_treat_a_caught_up_successor_as_lagging() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [leader, me, successor] = [2, 3, 4].map(|n| MemberId([n; 20]));
@@ -506,7 +506,7 @@ async fn a_witness_does_not_stand_for_a_successor_that_has_everything() {
 
 /// A witness does not know the active format level, which the joining node might not support.
 #[tokio::test]
-async fn a_witness_that_leads_takes_no_node_in() {
+async fn leading_witness_admits_no_node() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
@@ -535,7 +535,7 @@ async fn a_witness_that_leads_takes_no_node_in() {
 
 /// Abandoned connections stay open unless the server closes them.
 #[tokio::test]
-async fn a_leader_that_connects_again_and_again_leaves_few_connections() {
+async fn reconnecting_leader_leaves_a_bounded_number_of_connections() {
     use tokio::io::AsyncReadExt;
 
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -547,10 +547,10 @@ async fn a_leader_that_connects_again_and_again_leaves_few_connections() {
         ends.push(here);
     };
     let shards = [1, 2].map(|n| ShardId([n; 20]));
-    connect(shards[0], Speech::Heartbeats);
-    connect(shards[1], Speech::Entries);
-    for _ in 0..LINES_MAX + 2 {
-        connect(shards[0], Speech::Entries);
+    connect(shards[0], ConnectionKind::Heartbeats);
+    connect(shards[1], ConnectionKind::Entries);
+    for _ in 0..CONNECTIONS_MAX + 2 {
+        connect(shards[0], ConnectionKind::Entries);
     }
     let mut closed = Vec::new();
     for (at, end) in ends.iter_mut().enumerate() {
@@ -565,7 +565,7 @@ async fn a_leader_that_connects_again_and_again_leaves_few_connections() {
 
 /// A member stops at the first entry that it cannot read.
 #[tokio::test]
-async fn the_log_has_a_form_that_all_members_read() {
+async fn format_level_is_supported_by_all_members() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
@@ -613,7 +613,7 @@ async fn the_log_has_a_form_that_all_members_read() {
 
 /// Otherwise a reader that rebuilds its state would silently miss the purged entries.
 #[tokio::test]
-async fn nothing_is_read_behind_entries_that_were_cut() {
+async fn reading_from_a_purged_index_fails() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let (name, me) = (NodeId([2; 20]), MemberId([3; 20]));
     let shard = ShardId([1; 20]);

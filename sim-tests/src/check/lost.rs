@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_counts_if_it_is_elected() {
+    fn replicated_write_must_survive_if_the_elected_replica_has_it() {
         let writes = [write(1, 1)];
         assert_eq!(
             wrong(ELECTS, &writes, &[takeover(3, 50, &[1])], &[]).len(),
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_that_starts_again_has_what_it_acknowledged() {
+    fn restarted_primary_keeps_acknowledged_writes() {
         let writes = [write(1, 0), write(2, 0)];
         let back = |held: &[u64]| [takeover(0, 100, held)];
         assert!(forgotten(&writes, &[], &back(&[1, 2])).is_empty());
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn values_stand_once_and_in_order() {
+    fn values_appear_once_and_in_order() {
         let writes = [write(1, 0), write(2, 0)];
         assert_eq!(wrong(ELECTS, &writes, &[], &[2, 1]).len(), 1);
         assert_eq!(wrong(ELECTS, &writes, &[], &[1, 2, 2]).len(), 1);

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_shown_stays() {
+    fn observed_write_cannot_be_undone() {
         let it = &mut written(&[("a", Some(1), 0)]);
         it.begin("a", Some(2), 20);
         assert!(accepts(it, Query::All, &[("a", 1)], 30..=40));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_atomic_answer_shows_one_time() {
+    fn only_atomic_results_must_reflect_one_instant() {
         let writes = [("a", Some(1), 20), ("b", Some(2), 40)];
         let answer = hits(Query::All, &[("b", 2)]);
         let judge = |is_atomic| written(&writes).judge(Query::All, &answer, &(0..=60), is_atomic);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_may_include_what_changes_meanwhile() {
+    fn count_may_include_concurrent_changes() {
         let mut it = written(&[("a", Some(1), 0), ("b", Some(2), 0), ("b", None, 25)]);
         let judge = |count| it.judge(Query::All, &Answer::Count(count), &(20..=30), true);
         let accepted = [0, 1, 2, 3].map(judge).map(|it| it.is_ok());

@@ -176,7 +176,7 @@ fn lists() {
 }
 
 #[test]
-fn transactions_are_whole_or_not_at_all() {
+fn transactions_are_atomic() {
     let write = |v| Txn(vec![Set(0, v), Set(1, v)]);
     let read = || Txn(vec![Get(0), Get(1)]);
     let ok = || Many(vec![Done, Done]);
@@ -278,7 +278,7 @@ fn correct_history(rng: &mut Rng, kind: u64, len: usize) -> Vec<Operation> {
 }
 
 #[test]
-fn correct_histories_pass_and_spoiled_ones_do_not() {
+fn correct_histories_pass_and_corrupted_ones_fail() {
     let mut caught = [0; 4];
     let mut spoiled_total = [0; 4];
     for seed in 0..400u64 {
@@ -314,7 +314,7 @@ fn correct_histories_pass_and_spoiled_ones_do_not() {
 }
 
 #[test]
-fn long_histories_are_judged_in_time() {
+fn long_histories_are_checked_within_budget() {
     let mut rng = Rng::new(5);
     for kind in 0..4 {
         let h = correct_history(&mut rng, kind, 2000);

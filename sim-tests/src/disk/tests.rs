@@ -98,7 +98,7 @@ fn names_need_their_directory_synced() {
 }
 
 #[test]
-fn a_failed_sync_is_followed_by_one_that_lies() {
+fn failed_sync_loses_data_that_reads_still_return() {
     let mut lost = 0;
     for seed in 0..100 {
         let mut d = disk(seed);
@@ -154,7 +154,7 @@ fn full_and_read_only() {
 }
 
 #[test]
-fn locks_fall_with_the_process_and_handles_outlive_their_name() {
+fn crash_releases_locks_and_handles_survive_unlink() {
     let mut d = disk(1);
     d.lock(Path::new("/d/lock")).unwrap();
     assert_eq!(

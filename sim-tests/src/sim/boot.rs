@@ -79,7 +79,7 @@ impl Host for SimHost {
         self.files()?.head(path)
     }
 
-    fn cut_file(&self, path: &Path, len: u64) -> io::Result<()> {
+    fn truncate_file(&self, path: &Path, len: u64) -> io::Result<()> {
         self.files()?.cut(path, len)
     }
 

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Delay between retries of a step.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Time limit for an action in µs, measured from healing or from the action's start, whichever is
 /// later.
 const COMPLETE_US: u64 = 30_000_000;
@@ -157,7 +157,7 @@ impl Operator {
                 self.world.record.problem(self.world.now_us(), late);
                 return false;
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
         self.world.note(format_args!("by hand, complete: {what}"));
         true
@@ -416,7 +416,7 @@ impl Operator {
     /// Emulates `valkey-cli --cluster fix`, one slot per call. Returns `true` if no slot was open.
     async fn fix(&self) -> bool {
         let before = self.all_primaries().await;
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
         let Some(primaries) = self.all_primaries().await else {
             return false;
         };

@@ -18,7 +18,7 @@ use std::time::Duration;
 pub const PORT: u16 = 7000;
 
 /// Client reply timeout. Longer than `durability-timeout`, so that clients also see `-UNCERTAIN`.
-pub const PATIENCE: Duration = Duration::from_millis(4_000);
+pub const REPLY_TIMEOUT: Duration = Duration::from_millis(4_000);
 
 /// All clients of a run. Clones share the connections.
 #[derive(Clone)]
@@ -118,7 +118,7 @@ impl Clients {
             conn.abandon(commands).await;
             return Err(NoReply::Sent);
         }
-        let replies = conn.call(commands, PATIENCE).await?;
+        let replies = conn.call(commands, REPLY_TIMEOUT).await?;
         self.lock().conns.insert((client, to), conn);
         Ok(replies)
     }

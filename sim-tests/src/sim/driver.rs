@@ -18,12 +18,12 @@ const EVENTS_MAX: usize = 1024;
 /// Maximum number of events handled per turn.
 const TURN_EVENTS_MAX: usize = 256;
 /// Maximum size of a read, or of an output chunk.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 enum Event {
     Accepted {
         info: AcceptInfo,
-        out: mpsc::Sender<Piece>,
+        out: mpsc::Sender<Chunk>,
         id: oneshot::Sender<Result<ConnId, Vec<u8>>>,
     },
     Bytes(ConnId, Vec<u8>),
@@ -32,14 +32,14 @@ enum Event {
 }
 
 /// A chunk of output, and whether to close the connection after writing it.
-struct Piece {
+struct Chunk {
     bytes: Vec<u8>,
     close: bool,
 }
 
 /// The executor task's handle to a connection task.
 struct Peer {
-    out: mpsc::Sender<Piece>,
+    out: mpsc::Sender<Chunk>,
     /// Whether a chunk is in flight.
     busy: bool,
 }
@@ -153,7 +153,7 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
     }
     let mut bytes = Vec::new();
     for part in c.out.ready() {
-        let room = PIECE_BYTES - bytes.len();
+        let room = CHUNK_BYTES - bytes.len();
         bytes.extend_from_slice(&part[..part.len().min(room)]);
     }
     let n = bytes.len();
@@ -166,7 +166,7 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
         return;
     }
     // The channel has capacity, because a chunk is only in flight while `busy` is set.
-    peer.busy = peer.out.try_send(Piece { bytes, close }).is_ok();
+    peer.busy = peer.out.try_send(Chunk { bytes, close }).is_ok();
 }
 
 async fn accept(listener: TcpListener, events: mpsc::Sender<Event>) {
@@ -195,7 +195,7 @@ async fn accept(listener: TcpListener, events: mpsc::Sender<Event>) {
 async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Event>) {
     // The connection still works if the option cannot be set.
     let _ = stream.set_nodelay(true);
-    let (out, mut pieces) = mpsc::channel::<Piece>(1);
+    let (out, mut pieces) = mpsc::channel::<Chunk>(1);
     let (tx, rx) = oneshot::channel();
     if events
         .send(Event::Accepted { info, out, id: tx })
@@ -213,7 +213,7 @@ async fn serve(mut stream: TcpStream, info: AcceptInfo, events: mpsc::Sender<Eve
         }
         Err(_) => return,
     };
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         tokio::select! {
             biased;

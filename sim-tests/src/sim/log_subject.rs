@@ -31,14 +31,14 @@ const REPLACED_US: u64 = 15_000_000;
 
 /// A handle to a node's process.
 #[derive(Clone)]
-struct Door {
+struct NodeHandle {
     requests: mpsc::UnboundedSender<Request>,
     group: Option<Group>,
 }
 
 /// Handles to the running processes, by node index.
 #[derive(Clone, Default)]
-struct Doors(Arc<Mutex<BTreeMap<usize, Door>>>, Arc<Mutex<Cut>>);
+struct NodeHandles(Arc<Mutex<BTreeMap<usize, NodeHandle>>>, Arc<Mutex<Cut>>);
 
 /// A partition that also separates some clients from the isolated leader.
 #[derive(Clone, Copy, Default)]
@@ -49,7 +49,7 @@ struct Cut {
     clients: u64,
 }
 
-impl Doors {
+impl NodeHandles {
     fn cut(&self, cut: Cut) {
         *self.1.lock().unwrap_or_else(|e| e.into_inner()) = cut;
     }
@@ -60,7 +60,7 @@ impl Doors {
         far && cut.node == node && world.now_us() < cut.until_us
     }
 
-    fn get(&self, node: usize) -> Option<Door> {
+    fn get(&self, node: usize) -> Option<NodeHandle> {
         self.0
             .lock()
             .unwrap_or_else(|e| e.into_inner())
@@ -68,7 +68,7 @@ impl Doors {
             .cloned()
     }
 
-    fn set(&self, node: usize, door: Door) {
+    fn set(&self, node: usize, door: NodeHandle) {
         self.0
             .lock()
             .unwrap_or_else(|e| e.into_inner())
@@ -152,7 +152,7 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
 }
 
 /// Runs one process from start to exit.
-async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
+async fn process(world: World, doors: NodeHandles, ledger: Ledger, machine: Machine) {
     let config = config(&world.plan, &machine);
     let (me, role) = (config.me, config.role);
     let addr = SocketAddr::new(machine.ip(), PORT);
@@ -183,7 +183,7 @@ async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
         let nodes = world.plan.nodes();
         doors.set(
             index,
-            Door {
+            NodeHandle {
                 requests: requests.clone(),
                 group: Some(group.clone()),
             },
@@ -233,15 +233,15 @@ async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
 /// Delivers client requests to the processes over in-memory queues, with some delay. A process that
 /// dies drops its queue.
 #[derive(Clone)]
-struct Doorbell {
+struct LogClient {
     world: World,
-    doors: Doors,
+    doors: NodeHandles,
     rng: Arc<Mutex<Rng>>,
     /// The node at which each client last found the leader.
     last: Arc<Mutex<BTreeMap<usize, usize>>>,
 }
 
-impl Doorbell {
+impl LogClient {
     fn draw(&self, lo: u64, hi: u64) -> u64 {
         self.rng
             .lock()
@@ -250,7 +250,7 @@ impl Doorbell {
     }
 }
 
-impl Service for Doorbell {
+impl Service for LogClient {
     async fn attempt(&self, client: usize, object: u32, op: &Op) -> Outcome {
         let data = self.world.plan.data_nodes;
         let node = *self
@@ -298,7 +298,7 @@ impl Service for Doorbell {
 }
 
 /// Checks every simulated millisecond that at most one node holds a lease.
-async fn watch_leases(world: World, doors: Doors) {
+async fn watch_leases(world: World, doors: NodeHandles) {
     loop {
         sleep(Duration::from_millis(1)).await;
         let up = |(i, g): &(usize, Group)| {
@@ -322,7 +322,7 @@ async fn watch_leases(world: World, doors: Doors) {
     }
 }
 
-async fn operate(world: &World, doors: &Doors, fault: Fault) {
+async fn operate(world: &World, doors: &NodeHandles, fault: Fault) {
     let which = match fault {
         Fault::Failover { which } => which,
         Fault::IsolateLeader { us, which } => {
@@ -360,7 +360,7 @@ async fn operate(world: &World, doors: &Doors, fault: Fault) {
 }
 
 /// Stops the leader while all disks are slow, and checks that a new one is elected in time.
-async fn replace_on_slow_disks(world: &World, doors: &Doors) {
+async fn replace_on_slow_disks(world: &World, doors: &NodeHandles) {
     let Some((old, group)) = doors.leader(world) else {
         return;
     };
@@ -388,7 +388,7 @@ async fn replace_on_slow_disks(world: &World, doors: &Doors) {
 
 /// Executes the plan.
 pub async fn run(plan: Plan, record: Recorder) {
-    let (doors, ledger) = (Doors::default(), Ledger::default());
+    let (doors, ledger) = (NodeHandles::default(), Ledger::default());
     let root = Rng::new(plan.seed);
     // Break a cycle: the processes need the `World`, which creates them.
     let cell: Arc<OnceLock<World>> = Arc::default();
@@ -410,7 +410,7 @@ pub async fn run(plan: Plan, record: Recorder) {
     let _ = cell.set(world.clone());
     madsim::task::spawn(world.clone().supervise());
     madsim::task::spawn(watch_leases(world.clone(), doors.clone()));
-    let service = Doorbell {
+    let service = LogClient {
         world: world.clone(),
         doors: doors.clone(),
         rng: Arc::new(Mutex::new(root.derive("doorbell", 0))),
@@ -437,7 +437,7 @@ pub async fn run(plan: Plan, record: Recorder) {
     workload::finish(world.clone(), service, OBJECTS, root.derive("finish", 0)).await;
     // Wait for convergence: every data node must reach the same index with the same digest.
     let goal = ledger.highest();
-    let level = |doors: &Doors| {
+    let level = |doors: &NodeHandles| {
         let applied = |g: &Group| g.applied().get().unwrap_or(0) >= goal;
         doors
             .groups()

@@ -4,7 +4,7 @@
 //! Changes run one at a time, concurrently with the plan's faults.
 
 use super::afterwards::slots;
-use super::cluster_client::{Clients, PATIENCE, key};
+use super::cluster_client::{Clients, REPLY_TIMEOUT, key};
 use super::formation::Layout;
 use super::node_subject::OBJECTS;
 use super::resp::{argv, text};
@@ -21,12 +21,12 @@ mod rebuild;
 /// later.
 const CHANGE_US: u64 = 90_000_000;
 /// Delay between retries of a step.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time for which two processes started from copies of one directory may both act as the
 /// member, in µs.
-const ONE_US: u64 = 5_000_000;
+const DUPLICATE_MEMBER_US: u64 = 5_000_000;
 /// How long a member must stay healthy to count as recovered, in µs.
-const WELL_US: u64 = 3_000_000;
+const HEALTHY_US: u64 = 3_000_000;
 /// A restarted node that has not become a member again within this time is replaced, in µs.
 const RECOVERY_US: u64 = 8_000_000;
 
@@ -143,12 +143,14 @@ impl Operator<'_> {
                 let limit_us = self.world.now_us() + (which >> 24 & 0xff_ffff);
                 let mut since = None;
                 while self.world.now_us() < limit_us {
-                    sleep(AGAIN).await;
+                    sleep(RETRY_DELAY).await;
                     if !(self.is_well(any).await && self.is_well(spare).await) {
                         since = None;
                         continue;
                     }
-                    if self.world.now_us() > *since.get_or_insert(self.world.now_us()) + ONE_US {
+                    if self.world.now_us()
+                        > *since.get_or_insert(self.world.now_us()) + DUPLICATE_MEMBER_US
+                    {
                         self.wrong(format!("n{any} and a copy of it are one member"));
                         break;
                     }
@@ -241,7 +243,7 @@ impl Operator<'_> {
         let slot_of = |object: &u32| usize::from(key_slot(key(*object, 0).as_bytes()));
         let theirs: Vec<u32> = objects.into_iter().filter(|o| free[slot_of(o)]).collect();
         self.world.give_up(&theirs);
-        sleep(PATIENCE + Duration::from_millis(500)).await;
+        sleep(REPLY_TIMEOUT + Duration::from_millis(500)).await;
         let free: Vec<String> = (0..16384u16)
             .filter(|slot| free[usize::from(*slot)])
             .map(|slot| slot.to_string())
@@ -344,7 +346,7 @@ impl Operator<'_> {
             if well {
                 // The other members may have accepted a copy as its next incarnation without having
                 // notified it yet.
-                if now_us > *well_since.get_or_insert(now_us) + WELL_US {
+                if now_us > *well_since.get_or_insert(now_us) + HEALTHY_US {
                     return Ok(true);
                 }
             } else {
@@ -356,7 +358,7 @@ impl Operator<'_> {
                 ));
                 return self.replace(machine, 0).await.map(|()| false);
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -565,7 +567,7 @@ impl Operator<'_> {
                 self.world.record.problem(self.world.now_us(), text);
                 return Err(Late);
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

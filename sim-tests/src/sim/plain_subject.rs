@@ -79,7 +79,7 @@ struct Writers {
 
 /// The acknowledgment that a client requests after a write.
 #[derive(Clone, Copy, Debug)]
-enum Wish {
+enum AckLevel {
     Nothing,
     /// `WAIT` for this many replicas.
     Copies(usize),
@@ -87,21 +87,21 @@ enum Wish {
     OnDisk(usize),
 }
 
-impl Wish {
-    fn draw(rng: &mut Rng, plan: &Plan) -> Wish {
+impl AckLevel {
+    fn draw(rng: &mut Rng, plan: &Plan) -> AckLevel {
         let replicas = rng.range(1, plan.data_nodes as u64 - 1) as usize;
         match rng.below(4) {
-            0 => Wish::Copies(replicas),
-            1 if plan.logs => Wish::OnDisk(replicas),
-            _ => Wish::Nothing,
+            0 => AckLevel::Copies(replicas),
+            1 if plan.logs => AckLevel::OnDisk(replicas),
+            _ => AckLevel::Nothing,
         }
     }
 
     fn words(self) -> Option<Vec<String>> {
         match self {
-            Wish::Nothing => None,
-            Wish::Copies(n) => Some(argv(&["WAIT", &n.to_string(), COPIES_MS])),
-            Wish::OnDisk(n) => Some(argv(&["WAITAOF", "1", &n.to_string(), COPIES_MS])),
+            AckLevel::Nothing => None,
+            AckLevel::Copies(n) => Some(argv(&["WAIT", &n.to_string(), COPIES_MS])),
+            AckLevel::OnDisk(n) => Some(argv(&["WAITAOF", "1", &n.to_string(), COPIES_MS])),
         }
     }
 }
@@ -364,7 +364,7 @@ impl Writers {
                 false => rng.below(u64::from(OBJECTS)) as u32,
             };
             let value = (client as u64 + 1) * 1_000_000 + n;
-            let wish = Wish::draw(&mut rng, &self.world.plan);
+            let wish = AckLevel::draw(&mut rng, &self.world.plan);
             self.append(client, &mut owners, &mut rng, (object, value), wish)
                 .await;
             sleep(Duration::from_micros(rng.range(think_us / 2, think_us * 2))).await;
@@ -378,7 +378,7 @@ impl Writers {
         owners: &mut BTreeMap<u32, SocketAddr>,
         rng: &mut Rng,
         (object, value): (u32, u64),
-        wish: Wish,
+        wish: AckLevel,
     ) -> bool {
         let mut commands = vec![argv(&["RPUSH", &key(object, 0), &value.to_string()])];
         commands.extend(wish.words());
@@ -493,7 +493,7 @@ impl Writers {
                     &mut owners,
                     &mut rng,
                     (object, value),
-                    Wish::Nothing,
+                    AckLevel::Nothing,
                 )
                 .await
             {

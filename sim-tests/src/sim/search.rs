@@ -4,7 +4,7 @@
 mod commands;
 pub mod indexes;
 
-use super::cluster_client::{self, Meaning, PATIENCE, meaning};
+use super::cluster_client::{self, Meaning, REPLY_TIMEOUT, meaning};
 use super::node_subject::OBJECTS;
 use super::resp::{NoReply, text};
 use super::world::{SUCCESSORS, World};
@@ -152,7 +152,7 @@ struct Client {
 }
 
 /// The outcome of a command.
-enum Told {
+enum CallResult {
     Reply(Reply),
     Refused,
     Unknown,
@@ -175,7 +175,7 @@ impl Client {
     async fn send(&mut self, words: &Words) -> Result<Vec<Reply>, NoReply> {
         let commands = std::slice::from_ref(words);
         match &self.search.access {
-            Access::Server(clients) => clients.call(self.number, commands, PATIENCE).await,
+            Access::Server(clients) => clients.call(self.number, commands, REPLY_TIMEOUT).await,
             Access::Cluster(clients) => {
                 let node = *self.node.get_or_insert_with(|| clients.any());
                 clients.send(self.number, node, commands).await
@@ -184,29 +184,29 @@ impl Client {
     }
 
     /// Sends a command, following a few redirections.
-    async fn call(&mut self, words: &Words) -> Told {
+    async fn call(&mut self, words: &Words) -> CallResult {
         for _ in 0..3 {
             let sent = self.send(words).await.map(|mut replies| replies.pop());
             let node = self.node.take();
             let reply = match sent {
                 Ok(Some(reply)) => reply,
-                Err(NoReply::Unsent) => return Told::Refused,
-                _ => return Told::Unknown,
+                Err(NoReply::Unsent) => return CallResult::Refused,
+                _ => return CallResult::Unknown,
             };
             if let Reply::Error(_) = reply {
                 self.note(format_args!("{}: {:.120}", words[0], text(&reply)));
             }
             match meaning(&reply) {
                 Meaning::Moved(to) => self.node = Some(to),
-                Meaning::NotNow | Meaning::Ask(_) => return Told::Refused,
-                Meaning::Open => return Told::Unknown,
+                Meaning::NotNow | Meaning::Ask(_) => return CallResult::Refused,
+                Meaning::Open => return CallResult::Unknown,
                 Meaning::Answer | Meaning::Strange => {
                     self.node = node;
-                    return Told::Reply(reply);
+                    return CallResult::Reply(reply);
                 }
             }
         }
-        Told::Refused
+        CallResult::Refused
     }
 
     async fn keep_writing(mut self, mut rng: Rng) {
@@ -240,9 +240,9 @@ impl Client {
             };
             let key = old.clone().unwrap_or_else(|| key_of(object, version));
             *place = match (self.write(&key, write).await, write) {
-                (Told::Refused, _) => old,
-                (Told::Reply(_), Write::Set { .. }) => Some(key),
-                (Told::Reply(_), Write::Delete) if rng.chance(0.5) => Some(key),
+                (CallResult::Refused, _) => old,
+                (CallResult::Reply(_), Write::Set { .. }) => Some(key),
+                (CallResult::Reply(_), Write::Delete) if rng.chance(0.5) => Some(key),
                 // An unanswered write or an expiry may still change the document, so stop writing
                 // it.
                 _ => None,
@@ -251,7 +251,7 @@ impl Client {
         }
     }
 
-    async fn write(&mut self, key: &str, write: Write) -> Told {
+    async fn write(&mut self, key: &str, write: Write) -> CallResult {
         // The write takes effect between `least_us` after the call and `most_us` after the reply.
         let (version, least_us, most_us) = match write {
             Write::Set { version } => (Some(version), 0, 0),
@@ -268,15 +268,15 @@ impl Client {
         let told = self.call(&write.words(key)).await;
         let documents = &mut search.known().documents;
         match &told {
-            Told::Reply(reply @ Reply::Error(_)) => {
+            CallResult::Reply(reply @ Reply::Error(_)) => {
                 self.blame(format!("{write:?} is answered {:.200}", text(reply)));
             }
-            Told::Reply(_) => {
+            CallResult::Reply(_) => {
                 self.note(format_args!("has written {key}"));
                 documents.confirm(key, self.now_us() + most_us);
             }
-            Told::Refused => documents.withdraw(key).unwrap_or_else(|it| self.blame(it)),
-            Told::Unknown => self.note(format_args!("may have written {key}")),
+            CallResult::Refused => documents.withdraw(key).unwrap_or_else(|it| self.blame(it)),
+            CallResult::Unknown => self.note(format_args!("may have written {key}")),
         }
         told
     }
@@ -297,7 +297,7 @@ impl Client {
     /// Creates the index if necessary. Returns whether it exists.
     async fn create(&mut self) -> bool {
         let is_created = self.search.known().is_created;
-        if !is_created && let Told::Reply(reply) = self.call(&commands::create()).await {
+        if !is_created && let CallResult::Reply(reply) = self.call(&commands::create()).await {
             match reply.is_ok() || text(&reply) == "-Index already exists" {
                 true => self.search.known().is_created = true,
                 false => self.blame(format!("FT.CREATE is answered {:.200}", text(&reply))),
@@ -312,7 +312,7 @@ impl Client {
             return false;
         }
         let call_us = self.now_us();
-        let Told::Reply(reply) = self.call(&request.words()).await else {
+        let CallResult::Reply(reply) = self.call(&request.words()).await else {
             return false;
         };
         let judged = match request.answer(&reply) {

@@ -47,7 +47,7 @@ const LOWEST: i64 = -5;
 
 /// Error prefixes that indicate a server bug. These clients only send well-formed, existing
 /// commands, keep transactions balanced, and need no authentication.
-const MISTAKES: [&str; 8] = [
+const UNEXPECTED_ERRORS: [&str; 8] = [
     "ERR Protocol error",
     "ERR unknown command",
     "ERR MULTI calls can not be nested",
@@ -414,7 +414,7 @@ fn mistake(reply: &Reply) -> Option<String> {
         Reply::Error(_) => {
             let error = text(reply);
             let begins = |begin: &&str| error[1..].starts_with(*begin);
-            MISTAKES.iter().any(begins).then_some(error)
+            UNEXPECTED_ERRORS.iter().any(begins).then_some(error)
         }
         Reply::Array(items) => items.iter().find_map(mistake),
         _ => None,

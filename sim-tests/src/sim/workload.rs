@@ -60,9 +60,9 @@ impl Kind {
         }
     }
 
-    fn draw(self, rng: &mut Rng, value: u64, mood: Mood) -> Op {
+    fn draw(self, rng: &mut Rng, value: u64, mood: AccessPattern) -> Op {
         match rng.below(10) {
-            _ if mood != Mood::Mixed => self.read(),
+            _ if mood != AccessPattern::Mixed => self.read(),
             0..=4 => self.read(),
             5 if self == Kind::Deletable => Op::Del(0),
             _ => self.write(value),
@@ -73,17 +73,17 @@ impl Kind {
 /// A client's current access pattern. A read-only client stays with a node for as long as it
 /// responds, even a deposed leader. A client that also writes would time out there and move on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mood {
+enum AccessPattern {
     Mixed,
     /// Repeatedly reads one object.
     Watches(u32),
 }
 
-impl Mood {
-    fn draw(rng: &mut Rng, objects: u32) -> Mood {
+impl AccessPattern {
+    fn draw(rng: &mut Rng, objects: u32) -> AccessPattern {
         match rng.below(4) {
-            0 => Mood::Watches(favoured(rng, objects)),
-            _ => Mood::Mixed,
+            0 => AccessPattern::Watches(favoured(rng, objects)),
+            _ => AccessPattern::Mixed,
         }
     }
 }
@@ -134,15 +134,15 @@ pub async fn client(
 ) {
     let mut n = 0;
     let think_us = *rng.pick(&[6_000, 15_000, 40_000]);
-    let mut mood = Mood::draw(&mut rng, objects);
+    let mut mood = AccessPattern::draw(&mut rng, objects);
     while !world.chaos_over() {
         n += 1;
         if n % 100 == 0 {
-            mood = Mood::draw(&mut rng, objects);
+            mood = AccessPattern::draw(&mut rng, objects);
         }
         let object = match mood {
-            Mood::Watches(object) => object,
-            Mood::Mixed => favoured(&mut rng, objects),
+            AccessPattern::Watches(object) => object,
+            AccessPattern::Mixed => favoured(&mut rng, objects),
         };
         let value = (client as u64 + 1) * 1_000_000 + n;
         let op = Kind::of(object).draw(&mut rng, value, mood);

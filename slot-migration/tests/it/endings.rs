@@ -29,7 +29,7 @@ fn source_letter(before: SourceState, after: SourceState, actions: &[SourceActio
 
 /// Paused writes resume as soon as it is certain that the slots stay on the source, and no earlier.
 #[test]
-fn whatever_ends_a_source_lets_writes_go_on() {
+fn source_resumes_writes_however_it_ends() {
     use SourceState::*;
     type Event = (&'static str, fn(&mut SourceJob), &'static str);
     let states = [
@@ -120,7 +120,7 @@ fn target_letter(before: TargetState, after: TargetState) -> char {
 
 /// Incomplete data is never adopted, and a job that may have been handed off is never aborted.
 #[test]
-fn a_target_gives_up_what_is_not_whole_and_asks_about_the_rest() {
+fn target_aborts_incomplete_jobs_and_resolves_the_rest() {
     use TargetState::*;
     type Event = (&'static str, fn(&mut TargetJob), &'static str);
     let states = [
@@ -194,7 +194,7 @@ fn a_target_gives_up_what_is_not_whole_and_asks_about_the_rest() {
 
 /// Covers the source's side of a legacy migration.
 #[test]
-fn a_grant_answers_and_lets_writes_go_on_whatever_ends_it() {
+fn grant_replies_and_resumes_writes_however_it_ends() {
     let slots = SlotRanges::single(7);
     let export = SlotRecord::Export {
         job: JOB,
@@ -346,7 +346,7 @@ fn claim(it: &mut PlainMigrations) {
 /// Keys of slots that never became this node's must be dropped, or they would reappear with the
 /// next migration of those slots.
 #[test]
-fn a_primary_without_a_log_drops_what_an_import_leaves() {
+fn plain_primary_drops_keys_of_failed_import() {
     let (now, slots) = (at(0), SlotRanges::single(7));
     let mut it = PlainMigrations::new(NODES[1], Limits::default(), 10);
     let begun = || ImportNotice::Begun {
@@ -395,7 +395,7 @@ fn nothing_is_dropped_while_slots_are_being_claimed() {
 
 /// Otherwise the target would still have the flushed keys.
 #[test]
-fn a_flush_ends_the_moves_from_here() {
+fn flush_aborts_exports() {
     let (now, slots) = (at(0), SlotRanges::single(7));
     let mut it = PlainMigrations::new(NODES[0], Limits::default(), 10);
     it.on_view(true, |_| Some(NODES[0]), now);
@@ -408,7 +408,7 @@ fn a_flush_ends_the_moves_from_here() {
 
 /// A replica mirrors its primary and never deletes keys on its own.
 #[test]
-fn slots_come_to_a_primary_without_a_log_only() {
+fn plain_node_imports_only_as_primary() {
     let (now, slots) = (at(0), SlotRanges::single(7));
     let source = (SOURCE, NODES[0]);
     let other = JobId([8; 20]);

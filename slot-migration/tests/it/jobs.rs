@@ -28,9 +28,9 @@ fn pause_after_s(lag: u64) -> Option<u64> {
 /// The pause threshold must grow, or the migration would never finish. A greater lag delays the
 /// pause for longer.
 #[test]
-fn steady_writes_put_a_move_off_and_do_not_prevent_it() {
+fn steady_writes_delay_but_do_not_prevent_the_pause() {
     let limits = Limits::default();
-    let patience_s = limits.pause_patience_ms / 1000;
+    let patience_s = limits.pause_escalation_delay_ms / 1000;
     let lag = limits.pause_lag_bytes;
     assert_eq!(pause_after_s(lag / 2), Some(0));
     assert_eq!(pause_after_s(lag + 5000), Some(patience_s + 1));
@@ -40,7 +40,7 @@ fn steady_writes_put_a_move_off_and_do_not_prevent_it() {
 
 /// The source aborts the job and resumes writes.
 #[test]
-fn a_source_gives_up_a_target_that_says_nothing() {
+fn source_times_out_on_silent_target() {
     use SourceState::*;
     let limits = Limits::default();
     for (state, after_ms) in [
@@ -88,7 +88,7 @@ fn a_source_gives_up_a_target_that_says_nothing() {
 
 /// The target aborts on its own until it has all data. After that, the source may have handed off.
 #[test]
-fn a_target_gives_up_or_asks_when_the_source_says_nothing() {
+fn target_aborts_or_resolves_on_silent_source() {
     use TargetState::*;
     let limits = Limits::default();
     for (state, after_ms, then) in [
@@ -166,7 +166,7 @@ fn a_snapshot_waits_for_a_slow_link() {
 
 /// A key is sent whole, and may be larger than the backlog limit.
 #[test]
-fn a_move_fails_if_writes_come_too_fast_and_not_for_a_large_key() {
+fn backlog_limit_applies_to_writes_but_not_to_a_large_key() {
     let max = Limits::default().backlog_bytes_max;
     let mut it = source(SourceState::Snapshotting);
     it.on_streamed(max * 2, max * 2, at(0));
@@ -180,7 +180,7 @@ fn a_move_fails_if_writes_come_too_fast_and_not_for_a_large_key() {
 }
 
 #[test]
-fn a_target_that_cannot_be_told_is_not_told_again_at_once() {
+fn failed_delivery_is_retried_with_backoff() {
     let mut it = source(SourceState::HandedOff);
     it.on_delivery(Err("nobody leads".into()), at(5));
     assert!(it.poll_timeout() > Some(5));

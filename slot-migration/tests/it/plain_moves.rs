@@ -14,7 +14,7 @@ use holdfast_slot_migration::{
 
 const NODES: usize = 3;
 /// Maximum delay of a bus update.
-const NEWS_MS: u64 = 900;
+const BUS_DELAY_MAX_MS: u64 = 900;
 
 fn node_id(n: usize) -> NodeId {
     NodeId([n as u8 + 1; 20])
@@ -147,7 +147,7 @@ impl World {
             let now = self.now();
             for n in 0..NODES {
                 let next = self.claims.get(self.nodes[n].heard);
-                if next.is_some_and(|(_, at)| now.mono_ms >= at + NEWS_MS) {
+                if next.is_some_and(|(_, at)| now.mono_ms >= at + BUS_DELAY_MAX_MS) {
                     self.hear(n);
                 }
                 let jobs = &mut self.nodes[n].jobs;

@@ -95,7 +95,7 @@ fn establish(it: &mut Migrations, job: JobId, at_slot: u16) -> Result<(), String
 
 /// A premature answer could make the target drop the only copy of the keys, or leave two copies.
 #[test]
-fn what_became_of_a_move_is_said_once_it_is_decided() {
+fn outcome_is_answered_only_after_the_decision() {
     for decision in [
         SlotRecord::Abort { job: JOB },
         SlotRecord::HandOff { job: JOB },
@@ -126,7 +126,7 @@ fn what_became_of_a_move_is_said_once_it_is_decided() {
 
 /// The source forgets the handoff on confirmation, and would answer a later query with "aborted".
 #[test]
-fn a_source_is_told_that_slots_were_adopted_once_they_are() {
+fn adoption_is_confirmed_only_after_it_is_applied() {
     let staged = SlotRecord::Staged {
         job: JOB,
         position: 5,
@@ -153,7 +153,7 @@ fn a_source_is_told_that_slots_were_adopted_once_they_are() {
 }
 
 #[test]
-fn slots_are_handed_over_in_the_older_way_as_the_log_says() {
+fn legacy_handoff_follows_the_log() {
     let mut it = primary(true, &[assign(7)]);
     let wanted = |at| Request::Export {
         slots: slot(at),
@@ -192,7 +192,7 @@ fn slots_are_handed_over_in_the_older_way_as_the_log_says() {
 /// A tool may die between the export and the handoff request. The export would otherwise block the
 /// slot forever.
 #[test]
-fn an_older_hand_over_that_nobody_asks_for_is_given_up() {
+fn unrequested_legacy_handoff_times_out() {
     let mut it = primary(true, &[assign(7)]);
     let (slots, target, target_node) = (slot(7), TARGET, NODES[1]);
     let request = Request::Export {
@@ -216,7 +216,7 @@ fn an_older_hand_over_that_nobody_asks_for_is_given_up() {
 }
 
 #[test]
-fn a_claim_takes_slots_with_the_sources_leave() {
+fn claim_adopts_slots_after_source_hands_off() {
     let mut it = primary(false, &[]);
     let id = it.claim(slot(7), SOURCE, at(0)).expect("a primary");
     assert!(
@@ -326,7 +326,7 @@ fn a_flush_ends_moves_on_both_sides() {
 
 /// Otherwise the requesters would wait forever instead of asking the new leader.
 #[test]
-fn who_has_asked_hears_that_this_node_leads_no_longer() {
+fn pending_requests_fail_on_leadership_loss() {
     let mut coming = claim(OTHER_JOB, 9);
     if let SlotRecord::Claim { source, .. } = &mut coming {
         *source = TARGET;
@@ -365,7 +365,7 @@ fn who_has_asked_hears_that_this_node_leads_no_longer() {
 /// No other node finishes a previous primary's jobs, so their slots would stay hidden or blocked
 /// forever.
 #[test]
-fn a_new_primary_takes_up_what_the_last_one_has_left() {
+fn new_primary_resumes_unfinished_jobs() {
     let staged = |job| SlotRecord::Staged { job, position: 5 };
     let hand_off = SlotRecord::HandOff { job: JOB };
     let abort = SlotRecord::Abort { job: JOB };
@@ -425,7 +425,7 @@ fn finished_moves_are_shown_for_a_while() {
 
 /// An event for one job must not affect the others.
 #[test]
-fn moves_go_on_by_themselves() {
+fn jobs_are_independent() {
     let mut it = primary(false, &[]);
     for (job, slot) in [(JOB, 7), (OTHER_JOB, 9)] {
         assert_eq!(establish(&mut it, job, slot), Ok(()));
@@ -448,7 +448,7 @@ fn moves_go_on_by_themselves() {
 /// Otherwise the source would keep waiting for a reply, and the job would block other imports of
 /// the slot.
 #[test]
-fn a_source_hears_that_its_slots_are_not_taken() {
+fn rejected_stage_fails_the_establish() {
     let mut it = primary(false, &[]);
     assert_eq!(establish(&mut it, JOB, 7), Ok(()));
     it.on_record(&claim(OTHER_JOB, 7), at(0));
@@ -496,7 +496,7 @@ fn a_claim_ends_when_either_shard_refuses_it() {
 
 /// A `PutAside` for slots that are being exported would be rejected repeatedly.
 #[test]
-fn slots_that_leave_are_given_up_behind_their_job() {
+fn give_up_aborts_the_export_first() {
     let mut shard = ShardSlots::new(SOURCE);
     let both = SlotRanges::new(&[(1, 2)]).expect("slots");
     let (slots, taken) = (SlotRanges::new(&[(1, 3)]).expect("slots"), 1);
@@ -526,7 +526,7 @@ fn slots_that_leave_are_given_up_behind_their_job() {
 
 /// Another formerly standalone node may have an equal claim to the same slots.
 #[test]
-fn slots_of_before_the_cluster_are_to_be_settled_unless_they_leave() {
+fn unsettled_excludes_exported_slots() {
     let mut shard = ShardSlots::new(SOURCE);
     for (at, taken) in [(1, ALONE), (2, ALONE), (3, SETTLED)] {
         let slots = slot(at);

@@ -178,7 +178,7 @@ fn check(record: &SlotRecord, first: u16, becomes: Result<&str, SlotError>) {
 }
 
 #[test]
-fn slots_are_given_and_taken_only_where_nothing_else_is_under_way() {
+fn assign_and_unassign_require_idle_slots() {
     use SlotError::*;
     for (first, assigned, raised, unassigned) in [
         (0, Err(AlreadyOwned(0)), Ok("owned"), Ok("free")),
@@ -275,7 +275,7 @@ fn a_move_begins_only_with_slots_that_nothing_else_moves() {
 }
 
 #[test]
-fn a_move_has_a_name_of_its_own_and_two_sides() {
+fn job_needs_unique_id_and_distinct_shards() {
     for job in [EXPORTED, HANDED_OFF, STAGED, STAGING, CLAIMED, ASIDE] {
         let duplicate = Err(SlotError::DuplicateJob(job));
         check(&export(job, 0), 0, duplicate);
@@ -314,7 +314,7 @@ fn slots_are_put_aside_only_for_a_newer_claim() {
 }
 
 #[test]
-fn a_job_goes_on_only_from_where_it_stands() {
+fn job_records_are_valid_only_in_the_right_state() {
     use SlotError::*;
     let unknown = |job| Err(UnknownJob(job));
     type Step = fn(JobId) -> SlotRecord;
@@ -401,7 +401,7 @@ fn a_job_goes_on_only_from_where_it_stands() {
 }
 
 #[test]
-fn a_slot_is_opened_where_its_keys_are_or_may_come() {
+fn setslot_records_check_ownership() {
     use SlotError::*;
     let node = NodeId([9; 20]);
     for (slot, migrating, importing) in [
@@ -439,7 +439,7 @@ fn a_slot_is_opened_where_its_keys_are_or_may_come() {
 }
 
 #[test]
-fn slots_take_their_epochs_along() {
+fn epochs_move_with_their_slots() {
     let mut shard = one_of_each();
     let own = SlotEpoch::taken(TAKEN, ME);
     assert_eq!(shard.epoch(0), own);
@@ -486,7 +486,7 @@ fn a_hand_off_is_forgotten_when_its_slots_are_back_from_the_target() {
 }
 
 #[test]
-fn a_shard_knows_what_no_client_may_see_and_what_should_not_be_there() {
+fn hidden_and_foreign_slots_are_reported() {
     let shard = one_of_each();
     let hidden: Vec<u16> = shard.hidden().iter().collect();
     assert_eq!(hidden, [30, 31, 40, 41, 60, 61]);
@@ -506,7 +506,7 @@ fn a_shard_knows_what_no_client_may_see_and_what_should_not_be_there() {
 
 /// An earlier release can read only snapshots in the old format.
 #[test]
-fn a_snapshot_has_the_new_form_only_if_something_needs_it() {
+fn snapshot_uses_new_format_only_when_needed() {
     let none = SlotEpochs::default;
     let (slots, source, source_node) = (ranges(90), OTHER, NODE);
     let old = [

@@ -3,12 +3,12 @@
 
 use super::{follow, half, lead, owning, quorum, three_shards};
 use crate::world::{World, config, name, shard};
-use holdfast_cluster_bus::{BusConfig, Failover, Hindrance, ShardTruth};
+use holdfast_cluster_bus::{BusConfig, DebugFault, Failover, ShardTruth};
 use holdfast_ids::{ALONE, SETTLED, ShardRole, SlotEpoch, SlotSet};
 
 /// A shard is lost, the operator forgets it and reassigns its slots, and then it returns.
 #[test]
-fn a_shard_that_returns_gives_way_to_whoever_was_given_its_slots() {
+fn returning_shard_yields_to_new_owner() {
     let mut world = three_shards();
     let free = SlotSet::from_ranges([(0, 99)]);
     world.kill(0);
@@ -61,7 +61,7 @@ fn a_shard_that_returns_gives_way_to_whoever_was_given_its_slots() {
 
 /// The returning shard holds the only copies of the keys in its remaining slots.
 #[test]
-fn a_shard_that_returns_gives_up_no_more_than_was_taken() {
+fn returning_shard_yields_only_reassigned_slots() {
     let mut world = three_shards();
     world.kill(0);
     let now = world.now;
@@ -118,7 +118,7 @@ fn shard_without_slots() -> World {
 /// The node is elected while replies to its earlier pings are in flight. Those replies say nothing
 /// about its slots.
 #[test]
-fn a_shard_that_returns_goes_by_no_answers_to_earlier_questions() {
+fn returning_shard_ignores_replies_to_earlier_pings() {
     let mut world = shard_without_slots();
     world.restart(0);
     world.buses[0].on_tick(world.now);
@@ -138,7 +138,7 @@ fn a_shard_that_returns_goes_by_no_answers_to_earlier_questions() {
 /// The new owner is down. The returning shard must not serve until other nodes have reported the
 /// reassignment.
 #[test]
-fn a_shard_that_returns_is_told_by_others_whose_its_slots_are() {
+fn returning_shard_learns_new_owner_from_other_nodes() {
     let mut world = shard_without_slots();
     world.kill(1);
 
@@ -197,7 +197,7 @@ fn comes_back_without_slots(mut world: World) {
 
 /// Otherwise the new owner would delete its keys, including all writes since the reassignment.
 #[test]
-fn a_shard_that_returns_gives_way_to_a_node_without_a_log() {
+fn returning_shard_yields_to_plain_node() {
     let mut world = one_durable_shard(3);
     world.kill(0);
     let now = world.now;
@@ -216,7 +216,7 @@ fn a_shard_that_returns_gives_way_to_a_node_without_a_log() {
 
 /// The new owner does not know the shard, which was forgotten before it joined.
 #[test]
-fn a_shard_that_returns_gives_way_to_a_node_that_has_come_since() {
+fn returning_shard_yields_to_node_that_joined_later() {
     let mut world = one_durable_shard(2);
     world.kill(0);
     let now = world.now;
@@ -231,7 +231,7 @@ fn a_shard_that_returns_gives_way_to_a_node_that_has_come_since() {
 /// A node was partitioned together with the lost shard. It remembers an epoch of that shard above
 /// the one under which the slots were taken, and reports it to the new owner.
 #[test]
-fn slots_do_not_go_back_to_a_lost_shard_that_somebody_remembers() {
+fn stale_gossip_does_not_return_slots_to_lost_shard() {
     for starts_again in [false, true] {
         let mut world = one_durable_shard(3);
         world.cut = [(0, 2), (1, 2)].into();
@@ -277,7 +277,7 @@ fn take_over(world: &mut World) {
 
 /// No node has forgotten the shard, so its claim is processed as soon as it returns.
 #[test]
-fn a_shard_that_returns_gives_way_to_a_replica_that_was_told_to_take_over() {
+fn returning_shard_yields_to_replica_after_takeover() {
     for starts_again in [false, true] {
         let mut world = followed_shard();
         world.kill(0);
@@ -296,7 +296,7 @@ fn a_shard_that_returns_gives_way_to_a_replica_that_was_told_to_take_over() {
 /// A node was partitioned together with the shard and remembers a greater epoch of it. The
 /// restarted replica no longer knows that the shard has a log, and must not follow the dead node.
 #[test]
-fn a_replica_that_has_taken_over_does_not_go_back_to_a_lost_shard() {
+fn promoted_replica_does_not_follow_lost_shard() {
     let mut world = followed_shard();
     world.cut = [(0, 2), (1, 2)].into();
     world.run(5000);
@@ -315,7 +315,7 @@ fn a_replica_that_has_taken_over_does_not_go_back_to_a_lost_shard() {
 /// The shard releases its slots for the replica and immediately loses its leader. The next leader
 /// never owned the slots.
 #[test]
-fn a_replica_gets_what_an_earlier_leader_has_given_up() {
+fn replica_takes_slots_released_by_previous_leader() {
     let mut world = World::new(3, |n| BusConfig {
         quorum: n < 2,
         ..config(n)
@@ -342,7 +342,7 @@ fn a_replica_gets_what_an_earlier_leader_has_given_up() {
 /// A shard has released its slots to its plain replica. A partitioned member still considers itself
 /// the leader, and would take all slots back if it raised its epoch.
 #[test]
-fn a_leader_that_nobody_follows_outbids_nobody() {
+fn leader_without_quorum_does_not_raise_its_epoch() {
     let mut world = World::new(3, |n| BusConfig {
         quorum: n < 2,
         ..config(n)
@@ -376,7 +376,7 @@ fn a_leader_that_nobody_follows_outbids_nobody() {
 /// All nodes restart, the shard first. It does not advertise its log to nodes that have not
 /// contacted it yet.
 #[test]
-fn a_shard_that_is_back_first_gives_way_as_well() {
+fn shard_that_restarts_first_still_yields() {
     let mut world = followed_shard();
     world.kill(0);
     world.run(5000);
@@ -397,7 +397,7 @@ fn a_shard_that_is_back_first_gives_way_as_well() {
 /// The shard has not released its slots yet. The replica has had no recent message from it, because
 /// only other nodes have pinged it.
 #[test]
-fn a_shard_that_answers_is_not_lost_because_a_replica_is_told_to_take_over() {
+fn takeover_does_not_override_reachable_shard() {
     let mut world = followed_shard();
     world.now.mono_ms += 1500;
     take_over(&mut world);
@@ -409,7 +409,7 @@ fn a_shard_that_answers_is_not_lost_because_a_replica_is_told_to_take_over() {
 /// A shard takes back slots that it handed off to a shard that was then lost. If the lost shard
 /// returns, its claim must lose.
 #[test]
-fn slots_that_are_taken_again_have_a_greater_epoch() {
+fn retaken_slots_get_a_greater_epoch() {
     let mut world = three_shards();
     let now = world.now;
     let bus = &mut world.buses[1];
@@ -431,7 +431,7 @@ fn slots_that_are_taken_again_have_a_greater_epoch() {
 /// would treat the slots as returned and forget the handoff, and the other shard would then delete
 /// the keys.
 #[test]
-fn slots_that_left_between_two_terms_have_a_greater_epoch_when_they_are_taken_again() {
+fn slots_handed_off_between_terms_get_a_greater_epoch_when_retaken() {
     let mut world = three_shards();
     let now = world.now;
     let bus = &mut world.buses[1];
@@ -470,13 +470,13 @@ fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
 
 /// A shard that has released slots has no claim to them, even if other nodes remember one.
 #[test]
-fn claims_that_were_given_up_are_not_told() {
+fn released_claims_are_not_gossiped() {
     give_slots_up(false);
 }
 
 /// As above, but the shard is lost and can no longer retract its claim.
 #[test]
-fn claims_of_a_lost_shard_that_were_given_up_are_not_told() {
+fn released_claims_of_lost_shard_are_not_gossiped() {
     give_slots_up(true);
 }
 
@@ -519,7 +519,7 @@ fn give_slots_up(is_lost: bool) {
 /// moves. The stale epochs would force the next owner to quarantine the keys, leaving them
 /// unserved.
 #[test]
-fn epochs_that_a_rebuilt_shard_has_lost_do_not_count_against_the_next_one() {
+fn epochs_lost_in_a_rebuild_do_not_outrank_the_next_owner() {
     let mut world = three_shards();
     let owning_moved = |n, last, moves| {
         let mut truth = owning(n, 0, last, 7);
@@ -568,7 +568,7 @@ fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
 /// The lost nodes of a shard return after it was rebuilt, and the operator rebuilds it again from
 /// one of them.
 #[test]
-fn of_two_that_were_rebuilt_from_one_shard_the_later_one_gives_way() {
+fn later_of_two_rebuilt_shards_yields() {
     let before = 7;
     for lines in [[3, 5], [5, 3]] {
         let mut world = World::new(2, quorum);
@@ -584,7 +584,7 @@ fn of_two_that_were_rebuilt_from_one_shard_the_later_one_gives_way() {
 }
 
 #[test]
-fn one_of_two_rebuilt_shards_gives_way_when_a_partition_heals() {
+fn one_of_two_rebuilt_shards_yields_when_partition_heals() {
     let before = 7;
     for lines in [[3, 5], [5, 3]] {
         let mut world = World::new(2, quorum);
@@ -606,7 +606,7 @@ fn one_of_two_rebuilt_shards_gives_way_when_a_partition_heals() {
 
 /// A node rebuilt from an old log does not know the shard's current leader.
 #[test]
-fn followers_tell_a_rebuilt_node_that_its_shard_is_served() {
+fn followers_advertise_served_lineage_to_rebuilt_node() {
     let before = 7;
     let mut world = World::new(3, quorum);
     world.cut.insert((0, 2));
@@ -623,7 +623,7 @@ fn followers_tell_a_rebuilt_node_that_its_shard_is_served() {
 
 /// The shard has been served continuously, although not by this node.
 #[test]
-fn a_new_leader_does_not_give_way_to_a_shard_that_was_rebuilt_later() {
+fn new_leader_does_not_yield_to_later_rebuild() {
     let before = 7;
     let mut world = World::new(3, quorum);
     world.meet_all();
@@ -645,7 +645,7 @@ fn a_new_leader_does_not_give_way_to_a_shard_that_was_rebuilt_later() {
 
 /// The lost nodes learn from the shard's log that they were abandoned.
 #[test]
-fn a_rebuilt_shard_does_not_give_way_to_its_lost_nodes() {
+fn rebuilt_shard_does_not_yield_to_its_lost_nodes() {
     let mut world = World::new(2, quorum);
     world.meet(0, 1);
     world.run(2000);
@@ -659,7 +659,7 @@ fn a_rebuilt_shard_does_not_give_way_to_its_lost_nodes() {
 /// The lost nodes are a majority of their old configuration, and no member that could notify them
 /// through the log remains.
 #[test]
-fn the_lost_nodes_of_a_rebuilt_shard_hear_that_it_goes_on_without_them() {
+fn lost_nodes_learn_that_their_shard_was_rebuilt() {
     let mut world = World::new(3, quorum);
     world.meet_all();
     world.run(2000);
@@ -674,7 +674,7 @@ fn the_lost_nodes_of_a_rebuilt_shard_hear_that_it_goes_on_without_them() {
 
 /// The leader joined after the rebuild and learns the ended lineage late.
 #[test]
-fn a_leader_that_has_yet_to_hear_of_a_rebuild_is_not_outlived_by_the_lost_nodes() {
+fn leader_unaware_of_rebuild_does_not_yield_to_lost_nodes() {
     let mut world = World::new(2, quorum);
     world.meet(0, 1);
     world.run(2000);
@@ -691,7 +691,7 @@ fn a_leader_that_has_yet_to_hear_of_a_rebuild_is_not_outlived_by_the_lost_nodes(
 /// The bus is unauthenticated: an unknown peer can get a leader to connect to it and then
 /// impersonate a member of its shard.
 #[test]
-fn nobody_gives_way_to_a_unknown_peer() {
+fn leader_does_not_yield_to_unproven_lineage() {
     for lines in [vec![7], vec![7, 9]] {
         let mut world = World::new(2, quorum);
         world.meet(0, 1);
@@ -716,7 +716,7 @@ fn nobody_gives_way_to_a_unknown_peer() {
 /// In a new cluster one node keeps config epoch 0. It must not count as fresh when it is the only
 /// node left.
 #[test]
-fn whoever_is_left_alone_takes_slots_under_a_new_epoch() {
+fn last_remaining_node_takes_slots_under_a_new_epoch() {
     let mut world = three_shards();
     let now = world.now;
     let last = (0..3).min_by_key(|n| world.buses[*n].myself().epoch);
@@ -732,7 +732,7 @@ fn whoever_is_left_alone_takes_slots_under_a_new_epoch() {
 /// Slots given to a node that has left its cluster are undisputed. They must not override existing
 /// claims when the node joins another cluster.
 #[test]
-fn a_node_that_was_reset_begins_with_the_least_epoch() {
+fn reset_node_starts_with_the_lowest_epoch() {
     let mut world = three_shards();
     let now = world.now;
     world.buses[2].reset(None, shard(9), now);
@@ -748,7 +748,7 @@ fn a_node_that_was_reset_begins_with_the_least_epoch() {
 /// The node discovered other nodes through an aborted handshake. Those nodes do not know which
 /// slots it has.
 #[test]
-fn slots_settle_only_among_nodes_that_were_heard() {
+fn slots_settle_only_after_direct_contact() {
     let mut world = three_shards();
     world.run(2000);
     assert!(world.buses[0].is_settling(world.now));
@@ -761,7 +761,7 @@ fn slots_settle_only_among_nodes_that_were_heard() {
     world.run(3000);
     let now = world.now;
     world.buses[0].set_self(owning(0, 0, 99, ALONE), now);
-    world.buses[1].hinder(Hindrance::DropPackets(-2));
+    world.buses[1].hinder(DebugFault::DropPackets(-2));
     world.cut.insert((0, 2));
     world.meet(1, 0);
     world.run(6000);
@@ -771,7 +771,7 @@ fn slots_settle_only_among_nodes_that_were_heard() {
 
 /// The slots of a reachable shard are not free, regardless of the local slot table.
 #[test]
-fn a_forgotten_shard_that_answers_still_has_its_slots() {
+fn reachable_forgotten_shard_keeps_its_slots() {
     let mut world = three_shards();
     let (theirs, other) = ([5].into_iter().collect(), [300].into_iter().collect());
     world.buses[1].del_slots(&theirs);
@@ -799,7 +799,7 @@ fn a_forgotten_shard_that_answers_still_has_its_slots() {
 /// The forgotten node repeats its claims once it reconnects, but an operator could reassign its
 /// slots before then.
 #[test]
-fn a_shard_that_answers_has_its_slots_from_the_moment_in_which_it_is_forgotten() {
+fn reachable_shard_keeps_its_slots_right_after_forget() {
     let mut world = three_shards();
     let now = world.now;
     world.kill(2);
@@ -817,7 +817,7 @@ fn a_shard_that_answers_has_its_slots_from_the_moment_in_which_it_is_forgotten()
 /// The leader dies and is forgotten before a successor is elected. The successor has the keys, and
 /// would have to quarantine them if the slots were reassigned.
 #[test]
-fn a_shard_without_a_leader_has_its_slots_until_all_of_it_is_forgotten() {
+fn leaderless_shard_keeps_its_slots_until_all_nodes_are_forgotten() {
     let mut world = World::new(3, quorum);
     world.meet_all();
     for (n, first, last) in [(0, 0, 99), (1, 100, 16383)] {
@@ -840,7 +840,7 @@ fn a_shard_without_a_leader_has_its_slots_until_all_of_it_is_forgotten() {
 
 /// As above, but the node learns of the `CLUSTER FORGET` through gossip.
 #[test]
-fn a_shard_that_answers_has_its_slots_when_others_have_it_forgotten() {
+fn reachable_shard_keeps_its_slots_when_forgotten_by_gossip() {
     let mut world = three_shards();
     let now = world.now;
     world.buses[1].forget(&name(0), now).unwrap();
@@ -891,7 +891,7 @@ fn three_shards_and_a_newcomer() -> World {
 /// after `MEET` it would instead use the lowest epoch, and lose them to a lost shard's remembered
 /// claims.
 #[test]
-fn a_newcomer_that_awaits_nobody_knows_whose_the_slots_are() {
+fn new_node_knows_all_slot_owners_once_it_stops_waiting() {
     let mut world = three_shards_and_a_newcomer();
     assert_eq!(world.buses[3].awaited(world.now), None, "it is alone");
     world.meet(3, 0);
@@ -910,7 +910,7 @@ fn a_newcomer_that_awaits_nobody_knows_whose_the_slots_are() {
 
 /// After the handshake times out, the node is alone and may be given slots.
 #[test]
-fn a_node_does_not_await_for_long_whom_it_greets_in_vain() {
+fn new_node_stops_waiting_after_handshake_timeout() {
     let mut world = three_shards_and_a_newcomer();
     world.kill(0);
     world.meet(3, 0);
@@ -921,7 +921,7 @@ fn a_node_does_not_await_for_long_whom_it_greets_in_vain() {
 
 /// Gossip reports that the down node exists, but not which slots it owns.
 #[test]
-fn a_newcomer_awaits_a_shard_that_is_down_until_it_is_to_forget_it() {
+fn new_node_waits_for_down_shard_until_it_is_forgotten() {
     let mut world = three_shards_and_a_newcomer();
     world.kill(1);
     world.run(10_000);
@@ -966,7 +966,7 @@ fn others_serve_while_a_shards_slots_have_no_owner() {
 /// A node is not pinged while gossip reports recent pongs from it, so it may be silent for several
 /// node timeouts.
 #[test]
-fn a_shard_that_is_well_but_silent_still_has_its_slots() {
+fn healthy_but_silent_shard_keeps_its_slots() {
     let mut world = three_shards();
     let theirs = SlotSet::from_ranges([(5, 5)]);
     for is_forgotten in [false, true] {
@@ -983,7 +983,7 @@ fn a_shard_that_is_well_but_silent_still_has_its_slots() {
 
 /// A deposed leader may advertise slots that its shard has handed off.
 #[test]
-fn only_leaders_with_a_quorum_say_who_has_keys() {
+fn claims_of_leaders_excludes_leaders_without_quorum() {
     let mut world = three_shards();
     for followed in [true, false] {
         let now = world.now;

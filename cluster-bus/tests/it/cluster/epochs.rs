@@ -36,7 +36,7 @@ fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
 /// Tools take a lost shard's slots one at a time, all under one epoch. Reuse must stop once another
 /// node reaches that epoch, because its claim could win the tie.
 #[test]
-fn an_epoch_is_drawn_anew_once_others_have_reached_it() {
+fn slot_epoch_is_not_reused_once_others_reach_it() {
     for by_log in [true, false] {
         let mut world = three_shards();
         let drawn = world.buses[1].draw_slot_epoch();
@@ -57,7 +57,7 @@ fn an_epoch_is_drawn_anew_once_others_have_reached_it() {
 /// A node is asked to add slots before it has contacted the others, and one of the slots turns out
 /// to have an owner. A new claim to that slot would make the owner's shard give it up.
 #[test]
-fn slots_that_were_lost_meanwhile_are_not_claimed_anew() {
+fn slots_lost_in_the_meantime_are_not_reclaimed() {
     let mut world = World::new(3, |n| BusConfig {
         blacklist_ttl_s: 1,
         ..config(n)
@@ -125,7 +125,7 @@ fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
 /// Clients are never sent to such a node, and in a new cluster these epochs keep changing for
 /// minutes.
 #[test]
-fn the_epoch_of_a_node_without_slots_makes_no_new_table() {
+fn epoch_of_slotless_node_does_not_change_the_view() {
     let mut world = World::new(3, config);
     let now = world.now;
     world.buses[0].add_slots(&SlotSet::full(), now).unwrap();

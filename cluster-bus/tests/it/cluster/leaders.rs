@@ -2,7 +2,7 @@
 
 use super::{follow, half, lead, quorum, set_self, third, three_shards, two_quorum_shards};
 use crate::world::{World, config, name, shard};
-use holdfast_cluster_bus::{Bus, BusConfig, DownReason, Hindrance, Reach};
+use holdfast_cluster_bus::{Bus, BusConfig, DebugFault, DownReason, Reach};
 use holdfast_ids::{ShardRole, SlotSet};
 
 #[test]
@@ -37,7 +37,7 @@ fn a_new_leader_is_followed_at_once() {
 
 /// From then on, any node directs clients that read from replicas to this replica.
 #[test]
-fn all_hear_at_once_that_a_replica_has_its_data() {
+fn replica_broadcasts_when_it_has_data() {
     let mut world = two_quorum_shards();
     for offset in [1, 0, 1] {
         world.offsets[1] = offset;
@@ -61,7 +61,7 @@ fn a_replica_asks_its_leader_for_the_leadership() {
 /// The log names the new leader before the bus does, so the old leader first announces its new role
 /// under a stale epoch.
 #[test]
-fn an_old_leader_is_a_replica_for_all_as_soon_as_the_new_one_is_heard() {
+fn old_leader_is_seen_as_replica_once_new_leader_announces() {
     let mut world = two_quorum_shards();
     world.buses[0].bump_epoch();
     world.run(2000);
@@ -77,7 +77,7 @@ fn an_old_leader_is_a_replica_for_all_as_soon_as_the_new_one_is_heard() {
 /// Syncing `nodes.conf` takes many milliseconds, during which clients would be sent to the old
 /// leader.
 #[test]
-fn nobody_waits_for_a_disk_to_hear_who_leads_a_durable_shard() {
+fn durable_leader_change_does_not_wait_for_disk() {
     let mut world = two_quorum_shards();
     let saves = |world: &World, n: usize| {
         let begin = format!("{n} Persist ");
@@ -96,7 +96,7 @@ fn nobody_waits_for_a_disk_to_hear_who_leads_a_durable_shard() {
 /// An old leader waits for this before it shuts down. All other nodes get the announcement at the
 /// same time.
 #[test]
-fn an_old_leader_knows_when_the_new_one_has_told_the_others() {
+fn old_leader_knows_when_new_leader_has_announced() {
     let mut world = two_quorum_shards();
     assert!(!world.buses[0].has_heard_leader(), "it leads itself");
     follow(&mut world, 0, 0, 1, half(true));
@@ -107,7 +107,7 @@ fn an_old_leader_knows_when_the_new_one_has_told_the_others() {
 
 /// The executor, which reports the log's slots, may be busy for a long time.
 #[test]
-fn an_old_leader_follows_the_new_one_before_the_log_has_spoken() {
+fn old_leader_follows_new_one_before_log_state_arrives() {
     let mut world = two_quorum_shards();
     let now = world.now;
     world.buses[0].step_down(None, now);
@@ -119,7 +119,7 @@ fn an_old_leader_follows_the_new_one_before_the_log_has_spoken() {
 /// Members know the leader from the log. A new member or a former leader advertises its role on the
 /// bus only later.
 #[test]
-fn a_member_is_listed_as_a_replica_before_it_says_so() {
+fn member_is_listed_as_replica_before_it_announces() {
     let mut world = two_quorum_shards();
     world.cut.insert((0, 1));
     set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
@@ -176,7 +176,7 @@ fn a_new_leader_wins_even_if_the_old_one_had_a_greater_epoch() {
 
 /// Node 0 leads a durable shard that is about to replace a primary without a log.
 #[test]
-fn a_shard_knows_when_others_may_have_elected_somebody() {
+fn shard_detects_when_it_may_have_missed_an_election() {
     let mut world = World::new(4, |n| BusConfig {
         quorum: n == 0,
         ..config(n)
@@ -238,7 +238,7 @@ fn a_shard_knows_when_others_may_have_elected_somebody() {
 
 /// Such leaders may have been deposed, and their successors may have voted in an election.
 #[test]
-fn a_shard_does_not_go_by_leaders_whom_nobody_follows() {
+fn election_check_ignores_leaders_without_quorum() {
     let mut world = World::new(4, |n| if n < 3 { quorum(n) } else { config(n) });
     world.buses[3].add_slots(&third(2), world.now).unwrap();
     world.meet_all();
@@ -262,7 +262,7 @@ fn a_shard_does_not_go_by_leaders_whom_nobody_follows() {
 /// Builds a cluster in which shards 0 and 2 are durable, with two members each, node 4 is a primary
 /// without a log, and node 5 is its replica. `node` (4 or 5) is then partitioned together with the
 /// two leaders, and both shards elect new leaders.
-fn cut_off_with_leaders(node: usize) -> World {
+fn partitioned_with_leaders(node: usize) -> World {
     let mut world = World::new(6, |n| if n < 4 { quorum(n) } else { config(n) });
     world.buses[4].add_slots(&third(2), world.now).unwrap();
     world.meet_all();
@@ -296,16 +296,16 @@ fn cut_off_with_leaders(node: usize) -> World {
 /// The primary is healthy and reaches the new leaders. Electing its replica would lose acknowledged
 /// writes when the partition heals.
 #[test]
-fn leaders_whom_nobody_follows_elect_nobody() {
-    let world = cut_off_with_leaders(5);
+fn leaders_without_quorum_do_not_vote() {
+    let world = partitioned_with_leaders(5);
     assert!(world.buses[5].myself().replica);
     assert!(world.buses[4].serves());
 }
 
 /// The new leaders have elected the primary's replica.
 #[test]
-fn a_primary_that_reaches_such_leaders_only_serves_nobody() {
-    let world = cut_off_with_leaders(4);
+fn primary_reaching_only_leaders_without_quorum_stops_serving() {
+    let world = partitioned_with_leaders(4);
     assert_eq!(world.owner(1, 16_383), Some(5));
     assert!(!world.buses[4].serves());
 }
@@ -386,7 +386,7 @@ fn a_dead_node_without_slots_is_listed_as_failed() {
 /// The node restarts in between. Some clients refuse to connect to a node that reports
 /// `cluster_state:fail`.
 #[test]
-fn a_node_that_was_removed_and_has_joined_again_is_well() {
+fn removed_node_is_healthy_after_rejoining() {
     let mut world = two_quorum_shards();
     set_self(&mut world, 1, 0, ShardRole::Removed, half(true));
     assert!(world.buses[1].myself().failed);
@@ -442,7 +442,7 @@ fn the_only_shard_is_down_without_its_primary() {
 }
 
 #[test]
-fn a_witness_that_leads_for_a_moment_is_nobodys_primary() {
+fn temporary_witness_leader_gets_no_replicas() {
     let mut world = World::new(3, |n| BusConfig {
         witness: n == 2,
         ..quorum(n)
@@ -474,7 +474,7 @@ fn a_witness_that_leads_for_a_moment_is_nobodys_primary() {
 
 /// A node that restarts alone, or together with the whole cluster, serves immediately.
 #[test]
-fn nobody_waits_for_nodes_that_do_not_answer() {
+fn new_leader_does_not_wait_for_unreachable_nodes() {
     let mut world = three_shards();
     for n in 0..3 {
         world.kill(n);
@@ -525,7 +525,7 @@ fn three_quorum_shards() -> World {
 /// The node was removed from its shard and has rejoined it, but the other nodes have it blacklisted
 /// and ignore gossip about it.
 #[test]
-fn a_forgotten_node_is_taken_back_once_it_has_to_lead_its_shard() {
+fn forgotten_node_is_readmitted_when_it_leads_its_shard() {
     let mut world = three_quorum_shards();
     let now = world.now;
     for n in [0, 2, 3, 4, 5] {
@@ -580,7 +580,7 @@ fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
 /// The new leader came from another shard, which one node does not know yet. The old leader either
 /// stays up or restarts; after a restart, its first message omits its shard ID.
 #[test]
-fn a_shard_is_covered_while_its_new_leader_is_taken_for_a_node_of_another_one() {
+fn shard_stays_covered_while_new_leader_has_stale_shard_id() {
     for starts_again in [false, true] {
         let mut world = three_quorum_shards();
         world.cut.insert((2, 5));
@@ -607,7 +607,7 @@ fn a_shard_is_covered_while_its_new_leader_is_taken_for_a_node_of_another_one() 
 }
 
 #[test]
-fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
+fn primary_with_quorum_is_trusted_on_first_message() {
     let mut world = three_quorum_shards();
     // Partition shard 4 from the rest and let its replica take over.
     let sides = (0..4).flat_map(|a| [(a, 4), (a, 5)]);
@@ -644,7 +644,7 @@ fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
 /// timeouts.
 fn end_pings(world: &mut World) {
     for (n, bus) in world.buses.iter_mut().enumerate() {
-        bus.hinder(Hindrance::NoRandomPing(true));
+        bus.hinder(DebugFault::NoRandomPing(true));
         bus.reconfigure(BusConfig {
             ping_interval_ms: Some(3_600_000),
             ..quorum(n)
@@ -656,7 +656,7 @@ fn end_pings(world: &mut World) {
 /// A primary without a log may keep accepting writes until it learns that other nodes can elect its
 /// replica.
 #[test]
-fn a_leader_tells_all_nodes_that_it_has_lost_its_quorum() {
+fn leader_broadcasts_loss_of_quorum() {
     let mut world = three_quorum_shards();
     end_pings(&mut world);
     for (followed, ms) in [(false, 6000), (true, 300)] {
@@ -671,7 +671,7 @@ fn a_leader_tells_all_nodes_that_it_has_lost_its_quorum() {
 /// The leader loses its quorum too briefly to broadcast it, but one node happens to see it. That
 /// node must not rely on gossip, which only says that the leader responds.
 #[test]
-fn a_leader_that_has_lost_its_quorum_is_asked_whether_it_has_it_again() {
+fn leader_without_quorum_is_pinged_directly() {
     let mut world = three_quorum_shards();
     end_pings(&mut world);
     for (n, ms) in [(0, 1700), (1, 100)] {
@@ -694,7 +694,7 @@ fn a_leader_that_has_lost_its_quorum_is_asked_whether_it_has_it_again() {
 
 /// A busy new leader may announce itself before it has processed its followers' acknowledgements.
 #[test]
-fn a_new_leader_tells_all_nodes_that_a_quorum_follows_it() {
+fn new_leader_broadcasts_its_quorum() {
     let mut world = three_quorum_shards();
     end_pings(&mut world);
     follow(&mut world, 4, 4, 5, third(2));
@@ -709,7 +709,7 @@ fn a_new_leader_tells_all_nodes_that_a_quorum_follows_it() {
 /// Monitoring may query any node. Clients of other shards are still served, and some, such as
 /// ioredis, refuse to connect to a node whose `cluster_state` is `fail`.
 #[test]
-fn all_nodes_say_that_a_shard_has_lost_its_quorum() {
+fn all_nodes_report_a_shards_loss_of_quorum() {
     let mut world = three_quorum_shards();
     let are_well = |world: &World| [0, 1, 2, 3].map(|n| world.buses[n].is_well());
     assert_eq!(are_well(&world), [true; 4]);
@@ -736,7 +736,7 @@ fn all_nodes_say_that_a_shard_has_lost_its_quorum() {
 }
 
 #[test]
-fn a_failure_report_about_a_primary_that_is_heard_is_not_believed() {
+fn failure_report_about_reachable_leader_is_ignored() {
     for followed in [true, false] {
         let mut world = three_quorum_shards();
         let now = world.now;
@@ -752,7 +752,7 @@ fn a_failure_report_about_a_primary_that_is_heard_is_not_believed() {
 }
 
 #[test]
-fn a_shard_hears_who_has_followed_a_primary_that_it_cannot_reach() {
+fn shard_learns_successor_of_unreachable_primary() {
     let mut world = three_quorum_shards();
     world.cut = [(0, 4), (0, 5), (1, 4), (1, 5)].into();
     world.kill(4);
@@ -772,7 +772,7 @@ fn a_shard_hears_who_has_followed_a_primary_that_it_cannot_reach() {
 /// A witness leaves a shard when its data nodes have moved to other shards, but not when they are
 /// merely silent.
 #[test]
-fn only_a_node_that_answers_is_of_another_shard() {
+fn only_reachable_node_counts_as_moved_to_another_shard() {
     let mut world = two_quorum_shards();
     let is_elsewhere = |world: &World| world.buses[2].is_elsewhere(&name(0), &shard(0));
     let now = world.now;

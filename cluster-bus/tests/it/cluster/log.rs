@@ -56,7 +56,7 @@ impl Subscriber for Log {
 }
 
 #[test]
-fn the_log_calls_nodes_by_the_names_that_people_have_given_them() {
+fn log_uses_human_nodenames() {
     let mut world = World::settled(4, |n| BusConfig {
         human_nodename: match n {
             2 => "third".into(),
@@ -125,7 +125,7 @@ fn with_replicas() -> World {
 
 /// Tools and operators search the log for Valkey's messages.
 #[test]
-fn the_log_tells_of_a_failover_that_the_old_primary_tells_first() {
+fn log_reports_failover_announced_first_by_old_primary() {
     let mut world = with_replicas();
     assert!(world.buses[1].set_importing(0, &name(0)));
     assert!(world.buses[1].set_migrating(6000, &name(0)));
@@ -168,7 +168,7 @@ fn the_log_tells_of_a_failover_that_the_old_primary_tells_first() {
 }
 
 #[test]
-fn the_log_says_why_nobody_votes_for_a_replica() {
+fn log_explains_denied_votes() {
     let mut world = with_replicas();
     let log = Log::default();
     log.keep_while(|| {

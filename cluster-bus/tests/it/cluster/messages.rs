@@ -6,7 +6,7 @@ use holdfast_cluster_bus::wire::{
     Body, DropReason, Extensions, ForgottenNode, Gossip, HeaderOut, HoldfastInfo, Membership,
     MessageType, decode, encode_bare, encode_ping, encode_update, flags, mflags,
 };
-use holdfast_cluster_bus::{Action, Bus, Hindrance, Now, Reach};
+use holdfast_cluster_bus::{Action, Bus, DebugFault, Now, Reach};
 use holdfast_ids::{NodeId, SlotSet};
 
 /// Builds a header as node `from` would send it.
@@ -43,7 +43,7 @@ fn is_vote(action: &Action) -> bool {
 }
 
 #[test]
-fn a_vote_is_on_disk_before_it_is_sent_and_given_once_an_epoch() {
+fn vote_is_persisted_before_sending_and_granted_once_per_epoch() {
     let mut world = World::settled(4, config);
     let now = world.now;
     // Node 3 becomes a replica of node 2, which fails.
@@ -105,7 +105,7 @@ fn a_vote_is_on_disk_before_it_is_sent_and_given_once_an_epoch() {
 /// A Valkey node automatically becomes a replica of a durable primary once its last slot has moved
 /// there.
 #[test]
-fn nobody_votes_for_a_replica_of_which_the_shards_log_does_not_know() {
+fn plain_replica_of_durable_shard_gets_no_votes() {
     let mut world = World::new(4, |n| if n == 3 { config(n) } else { quorum(n) });
     world.meet_all();
     for n in 0..3 {
@@ -155,7 +155,7 @@ fn an_update_corrects_a_stale_claim() {
 }
 
 #[test]
-fn foreign_bytes_change_nothing() {
+fn unknown_senders_and_garbage_change_nothing() {
     let mut world = World::settled(3, config);
     let before = world.buses[0].describe_all(Reach::default(), world.now);
     let now = world.now;
@@ -184,17 +184,17 @@ fn foreign_bytes_change_nothing() {
 
 /// `CLUSTER INFO` counts dropped messages, and so shows that a `MEET` is being retried.
 #[test]
-fn a_message_that_is_dropped_has_been_received() {
+fn dropped_message_counts_as_received() {
     let mut world = World::new(2, config);
     let meet = MessageType::Meet;
-    world.buses[1].hinder(Hindrance::DropPackets(meet as i64));
-    world.buses[1].hinder(Hindrance::CloseOnDrop(true));
+    world.buses[1].hinder(DebugFault::DropPackets(meet as i64));
+    world.buses[1].hinder(DebugFault::CloseOnDrop(true));
     world.meet(0, 1);
     world.run(1000);
     let received = |world: &World| world.buses[1].stats().received[meet as usize];
     assert!(received(&world) > 2);
     assert_eq!(world.buses[1].node_count(), 1);
-    world.buses[1].hinder(Hindrance::DropPackets(-1));
+    world.buses[1].hinder(DebugFault::DropPackets(-1));
     world.run(1000);
     assert_eq!(world.buses[1].node_count(), 2);
     let sent = world.buses[0].stats().sent[meet as usize];
@@ -203,7 +203,7 @@ fn a_message_that_is_dropped_has_been_received() {
 
 /// No node could ever exceed the maximum epoch.
 #[test]
-fn epochs_far_above_all_others_are_not_believed() {
+fn implausibly_high_epochs_are_rejected() {
     let mut world = three_shards();
     let now = world.now;
     let before = world.buses[1].next_slot_epoch();
@@ -225,7 +225,7 @@ fn epochs_far_above_all_others_are_not_believed() {
 /// An unknown peer raises one node's epochs, in small steps or all at once. The other nodes must
 /// not reject that node and mark it as permanently failed.
 #[test]
-fn a_node_is_heard_whose_epochs_a_unknown_peer_has_raised() {
+fn node_stays_accepted_after_unknown_peer_raises_its_epochs() {
     let mut world = three_shards();
     let (now, none) = (world.now, SlotSet::new());
     let latest = now.unix_ms << 20;
@@ -249,7 +249,7 @@ fn a_node_is_heard_whose_epochs_a_unknown_peer_has_raised() {
 /// The node may have data and slots, which another node could claim forever under the maximum
 /// epoch.
 #[test]
-fn a_node_that_is_alone_does_not_believe_in_the_last_epoch() {
+fn lone_node_rejects_maximum_epoch() {
     let mut world = World::new(1, quorum);
     let (now, none) = (world.now, SlotSet::new());
     let bus = &mut world.buses[0];
@@ -266,7 +266,7 @@ fn a_node_that_is_alone_does_not_believe_in_the_last_epoch() {
 /// Anyone can connect and impersonate a node. A leader that trusted a report that its shard was
 /// rebuilt without it would stop serving or shut down.
 #[test]
-fn a_leader_does_not_end_for_whoever_connects_to_it() {
+fn leader_ignores_lineage_on_inbound_link() {
     for lines in [vec![7], vec![7, 9]] {
         let mut world = two_quorum_shards();
         let now = world.now;
@@ -315,7 +315,7 @@ fn forgotten(nodes: impl IntoIterator<Item = NodeId>, ttl_s: u64) -> Extensions 
 /// An unknown peer can send a blacklist entry over the bus. With an unbounded TTL, nodes that an
 /// operator rejoins would separate again immediately, for as long as any of them keeps the entry.
 #[test]
-fn no_node_is_forgotten_for_long_by_anothers_word() {
+fn gossiped_blacklist_ttl_is_capped() {
     let mut world = World::settled(3, config);
     let (now, none) = (world.now, SlotSet::new());
     let bus = &mut world.buses[0];
@@ -339,7 +339,7 @@ fn no_node_is_forgotten_for_long_by_anothers_word() {
 
 /// Every message lists all forgotten nodes, and other nodes would reject an oversized message.
 #[test]
-fn others_have_only_so_many_nodes_forgotten() {
+fn gossiped_blacklist_size_is_capped() {
     const AT_ONCE: u32 = 2000;
 
     let mut world = World::settled(2, config);
@@ -375,7 +375,7 @@ fn others_have_only_so_many_nodes_forgotten() {
 /// Valkey can announce any text as its address. Such a node is located by the source address of its
 /// own messages.
 #[test]
-fn a_node_that_announces_no_proper_address_is_found() {
+fn node_with_invalid_announced_address_is_found() {
     let mut world = World::settled(2, config);
     let (now, none) = (world.now, SlotSet::new());
     let bus = &mut world.buses[0];

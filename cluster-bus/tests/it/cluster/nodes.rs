@@ -3,11 +3,11 @@
 use super::two_quorum_shards;
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::wire::{MessageType, flags};
-use holdfast_cluster_bus::{Action, Bus, BusConfig, Hindrance, NodesConf, Now, Reach};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, DebugFault, NodesConf, Now, Reach};
 use std::collections::BTreeSet;
 
 #[test]
-fn five_nodes_that_one_of_them_meets_know_each_other() {
+fn five_nodes_discover_each_other_through_one() {
     let world = World::settled(5, config);
     let epochs: BTreeSet<u64> = world.buses.iter().map(|bus| bus.myself().epoch).collect();
     assert_eq!(epochs.len(), 5, "collisions are resolved");
@@ -42,18 +42,18 @@ fn thirty_nodes_find_each_other() {
 
 /// The node that received the `MEET` contacts the other nodes in its gossip.
 #[test]
-fn a_greeting_that_both_sides_give_up_is_made_up_for() {
+fn node_joins_despite_abandoned_handshake() {
     let mut world = World::new(3, config);
     world.meet(1, 2);
     world.run(3000);
-    world.buses[1].hinder(Hindrance::DropPackets(-2));
-    world.buses[2].hinder(Hindrance::DropPackets(MessageType::Meet as i64));
+    world.buses[1].hinder(DebugFault::DropPackets(-2));
+    world.buses[2].hinder(DebugFault::DropPackets(MessageType::Meet as i64));
     world.meet(1, 0);
     world.run(4000);
     let knows = |world: &World, n: usize, other| world.buses[n].node(&name(other)).is_some();
     assert!(knows(&world, 0, 2) && !knows(&world, 1, 0) && !knows(&world, 2, 0));
     for n in [1, 2] {
-        world.buses[n].hinder(Hindrance::DropPackets(-1));
+        world.buses[n].hinder(DebugFault::DropPackets(-1));
     }
     world.run(10_000);
     for bus in &world.buses {
@@ -64,7 +64,7 @@ fn a_greeting_that_both_sides_give_up_is_made_up_for() {
 
 /// Each handshake is answered on a new connection, so the node never appears silent.
 #[test]
-fn a_link_that_is_half_open_is_made_anew_though_somebody_goes_on_to_greet() {
+fn half_open_link_reconnects_despite_repeated_meets() {
     let mut world = World::settled(3, config);
     assert_eq!(world.links(0, 1), 2);
     world.half_open(0, 1);
@@ -78,7 +78,7 @@ fn a_link_that_is_half_open_is_made_anew_though_somebody_goes_on_to_greet() {
 
 /// As in Valkey, operators use this to force all links to reconnect.
 #[test]
-fn a_limit_below_what_a_link_takes_closes_all_of_them() {
+fn tiny_sendbuf_limit_closes_all_links() {
     let mut world = World::settled(3, config);
     world.buses[0].reconfigure(BusConfig {
         link_sendbuf_limit: 1,
@@ -94,7 +94,7 @@ fn a_limit_below_what_a_link_takes_closes_all_of_them() {
 /// Two nodes with different `tls-cluster` settings cannot establish a new link. The same command
 /// may also set a node's `tls-port`.
 #[test]
-fn links_stay_while_tls_is_turned_on_at_one_node_after_the_other() {
+fn links_survive_rolling_tls_enablement() {
     for had_port in [true, false] {
         let with = |n: usize, tls: bool| BusConfig {
             tls_port: match tls || had_port {
@@ -209,7 +209,7 @@ fn cluster_info_counts_slots_and_nodes_by_their_state() {
 
 /// The primary's replica may have taken over during the stall.
 #[test]
-fn a_primary_that_nobody_has_heard_is_down_for_a_moment() {
+fn stalled_primary_is_briefly_down() {
     let mut world = World::settled(3, config);
     let now = world.now;
     world.buses[0].on_absence(now);
@@ -223,7 +223,7 @@ fn a_primary_that_nobody_has_heard_is_down_for_a_moment() {
 
 /// The other nodes have had time to elect its replica, while clients may still reach the primary.
 #[test]
-fn a_primary_that_was_absent_serves_nobody_before_it_hears_the_others() {
+fn stalled_primary_does_not_serve_until_peers_respond() {
     let mut world = World::settled(3, config);
     world.buses[0].reconfigure(BusConfig {
         node_timeout_ms: 15_000,
@@ -242,13 +242,13 @@ fn a_primary_that_was_absent_serves_nobody_before_it_hears_the_others() {
 /// The next regular pings may be half a node timeout away, and clients would have to wait that
 /// long.
 #[test]
-fn a_primary_that_was_absent_asks_the_others_at_once() {
+fn stalled_primary_pings_peers_immediately() {
     let mut world = World::settled(3, |n| BusConfig {
         node_timeout_ms: 60_000,
         ..config(n)
     });
     for bus in &mut world.buses {
-        bus.hinder(Hindrance::NoRandomPing(true));
+        bus.hinder(DebugFault::NoRandomPing(true));
     }
     world.run(1000);
     let now = world.now;
@@ -260,7 +260,7 @@ fn a_primary_that_was_absent_asks_the_others_at_once() {
 /// The primary stalls repeatedly, each time for less than a node timeout. The other nodes' timeouts
 /// keep running.
 #[test]
-fn a_primary_that_is_cut_off_goes_by_the_clock() {
+fn partitioned_primary_counts_its_own_stalls() {
     let mut world = World::settled(3, config);
     world.cut = [(0, 1), (0, 2)].into();
     for _ in 0..3 {
@@ -277,7 +277,7 @@ fn a_primary_that_is_cut_off_goes_by_the_clock() {
 /// No other node can have taken its slots. The view is republished because the executor may have
 /// stopped serving during the stall.
 #[test]
-fn a_primary_that_is_alone_goes_on_at_once() {
+fn lone_primary_resumes_immediately() {
     let mut world = World::settled(1, config);
     world.log = Some(Vec::new());
     let now = world.now;
@@ -291,7 +291,7 @@ fn a_primary_that_is_alone_goes_on_at_once() {
 /// A node that a queued message reports as failed may have recovered, and all recipients would
 /// trust the report.
 #[test]
-fn a_node_that_was_absent_does_not_say_what_it_was_about_to() {
+fn stalled_node_drops_queued_messages() {
     let mut world = World::settled(3, config);
     let now = world.now;
     world.buses[0].publish(false, b"channel", b"old");
@@ -337,15 +337,15 @@ fn a_starved_node_suspects_nobody() {
 ///
 /// From then on it is briefly re-added until gossip removes it again, so which nodes know it at a
 /// given moment depends on ping timing.
-const UNTIL_IT_ASKS_MS: u64 = 2000;
+const REJOIN_DELAY_MS: u64 = 2000;
 
 #[test]
-fn a_forgotten_node_stays_away_for_a_while() {
+fn forgotten_node_is_blacklisted_temporarily() {
     let mut world = World::settled(4, config);
     let now = world.now;
     world.buses[0].forget(&name(3), now).unwrap();
     let knows = |world: &World, n: usize| world.buses[n].node(&name(3)).is_some();
-    for _ in 0..UNTIL_IT_ASKS_MS / 100 {
+    for _ in 0..REJOIN_DELAY_MS / 100 {
         world.run(100);
         assert!(!knows(&world, 0), "regardless of gossip");
     }
@@ -371,13 +371,13 @@ fn a_forgotten_node_stays_away_for_a_while() {
 
 /// The shard looks up its members' addresses on the bus.
 #[test]
-fn a_shard_keeps_a_member_that_others_were_told_to_forget() {
+fn shard_keeps_member_forgotten_by_other_nodes() {
     let mut world = two_quorum_shards();
     world.buses[0].set_members([name(0), name(1)].into());
     let now = world.now;
     world.buses[2].forget(&name(1), now).unwrap();
     let knows = |world: &World, n: usize| world.buses[n].node(&name(1)).is_some();
-    for _ in 0..UNTIL_IT_ASKS_MS / 100 {
+    for _ in 0..REJOIN_DELAY_MS / 100 {
         world.run(100);
         assert!(knows(&world, 0) && !knows(&world, 2));
     }
@@ -397,7 +397,7 @@ fn a_shard_keeps_a_member_that_others_were_told_to_forget() {
     world.buses[0].set_members([name(0)].into());
     let now = world.now;
     world.buses[2].forget(&name(1), now).unwrap();
-    world.run(UNTIL_IT_ASKS_MS);
+    world.run(REJOIN_DELAY_MS);
     assert!(!knows(&world, 0));
 }
 
@@ -447,7 +447,7 @@ fn nothing_of_the_old_cluster_outlives_a_reset() {
 /// If the other node's greater epoch were attributed to it, the original node's messages would look
 /// stale, even the announcement that it follows its successor. It would get no votes.
 #[test]
-fn whoever_has_a_nodes_address_now_does_not_speak_for_it() {
+fn reused_address_is_not_attributed_to_old_node() {
     let mut world = World::settled(3, config);
     let seen = |world: &World| world.buses[0].node(&name(2)).unwrap();
     let epoch = seen(&world).epoch;
@@ -462,7 +462,7 @@ fn whoever_has_a_nodes_address_now_does_not_speak_for_it() {
 /// A node restarts and has missed another node's address change. If it broadcast a failure, that
 /// node's replica would take over.
 #[test]
-fn who_looks_at_an_old_address_tells_nobody_of_a_failure() {
+fn stale_address_does_not_cause_failure_broadcast() {
     let mut world = World::settled(4, config);
     world.kill(0);
     // Give node 1 a stale address, which now belongs to node 2.
@@ -517,7 +517,7 @@ fn a_node_that_comes_back_elsewhere_learns_its_own_address() {
 }
 
 #[test]
-fn the_same_seed_does_the_same() {
+fn same_seed_produces_same_actions() {
     let run = || {
         let mut world = World::new(4, config);
         world.log = Some(Vec::new());
@@ -531,7 +531,7 @@ fn the_same_seed_does_the_same() {
 }
 
 #[test]
-fn nodes_conf_of_valkey_and_back() {
+fn valkey_nodes_conf_round_trips() {
     let text = include_str!("golden/nodes-valkey-9.1.2.conf");
     let conf = NodesConf::parse(text).unwrap();
     assert_eq!(conf.current_epoch, 8);
@@ -596,7 +596,7 @@ fn nodes_conf_of_valkey_and_back() {
 /// Connections to the node's old address may hang, and its shard cannot hold an election until the
 /// node is found.
 #[test]
-fn a_node_with_a_host_name_is_soon_looked_for_there() {
+fn reconnect_falls_back_to_hostname_quickly() {
     let line = |n: usize, flags: &str| {
         let place = format!("10.0.0.{n}:1@2,node{n}.example,shard-id={}", shard(n));
         format!("{} {place} {flags} - 0 0 0 connected\n", name(n))

@@ -19,7 +19,7 @@ fn read_log(world: &mut World, n: usize) {
 /// Links break, and the leader is partitioned, restarts or briefly loses its quorum. Whenever any
 /// of the shard's nodes is reachable, one of them must carry the shard's claims.
 #[test]
-fn a_shard_that_answers_never_seems_to_have_lost_its_slots() {
+fn reachable_shard_always_reports_its_slots() {
     let mut world = World::new(3, quorum);
     read_log(&mut world, 0);
     read_log(&mut world, 1);

@@ -63,7 +63,7 @@ fn free_nodes_with_other_lists_stay_apart() {
 
 /// A machine's own hostname may resolve to a different address than the one that its peers use.
 #[test]
-fn a_node_that_greets_itself_keeps_its_address() {
+fn node_that_meets_itself_keeps_its_address() {
     let mut world = world(&[Some(Membership::Free([1; 20])); 2]);
     greet(&mut world);
     let before = world.buses[0].myself().ip;
@@ -89,7 +89,7 @@ fn a_cluster_and_a_durable_server_stay_apart() {
 
 /// Otherwise the free node would relay each server's claim to all slots to the other server.
 #[test]
-fn a_free_node_comes_to_one_of_two_servers_only() {
+fn free_node_joins_only_one_of_two_servers() {
     let [a, b] = [0, 1].map(|n| Some(Membership::Server(shard(n))));
     let mut world = world(&[a, b, Some(Membership::Free([1; 20]))]);
     greet(&mut world);
@@ -99,7 +99,7 @@ fn a_free_node_comes_to_one_of_two_servers_only() {
 
 /// Either node may have had its disk restored from a backup, or may have a new address.
 #[test]
-fn members_that_know_each_other_talk_whatever_they_say_they_are() {
+fn known_nodes_stay_connected_regardless_of_membership() {
     let mut world = world(&[
         Some(Membership::Free([1; 20])),
         Some(Membership::Free([1; 20])),

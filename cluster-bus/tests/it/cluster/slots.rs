@@ -28,7 +28,7 @@ fn the_greater_epoch_takes_slots_under_async() {
 
 /// Tools send `SETSLOT` to every primary and wait for each reply, and syncing a file is slow.
 #[test]
-fn what_a_node_has_heard_already_is_not_saved_again() {
+fn redundant_setslot_is_not_saved() {
     let mut world = World::settled(3, config);
     assert!(world.buses[1].set_importing(5, &name(0)));
     world.buses[1].assign_slot(5, &name(1));
@@ -53,7 +53,7 @@ fn what_a_node_has_heard_already_is_not_saved_again() {
 /// Keys start moving as soon as both sides have acknowledged `SETSLOT`, and either node may be
 /// killed right afterwards.
 #[test]
-fn nodes_remember_open_slots_from_their_answer_on() {
+fn open_slots_are_persisted_before_the_reply() {
     let mut world = World::settled(3, config);
     assert!(world.buses[0].set_migrating(5, &name(1)));
     assert!(world.buses[1].set_importing(5, &name(0)));
@@ -101,7 +101,7 @@ fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
 /// The slot's owner is permanently lost, and this node may start from a file with the last copies
 /// of its keys. They are kept even if an operator assigns the slot to another node.
 #[test]
-fn keys_of_lost_slots_stay_if_nobody_has_them_any_more() {
+fn keys_of_lost_slots_are_kept_if_the_owner_is_lost() {
     let mut world = World::settled(3, config);
     assert!(world.buses[1].set_importing(5, &name(0)));
     world.buses[1].assign_slot(5, &name(1));
@@ -125,7 +125,7 @@ fn keys_of_lost_slots_stay_if_nobody_has_them_any_more() {
 
 /// `SETSLOT … IMPORTING` names a source that never owned the slot.
 #[test]
-fn a_slot_does_not_come_from_a_node_without_it() {
+fn import_from_non_owner_does_not_take_the_slot() {
     let mut world = World::settled(3, config);
     assert!(world.buses[2].set_importing(5, &name(1)));
     // Change the named source's slots, so that its claim is processed again.
@@ -180,7 +180,7 @@ fn granted_slots_change_their_owner_whatever_the_epochs_are() {
 /// then takes the next, before it knows that one of its slots has moved. Its stale claim would make
 /// the new owner delete the keys.
 #[test]
-fn a_slot_that_has_come_by_hand_does_not_go_back_for_an_epoch() {
+fn manually_imported_slot_survives_greater_epoch_of_source() {
     let mut world = World::settled(3, config);
     world.buses[2].bump_epoch();
     world.run(1000);
@@ -222,7 +222,7 @@ fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
 
 /// A partitioned node may have been replaced by its replica. A new epoch would undo that failover.
 #[test]
-fn nobody_takes_granted_slots_in_a_minority_or_right_after_that() {
+fn granted_slots_are_refused_during_and_after_minority_partition() {
     let mut world = World::settled(5, config);
     for (a, b) in [(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)] {
         world.cut.insert((a, b));
@@ -254,7 +254,7 @@ fn nobody_takes_granted_slots_in_a_minority_or_right_after_that() {
 
 /// The node's replica may have replaced it while it was down.
 #[test]
-fn nobody_takes_granted_slots_right_after_a_start() {
+fn granted_slots_are_refused_right_after_restart() {
     let mut world = World::settled(3, config);
     world.kill(1);
     world.run(1000);
@@ -272,7 +272,7 @@ fn nobody_takes_granted_slots_right_after_a_start() {
 
 /// The restarted node has not yet detected that the other nodes are unreachable.
 #[test]
-fn nobody_takes_granted_slots_before_a_majority_is_heard() {
+fn granted_slots_are_refused_until_a_majority_responds() {
     let mut world = World::settled(5, config);
     world.kill(1);
     world.cut = [(1, 2), (1, 3), (1, 4)].into();
@@ -293,7 +293,7 @@ fn nobody_takes_granted_slots_before_a_majority_is_heard() {
 /// The node's replica may have been elected. Defending a manually imported slot has to wait, even
 /// though its old owner claims it again.
 #[test]
-fn a_node_that_is_back_hears_the_others_before_it_takes_a_new_epoch() {
+fn stalled_node_waits_for_peers_before_taking_a_new_epoch() {
     let mut world = World::settled(3, config);
     world.cut = [(0, 1), (0, 2)].into();
     assert!(world.buses[0].set_importing(8000, &name(1)));
@@ -342,7 +342,7 @@ fn a_new_node_has_missed_no_elections() {
 
 /// Two nodes learn of each other's claims only through a third, after the grant has already ended.
 #[test]
-fn a_slot_goes_back_to_a_node_that_cannot_be_heard() {
+fn slot_moves_back_between_disconnected_nodes() {
     let mut world = World::settled(3, config);
     world.cut.insert((0, 1));
     let slot = SlotSet::from_ranges([(5, 5)]);
@@ -358,7 +358,7 @@ fn a_slot_goes_back_to_a_node_that_cannot_be_heard() {
 
 /// As above, for a manual migration. The second time, the old owner gets no final `SETSLOT`.
 #[test]
-fn a_slot_that_came_by_hand_goes_back_to_a_node_that_cannot_be_heard() {
+fn slot_moves_back_manually_between_disconnected_nodes() {
     let mut world = World::settled(3, config);
     world.cut.insert((0, 1));
     for (from, to) in [(0, 1), (1, 0)] {
@@ -475,14 +475,14 @@ fn give_up_shard(world: &mut World, nodes: usize) {
 
 /// A node was down while a lost node was forgotten, and still remembers the lost node's claim.
 #[test]
-fn added_slots_are_not_lost_to_what_somebody_remembers_of_a_forgotten_node() {
+fn added_slots_survive_stale_claim_of_forgotten_node() {
     add_slots_of_a_lost_node(false);
 }
 
 /// The new owner has just restarted and waits for possible owners of the slots, which never
 /// respond.
 #[test]
-fn slots_that_are_added_right_after_a_start_are_not_lost_either() {
+fn slots_added_right_after_restart_survive_stale_claim() {
     add_slots_of_a_lost_node(true);
 }
 
@@ -521,7 +521,7 @@ fn add_slots_of_a_lost_node(starts_again: bool) {
 /// A new node is asked to add a slot. It already knows the newest epoch, but not yet the slot's
 /// owner, which would delete the keys if outbid.
 #[test]
-fn a_new_node_does_not_outbid_an_owner_that_it_has_yet_to_hear() {
+fn new_node_does_not_outbid_uncontacted_owner() {
     let mut world = World::new(4, config);
     for n in 0..3 {
         world.buses[n]
@@ -600,7 +600,7 @@ fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
 /// A lost shard was abandoned and a node without a log got its slots. One of the shard's nodes then
 /// restarts.
 #[test]
-fn a_durable_node_without_a_quorum_takes_nobodys_slots() {
+fn durable_node_without_quorum_takes_no_slots() {
     let mut world = World::new(3, |n| BusConfig {
         quorum: n == 0,
         blacklist_ttl_s: 1,
@@ -624,7 +624,7 @@ fn a_durable_node_without_a_quorum_takes_nobodys_slots() {
 
 /// As above, but a follower restarts. It remembers its lost leader's slots and epoch.
 #[test]
-fn a_durable_node_takes_no_slots_for_a_leader_that_it_has_not_heard() {
+fn durable_follower_claims_no_slots_for_silent_leader() {
     let mut world = World::new(4, |n| BusConfig {
         quorum: n < 2,
         blacklist_ttl_s: 1,
@@ -673,7 +673,7 @@ fn slots_handed_over_by_the_log_move_at_once() {
 }
 
 #[test]
-fn handed_off_slots_are_answered_for_until_their_new_owner_claims_them() {
+fn handed_off_slots_are_advertised_until_new_owner_claims_them() {
     let mut world = two_quorum_shards();
     let moved = SlotSet::from_ranges([(0, 99)]);
     let (mut source, mut target) = (half(true), half(false));
@@ -724,7 +724,7 @@ fn handed_off_slots_are_answered_for_until_their_new_owner_claims_them() {
 
 /// The slot's migrated keys are in the target shard, regardless of which node leads it.
 #[test]
-fn a_slot_stays_open_when_the_node_that_it_was_opened_for_is_forgotten() {
+fn slot_stays_open_when_migration_peer_is_forgotten() {
     let mut world = two_quorum_shards();
     let open = [(50, name(2))];
     world.buses[0].set_open_slots(&open, &[]);

@@ -252,7 +252,7 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn a_cluster_is_whole_after_any_history() {
+fn cluster_recovers_after_any_history() {
     for seed in seeds(0..4) {
         println!("seed {seed}");
         let mut history = History::new(seed);

@@ -8,7 +8,7 @@ mod slots;
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::wire::{HeaderOut, Membership, MessageType, encode_ping, flags};
 use holdfast_cluster_bus::{
-    Action, Bus, BusConfig, Failover, FailoverError, Hindrance, NodeView, Reach, ShardTruth,
+    Action, Bus, BusConfig, DebugFault, Failover, FailoverError, NodeView, Reach, ShardTruth,
     SlotError,
 };
 use holdfast_ids::{ShardRole, SlotSet};
@@ -52,7 +52,7 @@ fn seen(world: &World, by: usize, node: usize) -> NodeView {
 }
 
 /// Delivers a ping from `primary` to node `by` on a new connection. The reply is discarded.
-fn hear_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch: u64) {
+fn deliver_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch: u64) {
     let header = HeaderOut {
         sender: primary.id,
         port: primary.port,
@@ -191,7 +191,7 @@ fn a_plain_replica_of_a_quorum_shard_is_not_elected() {
 }
 
 #[test]
-fn nobody_replicates_a_witness() {
+fn witness_cannot_be_replicated() {
     let mut world = World::new(2, |n| BusConfig {
         quorum: n == 0,
         witness: n == 0,
@@ -205,7 +205,7 @@ fn nobody_replicates_a_witness() {
 }
 
 #[test]
-fn whoever_follows_a_primary_hears_who_has_taken_its_place() {
+fn successor_of_returns_the_new_primary() {
     let mut world = cluster(2, &[0], config);
     let place = |world: &World, node: usize| {
         let node = seen(world, 1, node);
@@ -220,7 +220,7 @@ fn whoever_follows_a_primary_hears_who_has_taken_its_place() {
 }
 
 #[test]
-fn the_replica_with_the_newest_data_follows_a_failed_primary() {
+fn replica_with_newest_data_replaces_failed_primary() {
     let mut world = cluster(3, &[0, 0, 1], config);
     world.lagging.insert(3);
     for _ in 0..50 {
@@ -266,7 +266,7 @@ fn an_election_begins_at_once_if_all_replicas_know_of_the_failure() {
 }
 
 #[test]
-fn nobody_is_elected_without_a_majority_data_or_permission() {
+fn election_requires_majority_recent_data_and_permission() {
     // The replica is in a minority partition.
     let mut world = cluster(3, &[0], config);
     world.cut = [(0, 1), (0, 2), (0, 3), (1, 3), (2, 3)].into();
@@ -313,7 +313,7 @@ fn one_link_between_two_nodes_is_enough_for_a_vote() {
         let mut world = cluster(3, &[0], config);
         let now = world.now;
         for (from, to) in missing {
-            world.buses[from].hinder(Hindrance::NoReconnection(true));
+            world.buses[from].hinder(DebugFault::NoReconnection(true));
             assert!(world.buses[from].cut_links(&name(to), true, false, now));
         }
         world.kill(0);
@@ -343,7 +343,7 @@ fn voters_that_have_just_started_are_asked_again() {
 
 /// The replica has missed its primary's recovery. Taking over would lose all writes since then.
 #[test]
-fn a_replica_does_not_outvote_those_who_reach_its_primary() {
+fn replica_does_not_force_votes_against_reachable_primary() {
     let careless = |n| BusConfig {
         replica_validity_factor: 0,
         ..config(n)
@@ -366,7 +366,7 @@ fn a_replica_does_not_outvote_those_who_reach_its_primary() {
 /// The primary moved while the replica was down. The replica finds another node at the old address
 /// and copies its data, and must not take over with that data.
 #[test]
-fn a_replica_that_looks_at_an_old_address_outvotes_nobody() {
+fn replica_with_stale_primary_address_is_not_elected() {
     let mut world = cluster(3, &[0], config);
     world.kill(3);
     world.disks[3] = world.disks[3].replace("7000@17000", "7001@17001");
@@ -383,7 +383,7 @@ fn a_replica_that_looks_at_an_old_address_outvotes_nobody() {
 /// Containers often reuse each other's addresses. A premature failover would lose the latest
 /// writes, which the replica lacks.
 #[test]
-fn a_primary_whose_address_another_node_has_is_waited_for() {
+fn reused_primary_address_does_not_trigger_immediate_failover() {
     let mut world = cluster(3, &[0, 1], config);
     for n in [0, 4] {
         world.kill(n);
@@ -432,7 +432,7 @@ fn a_lost_primary_fails_although_another_node_has_its_address() {
 /// The primary may have recovered during the replica's stall. A replica that does not know this
 /// would replace it.
 #[test]
-fn a_replica_that_was_absent_is_not_elected_before_it_has_heard_the_others() {
+fn stalled_replica_waits_for_peers_before_election() {
     let mut world = cluster(3, &[0], config);
     world.kill(0);
     for _ in 0..80 {
@@ -447,7 +447,7 @@ fn a_replica_that_was_absent_is_not_elected_before_it_has_heard_the_others() {
 
 /// A primary's failover request at shutdown applies only to its own replicas.
 #[test]
-fn a_replica_knows_whose_it_is() {
+fn is_replica_of_tracks_the_current_primary() {
     let mut world = cluster(3, &[0, 0], config);
     let is_of = |world: &World, node: usize| {
         let port = seen(world, 3, node).port;
@@ -461,7 +461,7 @@ fn a_replica_knows_whose_it_is() {
 
 /// Promotion would abort the load, and the replica may have no other data.
 #[test]
-fn nobody_is_elected_while_it_loads_the_primarys_file() {
+fn no_election_while_loading_primarys_rdb() {
     let careless = |n| BusConfig {
         replica_validity_factor: 0,
         ..config(n)
@@ -534,7 +534,7 @@ fn a_manual_failover_loses_nothing() {
 /// Offset 0 is ambiguous: it applies both to a primary that has had nothing to send and to a
 /// replica without data.
 #[test]
-fn a_manual_failover_needs_the_stream_and_no_write() {
+fn manual_failover_at_offset_zero_requires_replication_link() {
     for (is_linked, owner) in [(false, 0), (true, 3)] {
         let mut world = cluster(3, &[0], config);
         world.offsets.fill(0);
@@ -550,7 +550,7 @@ fn a_manual_failover_needs_the_stream_and_no_write() {
 }
 
 #[test]
-fn a_manual_failover_is_given_up_after_its_time() {
+fn manual_failover_times_out() {
     let mut world = cluster(3, &[0], config);
     world.lagging.insert(3);
     assert!(world.write(0));
@@ -574,7 +574,7 @@ fn a_manual_failover_is_given_up_after_its_time() {
 /// The replica would take the granted slots too, and both nodes would acknowledge writes until it
 /// saw the target's claim.
 #[test]
-fn a_manual_failover_waits_for_who_may_claim_slots() {
+fn manual_failover_waits_for_granted_slots() {
     let mut world = cluster(3, &[0], config);
     let slots = SlotSet::from_ranges([(0, 9)]);
     world.buses[0].grant(&slots, &name(1));
@@ -642,7 +642,7 @@ fn a_primary_takes_no_epoch_while_its_replica_takes_over() {
 /// The primary's control loop may be blocked on its disk, so that the executor does not learn of
 /// the takeover. The executor stops serving after one node timeout of that.
 #[test]
-fn clients_wait_until_a_primary_that_cannot_go_on_serves_nobody() {
+fn write_pause_lasts_until_stalled_primary_stops_serving() {
     let mut world = cluster(3, &[0], |n| BusConfig {
         node_timeout_ms: 15_000,
         ..config(n)
@@ -668,7 +668,7 @@ fn clients_wait_until_a_primary_that_cannot_go_on_serves_nobody() {
 }
 
 #[test]
-fn an_answer_to_an_earlier_pause_says_nothing() {
+fn completion_of_earlier_pause_is_ignored() {
     let mut world = cluster(3, &[0], config);
     let now = world.now;
     let mut pauses = Vec::new();
@@ -704,7 +704,7 @@ fn an_answer_to_an_earlier_pause_says_nothing() {
 }
 
 #[test]
-fn force_needs_votes_and_takeover_needs_nobody() {
+fn force_needs_votes_and_takeover_does_not() {
     let mut world = cluster(3, &[0, 1], config);
     let now = world.now;
     world.cut = [(0, 3)].into();
@@ -752,7 +752,7 @@ fn a_replica_moves_to_an_orphan() {
 /// Nodes crash, restart and are partitioned at random. All nodes must eventually agree, and no
 /// epoch may have had two winners.
 #[test]
-fn whatever_happens_all_agree_in_the_end() {
+fn nodes_converge_after_random_faults() {
     for seed in 0..12_u64 {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut random = |n: usize| {
@@ -830,7 +830,7 @@ fn whatever_happens_all_agree_in_the_end() {
 }
 
 #[test]
-fn errors_read_as_valkeys() {
+fn error_messages_match_valkey() {
     let text = |error: FailoverError| error.to_string();
     assert_eq!(
         text(FailoverError::NotReplica),

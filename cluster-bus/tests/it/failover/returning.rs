@@ -1,14 +1,14 @@
 //! Tests for primaries that return after being replaced, and for primaries without slots.
 
-use super::{cluster, follows, hear_ping, keeps_keys, lead, seen, take_over};
+use super::{cluster, deliver_ping, follows, keeps_keys, lead, seen, take_over};
 use crate::world::{World, config, name};
-use holdfast_cluster_bus::{BusConfig, Failover, Hindrance};
+use holdfast_cluster_bus::{BusConfig, DebugFault, Failover};
 use holdfast_ids::SlotSet;
 
 /// No node voted for the old primary's epoch. If its claim won, all writes since the election would
 /// be lost.
 #[test]
-fn an_elected_replica_stays_although_its_old_primary_has_taken_the_same_epoch() {
+fn elected_replica_wins_epoch_tie_with_old_primary() {
     let mut world = cluster(3, &[0], config);
     world.buses[1].bump_epoch();
     world.run(1000);
@@ -27,7 +27,7 @@ fn an_elected_replica_stays_although_its_old_primary_has_taken_the_same_epoch() 
 /// As above, but a third node has also taken that epoch. Resolving the collision would raise the
 /// old primary's epoch above the election's.
 #[test]
-fn a_primary_that_is_back_gives_way_before_it_takes_another_epoch() {
+fn returning_primary_yields_before_resolving_epoch_collision() {
     let mut world = cluster(3, &[0], config);
     world.buses[1].bump_epoch();
     world.run(1000);
@@ -54,7 +54,7 @@ fn a_primary_that_is_back_gives_way_before_it_takes_another_epoch() {
 /// The old primary sees a newer epoch before it learns whose it is, and an operator then adds an
 /// unassigned slot. Exceeding that epoch would take all its other slots back.
 #[test]
-fn a_primary_that_is_back_does_not_outbid_its_successor_for_an_added_slot() {
+fn returning_primary_does_not_outbid_successor_for_added_slot() {
     let mut world = cluster(3, &[0], config);
     world.buses[1].bump_epoch();
     world.run(1000);
@@ -70,7 +70,7 @@ fn a_primary_that_is_back_does_not_outbid_its_successor_for_an_added_slot() {
     assert_eq!(world.owner(1, 6), Some(3));
 
     let (other, newest) = (seen(&world, 2, 1), seen(&world, 2, 3).epoch);
-    hear_ping(&mut world, 0, &other, newest);
+    deliver_ping(&mut world, 0, &other, newest);
     world.buses[0].add_slots(&slot, world.now).unwrap();
     assert!(world.buses[0].myself().epoch <= newest);
     world.cut.clear();
@@ -81,7 +81,7 @@ fn a_primary_that_is_back_does_not_outbid_its_successor_for_an_added_slot() {
 /// As above, with the node's first slots. It defers taking an epoch for them, since they may belong
 /// to a down node that has never contacted it.
 #[test]
-fn nor_does_it_for_the_first_slots_that_it_was_given() {
+fn returning_primary_does_not_outbid_successor_for_its_first_slots() {
     let mut world = World::new(6, config);
     for n in 0..4 {
         let first = n as u16 * 4096;
@@ -109,7 +109,7 @@ fn nor_does_it_for_the_first_slots_that_it_was_given() {
     let newest = seen(&world, 1, 4).epoch;
     for n in 0..3 {
         let other = seen(&world, 4, n);
-        hear_ping(&mut world, 5, &other, newest);
+        deliver_ping(&mut world, 5, &other, newest);
     }
     let now = world.now;
     world.buses[5].on_tick(now);
@@ -123,7 +123,7 @@ fn nor_does_it_for_the_first_slots_that_it_was_given() {
 /// the second, which cannot reach that node directly. Unless it trusts the report, both would serve
 /// the slots.
 #[test]
-fn a_primary_that_is_back_believes_who_tells_of_its_successor() {
+fn returning_primary_trusts_indirect_report_of_successor() {
     let mut world = cluster(3, &[0, 0], config);
     for (old, next) in [(0, 3), (3, 4)] {
         world.kill(old);
@@ -148,7 +148,7 @@ fn a_primary_that_is_back_believes_who_tells_of_its_successor() {
 /// learns this from other nodes, which do not report the new leader's shard. Its own keys may be
 /// one of only two remaining copies.
 #[test]
-fn a_primary_that_is_back_keeps_its_keys_until_its_successor_is_heard() {
+fn returning_primary_keeps_keys_until_successor_responds() {
     let mut world = cluster(3, &[0, 1], |n| BusConfig {
         allow_replica_migration: false,
         ..config(n)
@@ -174,7 +174,7 @@ fn a_primary_that_is_back_keeps_its_keys_until_its_successor_is_heard() {
 }
 
 #[test]
-fn a_primary_without_slots_follows_who_has_them() {
+fn primary_without_slots_follows_their_new_owner() {
     for allowed in [true, false] {
         let mut world = cluster(3, &[0], |n| BusConfig {
             allow_replica_migration: allowed,
@@ -237,7 +237,7 @@ fn a_primary_without_slots_follows_a_durable_shard_as_well() {
 /// The successor has given a slot to another shard in the meantime, which the old primary learns
 /// last.
 #[test]
-fn a_primary_that_is_back_stays_in_its_shard() {
+fn returning_primary_stays_in_its_shard() {
     for allowed in [true, false] {
         let mut world = cluster(3, &[0], |n| BusConfig {
             allow_replica_migration: allowed,
@@ -297,7 +297,7 @@ fn a_shard_without_slots_has_one_primary() {
 /// The old primary has released its slots and learns late that its replica has taken over. Until
 /// then both advertise themselves as primaries.
 #[test]
-fn two_nodes_without_slots_do_not_follow_each_other() {
+fn slotless_nodes_do_not_replicate_each_other() {
     let mut world = cluster(3, &[0], config);
     let all = seen(&world, 0, 0).slots;
     world.buses[0].del_slots(&all);
@@ -343,7 +343,7 @@ fn left_without_slots() -> World {
 
 /// If other nodes discarded its announcement as stale, they would never vote for it later.
 #[test]
-fn whoever_is_left_without_slots_is_known_as_a_replica_whatever_its_epoch_was() {
+fn slotless_node_is_seen_as_replica_despite_greater_epoch() {
     let mut world = left_without_slots();
     world.run(3000);
     world.agreed(8000, 1);
@@ -353,7 +353,7 @@ fn whoever_is_left_without_slots_is_known_as_a_replica_whatever_its_epoch_was() 
 /// The old primary fails before it can announce its new role. A durable shard that replicates this
 /// shard must still find the node with the slots.
 #[test]
-fn whoever_has_the_slots_leads_the_shard_whatever_the_epochs_are() {
+fn slot_owner_leads_the_shard_regardless_of_epochs() {
     let mut world = left_without_slots();
     world.kill(0);
     world.run(3000);
@@ -367,7 +367,7 @@ fn whoever_has_the_slots_leads_the_shard_whatever_the_epochs_are() {
 /// The imported keys exist nowhere else, and replicating the new owner of the last slot would
 /// replace them.
 #[test]
-fn a_primary_without_slots_keeps_keys_that_come_to_it_by_hand() {
+fn slotless_primary_keeps_manually_imported_keys() {
     let mut world = cluster(3, &[0], config);
     // The primary has replicated the `SETSLOT` to its replica.
     for node in [0, 3] {
@@ -391,7 +391,7 @@ fn a_primary_without_slots_keeps_keys_that_come_to_it_by_hand() {
 /// The slot went to the successor, but the returning primary first sees that the old owner has
 /// released it. A new epoch would take all slots back and lose the writes made since the election.
 #[test]
-fn a_primary_that_is_back_takes_no_slot_that_was_to_come_to_it() {
+fn returning_primary_does_not_complete_stale_import() {
     let mut world = cluster(3, &[0], config);
     assert!(world.buses[0].set_importing(8000, &name(1)));
     world.run(200);
@@ -410,7 +410,7 @@ fn a_primary_that_is_back_takes_no_slot_that_was_to_come_to_it() {
 
 /// As above, but the network comes up late, and the first message to arrive is the old owner's.
 #[test]
-fn a_primary_that_hears_nobody_at_first_takes_no_slot_that_was_to_come_to_it() {
+fn returning_primary_with_late_network_does_not_complete_stale_import() {
     let mut world = cluster(3, &[0], |n| BusConfig {
         node_timeout_ms: 5000,
         ..config(n)
@@ -428,7 +428,7 @@ fn a_primary_that_hears_nobody_at_first_takes_no_slot_that_was_to_come_to_it() {
 
     let reconnect = |world: &mut World, nodes: std::ops::Range<usize>, on: bool| {
         for bus in &mut world.buses[nodes] {
-            bus.hinder(Hindrance::NoReconnection(!on));
+            bus.hinder(DebugFault::NoReconnection(!on));
         }
     };
     world.restart(0);

@@ -1,6 +1,6 @@
 //! Tests for slots that move during a failover: who owns them afterwards, and whose keys are kept.
 
-use super::{cluster, follows, hear_ping, keeps_keys, lead, seen, take_over};
+use super::{cluster, deliver_ping, follows, keeps_keys, lead, seen, take_over};
 use crate::world::{World, config, name};
 use holdfast_cluster_bus::BusConfig;
 use holdfast_ids::SlotSet;
@@ -52,7 +52,7 @@ fn a_takeover_leaves_out_slots_that_were_given_away() {
 }
 
 #[test]
-fn so_does_an_election() {
+fn an_election_leaves_out_slots_that_were_given_away() {
     let (mut world, slots) = slots_given_away(5, 1);
     world.kill(0);
     world.run(8000);
@@ -76,7 +76,7 @@ fn other_replicas_follow_a_successor_that_leaves_slots_out() {
 /// Rolling back from a durable shard: the shard releases its slots, and its plain replica takes
 /// them.
 #[test]
-fn a_takeover_brings_what_a_durable_shard_has_given_up() {
+fn takeover_includes_slots_released_by_durable_shard() {
     let mut world = World::new(2, |n| BusConfig {
         quorum: n == 0,
         ..config(n)
@@ -100,7 +100,7 @@ fn a_takeover_brings_what_a_durable_shard_has_given_up() {
 
 /// The replica had other slots open, which its primary has since closed.
 #[test]
-fn a_replica_has_open_what_its_primarys_file_says() {
+fn replica_takes_open_slots_from_primarys_rdb() {
     let mut world = cluster(3, &[0], config);
     let replica = &mut world.buses[3];
     assert!(replica.set_migrating(0, &name(1)));
@@ -112,7 +112,7 @@ fn a_replica_has_open_what_its_primarys_file_says() {
 
 /// No other node has the keys any more.
 #[test]
-fn a_takeover_keeps_keys_of_slots_that_have_just_come() {
+fn takeover_keeps_keys_of_just_migrated_slots() {
     let mut world = cluster(3, &[0], config);
     let slots = SlotSet::from_ranges([(6000, 6000)]);
     world.buses[1].grant(&slots, &name(0));
@@ -132,7 +132,7 @@ fn a_takeover_keeps_keys_of_slots_that_have_just_come() {
 /// As above, but the slot had left this shard earlier, so `nodes.conf` listed its keys for
 /// deletion.
 #[test]
-fn the_next_start_after_a_takeover_keeps_them_as_well() {
+fn restart_after_takeover_keeps_keys_of_just_migrated_slots() {
     let mut world = cluster(3, &[0], config);
     let slots = SlotSet::from_ranges([(5, 5)]);
     world.buses[0].grant(&slots, &name(1));
@@ -159,7 +159,7 @@ fn the_next_start_after_a_takeover_keeps_them_as_well() {
 
 /// An operator has abandoned a manual migration halfway. The imported keys exist nowhere else.
 #[test]
-fn a_takeover_keeps_keys_that_have_come_by_hand() {
+fn takeover_keeps_manually_imported_keys() {
     let mut world = cluster(3, &[0], config);
     // The primary has replicated the `SETSLOT` to its replica.
     for node in [0, 3] {
@@ -205,7 +205,7 @@ fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
 /// The primary takes the slot and fails before its replica sees the claim. The old owner has
 /// released the slot, so no other node would serve it, and the keys exist nowhere else.
 #[test]
-fn a_takeover_brings_a_slot_that_has_just_come_by_hand() {
+fn takeover_includes_just_imported_slot() {
     let mut world = cluster(3, &[0], config);
     world.buses[0].bump_epoch();
     world.run(1000);
@@ -232,7 +232,7 @@ fn a_takeover_brings_a_slot_that_has_just_come_by_hand() {
 /// The replica learns from its primary that the slot is importing, and only later from other nodes
 /// that the slot had left the shard.
 #[test]
-fn a_takeover_keeps_keys_of_a_slot_that_comes_back_by_hand() {
+fn takeover_keeps_keys_of_slot_being_imported_back() {
     let (mut world, _) = slots_given_away(3, 1);
     for node in [0, 3] {
         assert!(world.buses[node].set_importing(5, &name(1)));
@@ -289,7 +289,7 @@ fn a_takeover_from_an_old_server_keeps_all_keys() {
     world.run(5000);
 
     let old = seen(&world, 3, 0);
-    hear_ping(&mut world, 3, &old, old.epoch);
+    deliver_ping(&mut world, 3, &old, old.epoch);
     take_over(&mut world, 3);
     world.run(1000);
     world.buses[2].del_slots(&given_up);
@@ -305,7 +305,7 @@ fn a_takeover_from_an_old_server_keeps_all_keys() {
 /// source fails before other nodes learn that it released the slot. If its replica claimed the
 /// slot, the new owner would delete the only copies of the keys.
 #[test]
-fn a_slot_does_not_go_back_to_the_replica_of_who_gave_it_away() {
+fn migrated_slot_does_not_return_to_sources_replica() {
     let mut world = cluster(3, &[0], config);
     let one = |slot| SlotSet::from_ranges([(slot, slot)]);
     world.cut = [(0, 1)].into();
@@ -359,7 +359,7 @@ fn a_slot_that_its_owner_gave_away_goes_to_whoever_claims_it() {
 
 /// Without that vote the shard would never have a primary again.
 #[test]
-fn who_has_missed_a_migration_votes_for_the_new_owners_replica() {
+fn node_that_missed_migration_votes_for_new_owners_replica() {
     let mut world = a_missed_migration();
     world.kill(1);
     world.run(8000);
@@ -380,21 +380,21 @@ fn a_grant_counts_until_it_ends() {
     let mut claimed = seen(&world, 0, 1);
     assert!(claimed.epoch < world.buses[0].myself().epoch);
     claimed.slots.extend(&slots);
-    hear_ping(&mut world, 0, &claimed, claimed.epoch);
+    deliver_ping(&mut world, 0, &claimed, claimed.epoch);
     assert_eq!([5, 6].map(|slot| world.owner(0, slot)), [Some(0), Some(1)]);
 }
 
 /// A delayed message from the former primary claims its only remaining slot. That node then becomes
 /// a replica of its successor, so no other node would have the keys.
 #[test]
-fn a_successor_deletes_no_keys_on_the_word_of_its_own_shard() {
+fn successor_deletes_no_keys_for_claim_from_own_shard() {
     let mut world = cluster(3, &[0], config);
     let mut old = seen(&world, 3, 0);
     take_over(&mut world, 3);
     world.run(3000);
     old.slots = SlotSet::from_ranges([(5, 5)]);
     old.epoch = world.buses[3].myself().epoch + 1;
-    hear_ping(&mut world, 3, &old, old.epoch);
+    deliver_ping(&mut world, 3, &old, old.epoch);
     world.settle();
     assert_eq!(world.owner(3, 5), Some(0));
     keeps_keys(&world, 3);

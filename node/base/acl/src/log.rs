@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use crate::Denied;
 
 /// The time window within which matching events are merged into one entry.
-const GROUPED_MS: u64 = 60_000;
+const GROUP_WINDOW_MS: u64 = 60_000;
 /// The number of recent entries searched for one that matches a new event.
-const LOOKED_AT: usize = 10;
+const GROUP_SEARCH_MAX: usize = 10;
 
 /// The reason for a denial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,9 +92,9 @@ impl Log {
             let other = &entry.event;
             (event.why, event.context) == (other.why, other.context)
                 && (&event.object, &event.user) == (&other.object, &other.user)
-                && entry.updated_ms.abs_diff(now_ms) <= GROUPED_MS
+                && entry.updated_ms.abs_diff(now_ms) <= GROUP_WINDOW_MS
         };
-        let known = self.entries.iter().take(LOOKED_AT).position(same);
+        let known = self.entries.iter().take(GROUP_SEARCH_MAX).position(same);
         let known = known.and_then(|at| self.entries.remove(at));
         if known.is_none() && entries_max > 0 {
             self.next += 1;

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_no_effect_is_told_if_somebody_could_notice() {
+    fn unsupported_directives_warn_only_if_noticeable() {
         let warnings = |args: &[&str]| {
             let c = Config::from_args(args).expect("a value");
             c.warnings().to_vec()
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_durable_shard_copies_no_plain_primary() {
+    fn replicaof_is_rejected_under_quorum() {
         let args = ["--replicaof", "127.0.0.1 6379"];
         assert!(Config::from_args(&args).is_ok());
         let args = [&args[..], &["--durability", "quorum"]].concat();
@@ -172,7 +172,7 @@ mod tests {
 
     /// `tls-replication` without `tls-cluster` would still send the shard's log in plaintext.
     #[test]
-    fn a_shards_log_is_as_safe_as_replication_is_to_be() {
+    fn tls_replication_requires_tls_cluster_under_quorum() {
         let guards = |more: &[(&str, &str)]| {
             let mut c = Config::default();
             let all = [("durability", "quorum"), ("tls-replication", "yes")];
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_says_what_a_durable_node_does_not_need() {
+    fn directives_unused_under_quorum_warn() {
         let warnings = |args: &[&str]| {
             let c = Config::from_args(args).expect("a configuration");
             c.warnings().len()
@@ -210,7 +210,7 @@ mod tests {
     /// Accepting these combinations would suggest durability or access control that is not in
     /// effect.
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn conflicting_directives_are_rejected() {
         for (line, is_valid) in [
             ("--replicaof a 1", true),
             ("--replicaof a 1 --cluster-enabled yes", false),
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_passed_on_in_a_cluster_of_durable_shards_that_is_to_do_so() {
+    fn forwarding_requires_a_durable_cluster_and_the_directive() {
         for n in 0..8 {
             let yes = |bit: u8| if n & bit != 0 { "yes" } else { "no" };
             let durability = if n & 4 != 0 { "quorum" } else { "async" };

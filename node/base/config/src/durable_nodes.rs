@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn places_have_a_host_and_one_or_two_ports() {
+    fn addresses_have_a_host_and_one_or_two_ports() {
         let read = read("a:6379 [::1]:7000 10.0.0.3:6379@7").expect("a list");
         let expected = [
             place("a", 6379, 16379),
@@ -186,7 +186,7 @@ mod tests {
     /// The nodes of a durable server authenticate to each other with `requirepass` unless
     /// `primaryauth` is set.
     #[test]
-    fn one_directive_is_enough_for_the_password_of_a_durable_server() {
+    fn node_password_falls_back_to_requirepass() {
         let shown = |args: &[&str]| {
             let config = crate::Config::from_args(args).expect("a configuration");
             config.password_for_nodes().to_owned()
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_node_gets_a_list_of_its_own_server() {
+    fn new_list_must_overlap_the_current_one() {
         let change = |after| may_change("a:1 b:1 c:1", after);
         assert_eq!(change("a:1 d:1 c:1"), Ok(()));
         assert_eq!(change("d:1 e:1 f:1 a:1"), Ok(()));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_listens_where_the_list_says() {
+    fn bus_port_follows_the_list() {
         for (nodes, more, port) in [
             ("a:1 a:2 a:3", "--port 2", 10_002),
             (
@@ -265,7 +265,7 @@ mod tests {
     /// After the client port changes, no list entry matches this node, so `CONFIG REWRITE` has to
     /// persist the bus port explicitly.
     #[test]
-    fn the_port_for_nodes_stays_when_client_ports_change() {
+    fn bus_port_is_pinned_when_client_ports_change() {
         let mut config = server("a:1 a:2 a:3", "--port 2 --tls-port 9");
         let set = config.set_all(&[("tls-cluster", "yes")], false);
         assert!(set.is_ok() && !config.is_given("cluster-port"));
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told() {
+    fn invalid_lists_are_reported() {
         for (value, told) in [
             ("a:1 b:1", "third node"),
             ("a:1 a:1 b:1", "twice"),

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_seed_gives_the_same_numbers_everywhere() {
+    fn hash_seed_is_deterministic() {
         let numbers = |seed: &str| {
             let mut c = Config::default();
             c.force("hash-seed", seed).expect("a seed");

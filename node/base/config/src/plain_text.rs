@@ -1,7 +1,7 @@
 //! Handles byte order marks and UTF-16 in text files edited on other systems.
 
 /// The UTF-8 byte order mark, which some Windows editors write.
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// Returns the contents of a file without a leading byte order mark.
 ///
@@ -12,7 +12,7 @@ pub fn plain_text(file: &[u8]) -> Result<&[u8], &'static str> {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, ..] | [1..=255, 0, ..] => {
             Err("The file is UTF-16 text. Save it as UTF-8")
         }
-        _ => Ok(file.strip_prefix(MARK).unwrap_or(file)),
+        _ => Ok(file.strip_prefix(BOM).unwrap_or(file)),
     }
 }
 
@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_left_out_and_utf_16_refused() {
+    fn bom_is_stripped_and_utf_16_rejected() {
         for (file, text) in [
             (&b""[..], Some(&b""[..])),
             (b"port 1", Some(b"port 1")),

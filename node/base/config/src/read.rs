@@ -390,7 +390,7 @@ mod tests {
 
     /// A silently skipped include could contain a password.
     #[test]
-    fn a_pattern_includes_what_a_shell_would_name() {
+    fn include_globs_match_like_a_shell() {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [
             ("a/1.conf", "port 7001\ntimeout 1\n"),
@@ -429,7 +429,7 @@ mod tests {
     /// Notepad adds a byte order mark, PowerShell writes UTF-16, and the final newline may be
     /// missing.
     #[test]
-    fn files_come_from_other_systems() {
+    fn handles_boms_and_foreign_line_endings() {
         let f = file("");
         let read = |text: &[u8]| {
             std::fs::write(f.path(), text).unwrap();
@@ -471,7 +471,7 @@ mod tests {
     /// A promoted replica that still has `replicaof` configured would become a replica again on
     /// restart.
     #[test]
-    fn it_is_known_whether_the_next_start_follows() {
+    fn reports_whether_a_restart_makes_a_replica() {
         let f = file("replicaof 10.0.0.1 6379\n");
         let path = f.path().to_str().unwrap();
         for (args, place, later) in [
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn options_and_their_values_are_told_apart_as_valkey_does() {
+    fn options_are_split_as_in_valkey() {
         for (args, expect) in [
             (
                 &["--port", "1", "--bind", "a", "b"][..],

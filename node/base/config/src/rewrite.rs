@@ -52,9 +52,9 @@ impl Config {
             }
         };
         let has_log = self.get("durability") == "quorum";
-        let dir = self.lasting_dir();
-        let cluster_file = self.lasting_file("cluster-config-file");
-        let users_file = self.lasting_file("aclfile");
+        let dir = self.dir_to_persist();
+        let cluster_file = self.file_to_persist("cluster-config-file");
+        let users_file = self.file_to_persist("aclfile");
         for (id, d) in DIRECTIVES.iter().enumerate() {
             let value: &str = match d.name {
                 // A durable shard learns its leader from the log.
@@ -90,7 +90,7 @@ impl Config {
     ///
     /// `CONFIG SET dir` redirects backups but moves neither the shard's log nor the append-only
     /// file, so a node that has either keeps the directory that holds it.
-    fn lasting_dir(&self) -> String {
+    fn dir_to_persist(&self) -> String {
         let dir = match self.get("durability") {
             "quorum" => self.home(),
             _ if self.has_append_only_file() => self.log_home(),
@@ -107,10 +107,10 @@ impl Config {
     /// These two files stay in the startup directory, so their paths are made absolute if the
     /// directories differ. Without `nodes.conf` a restart would create a new node, and without the
     /// ACL file it would have no users.
-    fn lasting_file(&self, name: &str) -> String {
+    fn file_to_persist(&self, name: &str) -> String {
         let file = self.get(name);
         let is_used = !file.is_empty() && (name == "aclfile" || self.yes("cluster-enabled"));
-        let (then, now) = (self.lasting_dir(), self.home_path(file));
+        let (then, now) = (self.dir_to_persist(), self.home_path(file));
         match is_used && Path::new(&then).join(file) != now {
             true => now.to_string_lossy().into(),
             false => file.into(),
@@ -165,7 +165,7 @@ mod tests {
     /// An operator may change `dir` to write a backup elsewhere. On a node without a log, that
     /// directory then has the newest data.
     #[test]
-    fn the_next_start_finds_the_keys_and_the_node() {
+    fn rewrite_keeps_data_and_node_files_reachable() {
         for (durability, appendonly, kept) in [
             ("quorum", "no", "/node"),
             ("async", "no", "/other"),
@@ -190,7 +190,7 @@ mod tests {
     /// With a relative `dir`, a restart from another directory would find no data and start as a
     /// new node.
     #[test]
-    fn the_next_start_may_be_in_another_directory() {
+    fn rewrite_makes_dir_absolute() {
         let here = std::env::current_dir().expect("a directory");
         for durability in ["quorum", "async"] {
             for (given, meant) in [("node", here.join("node")), ("", here.clone())] {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_has_no_line_for_its_primary() {
+    fn rewrite_omits_replicaof_on_a_primary() {
         let mut c = Config::default();
         c.note("replicaof", "127.0.0.1 7000".into());
         let replica = c.rewritten("port 6379\n", false, &[]);
@@ -221,7 +221,7 @@ mod tests {
 
     /// Otherwise users would be lost or duplicated on restart.
     #[test]
-    fn users_take_the_places_of_the_old_ones() {
+    fn rewrite_replaces_user_lines_in_place() {
         let c = Config::default();
         let rewritten = |old: &str, users: &[&str]| {
             let users: Vec<String> = users.iter().map(ToString::to_string).collect();

@@ -199,7 +199,7 @@ mod tests {
     use crate::Settings;
 
     #[test]
-    fn bytes_may_take_all_of_64_bits_where_valkey_lets_them() {
+    fn byte_sizes_use_64_bits_where_valkey_does() {
         let mut c = Config::default();
         let highest = u64::MAX.to_string();
         for name in ["maxmemory", "cluster-link-sendbuf-limit"] {
@@ -268,7 +268,7 @@ mod tests {
 
     /// Otherwise a client could write files anywhere the server can.
     #[test]
-    fn what_is_protected_needs_leave() {
+    fn protected_directives_need_permission() {
         let mut c = Config::default();
         for name in ["dir", "dbfilename"] {
             let before = c.get(name).to_owned();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_make_no_sense_are_refused() {
+    fn invalid_values_are_rejected() {
         for (name, value) in [
             ("port", "70000"),
             ("port", "-1"),

@@ -133,7 +133,7 @@ pub struct Settings {
     pub debug_command: Allowed,
     /// Whether clients are authenticated as the user named in their certificate
     /// (`tls-auth-clients-user`).
-    pub certificates_name_users: bool,
+    pub client_certificates_authenticate_users: bool,
     /// Which clients may call `MODULE LOAD` (`enable-module-command`). The command never loads a
     /// module.
     pub module_command: Allowed,
@@ -311,7 +311,7 @@ impl Settings {
             durability_timeout_ms: c.size("durability-timeout") as u64,
             write_bytes_max: c.size("durability-max-write-size"),
             debug_command: Allowed::of(c.get("enable-debug-command")),
-            certificates_name_users: c.get("tls-auth-clients-user") != "off",
+            client_certificates_authenticate_users: c.get("tls-auth-clients-user") != "off",
             module_command: Allowed::of(c.get("enable-module-command")),
             protected_configs: Allowed::of(c.get("enable-protected-configs")),
             hz: (c.size("hz") as u64).clamp(1, 500),

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_title_says_where_the_server_listens() {
+    fn title_shows_the_listen_address() {
         assert_eq!(title(&[]), "./server *:6379");
         let bind = ["--bind", "127.0.0.1 -::1", "--port"];
         assert_eq!(title(&[&bind[..], &["1"]].concat()), "./server 127.0.0.1:1");

@@ -53,7 +53,7 @@ impl SlotEpoch {
     }
 
     /// Returns `true` if both epochs derive from the same assignment.
-    pub fn is_kin_of(self, other: Self) -> bool {
+    pub fn has_same_assignment(self, other: Self) -> bool {
         (self.taken, self.by) == (other.taken, other.by)
     }
 
@@ -75,11 +75,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hand_off_never_outranks_what_was_taken_later() {
+    fn hand_off_never_outranks_a_later_assignment() {
         let (low, high) = (ShardId([1; 20]), ShardId([2; 20]));
         let first = SlotEpoch::taken(5, low);
         let passed_on = (0..100).fold(first, |epoch, _| epoch.moved());
-        assert!(first < passed_on && passed_on.is_kin_of(first));
+        assert!(first < passed_on && passed_on.has_same_assignment(first));
         let moves = u32::MAX;
         for old in [passed_on, SlotEpoch { moves, ..first }.moved()] {
             assert!(old < SlotEpoch::taken(5, high) && old < SlotEpoch::taken(6, low));

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_can_have_all_letters() {
+    fn names_may_be_non_hexadecimal() {
         let names = ["primary1", "primary2"].map(|name| name.repeat(5));
         let ids = names.each_ref().map(|name| name.parse::<NodeId>().unwrap());
         assert_ne!(ids[0], ids[1]);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn order_is_that_of_the_text() {
+    fn id_order_matches_text_order() {
         let ids = [[0; 20], [1; 20], [0x7f; 20], [0x80; 20], [0xff; 20]].map(NodeId);
         let mut last_differs = ids[1];
         last_differs.0[19] += 1;

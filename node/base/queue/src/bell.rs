@@ -4,19 +4,19 @@ use crate::sync::{AtomicBool, Ordering, fence};
 
 /// Lets producers know whether the consumer is asleep and needs to be woken.
 #[derive(Debug)]
-pub struct Bell {
+pub struct WakeFlag {
     asleep: AtomicBool,
 }
 
-impl Default for Bell {
+impl Default for WakeFlag {
     fn default() -> Self {
-        Bell {
+        WakeFlag {
             asleep: AtomicBool::new(false),
         }
     }
 }
 
-impl Bell {
+impl WakeFlag {
     /// Announces that the consumer is about to sleep. The consumer must check its queues once more
     /// after this call, and sleep only if they are empty.
     pub fn lie_down(&self) {

@@ -4,7 +4,7 @@
 //! A [`Ring`] has one [`Producer`] and one [`Consumer`], and does not allocate after creation.
 //! Pushing to a full queue returns the value, and the producer decides what to do with it.
 //!
-//! A [`Bell`] belongs to one consumer, which sleeps outside the queue (in `epoll`). While the
+//! A [`WakeFlag`] belongs to one consumer, which sleeps outside the queue (in `epoll`). While the
 //! consumer is awake, a producer's check of the flag is a single load. The two sides access the
 //! queue and the flag in opposite order with a full fence in between, so either the consumer sees
 //! the pushed value or the producer sees that the consumer is asleep.
@@ -14,7 +14,7 @@
 mod bell;
 mod ring;
 
-pub use bell::Bell;
+pub use bell::WakeFlag;
 pub use ring::{Consumer, Producer, ring};
 
 #[cfg(loom)]

@@ -6,14 +6,14 @@ use std::mem::MaybeUninit;
 
 /// Aligns a value so that it does not share a cache line with any other.
 #[repr(align(128))]
-struct Alone<T>(T);
+struct CachePadded<T>(T);
 
 struct Ring<T> {
     places: Box<[UnsafeCell<MaybeUninit<T>>]>,
     /// The total number of values popped, wrapping. Written only by the consumer.
-    taken: Alone<AtomicUsize>,
+    taken: CachePadded<AtomicUsize>,
     /// The total number of values pushed, wrapping. Written only by the producer.
-    put: Alone<AtomicUsize>,
+    put: CachePadded<AtomicUsize>,
 }
 
 // SAFETY: a slot is owned by the producer until `put` advances past it, and then by the consumer
@@ -73,8 +73,8 @@ pub fn ring<T>(room: usize) -> (Producer<T>, Consumer<T>) {
         places: (0..room)
             .map(|_| UnsafeCell::new(MaybeUninit::uninit()))
             .collect(),
-        taken: Alone(AtomicUsize::new(0)),
-        put: Alone(AtomicUsize::new(0)),
+        taken: CachePadded(AtomicUsize::new(0)),
+        put: CachePadded(AtomicUsize::new(0)),
     });
     let producer = Producer {
         ring: ring.clone(),
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_full_gives_back_and_order_holds() {
+    fn full_queue_rejects_pushes_and_keeps_order() {
         let (mut p, mut c) = ring(4);
         for round in 0..10 {
             for i in 0..4 {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_dropped() {
+    fn unconsumed_values_are_dropped() {
         let one = std::sync::Arc::new(());
         let (mut p, mut c) = ring(8);
         for _ in 0..6 {

@@ -169,7 +169,7 @@ mod tests {
     ];
 
     #[test]
-    fn replies_end_where_they_end_however_they_are_cut() {
+    fn reply_boundaries_are_independent_of_chunking() {
         let all = REPLIES.concat();
         for piece in 1..=all.len() {
             let (mut skip, mut ends, mut passed) = (Skip::default(), Vec::new(), 0);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_reply_begins_with_is_known() {
+    fn head_reports_type_and_number() {
         let mut skip = Skip::default();
         for (reply, kind, number) in [
             (&b"*2\r\n:1\r\n:2\r\n"[..], b'*', 2),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_no_reply() {
+    fn invalid_input_is_rejected() {
         for bytes in [&b"GET x\r\n"[..], b"\r\n", b"$x\r\n"] {
             let mut skip = Skip::default();
             let read = skip.on_bytes(bytes);

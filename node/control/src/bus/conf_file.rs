@@ -60,7 +60,7 @@ impl ConfFile {
     pub async fn replace(&mut self, text: Bytes, waits_for_room: bool) -> io::Result<()> {
         self.end().await;
         match waits_for_room {
-            true => disk::replace_when_room(&*self.disk, &self.path, text).await,
+            true => disk::replace_retrying_if_full(&*self.disk, &self.path, text).await,
             false => disk::replace(&*self.disk, &self.path, text).await,
         }
     }

@@ -7,7 +7,7 @@ use holdfast_cluster_bus::wire::{DropReason, frame_len};
 use holdfast_executor::seam::CountedBytes;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{BACKLOG, listen_tcp};
-use holdfast_net::tls::peer::{PeerStream, hasten};
+use holdfast_net::tls::peer::{PeerStream, set_low_latency};
 use holdfast_net::tls::{Link, Tls};
 use holdfast_raft_log::{RaftServer, ticks};
 use std::collections::VecDeque;
@@ -36,7 +36,7 @@ const UNKNOWN_PEERS_MESSAGE_MAX: usize = 1 << 20;
 /// Number of bytes buffered for an unknown peer before it needs a permit.
 const UNKNOWN_PEERS_BYTES: usize = 64 << 10;
 /// Maximum number of unknown peers that may exceed `UNKNOWN_PEERS_BYTES` at the same time.
-const LONG_WINDED_MAX: usize = 16;
+const LONG_MESSAGE_PERMITS: usize = 16;
 /// Maximum number of connections that have not identified themselves. Beyond this, the oldest is
 /// closed.
 pub(super) const UNKNOWN_PEERS_MAX: usize = 256;
@@ -68,11 +68,11 @@ pub(super) struct LinkTask {
 
 /// Limits how many unknown peers may send long messages concurrently.
 #[derive(Clone, Debug)]
-pub(super) struct Patience(Arc<Semaphore>);
+pub(super) struct LongMessagePermits(Arc<Semaphore>);
 
-impl Default for Patience {
-    fn default() -> Patience {
-        Patience(Arc::new(Semaphore::new(LONG_WINDED_MAX)))
+impl Default for LongMessagePermits {
+    fn default() -> LongMessagePermits {
+        LongMessagePermits(Arc::new(Semaphore::new(LONG_MESSAGE_PERMITS)))
     }
 }
 
@@ -86,12 +86,12 @@ impl LinkTask {
     pub fn accepted(
         id: LinkId,
         accepted: Accepted,
-        patience: Patience,
+        permits: LongMessagePermits,
         events: mpsc::Sender<BusEvent>,
     ) -> LinkTask {
         LinkTask::spawn(true, move |sends, queued, trusted| async move {
             let Accepted { stream, head, .. } = accepted;
-            let other = (id, trusted, patience);
+            let other = (id, trusted, permits);
             let end = match serve(other, stream, &head, sends, queued, &events).await {
                 // Anyone can connect, so TLS errors on inbound links are not reported.
                 BusEvent::Distrusted(id, _) => BusEvent::Closed(id),
@@ -113,7 +113,7 @@ impl LinkTask {
         LinkTask::spawn(false, move |sends, queued, trusted| async move {
             let dial = async {
                 let stream = reach(&tls, &host, port, by_ipv6).await?;
-                hasten(&stream);
+                set_low_latency(&stream);
                 let peer = stream.peer_addr().ok().map(|addr| addr.ip());
                 let local = stream.local_addr().ok().map(|addr| addr.ip());
                 let stream = tls
@@ -133,7 +133,7 @@ impl LinkTask {
                     {
                         return;
                     }
-                    let other = (id, trusted, Patience::default());
+                    let other = (id, trusted, LongMessagePermits::default());
                     serve(other, stream, &[], sends, queued, &events).await
                 }
                 Ok(Err(error)) => end_of(id, &error),
@@ -237,7 +237,7 @@ fn end_of(id: LinkId, error: &io::Error) -> BusEvent {
 /// Serves the connection until it ends, and returns the event that reports why. `head` holds the
 /// bytes that were already read.
 async fn serve(
-    (id, trusted, patience): (LinkId, Arc<AtomicBool>, Patience),
+    (id, trusted, permits): (LinkId, Arc<AtomicBool>, LongMessagePermits),
     stream: PeerStream,
     head: &[u8],
     sends: mpsc::UnboundedReceiver<Waiting>,
@@ -247,26 +247,26 @@ async fn serve(
     let (reading, writing) = tokio::io::split(stream);
     tokio::select! {
         biased;
-        end = read((id, &trusted, &patience), reading, head, events) => end,
+        end = read((id, &trusted, &permits), reading, head, events) => end,
         _ = write(writing, sends, queued) => BusEvent::Closed(id),
     }
 }
 
 async fn read<R: tokio::io::AsyncRead + Unpin>(
-    (id, trusted, patience): (LinkId, &AtomicBool, &Patience),
+    (id, trusted, permits): (LinkId, &AtomicBool, &LongMessagePermits),
     mut from: R,
     head: &[u8],
     events: &mpsc::Sender<BusEvent>,
 ) -> BusEvent {
     let mut buffer = BytesMut::from(head);
-    let mut long_winded = None;
+    let mut long_message_permit = None;
     loop {
         match take_packet(&mut buffer, trusted) {
             Ok(Some(packet)) => {
                 if events.send(BusEvent::Packet(id, packet)).await.is_err() {
                     return BusEvent::Closed(id);
                 }
-                long_winded = None;
+                long_message_permit = None;
                 continue;
             }
             Ok(None) => {}
@@ -277,8 +277,8 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
             // Grow the buffer based on the bytes received, never on the length claimed by a header.
             room = buffer.len().clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         } else {
-            if buffer.len() > UNKNOWN_PEERS_BYTES && long_winded.is_none() {
-                long_winded = match patience.0.try_acquire() {
+            if buffer.len() > UNKNOWN_PEERS_BYTES && long_message_permit.is_none() {
+                long_message_permit = match permits.0.try_acquire() {
                     Ok(permit) => Some(permit),
                     // A legitimate node will reconnect.
                     Err(_) => return BusEvent::Closed(id),
@@ -335,21 +335,21 @@ async fn write<W: tokio::io::AsyncWrite + Unpin>(
 
 /// Dispatches inbound connections to the bus or the Raft server, based on their first bytes.
 #[derive(Clone)]
-pub(super) struct Door {
+pub(super) struct Dispatcher {
     tls: Tls,
     events: mpsc::Sender<BusEvent>,
     shards: Arc<OnceLock<RaftServer>>,
 }
 
-impl std::fmt::Debug for Door {
+impl std::fmt::Debug for Dispatcher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Door")
     }
 }
 
-impl Door {
-    pub fn new(tls: Tls, events: mpsc::Sender<BusEvent>) -> Door {
-        Door {
+impl Dispatcher {
+    pub fn new(tls: Tls, events: mpsc::Sender<BusEvent>) -> Dispatcher {
+        Dispatcher {
             tls,
             events,
             shards: Arc::default(),
@@ -362,7 +362,7 @@ impl Door {
     }
 
     async fn open(self, stream: TcpStream, peer: IpAddr) -> io::Result<()> {
-        hasten(&stream);
+        set_low_latency(&stream);
         // Keepalive detects a peer that vanished without closing. Such a peer opens a new
         // connection and never uses this one again.
         #[cfg(not(madsim))]
@@ -409,7 +409,7 @@ pub(super) async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
 }
 
 /// Accepts connections until the bus shuts down.
-pub(super) async fn accept(listener: TcpListener, door: Door) {
+pub(super) async fn accept(listener: TcpListener, dispatcher: Dispatcher) {
     let mut unknown_peers: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         match listener.accept().await {
@@ -420,10 +420,12 @@ pub(super) async fn accept(listener: TcpListener, door: Door) {
                 {
                     oldest.abort();
                 }
-                let door = door.clone();
+                let dispatcher = dispatcher.clone();
                 unknown_peers.push_back(tokio::task::spawn(async move {
-                    let opened =
-                        tokio::time::timeout(UNKNOWN_PEER_LIMIT, door.open(stream, peer.ip()));
+                    let opened = tokio::time::timeout(
+                        UNKNOWN_PEER_LIMIT,
+                        dispatcher.open(stream, peer.ip()),
+                    );
                     // Log at debug level, as Valkey does, because anyone can connect repeatedly.
                     match opened.await {
                         Ok(Ok(())) => {}
@@ -456,7 +458,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_leads_to_the_kind_of_address_that_clients_use() {
+    fn preferred_address_family_is_tried_first() {
         let places = ["[::1]:1", "127.0.0.1:1", "[::2]:1", "127.0.0.2:1"];
         let places = places.map(|place| place.parse::<SocketAddr>().expect("an address"));
         let [a, b, c, d] = places;

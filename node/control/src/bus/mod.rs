@@ -35,7 +35,7 @@ use holdfast_net::tls::Tls;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_raft_log::disk::{self, Disk};
 use holdfast_raft_log::{Clock, Moment, RaftServer, ticks};
-use link::{Door, LinkTask, Patience, UNKNOWN_PEERS_MAX};
+use link::{Dispatcher, LinkTask, LongMessagePermits, UNKNOWN_PEERS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -204,8 +204,8 @@ pub struct BusNode {
     /// When a TLS failure with another node was last logged.
     distrusted: Option<Instant>,
     tls: Tls,
-    door: Door,
-    patience: Patience,
+    dispatcher: Dispatcher,
+    permits: LongMessagePermits,
 }
 
 impl Drop for BusNode {
@@ -288,8 +288,8 @@ impl BusNode {
             started,
             drops: BTreeMap::new(),
             distrusted: None,
-            door: Door::new(tls.clone(), node_events),
-            patience: Patience::default(),
+            dispatcher: Dispatcher::new(tls.clone(), node_events),
+            permits: LongMessagePermits::default(),
             tls,
         };
         let mut listening = 0;
@@ -302,7 +302,7 @@ impl BusNode {
             };
             match link::listen(host, port).await {
                 Ok(listener) => {
-                    let accept = link::accept(listener, node.door.clone());
+                    let accept = link::accept(listener, node.dispatcher.clone());
                     node.helpers.push(tokio::task::spawn(accept));
                     listening += 1;
                 }
@@ -321,7 +321,7 @@ impl BusNode {
 
     /// Starts dispatching connections from shard members to `server`.
     pub fn serve_shards(&self, server: RaftServer) {
-        self.door.serve_shards(server);
+        self.dispatcher.serve_shards(server);
     }
 
     /// Returns the current time in the bus's representation.
@@ -429,12 +429,8 @@ impl BusNode {
                 let peer = accepted.peer.to_string();
                 let id = self.bus.on_accepted(&peer, &local.unwrap_or_default(), now);
                 self.accepted += 1;
-                let task = LinkTask::accepted(
-                    id,
-                    *accepted,
-                    self.patience.clone(),
-                    self.events_in.clone(),
-                );
+                let task =
+                    LinkTask::accepted(id, *accepted, self.permits.clone(), self.events_in.clone());
                 self.links.insert(id, task);
             }
             BusEvent::Connected(id, peer, local) => {
@@ -801,7 +797,7 @@ mod tests {
 
     /// Other nodes must still learn that this node is alive and is the leader.
     #[tokio::test]
-    async fn the_bus_of_a_durable_shard_goes_on_while_its_disk_hangs() {
+    async fn durable_bus_continues_while_disk_hangs() {
         let disk = MemDisk::new();
         let mut node = durable_node(&disk).await;
         disk.hold_syncs(true);
@@ -828,7 +824,7 @@ mod tests {
     /// Otherwise other nodes would never learn of a leader whose disk is full, and it could not
     /// serve clients.
     #[tokio::test]
-    async fn the_bus_of_a_durable_shard_needs_no_room() {
+    async fn durable_bus_continues_while_disk_is_full() {
         let disk = MemDisk::new();
         let mut node = durable_node(&disk).await;
         disk.set_capacity(Some(0));
@@ -864,7 +860,7 @@ mod tests {
     /// The current owner would only see the claim once disk space is free, possibly hours later. It
     /// would then delete the slots' keys, including all writes made in the meantime.
     #[tokio::test]
-    async fn no_slots_are_claimed_while_nobody_can_be_told() {
+    async fn slots_are_not_claimed_while_conf_is_unwritable() {
         let disk = MemDisk::new();
         let mut node = plain_node(&disk).await;
         let slots = SlotSet::from_ranges([(1, 1)]);
@@ -880,7 +876,7 @@ mod tests {
     /// The process is killed while replacing the file. The next process announces what it read, and
     /// then power fails.
     #[tokio::test]
-    async fn the_file_that_a_start_reads_outlives_a_crash() {
+    async fn conf_read_at_startup_survives_a_crash() {
         let disk = MemDisk::new();
         drop(plain_node(&disk).await);
         let (conf, new) = (Path::new(CONF), Path::new("/node/new"));
@@ -893,7 +889,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_start_removes_what_an_earlier_one_has_left_of_the_file() {
+    async fn startup_removes_stale_temporary_files() {
         let disk = MemDisk::new();
         drop(plain_node(&disk).await);
         let left = ["/node/nodes.conf.7.tmp", "/node/other.conf.7.tmp"].map(Path::new);
@@ -908,7 +904,7 @@ mod tests {
     /// A tick can time out the wait for another node's claim and resume writes, so queued messages
     /// must be handled first.
     #[tokio::test]
-    async fn what_has_come_is_heard_before_a_tick() {
+    async fn queued_events_are_handled_before_a_tick() {
         let mut node = plain_node(&MemDisk::new()).await;
         let reason = DropReason::BadSignature;
         for event in [BusEvent::Tick, BusEvent::Foreign(LinkId(0), reason)] {
@@ -920,7 +916,7 @@ mod tests {
 
     /// Every peer gets replies, so a peer that never reads them could exhaust this node's memory.
     #[tokio::test]
-    async fn who_reads_no_answers_is_left() {
+    async fn peer_that_reads_no_replies_is_disconnected() {
         let mut node = plain_node(&MemDisk::new()).await;
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let listener = listener.expect("a port");
@@ -951,7 +947,7 @@ mod tests {
 
     /// After the process was stopped, the first messages that it receives may be stale.
     #[tokio::test]
-    async fn a_node_that_did_not_run_serves_nobody_at_first() {
+    async fn node_is_down_after_process_was_stopped() {
         let mut node = plain_node(&MemDisk::new()).await;
         tokio::time::sleep(ABSENCE_MIN).await;
         node.on_event(BusEvent::Foreign(LinkId(0), DropReason::BadSignature));
@@ -961,7 +957,7 @@ mod tests {
     /// `Instant` does not advance during a suspend. No message has arrived yet, and writes are
     /// about to resume.
     #[tokio::test]
-    async fn a_node_whose_machine_was_suspended_serves_nobody_at_first() {
+    async fn node_is_down_after_machine_suspend() {
         let mut node = plain_node(&MemDisk::new()).await;
         node.heard = Clock::here().now().before(ABSENCE_MIN);
         node.hear_all();
@@ -971,7 +967,7 @@ mod tests {
     /// The node's replica may have been elected meanwhile. The first routing table that the
     /// executor gets must already mark the node as down.
     #[tokio::test]
-    async fn a_node_that_has_waited_for_its_disk_serves_nobody_at_first() {
+    async fn node_is_down_after_long_disk_wait() {
         let disk = MemDisk::new();
         let mut node = plain_node(&disk).await;
         assert_eq!(node.absence_limit(), ABSENCE_MIN);

@@ -2,7 +2,7 @@
 
 use super::command::{error, integer, text};
 use bytes::Bytes;
-use holdfast_cluster_bus::{Bus, Hindrance, Now};
+use holdfast_cluster_bus::{Bus, DebugFault, Now};
 use holdfast_ids::NodeId;
 use holdfast_resp::write;
 
@@ -21,10 +21,10 @@ pub(super) fn debug(bus: &mut Bus, words: &[Bytes], now: Now, reply: &mut Vec<u8
     let name = words.first().map(|name| name.to_ascii_lowercase());
     let number = words.get(1).and_then(|word| integer(word)).unwrap_or(0);
     let hindrance = match name.as_deref().unwrap_or_default() {
-        b"drop-cluster-packet-filter" => Hindrance::DropPackets(number),
-        b"close-cluster-link-on-packet-drop" => Hindrance::CloseOnDrop(number != 0),
-        b"disable-cluster-random-ping" => Hindrance::NoRandomPing(number != 0),
-        b"disable-cluster-reconnection" => Hindrance::NoReconnection(number != 0),
+        b"drop-cluster-packet-filter" => DebugFault::DropPackets(number),
+        b"close-cluster-link-on-packet-drop" => DebugFault::CloseOnDrop(number != 0),
+        b"disable-cluster-random-ping" => DebugFault::NoRandomPing(number != 0),
+        b"disable-cluster-reconnection" => DebugFault::NoReconnection(number != 0),
         // Accepted as a no-op: a migration that is driven by a log cannot be held back.
         b"slotmigration" => return write::ok(reply),
         _ => return cut_links(bus, words.get(2..).unwrap_or_default(), now, reply),

@@ -21,7 +21,7 @@ pub(super) struct Everywhere {
     /// The outstanding join requests. Empty until they are submitted.
     asked: BTreeSet<Token>,
     /// The first error from a shard that did not admit this node.
-    trouble: Option<ShardError>,
+    first_error: Option<ShardError>,
 }
 
 /// Returns the other primaries that own slots.
@@ -44,7 +44,7 @@ impl ClusterCtl {
             token,
             until_ms: now.mono_ms + INTRODUCTION_MS,
             asked: BTreeSet::new(),
-            trouble: None,
+            first_error: None,
         });
         Outcome::Pending(token)
     }
@@ -75,12 +75,12 @@ impl ClusterCtl {
                             self.pending.insert(token, Then::Everywhere(it.token));
                             it.asked.insert(token);
                         }
-                        Err(refused) => it.trouble = it.trouble.or(Some(refused)),
+                        Err(refused) => it.first_error = it.first_error.or(Some(refused)),
                     }
                 }
                 if it.asked.is_empty() {
                     let mut reply = Vec::new();
-                    match &it.trouble {
+                    match &it.first_error {
                         Some(refused) => refusal(refused, &mut reply),
                         None => error(&mut reply, KNOWS_NONE),
                     }
@@ -105,12 +105,12 @@ impl ClusterCtl {
         let at = self.everywhere.iter().position(|it| it.token == whole)?;
         let it = &mut self.everywhere[at];
         it.asked.remove(&token);
-        it.trouble = it.trouble.take().or(result.err());
+        it.first_error = it.first_error.take().or(result.err());
         if !it.asked.is_empty() {
             return None;
         }
         let mut reply = Vec::new();
-        match self.everywhere.remove(at).trouble {
+        match self.everywhere.remove(at).first_error {
             Some(refused) => refusal(&refused, &mut reply),
             None => write::ok(&mut reply),
         }

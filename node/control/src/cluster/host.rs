@@ -723,7 +723,7 @@ mod tests {
     /// A replica may be elected while this node waits for its disk, and the executor is only
     /// stopped from serving during waits inside `settle`.
     #[tokio::test]
-    async fn no_command_waits_for_the_disk_before_the_node_settles() {
+    async fn commands_wait_for_the_disk_only_in_settle() {
         let disk = MemDisk::new();
         let (mut host, mut inbox) = host(disk.clone()).await;
         host.settle().await.expect("there is room");
@@ -743,7 +743,7 @@ mod tests {
     /// Otherwise the job's target would take over the slot without the keys that were moved
     /// elsewhere manually.
     #[tokio::test]
-    async fn no_slot_is_opened_once_a_job_has_begun() {
+    async fn setslot_is_refused_once_a_migration_job_has_started() {
         let (mut host, mut inbox) = host(MemDisk::new()).await;
         host.plain = Some(PlainMigration::exporting());
 
@@ -770,7 +770,7 @@ mod tests {
 
     /// When a zone fails, each failed node triggers a new table.
     #[tokio::test]
-    async fn other_tasks_go_on_after_a_new_table() {
+    async fn settle_yields_after_a_new_table() {
         let (mut host, _inbox) = host(MemDisk::new()).await;
         host.settle().await.expect("there is room");
 

@@ -253,7 +253,7 @@ mod tests {
     use holdfast_cluster_bus::BusConfig;
 
     #[test]
-    fn clients_are_not_told_to_read_from_a_replica_without_data() {
+    fn replica_without_data_is_not_advertised() {
         let id = NodeId([1; 20]);
         let shard = ShardId([2; 20]);
         let now = Now {

@@ -44,7 +44,7 @@ type Outcome = Option<Applying>;
 
 /// The state of the last batch that was handed to the executor without waiting for its result.
 #[derive(Default)]
-pub enum LeftAlone {
+pub enum PendingApply {
     /// All entries that were handed over have been applied.
     #[default]
     Nothing,
@@ -118,7 +118,7 @@ pub struct Shard {
     pub news: News,
     /// Held for the entire duration of applying entries or replacing the state. See
     /// [`Shard::take_turn`].
-    pub turn: Arc<tokio::sync::Mutex<LeftAlone>>,
+    pub turn: Arc<tokio::sync::Mutex<PendingApply>>,
     /// Signalled when the result of an unawaited batch needs handling by [`Shard::settle`].
     pub surprise: Arc<Notify>,
     /// The unawaited batch, until the executor takes it.
@@ -181,27 +181,27 @@ impl Shard {
 
     /// Acquires exclusive access for applying entries or replacing the state, and waits until all
     /// earlier batches have been applied.
-    async fn take_turn(&self) -> io::Result<MutexGuard<'_, LeftAlone>> {
+    async fn take_turn(&self) -> io::Result<MutexGuard<'_, PendingApply>> {
         let mut turn = self.turn.lock().await;
         // This value remains if the task is cancelled while it handles the batch.
-        let unknown = LeftAlone::Failed("the outcome of a log entry is unknown".into());
+        let unknown = PendingApply::Failed("the outcome of a log entry is unknown".into());
         let before = std::mem::replace(&mut *turn, unknown);
         let why = match before {
-            LeftAlone::Nothing => None,
-            LeftAlone::Batch(outcome) => {
+            PendingApply::Nothing => None,
+            PendingApply::Batch(outcome) => {
                 let settled = async {
                     let rest = self.conclude(outcome).await?;
                     self.apply_all(rest).await
                 };
                 settled.await.err().map(|error| error.to_string().into())
             }
-            LeftAlone::Failed(why) => Some(why),
+            PendingApply::Failed(why) => Some(why),
         };
         if let Some(why) = why {
-            *turn = LeftAlone::Failed(why.clone());
+            *turn = PendingApply::Failed(why.clone());
             return Err(io::Error::other(why));
         }
-        *turn = LeftAlone::Nothing;
+        *turn = PendingApply::Nothing;
         Ok(turn)
     }
 
@@ -446,7 +446,7 @@ impl ShardApp {
 
     /// Adopts the shard's hash secret, so that this node hashes keys like the other members. A
     /// joining node receives the secret just before its first entry.
-    async fn hash_alike(&mut self) -> io::Result<()> {
+    async fn adopt_hash_secret(&mut self) -> io::Result<()> {
         let Some(dir) = self.dir.take() else {
             return Ok(());
         };
@@ -470,7 +470,7 @@ impl ShardApp {
 
 impl App for ShardApp {
     async fn apply(&mut self, mut entries: Vec<Committed>) -> io::Result<()> {
-        self.hash_alike().await?;
+        self.adopt_hash_secret().await?;
         if self.shard.are_of_others(&entries) {
             entries = match self.shard.coming.join(entries) {
                 Ok(()) => return Ok(()),
@@ -483,7 +483,7 @@ impl App for ShardApp {
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();
         if bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
-            *turn = LeftAlone::Batch(self.shard.hand_over(entries.into(), true).await?);
+            *turn = PendingApply::Batch(self.shard.hand_over(entries.into(), true).await?);
             return Ok(());
         }
         self.shard.apply_all(entries.into()).await
@@ -498,7 +498,7 @@ impl App for ShardApp {
     }
 
     async fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> io::Result<()> {
-        self.hash_alike().await?;
+        self.adopt_hash_secret().await?;
         let _turn = self.shard.take_turn().await?;
         let (engine, replica) = self.shard.load(&snapshot).await?;
         info!(
@@ -539,7 +539,7 @@ mod tests {
     /// A follower's turns may be longer than the leader's, and the leader produces one entry per
     /// turn.
     #[tokio::test]
-    async fn what_is_committed_while_the_executor_is_busy_reaches_it_at_once() {
+    async fn commits_during_a_busy_turn_are_delivered_as_one_batch() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
         let mut app = ShardApp::new(shard_of(executor), PathBuf::new());
         let entry = |index, leader, len| Committed {
@@ -576,7 +576,7 @@ mod tests {
     /// Several tasks may hit the fault, and the first to report it ends the process. Each error
     /// must therefore name the entry.
     #[tokio::test]
-    async fn all_who_come_behind_a_fault_hear_what_it_was() {
+    async fn every_caller_after_a_fault_gets_its_cause() {
         let (executor, _inbox) = executor_queue(Wake::Channel);
         let shard = shard_of(executor);
         let fault = apply::Fault::Effects {
@@ -589,7 +589,7 @@ mod tests {
         };
         let (tell, outcome) = oneshot::channel();
         assert!(tell.send(Some(Ok(done))).is_ok());
-        *shard.turn.lock().await = LeftAlone::Batch(outcome);
+        *shard.turn.lock().await = PendingApply::Batch(outcome);
         for _ in 0..2 {
             let error = shard.settle().await.expect_err("it cannot be applied");
             assert!(error.to_string().contains("log entry 7"), "{error}");

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 /// A report of the shard's committed state.
 #[derive(Default)]
-pub struct Spoken {
+pub struct ShardReport {
     /// The shard that the report describes, or `None` if this node has none.
     pub shard: Option<ShardId>,
     /// Whether the shard has keys or functions.
@@ -35,8 +35,8 @@ pub struct Spoken {
     pub followed: Option<(String, u16)>,
 }
 
-fn spoken_for(slots: &ShardSlots) -> Spoken {
-    Spoken {
+fn report_of(slots: &ShardSlots) -> ShardReport {
+    ShardReport {
         shard: Some(slots.shard()),
         has_slots: !slots.owned().is_empty()
             || !slots.stagings().is_empty()
@@ -61,8 +61,8 @@ fn spoken_for(slots: &ShardSlots) -> Spoken {
 /// numbers.
 pub struct Truth {
     executor: ExecutorHandle,
-    answers: mpsc::Receiver<Result<Spoken, ExecutorGone>>,
-    answered: mpsc::Sender<Result<Spoken, ExecutorGone>>,
+    answers: mpsc::Receiver<Result<ShardReport, ExecutorGone>>,
+    answered: mpsc::Sender<Result<ShardReport, ExecutorGone>>,
     asked: u64,
     under_way: bool,
     again: bool,
@@ -101,10 +101,10 @@ impl Truth {
                 .read_now(|executor| {
                     let (followed, has_data) = (executor.followed(), executor.core.has_data());
                     let slots = executor.quorum().map(|journal| journal.replica().slots());
-                    Spoken {
+                    ShardReport {
                         followed,
                         has_data,
-                        ..slots.map(spoken_for).unwrap_or_default()
+                        ..slots.map(report_of).unwrap_or_default()
                     }
                 })
                 .await;
@@ -118,7 +118,7 @@ impl Truth {
     ///
     /// # Errors
     /// Fails if the executor has stopped.
-    pub async fn next(&mut self) -> Result<(u64, Spoken), ExecutorGone> {
+    pub async fn next(&mut self) -> Result<(u64, ShardReport), ExecutorGone> {
         let Some(answer) = self.answers.recv().await else {
             // Unreachable, because `self` holds a sender.
             return std::future::pending().await;

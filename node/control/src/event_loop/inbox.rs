@@ -17,10 +17,10 @@ const KEPT_MAX: usize = TO_CONTROL_MAX;
 const PUBLISHED_MAX: usize = 1024;
 
 /// How long the loop may be blocked before buffering starts.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BUFFER_DELAY: Duration = Duration::from_secs(1);
 
 /// How long log replay may take at startup before cluster commands are answered with `-LOADING`.
-const START_PATIENCE: Duration = Duration::from_secs(2);
+const LOADING_REPLY_DELAY: Duration = Duration::from_secs(2);
 
 /// The control loop's message inbox. See the module documentation.
 pub struct Inbox {
@@ -62,14 +62,14 @@ impl Inbox {
     /// exit while the loop is blocked, for example on a full disk. If the loop is only blocked
     /// briefly, all messages stay in the queue.
     pub async fn end(&mut self) {
-        tokio::time::sleep(PATIENCE).await;
+        tokio::time::sleep(BUFFER_DELAY).await;
         self.keep(None).await;
     }
 
     /// Like `end`, for use during startup. Commands are answered with `-LOADING`, so that clients
     /// discovering slots try another node.
     pub async fn end_of_start(&mut self, executor: &ExecutorHandle) {
-        tokio::time::sleep(START_PATIENCE).await;
+        tokio::time::sleep(LOADING_REPLY_DELAY).await;
         self.keep(Some(executor)).await;
     }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_published_is_dropped_before_anything_else() {
+    async fn pubsub_messages_are_dropped_first() {
         let (mut out, queue) = control_queue();
         let mut inbox = Inbox::new(queue);
         for _ in 0..2 * PUBLISHED_MAX {
@@ -150,7 +150,7 @@ mod tests {
             });
         }
         out.send(ToControl::Follow(Some(7)));
-        let ended = timeout(2 * PATIENCE, inbox.end()).await;
+        let ended = timeout(2 * BUFFER_DELAY, inbox.end()).await;
         ended.expect_err("nobody has said so");
         for _ in 0..PUBLISHED_MAX {
             assert!(matches!(
@@ -166,7 +166,7 @@ mod tests {
 
     /// Clients may keep reconnecting and sending commands while a disk hangs.
     #[tokio::test]
-    async fn no_more_is_kept_than_there_is_room_for_and_the_end_is_heard() {
+    async fn buffer_is_bounded_and_shutdown_is_still_received() {
         let (mut out, queue) = control_queue();
         let mut inbox = Inbox::new(queue);
         let earlier = (0..KEPT_MAX).map(|_| ToControl::ResetStats);
@@ -175,7 +175,7 @@ mod tests {
             out.send(ToControl::ResetStats);
         }
         let mut end = pin!(inbox.end());
-        let ended = timeout(2 * PATIENCE, end.as_mut()).await;
+        let ended = timeout(2 * BUFFER_DELAY, end.as_mut()).await;
         ended.expect_err("nobody has said so");
         assert!(!out.retry(), "clients wait");
         out.send(ToControl::Shutdown);
@@ -184,7 +184,7 @@ mod tests {
 
     /// An operator who is waiting for the node may run `INFO ALL`.
     #[tokio::test]
-    async fn a_node_that_reads_its_log_answers_what_it_knows() {
+    async fn commands_are_answered_during_log_replay() {
         let (mut out, queue) = control_queue();
         let (executor, mut answers) = executor_queue(Wake::Channel);
         let mut inbox = Inbox::new(queue);
@@ -211,7 +211,7 @@ mod tests {
 
     /// Thousands of clients may request the slot map of a large cluster at once.
     #[tokio::test]
-    async fn other_tasks_go_on_between_two_commands() {
+    async fn yields_between_commands() {
         let (mut out, queue) = control_queue();
         let mut inbox = Inbox::new(queue);
         for seq in 0..2 {

@@ -36,7 +36,7 @@ use crate::requests::Requests;
 use crate::requests::quorum::{self, QuorumShard};
 use crate::startup::readiness;
 use crate::sync_files::SyncFiles;
-use committed_slots::{CommittedSlots, Spoken};
+use committed_slots::{CommittedSlots, ShardReport};
 use holdfast_cluster_bus::Bus;
 use holdfast_executor::config::Config;
 use holdfast_executor::requests::FollowSuccessor;
@@ -274,7 +274,7 @@ impl Control {
     }
 
     /// Handles the executor's report of the shard's committed state.
-    async fn on_truth(&mut self, number: u64, spoken: Spoken) -> Result<(), ControlError> {
+    async fn on_truth(&mut self, number: u64, spoken: ShardReport) -> Result<(), ControlError> {
         let due = self.committed.take_due(number);
         for outcome in &due {
             self.answer(outcome);
@@ -293,7 +293,7 @@ impl Control {
                         .into(),
                 ));
             }
-            self.warn_of_aside(&spoken.aside);
+            self.warn_of_quarantine(&spoken.aside);
             if let Some(links) = &self.links {
                 links.set_empty_shard(shard.filter(|_| !spoken.has_slots));
             }
@@ -336,7 +336,7 @@ impl Control {
             if changed && let Some(links) = &self.links {
                 links.on_view(&host.node.bus);
             }
-            if (changed || self.directory.take_wish()) && self.migration.is_some() {
+            if (changed || self.directory.take_refresh_request()) && self.migration.is_some() {
                 let now = host.node.now();
                 self.directory.set(Directory::of(&host.node.bus, now));
             }
@@ -513,7 +513,7 @@ mod tests {
     /// `cluster-enabled` is easily omitted from a command line. The node would then accept writes
     /// for other nodes' slots, and those keys would be hidden once it rejoins its cluster.
     #[tokio::test]
-    async fn a_node_of_a_cluster_does_not_start_alone() {
+    async fn cluster_node_refuses_to_start_standalone() {
         let args = ["--durability", "quorum", "--dir", "/node"];
         let config = holdfast_executor::config::from_args(&args).expect("a configuration");
         let (disk, name) = (MemDisk::new(), NodeId([9; 20]));
@@ -531,7 +531,7 @@ mod tests {
     /// Startup may be replaying a long log or waiting for disk space, while the service manager
     /// waits for the process to exit.
     #[tokio::test]
-    async fn a_node_that_is_being_started_ends_when_it_is_told_to() {
+    async fn shutdown_interrupts_startup() {
         let config = holdfast_executor::config::from_args(&["--durability", "quorum"])
             .expect("a configuration");
         // No executor runs, so startup never completes.

@@ -193,7 +193,7 @@ mod tests {
 
     /// openraft refuses to start otherwise.
     #[test]
-    fn heartbeats_come_sooner_than_anybody_stands_for_election() {
+    fn heartbeat_is_shorter_than_election_timeout() {
         for ms in 50..=60_000 {
             let group = group(ms);
             let in_time = group.heartbeat.as_millis() < group.election_min.as_millis();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_has_some_files_and_not_too_many() {
+    fn segment_size_bounds_the_segment_count() {
         let mib = 1 << 20;
         for (wanted, log_max, is) in [
             (64 * mib, 1024 * mib, 64 * mib),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_sends_heartbeats_while_it_is_awake_anyhow() {
+    fn heartbeats_align_with_ticks() {
         let group = group(450);
         assert_eq!(group.heartbeat, ticks::TICK);
         // The lease must survive one lost heartbeat.

@@ -4,7 +4,7 @@
 use super::Control;
 use crate::durable::news::Changes;
 use crate::migration::held;
-use crate::migration::plain::{Claim, PlainMigration, Wish};
+use crate::migration::plain::{BusRequest, Claim, PlainMigration};
 use holdfast_executor::requests::SettleSlots;
 use holdfast_ids::{JobId, SlotSet};
 use holdfast_slot_migration::Aside;
@@ -21,7 +21,7 @@ pub(crate) struct PlainMoves {
     /// Slot migrations, on a node of a cluster without a log.
     pub migration: Option<PlainMigration>,
     /// Requests from `plain` for actions on the bus.
-    wishes: Option<mpsc::UnboundedReceiver<Wish>>,
+    wishes: Option<mpsc::UnboundedReceiver<BusRequest>>,
     /// Slots imported by `plain` that are waiting to be claimed on the bus.
     claims: Vec<Claim>,
     /// Incoming migrations whose sources have not yet been asked to pause writes.
@@ -45,13 +45,17 @@ impl PlainMoves {
     }
 
     /// Connects the migrations' task, once it has started.
-    pub fn attach(&mut self, migration: PlainMigration, wishes: mpsc::UnboundedReceiver<Wish>) {
+    pub fn attach(
+        &mut self,
+        migration: PlainMigration,
+        wishes: mpsc::UnboundedReceiver<BusRequest>,
+    ) {
         (self.migration, self.wishes) = (Some(migration), Some(wishes));
     }
 
     /// Waits for the next request from non-durable migrations. Never completes if this node does
     /// not run them.
-    pub async fn next_wish(&mut self) -> Wish {
+    pub async fn next_wish(&mut self) -> BusRequest {
         if let Some(wishes) = &mut self.wishes
             && let Some(wish) = wishes.recv().await
         {
@@ -83,38 +87,38 @@ impl Control {
     ///
     /// Only the leader does this. A follower, or a node that has just replayed its log, may not
     /// know yet that the keys have since been dropped.
-    pub(crate) fn warn_of_aside(&mut self, aside: &BTreeMap<JobId, Aside>) {
+    pub(crate) fn warn_of_quarantine(&mut self, aside: &BTreeMap<JobId, Aside>) {
         if !self.shard.leads {
             return;
         }
         let known = std::mem::replace(&mut self.committed.aside, aside.keys().copied().collect());
         for (name, it) in aside {
             if !known.contains(name) {
-                held::warn_of_aside(*name, &it.slots, it.owner);
+                held::warn_of_quarantine(*name, &it.slots, it.owner);
             }
         }
     }
 
     /// Handles a request from a non-durable migration.
-    pub(crate) fn on_wish(&mut self, wish: Wish) {
+    pub(crate) fn on_wish(&mut self, wish: BusRequest) {
         let Some(host) = &mut self.host else { return };
         match wish {
             // Claiming may block on the disk, so it is deferred to `settle`.
-            Wish::Claim(claim) => self.plain.claims.push(claim),
-            Wish::AskForPause(job) => self.plain.unpaused.push(job),
-            Wish::HearOfPause(job) => {
+            BusRequest::Claim(claim) => self.plain.claims.push(claim),
+            BusRequest::AskForPause(job) => self.plain.unpaused.push(job),
+            BusRequest::PauseRequested(job) => {
                 self.plain.leaving.insert(job);
             }
-            Wish::Grant(slots, to) => {
+            BusRequest::Grant(slots, to) => {
                 host.node.bus.grant(&slots.to_set(), &to);
             }
-            Wish::EndGrant(slots) => {
+            BusRequest::EndGrant(slots) => {
                 // Handle queued messages first: the claim may have arrived, and the paused writes
                 // are about to resume.
                 host.node.hear_all();
                 host.node.bus.end_grant(&slots.to_set());
             }
-            Wish::Resume(job) => host.end_pause(job),
+            BusRequest::Resume(job) => host.end_pause(job),
         }
     }
 

@@ -28,10 +28,10 @@ const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 const HEAD: usize = 4;
 /// Heartbeat interval.
-const BEAT: Duration = Duration::from_millis(200);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of consecutive checks without input after which the peer is considered dead. One check is
 /// not enough, because this thread may itself have been stalled.
-const LOOKS: u32 = 4;
+const IDLE_CHECKS: u32 = 4;
 /// Read buffer size.
 const READ: usize = 128 << 10;
 /// Write buffer size. Smaller chunks are coalesced.
@@ -183,7 +183,7 @@ async fn write(
     pieces: &mut mpsc::UnboundedReceiver<Piece>,
 ) -> io::Result<()> {
     let mut to = BufWriter::with_capacity(WRITE, to);
-    let mut beat = pin!(ticks::doze(BEAT));
+    let mut beat = pin!(ticks::doze(HEARTBEAT_INTERVAL));
     let mut unflushed = Vec::new();
     loop {
         let piece = match pieces.try_recv() {
@@ -202,7 +202,7 @@ async fn write(
             }
         };
         let Some(Piece { bytes, counted }) = piece else {
-            beat.set(ticks::doze(BEAT));
+            beat.set(ticks::doze(HEARTBEAT_INTERVAL));
             to.write_all(&[0; HEAD]).await?;
             continue;
         };
@@ -223,17 +223,17 @@ async fn read(
 ) -> io::Result<()> {
     let mut buffer = vec![0; READ];
     let mut frames = Frames::default();
-    let (mut looks, mut look) = (0, pin!(ticks::doze(silence / LOOKS)));
+    let (mut looks, mut look) = (0, pin!(ticks::doze(silence / IDLE_CHECKS)));
     loop {
         let len = tokio::select! {
             biased;
             len = poll_fn(|cx| fill(&mut from, &mut buffer, cx)) => len?,
             () = &mut look => {
                 looks += 1;
-                if looks == LOOKS {
+                if looks == IDLE_CHECKS {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
-                look.set(ticks::doze(silence / LOOKS));
+                look.set(ticks::doze(silence / IDLE_CHECKS));
                 continue;
             }
         };

@@ -1,7 +1,7 @@
 //! Tracks this node's role in its shard (leader, follower, witness or removed) and reports it to
 //! the bus.
 
-use crate::event_loop::committed_slots::Spoken;
+use crate::event_loop::committed_slots::ShardReport;
 use crate::event_loop::{Control, ControlError};
 use crate::membership::member::MemberEvent;
 use holdfast_cluster_bus::ShardTruth;
@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 /// Delay before asking again when a node announces a different lineage of the shard but does not
 /// prove it.
-const LINE_PAUSE: Duration = Duration::from_millis(500);
+const LINEAGE_RETRY: Duration = Duration::from_millis(500);
 
 /// This node's role in its shard, as its Raft group last reported it.
 pub(crate) struct OwnRole {
@@ -193,12 +193,12 @@ impl Control {
         let (group, events) = (member.group.clone(), context.events.clone());
         let busy = self.running.asks_for_line.clone();
         spawn(async move {
-            let proven = group.line_at(&node).await;
+            let proven = group.lineage_at(&node).await;
             let event = MemberEvent::Line { ours, node, proven };
             // The receiver is gone if the control loop has exited.
             let _ = events.send(event).await;
             if proven.is_none() {
-                tokio::time::sleep(LINE_PAUSE).await;
+                tokio::time::sleep(LINEAGE_RETRY).await;
             }
             busy.store(false, Ordering::Relaxed);
         });
@@ -284,7 +284,7 @@ impl Control {
         }
     }
 
-    pub(crate) fn tell_bus(&mut self, spoken: Spoken) {
+    pub(crate) fn tell_bus(&mut self, spoken: ShardReport) {
         self.show_standing();
         self.shard.followed = spoken.followed;
         let (role, primary) = self.role();

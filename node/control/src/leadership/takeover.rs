@@ -58,9 +58,9 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(1);
 /// Timeout for a response from the old primary or from the shard's quorum.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// Time allowed for the old primary to learn the slots' new owner from the bus.
-const NEWS_LIMIT: Duration = Duration::from_secs(60);
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// Poll interval while waiting for the old primary or the shard's quorum.
-const NEWS_POLL: Duration = Duration::from_millis(20);
+const HANDOFF_POLL: Duration = Duration::from_millis(20);
 /// Error hint: the ACL permissions that the `primaryauth` user needs in addition to those for
 /// replication.
 const RIGHTS: &str = "The 'primaryauth' user needs +client|pause, +client|unpause, +info and \
@@ -130,7 +130,7 @@ pub async fn succeed(
             (Some(_), false) if began.elapsed() > ANSWER_LIMIT => {
                 return Err(refused("The quorum of this shard does not answer"));
             }
-            (Some(_), false) => sleep(NEWS_POLL).await,
+            (Some(_), false) => sleep(HANDOFF_POLL).await,
         }
     };
     let connected = OldPrimary::connect(&host, port, credentials).await;
@@ -192,7 +192,7 @@ async fn committed(
             Ok(awaited) => awaited.map_err(refused)?,
             // The executor may be busy for longer than the pause lasts, so keep renewing it.
             // Eventually another node takes over and either claims the slots or does not.
-            Err(_) => began.elapsed() < NEWS_LIMIT,
+            Err(_) => began.elapsed() < HANDOFF_TIMEOUT,
         };
         if is_awaited && let Err(why) = old.pause().await {
             warn!("The old primary's clients are no longer paused: {why}");
@@ -210,7 +210,7 @@ async fn propose(
     let (standing, slots) = old.offer(directory).await?;
     let end = old.end().await?;
     // The bus may learn of newer claims in the meantime.
-    directory.want_newer();
+    directory.request_refresh();
     let began = Instant::now();
     while began.elapsed() < CATCH_UP_LIMIT {
         let paused = PausedPrimary {
@@ -305,7 +305,7 @@ impl OldPrimary {
     async fn offer(
         &mut self,
         directory: &SharedDirectory,
-    ) -> Result<(Standing, SlotRanges), String> {
+    ) -> Result<(NodeEntry, SlotRanges), String> {
         let standing = self.standing().await.map_err(|why| {
             let next = match why.starts_with("NOPERM ") {
                 true => RIGHTS,
@@ -413,9 +413,9 @@ impl OldPrimary {
         }
     }
 
-    async fn standing(&mut self) -> Result<Standing, String> {
+    async fn standing(&mut self) -> Result<NodeEntry, String> {
         let nodes = self.ask(&["CLUSTER", "NODES"]).await?;
-        Standing::read(&nodes).ok_or_else(|| "The primary did not report its slots".into())
+        NodeEntry::read(&nodes).ok_or_else(|| "The primary did not report its slots".into())
     }
 
     /// Waits until the old primary knows that this shard owns its slots, then unpauses its clients
@@ -426,7 +426,7 @@ impl OldPrimary {
     async fn give_way(mut self, slots: SlotRanges) {
         // The old primary may hang or be partitioned for longer than the current pause before it
         // learns the new owner.
-        self.pause = NEWS_LIMIT;
+        self.pause = HANDOFF_TIMEOUT;
         let released = async {
             let mut paused = self.pause().await;
             let mut is_told = false;
@@ -445,7 +445,7 @@ impl OldPrimary {
                 paused = self.pause_anew().await;
             }
         };
-        if timeout(NEWS_LIMIT, released).await.is_err() {
+        if timeout(HANDOFF_TIMEOUT, released).await.is_err() {
             warn!(
                 "The old primary has not learned the new owner of its slots. Check that its \
                  cluster bus port is reachable"
@@ -477,7 +477,7 @@ impl OldPrimary {
             if Clock::here().now().since(self.paused_at) >= RENEWAL {
                 self.pause().await?;
             }
-            sleep(NEWS_POLL).await;
+            sleep(HANDOFF_POLL).await;
         }
     }
 }
@@ -490,7 +490,7 @@ fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 
 /// A node's own entry in `CLUSTER NODES`.
 #[derive(Debug, PartialEq, Eq)]
-struct Standing {
+struct NodeEntry {
     node: String,
     leads: bool,
     slots: Vec<(u16, u16)>,
@@ -498,15 +498,15 @@ struct Standing {
     moves: bool,
 }
 
-impl Standing {
+impl NodeEntry {
     /// Parses the `myself` line of a `CLUSTER NODES` reply.
-    fn read(nodes: &str) -> Option<Standing> {
+    fn read(nodes: &str) -> Option<NodeEntry> {
         let has = |line: &str, wanted: &[&str]| {
             let flags = line.split(' ').nth(2).unwrap_or_default();
             flags.split(',').any(|flag| wanted.contains(&flag))
         };
         let line = nodes.lines().find(|line| has(line, &["myself"]))?;
-        let mut standing = Standing {
+        let mut standing = NodeEntry {
             node: line.split(' ').next().unwrap_or_default().into(),
             leads: has(line, &["master", "primary"]),
             slots: Vec::new(),
@@ -562,7 +562,7 @@ mod tests {
     /// If the pause expired, the clients' writes would be lost should the record turn out to be
     /// committed.
     #[tokio::test]
-    async fn clients_wait_on_while_the_executor_is_busy() {
+    async fn pause_is_renewed_while_the_executor_is_busy() {
         let (executor, _inbox) = executor_queue(Wake::Channel);
         let (mut old, mut told) = old_primary().await;
         let waiters = Waiters::default();
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pause_is_not_ended_for_the_next_leader() {
+    async fn pause_is_not_lifted_without_confirmed_leadership() {
         let (executor, inbox) = executor_queue(Wake::Channel);
         // Without an executor, this node cannot confirm that it is still the leader.
         drop(inbox);
@@ -590,18 +590,21 @@ mod tests {
 
     /// Without a longer pause, it would accept writes before learning the slots' new owner.
     #[tokio::test]
-    async fn an_old_primary_that_hangs_takes_no_writes_afterwards() {
+    async fn pause_is_extended_after_commit() {
         let (old, mut told) = old_primary().await;
         tokio::spawn(old.give_way(SlotRanges::single(1)));
         let line = timeout(ANSWER_LIMIT, told.recv()).await.expect("in time");
-        let (line, ms) = (line.expect("a command"), NEWS_LIMIT.as_millis().to_string());
+        let (line, ms) = (
+            line.expect("a command"),
+            HANDOFF_TIMEOUT.as_millis().to_string(),
+        );
         assert!(line.contains("PAUSE") && line.contains(&ms), "{line}");
     }
 
     /// Without a renewed pause, it would accept writes again and only later learn the slots' new
     /// owner.
     #[tokio::test]
-    async fn clients_wait_on_while_the_old_primary_cannot_tell() {
+    async fn pause_is_renewed_while_the_old_primary_is_unresponsive() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let old = OldPrimary::connect("127.0.0.1", port, &Credentials::default()).await;
@@ -618,7 +621,7 @@ mod tests {
 
     /// Only this node lifts the pause, which by then lasts a minute.
     #[tokio::test]
-    async fn clients_go_on_although_the_old_primary_did_not_answer_at_first() {
+    async fn pause_is_lifted_after_initial_connection_failures() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let old = OldPrimary::connect("127.0.0.1", port, &Credentials::default()).await;
@@ -647,14 +650,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_what_it_has() {
+    fn parses_own_cluster_nodes_entry() {
         let other = "aa 10.0.0.1:6379@16379 master - 0 1 2 connected 9-10\n";
         let own = "bb 10.0.0.2:6379@16379,host myself,master - 0 1 3 connected";
-        let read = |slots: &str| Standing::read(&format!("{other}{own}{slots}\n"));
+        let read = |slots: &str| NodeEntry::read(&format!("{other}{own}{slots}\n"));
         let standing = |slots: &[(u16, u16)], moves| {
             let slots = slots.to_vec();
             let leads = true;
-            Some(Standing {
+            Some(NodeEntry {
                 node: "bb".into(),
                 leads,
                 slots,
@@ -665,8 +668,8 @@ mod tests {
         assert_eq!(read(" 0-5 7"), standing(&[(0, 5), (7, 7)], false));
         assert_eq!(read(" 0-5 [3->-aa]"), standing(&[(0, 5)], true));
         assert_eq!(read(" x"), None);
-        assert_eq!(Standing::read(other), None);
-        let replica = Standing::read("bb :0@0 myself,slave aa 0 1 3 connected\n");
+        assert_eq!(NodeEntry::read(other), None);
+        let replica = NodeEntry::read("bb :0@0 myself,slave aa 0 1 3 connected\n");
         assert!(replica.is_some_and(|standing| !standing.leads));
     }
 }

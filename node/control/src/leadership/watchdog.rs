@@ -134,7 +134,7 @@ mod tests {
     use holdfast_ids::NodeId;
 
     #[tokio::test]
-    async fn an_executor_that_is_told_nothing_serves_nobody() {
+    async fn executor_stops_serving_while_the_control_loop_is_blocked() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
         let mut table = Routing::empty(NodeId([1; 20]));
         table.state_ok = true;

@@ -36,9 +36,9 @@ const UNKNOWN: &str = "syntax error";
 const NOT_FAILED: &str = "wait until CLUSTER NODES shows it as 'fail'";
 
 /// How much later than the requesting node a shard may learn that a node has failed.
-const NEWS_LIMIT: Duration = Duration::from_secs(1);
-/// Retry interval within `NEWS_LIMIT`.
-const NEWS_POLL: Duration = Duration::from_millis(100);
+const FAILURE_GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Retry interval within `FAILURE_GOSSIP_TIMEOUT`.
+const FAILURE_GOSSIP_POLL: Duration = Duration::from_millis(100);
 
 /// Parses `CLUSTER SYNCSLOTS FORGET <node>` and returns the node to remove.
 pub(crate) fn asked(argv: &[Bytes]) -> Option<NodeId> {
@@ -151,7 +151,9 @@ async fn ask(
                 );
                 break;
             }
-            NOT_FAILED if began.elapsed() < NEWS_LIMIT => tokio::time::sleep(NEWS_POLL).await,
+            NOT_FAILED if began.elapsed() < FAILURE_GOSSIP_TIMEOUT => {
+                tokio::time::sleep(FAILURE_GOSSIP_POLL).await
+            }
             // Retrying would not help.
             why if why.contains(min_voters::DIRECTIVE) => {
                 return Err(ShardError::Refused(why.to_owned()));

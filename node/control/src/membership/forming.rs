@@ -35,8 +35,8 @@ const PAUSE_MS: u64 = 1000;
 const PAUSE_PART: u64 = 10;
 const PAUSE_MAX_MS: u64 = 30_000;
 /// Initial delay and repeat interval for logging which nodes this node is waiting for.
-const TOLD_FIRST_MS: u64 = 3000;
-const TOLD_EVERY_MS: u64 = 10_000;
+const WAIT_LOG_DELAY_MS: u64 = 3000;
+const WAIT_LOG_INTERVAL_MS: u64 = 10_000;
 /// Timeout for resolving a host name.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
 
@@ -326,7 +326,7 @@ impl Control {
         if is_under_way || now.mono_ms < forming.step_at {
             return;
         }
-        self.tell_spare(forming, now.mono_ms);
+        self.warn_of_surplus_members(forming, now.mono_ms);
         let view = View {
             me,
             is_witness: self.settings.witness,
@@ -356,9 +356,11 @@ impl Control {
             return;
         }
         if step == Step::Wait {
-            let told_at = *forming.told_at.get_or_insert(now.mono_ms + TOLD_FIRST_MS);
+            let told_at = *forming
+                .told_at
+                .get_or_insert(now.mono_ms + WAIT_LOG_DELAY_MS);
             if now.mono_ms >= told_at && standing != Standing::Starting {
-                forming.told_at = Some(now.mono_ms + TOLD_EVERY_MS);
+                forming.told_at = Some(now.mono_ms + WAIT_LOG_INTERVAL_MS);
                 let Some(host) = &self.host else { return };
                 info!("{}", waits_for(&view, &host.node.bus.myself(), forming));
             }
@@ -450,11 +452,11 @@ impl Control {
         if group.is_repairing() {
             return Standing::Member;
         }
-        if !group.is_initialized() && !group.is_being_taken_in() {
+        if !group.is_initialized() && !group.is_being_admitted() {
             return Standing::Outside;
         }
         let is_said = truth.shard == group.shard();
-        let has_others = group.member_names().len() > 1 || group.is_being_taken_in();
+        let has_others = group.member_names().len() > 1 || group.is_being_admitted();
         match is_said {
             _ if has_others => Standing::Member,
             true if !truth.slots.is_empty() => Standing::Member,
@@ -654,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_the_new_data_nodes_founds_the_server_once_all_are_there() {
+    fn one_data_node_bootstraps_once_all_nodes_are_present() {
         let found = |me, others| next(&view(me, Standing::Free, others));
         assert_eq!(found(2, vec![witness(1)]), Step::Wait);
         assert_eq!(found(2, vec![witness(1), free(3)]), Step::Found);
@@ -668,7 +670,7 @@ mod tests {
 
     /// The older server's data nodes may be only temporarily down, and still have its data.
     #[test]
-    fn nobody_founds_a_server_beside_a_member_of_an_older_one() {
+    fn no_bootstrap_while_a_member_of_an_older_server_exists() {
         let member = NodeView {
             membership: Membership::Server(ShardId([7; 20])),
             ..witness(1)
@@ -686,7 +688,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_two_names_is_noticed() {
+    fn detects_a_node_listed_twice() {
         let place = |host: &str, ip: [u8; 4]| {
             let place = durable_nodes::read(&format!("{host}:7")).expect("a place");
             (place[0].clone(), vec![IpAddr::from(ip)])
@@ -700,7 +702,7 @@ mod tests {
 
     /// Otherwise its replacement would wait for it forever.
     #[test]
-    fn a_silent_node_that_is_not_on_the_list_is_not_waited_for() {
+    fn unresponsive_unlisted_node_is_not_awaited() {
         let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");
         let place = |at: u8| (forming.places[usize::from(at)].clone(), vec![ip(at)]);
         let found = [0, 1, 2].map(place).to_vec();
@@ -719,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn new_nodes_join_and_one_with_data_goes_on_alone() {
+    fn new_nodes_join_and_a_node_with_data_bootstraps() {
         let leader = primary(9);
         let join = Step::Join {
             shard: leader.shard,

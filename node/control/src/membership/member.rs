@@ -45,7 +45,7 @@ pub const REPAIR_DELAY: Duration = Duration::from_millis(100);
 const REBUILD_BYTES_MAX: u64 = 64 << 20;
 
 /// Interval for checking whether this node has been elected but is not serving yet.
-const ELECTION_LOOK: Duration = Duration::from_millis(500);
+const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of committed entries that may be blocked by a client's script on a replica. At
 /// twice this number (`state_machine_channel_size`), openraft itself blocks and stops responding
@@ -510,7 +510,7 @@ const GOES_ON: &str = "it is still sending its data. INFO durability on its prim
 fn is_member(group: &Group) -> bool {
     let status = group.status();
     let is_named = status.members.iter().any(|it| it.node == group.me());
-    group.is_being_taken_in() || is_named && !status.removed
+    group.is_being_admitted() || is_named && !status.removed
 }
 
 /// Waits until this node leads the group.
@@ -591,7 +591,7 @@ async fn watch_scripts(state: Shard, group: Group) {
     let mut serves_in = None;
     let mut was_awaited = false;
     while !group.is_stopping() {
-        ticks::doze(ELECTION_LOOK).await;
+        ticks::doze(ELECTION_CHECK_INTERVAL).await;
         let leadership = group.leadership().get();
         let is_awaited = serves_in != Some(leadership) && {
             let status = group.status();
@@ -711,7 +711,7 @@ mod tests {
     /// Otherwise the replica would stop responding to other members and voting until the script
     /// ends.
     #[test]
-    fn no_script_keeps_a_replica_from_its_log_for_ever() {
+    fn unapplied_backlog_behind_a_script_is_bounded() {
         assert!(!is_far_behind(None, None));
         assert!(!is_far_behind(Some(UNAPPLIED_MAX - 1), None));
         assert!(is_far_behind(Some(UNAPPLIED_MAX), None));
@@ -723,7 +723,7 @@ mod tests {
 
     /// The healthy group may be held by a task that is joining or leaving its shard.
     #[tokio::test]
-    async fn a_witness_goes_on_while_one_of_its_logs_has_not_failed() {
+    async fn witness_keeps_running_while_any_log_is_healthy() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
         let context = Context::alone(&MemDisk::new(), &server);
         let [mine, joining] = [1, 2].map(|n| ShardId([n; 20]));
@@ -748,7 +748,7 @@ mod tests {
 
     /// Otherwise the node would return to its old shard while the new one waits for its vote.
     #[tokio::test]
-    async fn a_log_that_cannot_be_read_is_not_taken_for_none() {
+    async fn unreadable_log_is_not_treated_as_missing() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
         let disk = MemDisk::new();
         let context = Context::alone(&disk, &server);
@@ -764,7 +764,7 @@ mod tests {
 
     /// Otherwise other nodes would not learn who leads the shard while the join keeps retrying.
     #[tokio::test]
-    async fn a_new_member_that_leads_asks_nobody_any_more() {
+    async fn new_member_stops_join_requests_once_elected() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
         let context = Context::alone(&MemDisk::new(), &server);
         let shard = ShardId([1; 20]);

@@ -8,7 +8,7 @@ use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Login, SharedLogins};
 use holdfast_ids::{NodeId, ShardId};
-use holdfast_net::tls::peer::hasten;
+use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_raft_log::planted::planted;
 use holdfast_raft_log::{Admission, Credentials, Dialing, Links, Place};
@@ -155,7 +155,7 @@ impl Links for NodeLinks {
         let tls = self.tls.clone();
         Box::pin(async move {
             let stream = tls.reach(&place.host, place.port).await?;
-            hasten(&stream);
+            set_low_latency(&stream);
             Ok(tls.connect(Link::Cluster, stream).await?.into())
         })
     }
@@ -202,7 +202,7 @@ mod tests {
     use holdfast_raft_log::password_hash;
 
     #[test]
-    fn who_may_join() {
+    fn admission_follows_logins_and_protected_mode() {
         let links = |args: &[&str], login: Login| {
             let config = holdfast_executor::config::from_args(args).expect("a configuration");
             let links = NodeLinks::new(Tls::default(), &config);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 /// Interval between checks of the members.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive checks without a leader before a follower logs a warning. Normal elections
 /// finish sooner.
-const UNLED: u32 = 5;
+const LEADERLESS_CHECKS: u32 = 5;
 
 /// A shard's current tolerance of voter failures, as seen by its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Reserve {
     }
 
     /// Returns whether this state should be logged, given the last logged state `told`.
-    fn is_news(self, told: Reserve) -> bool {
+    fn should_log(self, told: Reserve) -> bool {
         match self {
             // This state is normal for a small shard or a slow disk, so log it only as a recovery.
             Reserve::Thin => told == Reserve::Lost,
@@ -63,7 +63,7 @@ pub async fn watch(group: Group) {
     let mut last = told;
     let mut unled = 0;
     while !group.is_stopping() {
-        ticks::doze(LOOK).await;
+        ticks::doze(CHECK_INTERVAL).await;
         if !matches!(group.leadership().get(), Leadership::Leader(_)) {
             // Only the leader reports the quorum state.
             (told, last) = (Reserve::Some, Reserve::Some);
@@ -71,7 +71,7 @@ pub async fn watch(group: Group) {
             // A joining node does not know the members yet.
             let is_led = status.leader.is_some() || status.removed || status.members.is_empty();
             unled = if is_led { 0 } else { unled + 1 };
-            if unled == UNLED {
+            if unled == LEADERLESS_CHECKS {
                 warn!(
                     "Shard {} has no leader that this node can reach. Electing one requires a \
                      majority of the voters",
@@ -85,7 +85,7 @@ pub async fn watch(group: Group) {
         let now = Reserve::of(&status);
         // Ignore states that last less than a second.
         let lasts = std::mem::replace(&mut last, now) == now;
-        if !lasts || !now.is_news(told) {
+        if !lasts || !now.should_log(told) {
             continue;
         }
         told = now;
@@ -143,11 +143,11 @@ mod tests {
                 members: voters.iter().copied().map(voter).collect(),
                 ..GroupStatus::default()
             });
-            let is_news = now.is_news(told);
-            if is_news {
+            let should_log = now.should_log(told);
+            if should_log {
                 told = now;
             }
-            is_news.then_some(now)
+            should_log.then_some(now)
         };
         assert_eq!(look(&[WELL, WELL, BEHIND]), None, "a slow disk");
         assert_eq!(look(&[WELL, WELL, GONE]), Some(Reserve::None));

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn migrate_slots_speaks_as_valkey_does() {
+    fn migrate_slots_errors_match_valkey() {
         let two = node(2);
         let check = |line: &str, expect: Result<&[&str], &str>| {
             let line = line
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_on_the_other_side() {
+    fn peer_nodes_are_extracted_from_commands() {
         let [one, two] = [1, 2].map(node);
         let sides = |line: String| {
             let words = split(&line);
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_and_establish_come_back() {
+    fn requests_and_establish_round_trip() {
         let (job, asked, shard) = (JobId([1; 20]), ShardId([2; 20]), ShardId([3; 20]));
         let slots = SlotRanges::new(&[(1, 2), (9, 9)]).unwrap();
         for r in [

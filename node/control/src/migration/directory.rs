@@ -190,12 +190,12 @@ impl SharedDirectory {
 
     /// Requests a refresh. The directory is not refreshed automatically on first contact with a
     /// slot owner.
-    pub fn want_newer(&self) {
+    pub fn request_refresh(&self) {
         self.wanted.store(true, Ordering::Relaxed);
     }
 
     /// Returns and clears the refresh request.
-    pub fn take_wish(&self) -> bool {
+    pub fn take_refresh_request(&self) -> bool {
         self.wanted.swap(false, Ordering::Relaxed)
     }
 
@@ -216,7 +216,7 @@ mod tests {
     /// In a tie, the slot's actual owner might quarantine its keys instead of the shard that
     /// intends to.
     #[test]
-    fn the_least_claim_does_not_outrank_another_one() {
+    fn lowest_epoch_claims_do_not_outrank_each_other() {
         for (taken, expected) in [(0, false), (SETTLED, true)] {
             let owner = ShardId([1; 20]);
             let (by, moves) = (owner, 0);

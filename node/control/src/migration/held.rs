@@ -71,7 +71,7 @@ pub async fn give_up(executor: &ExecutorHandle, waiters: &Waiters, claims: Vec<b
 }
 
 /// Logs a warning that keys were quarantined, with a pointer to the remedy.
-pub fn warn_of_aside(name: JobId, slots: &SlotRanges, owner: ShardId) {
+pub fn warn_of_quarantine(name: JobId, slots: &SlotRanges, owner: ShardId) {
     let owner = match owner == ShardId::NONE {
         true => "a node without a log".to_owned(),
         false => format!("shard {owner}"),
@@ -511,7 +511,7 @@ mod tests {
     /// The source was rebuilt and can never report the job's outcome. Its slots have since moved to
     /// a node without a log.
     #[test]
-    fn keys_in_doubt_can_go_once_others_have_their_slots() {
+    fn in_doubt_keys_can_be_dropped_once_a_third_party_owns_the_slots() {
         let (held, mut cx) = in_doubt();
         let peer = |n: u8| Peer {
             node: NodeId([n; 20]),
@@ -532,7 +532,7 @@ mod tests {
 
     /// The awaited node's claim would be outranked by the new epoch.
     #[test]
-    fn no_slots_are_adopted_that_a_node_may_have_that_was_not_heard() {
+    fn adoption_is_refused_while_a_possible_owner_is_awaited() {
         let (held, mut cx) = in_doubt();
         assert!(may_adopt(&held, &cx).is_ok());
         cx.awaited = Some(NodeId([3; 20]));

@@ -42,10 +42,10 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 
 /// Interval at which a running job's progress counters are polled, in addition to its events.
-const LOOK_MS: u64 = 20;
+const POLL_INTERVAL_MS: u64 = 20;
 /// How long a command waits for first contact with the node that it names. Shorter than the
 /// source's handshake timeout.
-const HEARD_WITHIN_MS: u64 = 3000;
+const FIRST_CONTACT_TIMEOUT_MS: u64 = 3000;
 
 /// The error returned while the target shard has a member that does not support slot epochs.
 const OLDER_MEMBER: &str = "The target shard has a member of an older version that does not \
@@ -124,7 +124,7 @@ struct Running {
 }
 
 /// A client command, with the deadline until which it may be deferred.
-struct Asked {
+struct PendingCommand {
     token: DeferredToken,
     argv: Vec<Bytes>,
     proto: Proto,
@@ -154,7 +154,7 @@ struct Task {
     running: BTreeMap<JobId, Running>,
     /// Deferred commands that name a node not yet known to be durable or plain. At most one per
     /// client.
-    unheard: Vec<Asked>,
+    unheard: Vec<PendingCommand>,
     /// Clients whose `ESTABLISH` is waiting for its job to start.
     establishing: BTreeMap<JobId, DeferredToken>,
     /// Pending requests from other primaries: the reply token and, for an outcome request, the job.
@@ -211,7 +211,7 @@ impl Task {
             let now = self.now().mono_ms;
             let mut due = self.jobs.poll_timeout().unwrap_or(now + 3_600_000);
             if !self.running.is_empty() || !self.unheard.is_empty() {
-                due = due.min(now + LOOK_MS);
+                due = due.min(now + POLL_INTERVAL_MS);
             }
             // Wait at least a millisecond, to avoid spinning.
             let wait = Duration::from_millis(due.saturating_sub(now).max(1));
@@ -257,8 +257,8 @@ impl Task {
         match input {
             Input::Exec(event) => self.on_exec(event),
             Input::Command { token, argv, proto } => {
-                let until_ms = now.mono_ms + HEARD_WITHIN_MS;
-                let asked = Asked {
+                let until_ms = now.mono_ms + FIRST_CONTACT_TIMEOUT_MS;
+                let asked = PendingCommand {
                     token,
                     argv,
                     proto,
@@ -277,11 +277,11 @@ impl Task {
                 self.jobs.source(job, now, |it| it.on_delivery(result, now));
             }
             Input::Answered(job, answer) => {
-                let answer = self.believed(job, answer);
+                let answer = self.validate_outcome(job, answer);
                 self.jobs.target(job, now, |it| it.on_answer(answer, now));
             }
             Input::Unsure(job) => {
-                self.keep_aside(job).await;
+                self.quarantine_staged_keys(job).await;
                 let answer =
                     Err("it has since been rebuilt, and its log may lack the decision".into());
                 self.jobs.target(job, now, |it| it.on_answer(answer, now));
@@ -461,7 +461,7 @@ mod tests {
     /// A target without a log would drop the only copy of the keys if the link failed after the
     /// hand-off.
     #[tokio::test]
-    async fn slots_go_only_where_a_log_is_known_to_be() {
+    async fn slots_migrate_only_to_known_durable_targets() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
         let (tx, _inputs) = mpsc::unbounded_channel();
         let other = NodeId([2; 20]);
@@ -512,7 +512,7 @@ mod tests {
                 index: 0,
                 serial: 0,
             };
-            let asked = Asked {
+            let asked = PendingCommand {
                 token: DeferredToken { conn, seq: 0 },
                 argv,
                 proto: Proto::Resp2,

@@ -211,7 +211,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[tokio::test]
-    async fn a_command_that_was_given_up_is_not_sent_later() {
+    async fn dropping_a_connection_resets_it() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let tls = Tls::default();

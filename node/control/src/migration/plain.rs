@@ -29,7 +29,7 @@
 //! A write is lost only if the claim reaches the source after the source has timed out waiting for
 //! it. To rule out any other loss, the source's executor must have the new routing table before
 //! writes resume. [`PlainMigration::on_view`] is therefore called only after the table has been
-//! sent, and the resume request goes through the control loop ([`Wish::Resume`]).
+//! sent, and the resume request goes through the control loop ([`BusRequest::Resume`]).
 
 use super::commands;
 use super::directory::Directory;
@@ -59,7 +59,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::mpsc;
 
 /// Interval at which a running job's progress counters are polled, in addition to its events.
-const LOOK_MS: u64 = 20;
+const POLL_INTERVAL_MS: u64 = 20;
 /// A claim that cannot be made within this time is abandoned. See [`PlainMigrations`] for how long
 /// the source waits.
 const CLAIM_WITHIN: Duration = Duration::from_millis(750);
@@ -71,8 +71,8 @@ const DROP_WAIT: Duration = Duration::from_millis(100);
 
 const IMPORTS: &[u8] = b"-ERR Slot import in progress.\r\n";
 const EXPORTS: &[u8] = b"-ERR Slot export in progress.\r\n";
-const BY_HAND_IN: &str = "ERR Slots are being manually imported";
-const BY_HAND_OUT: &str = "ERR Slots are being manually migrated";
+const MANUAL_IMPORT_ERROR: &str = "ERR Slots are being manually imported";
+const MANUAL_MIGRATION_ERROR: &str = "ERR Slots are being manually migrated";
 const HAS_LOG: &str = "ERR The other node is under 'durability quorum', which requires a shard \
      log on both sides, and this node has none. Move the slots with CLUSTER SETSLOT and MIGRATE";
 const DISAGREES: &str = "ERR Target node does not agree about current slot ownership";
@@ -99,12 +99,12 @@ impl Claim {
 
 /// A request from the migration task to the control loop, which owns the bus.
 #[derive(Debug)]
-pub enum Wish {
+pub enum BusRequest {
     Claim(Claim),
     /// Ask this job's source to pause writes, once this node may take slots.
     AskForPause(JobId),
     /// Call [`PlainMigration::on_pause_asked`] once this node may give slots away.
-    HearOfPause(JobId),
+    PauseRequested(JobId),
     /// Accept a node's claim to these slots regardless of its config epoch. The node is sent the
     /// grant only after this request has been queued.
     Grant(SlotRanges, NodeId),
@@ -169,7 +169,7 @@ fn is(argv: &[Bytes], i: usize, word: &str) -> bool {
 
 impl PlainMigration {
     /// Spawns the task. Also returns the receiver of its requests to the control loop.
-    pub fn start(cx: PlainContext) -> (PlainMigration, mpsc::UnboundedReceiver<Wish>) {
+    pub fn start(cx: PlainContext) -> (PlainMigration, mpsc::UnboundedReceiver<BusRequest>) {
         let (tx, rx) = mpsc::unbounded_channel();
         let (wishes, wished) = mpsc::unbounded_channel();
         let busy = Arc::new(Busy::default());
@@ -268,7 +268,7 @@ struct Running {
 struct Task {
     cx: PlainContext,
     tx: mpsc::UnboundedSender<Input>,
-    wishes: mpsc::UnboundedSender<Wish>,
+    wishes: mpsc::UnboundedSender<BusRequest>,
     jobs: PlainMigrations,
     busy: Arc<Busy>,
     started: Moment,
@@ -304,7 +304,7 @@ impl Task {
             let now = self.now().mono_ms;
             let mut due = self.jobs.poll_timeout().unwrap_or(now + 3_600_000);
             if !self.running.is_empty() {
-                due = due.min(now + LOOK_MS);
+                due = due.min(now + POLL_INTERVAL_MS);
             }
             // Wait at least a millisecond, to avoid spinning.
             let wait = Duration::from_millis(due.saturating_sub(now).max(1));
@@ -451,7 +451,9 @@ impl Task {
         }
         let now = self.now();
         match event {
-            LinkEvent::Message(LinkMessage::RequestPause) => self.wish(Wish::HearOfPause(job)),
+            LinkEvent::Message(LinkMessage::RequestPause) => {
+                self.wish(BusRequest::PauseRequested(job))
+            }
             LinkEvent::Message(message) => self.jobs.on_source_message(job, message, now),
             LinkEvent::Authenticating => {
                 self.jobs.source(job, now, |it| it.on_authenticating(now));
@@ -502,7 +504,7 @@ impl Task {
                 }
             }
             b"slotmigration" => {
-                self.hinder(rest, now);
+                self.debug_slot_migration(rest, now);
                 Ok(())
             }
             other => Err(format!(
@@ -523,7 +525,7 @@ impl Task {
     }
 
     /// Handles `DEBUG SLOTMIGRATION`, starting at the third argument.
-    fn hinder(&mut self, args: &[&[u8]], now: Now) {
+    fn debug_slot_migration(&mut self, args: &[&[u8]], now: Now) {
         let [which, value] = args else { return };
         let on = *value != b"0";
         match which.eq_ignore_ascii_case(b"prevent-pause") {
@@ -539,10 +541,10 @@ impl Task {
             .check_start(&nothing)
             .map_err(|error| format!("ERR {error}"))?;
         if directory.imports_by_hand {
-            return Err(BY_HAND_IN.into());
+            return Err(MANUAL_IMPORT_ERROR.into());
         }
         if directory.migrates_by_hand {
-            return Err(BY_HAND_OUT.into());
+            return Err(MANUAL_MIGRATION_ERROR.into());
         }
         Ok(())
     }
@@ -612,7 +614,7 @@ impl Task {
         Ok(())
     }
 
-    fn wish(&self, wish: Wish) {
+    fn wish(&self, wish: BusRequest) {
         // Cannot fail: the control loop runs for the lifetime of the process.
         let _ = self.wishes.send(wish);
     }
@@ -627,7 +629,7 @@ impl Task {
                     if let Some(it) = self.jobs.target_job(job) {
                         let source = it.source_node();
                         let at = Clock::here().now();
-                        self.wish(Wish::Claim(Claim {
+                        self.wish(BusRequest::Claim(Claim {
                             job,
                             slots,
                             source,
@@ -635,8 +637,8 @@ impl Task {
                         }));
                     }
                 }
-                PlainAction::Grant(slots, to) => self.wish(Wish::Grant(slots, to)),
-                PlainAction::EndGrant(slots) => self.wish(Wish::EndGrant(slots)),
+                PlainAction::Grant(slots, to) => self.wish(BusRequest::Grant(slots, to)),
+                PlainAction::EndGrant(slots) => self.wish(BusRequest::EndGrant(slots)),
                 PlainAction::Drop(job, message) => self.drop_import(job, message).await,
             }
         }
@@ -698,7 +700,7 @@ impl Task {
             SourceAction::BeginSnapshot => self.begin_snapshot(job).await,
             SourceAction::Send(message) => {
                 if message == LinkMessage::FailoverGranted && planted("claim_not_awaited") {
-                    self.wish(Wish::Resume(job));
+                    self.wish(BusRequest::Resume(job));
                 }
                 if let Some(running) = self.running.get(&job) {
                     let mut bytes = Vec::new();
@@ -723,7 +725,7 @@ impl Task {
                     Err(_) => it.on_refused("The node is stopping", now),
                 });
             }
-            SourceAction::Resume => self.wish(Wish::Resume(job)),
+            SourceAction::Resume => self.wish(BusRequest::Resume(job)),
             SourceAction::CloseLink => {
                 self.running.remove(&job);
                 // Fails only if the executor has exited.
@@ -773,7 +775,9 @@ impl Task {
                     self.begin_import(job, token, reply).await;
                 }
             }
-            TargetAction::Send(LinkMessage::RequestPause) => self.wish(Wish::AskForPause(job)),
+            TargetAction::Send(LinkMessage::RequestPause) => {
+                self.wish(BusRequest::AskForPause(job))
+            }
             TargetAction::Send(message) => {
                 // If the executor has exited, the link is gone too.
                 let _ = executor.run(SendOnImport(job, message)).await;
@@ -850,7 +854,7 @@ mod tests {
     /// Only the control loop knows whether slots can be taken. It may also have received the
     /// target's claim while waiting for disk space to write `nodes.conf`.
     #[tokio::test]
-    async fn writes_wait_and_go_on_when_the_loop_says_so() {
+    async fn pause_and_resume_go_through_the_control_loop() {
         let (executor, _inbox) = executor_queue(Wake::Channel);
         let (tx, _inputs) = mpsc::unbounded_channel();
         let (wishes, mut wished) = mpsc::unbounded_channel();
@@ -876,18 +880,18 @@ mod tests {
         let request = TargetAction::Send(LinkMessage::RequestPause);
         let asked = tokio::time::timeout(Duration::from_secs(5), task.drive_target(job, request));
         assert!(asked.await.is_ok(), "the executor is not asked");
-        assert!(matches!(wished.try_recv(), Ok(Wish::AskForPause(it)) if it == job));
+        assert!(matches!(wished.try_recv(), Ok(BusRequest::AskForPause(it)) if it == job));
         let asked = LinkEvent::Message(LinkMessage::RequestPause);
         task.on_link(job, asked).await;
-        assert!(matches!(wished.try_recv(), Ok(Wish::HearOfPause(it)) if it == job));
+        assert!(matches!(wished.try_recv(), Ok(BusRequest::PauseRequested(it)) if it == job));
         let resumed = task.drive_source(job, SourceAction::Resume);
         let resumed = tokio::time::timeout(Duration::from_secs(5), resumed).await;
         assert!(resumed.is_ok(), "the executor is not asked");
-        assert!(matches!(wished.try_recv(), Ok(Wish::Resume(it)) if it == job));
+        assert!(matches!(wished.try_recv(), Ok(BusRequest::Resume(it)) if it == job));
     }
 
     #[test]
-    fn slots_are_not_opened_by_hand_while_jobs_run() {
+    fn setslot_is_refused_while_jobs_run() {
         let (tx, _rx) = mpsc::unbounded_channel();
         let it = PlainMigration {
             tx,

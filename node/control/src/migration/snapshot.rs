@@ -22,11 +22,11 @@ pub(super) async fn pump(
 ) {
     let mut told = 0;
     while !flow.ended.load(Ordering::Relaxed) {
-        let on_its_way = flow
+        let in_flight = flow
             .streamed
             .load(Ordering::Relaxed)
             .saturating_sub(flow.executed.load(Ordering::Relaxed));
-        if on_its_way >= window {
+        if in_flight >= window {
             tokio::time::sleep(WINDOW_WAIT).await;
             continue;
         }

@@ -19,19 +19,19 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 
 /// A buffer with more chunks than this is freed on a background thread.
-const FREED_HERE_MAX: usize = 16;
+const INLINE_FREE_CHUNKS_MAX: usize = 16;
 
 /// The replication stream buffered while the RDB file loads, in order.
 #[derive(Default)]
-pub(super) struct Gathered {
+pub(super) struct StreamBuffer {
     pieces: VecDeque<Vec<u8>>,
     /// Buffer statistics shared with the executor.
     told: Arc<Ahead>,
 }
 
-impl Gathered {
-    pub fn new(told: Arc<Ahead>) -> Gathered {
-        Gathered {
+impl StreamBuffer {
+    pub fn new(told: Arc<Ahead>) -> StreamBuffer {
+        StreamBuffer {
             pieces: VecDeque::new(),
             told,
         }
@@ -57,11 +57,11 @@ impl Gathered {
     }
 }
 
-impl Drop for Gathered {
+impl Drop for StreamBuffer {
     fn drop(&mut self) {
         self.told.set(0);
         let pieces = std::mem::take(&mut self.pieces);
-        if pieces.len() > FREED_HERE_MAX {
+        if pieces.len() > INLINE_FREE_CHUNKS_MAX {
             self.told.note_freed(pieces.len());
             // If spawning fails, the chunks are freed on this thread.
             #[cfg(not(madsim))]
@@ -80,7 +80,11 @@ struct Offer {
 
 impl Session {
     /// Receives the RDB file on a second connection, and the stream that follows it on `main`.
-    pub(super) async fn receive_apart(&mut self, main: &mut PeerStream, tls: &Tls) -> Step<()> {
+    pub(super) async fn receive_dual_channel(
+        &mut self,
+        main: &mut PeerStream,
+        tls: &Tls,
+    ) -> Step<()> {
         info!("Dual channel replication: PSYNC is not possible, initialize RDB channel.");
         let mut channel = Session {
             executor: self.executor.clone(),
@@ -88,7 +92,7 @@ impl Session {
             link: self.link,
             plan: self.plan.clone(),
             buf: Vec::new(),
-            ahead: Gathered::default(),
+            ahead: StreamBuffer::default(),
             is_file_channel: true,
             has_streamed: false,
             logging: None,
@@ -129,7 +133,7 @@ impl Session {
         let mut file = pin!(channel.receive_file(stream, offer.start.clone()));
         let mut is_loaded = false;
         {
-            let mut asked = pin!(self.ask_behind(main, offer));
+            let mut asked = pin!(self.request_stream_after_file(main, offer));
             loop {
                 tokio::select! {
                     biased;
@@ -222,7 +226,11 @@ impl Session {
     }
 
     /// Requests the stream from the RDB file's offset on the main connection.
-    async fn ask_behind(&mut self, main: &mut PeerStream, offer: &Offer) -> Step<()> {
+    async fn request_stream_after_file(
+        &mut self,
+        main: &mut PeerStream,
+        offer: &Offer,
+    ) -> Step<()> {
         let mut out = Vec::new();
         write::command(&mut out, &["REPLCONF", "set-rdb-client-id", &offer.client]);
         self.send(main, &out).await?;

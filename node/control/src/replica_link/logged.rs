@@ -19,14 +19,14 @@ use tracing::{info, warn};
 
 /// The stream buffer may always grow to the RDB file's size divided by this value. A larger file
 /// takes longer to log, so more writes arrive in the meantime.
-const KEPT_PART: u64 = 8;
+const BUFFER_DIVISOR: u64 = 8;
 
 /// Returns the stream buffer limit while a file of `file_bytes` is being logged, or 0 for no limit.
 /// `limit` is this node's `client-output-buffer-limit` for replicas.
 fn kept_bytes_max(limit: usize, file_bytes: u64) -> u64 {
     match limit as u64 {
         0 => 0,
-        limit => limit.max(file_bytes / KEPT_PART),
+        limit => limit.max(file_bytes / BUFFER_DIVISOR),
     }
 }
 
@@ -97,7 +97,7 @@ impl Session {
             tokio::select! {
                 biased;
                 end = &mut logged => return match end {
-                    Ok(SyncEnd::Failed) => Err(End::Useless),
+                    Ok(SyncEnd::Failed) => Err(End::Unloggable),
                     end => outcome(end.ok()),
                 },
                 _ = ticks.tick(), if !is_lost => {
@@ -121,7 +121,7 @@ mod tests {
 
     /// Otherwise the full synchronization of a large server would restart forever.
     #[test]
-    fn the_longer_a_file_is_the_more_is_kept_behind_it() {
+    fn stream_buffer_limit_grows_with_file_size() {
         const MIB: usize = 1 << 20;
         let kept = |limit, file_mib: u64| kept_bytes_max(limit, file_mib << 20) >> 20;
         assert_eq!(kept(256 * MIB, 100), 256);

@@ -198,7 +198,7 @@ impl Control {
         // A log without a membership entry yet cannot tell which members remain.
         let has_others = |group: &Group| {
             let is_last = self.is_deserted(group) || self.ends_with(group, node);
-            group.is_being_taken_in() || !is_last
+            group.is_being_admitted() || !is_last
         };
         // This node cannot change a group from which it was removed.
         let mut groups = self.groups();
@@ -215,7 +215,7 @@ impl Control {
     }
 
     /// Returns the address at which `node` accepts replicas.
-    fn client_place(&self, node: &NodeId) -> Option<(String, u16)> {
+    fn replication_address(&self, node: &NodeId) -> Option<(String, u16)> {
         let node = self.host.as_ref()?.node.bus.node(node)?;
         let port = match self.settings.credentials.tls.is_for(Link::Replication) {
             true => node.tls_port,
@@ -269,7 +269,7 @@ impl Control {
                 self.change_shard(context, token, request)
             }
             ShardRequest::Follow(node) => {
-                let place = self.client_place(&node);
+                let place = self.replication_address(&node);
                 self.requests.spawn(async move {
                     let result = match place {
                         Some((host, port)) => takeover::follow(&executor, host, port).await,

@@ -3,7 +3,7 @@
 
 use super::quorum::{self, Completion};
 use crate::cluster::{ShardError, Token};
-use crate::event_loop::committed_slots::Spoken;
+use crate::event_loop::committed_slots::ShardReport;
 use crate::event_loop::{Control, ControlError};
 use holdfast_ids::ShardId;
 use holdfast_raft_log::Leadership;
@@ -79,7 +79,7 @@ impl Control {
         }
         self.answer(&outcome);
         if self.settings.witness {
-            self.tell_bus(Spoken::default());
+            self.tell_bus(ShardReport::default());
         }
         self.conclude(outcome).await
     }

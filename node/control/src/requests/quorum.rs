@@ -6,7 +6,7 @@ use crate::durable::waiters::Waiters;
 use crate::event_loop::close_in_time;
 use crate::membership::member::{Context, Member, join, until_elected};
 use crate::membership::witness_records;
-use crate::migration::exec::{Lasts, PauseId};
+use crate::migration::exec::{PauseId, ShardStillNeeded};
 use holdfast_executor::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
 use holdfast_executor::seam::ExecutorHandle;
 use holdfast_ids::{NodeId, ShardId, SlotRanges, SlotSet};
@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, MutexGuard, TryLockError};
 use tracing::{info, warn};
 
 /// Maximum number of entries that a successor may lag before writes are paused for a handover.
-const NEAR: u64 = 1000;
+const SUCCESSOR_LAG_MAX: u64 = 1000;
 /// How long to wait for the executor to pause writes before transferring leadership.
 const PAUSE_LIMIT: Duration = Duration::from_millis(500);
 /// Poll interval while waiting for all writes to commit before a handover.
@@ -250,7 +250,7 @@ pub async fn join_shard(
         }
     }
     let is_other = |member: &MemberStatus| member.node != old.group.me();
-    let had_others = old.group.is_being_taken_in() || status.members.iter().any(is_other);
+    let had_others = old.group.is_being_admitted() || status.members.iter().any(is_other);
     if before == target || status.removed {
         // No shard depends on this node's data, so it can simply start over.
     } else {
@@ -266,7 +266,7 @@ pub async fn join_shard(
         }
     }
     if let Err(error) = context.set_out(before, target).await {
-        go_on(&context).await;
+        resume_writes(&context).await;
         return ended(Err(refused(error)), Some(old));
     }
     if !close_in_time(old.stop()).await && before == target {
@@ -451,7 +451,7 @@ async fn leave(group: &Group) -> Result<(), ShardError> {
     let mut others = status.members;
     others.retain(|member| member.node != group.me());
     // A newly admitted node is a member before its own log shows it.
-    let is_new = group.is_being_taken_in();
+    let is_new = group.is_being_admitted();
     // Nothing to do if this node is alone or was already removed. In that case the shard may not
     // even respond.
     if others.is_empty() && !is_new || status.removed {
@@ -487,13 +487,13 @@ async fn part(context: &Context, group: &Group, with_slots: bool) -> Result<(), 
         refused => refused,
     };
     if parted.is_err() {
-        go_on(context).await;
+        resume_writes(context).await;
     }
     parted
 }
 
 /// Resumes the writes that were paused for dissolving the shard.
-async fn go_on(context: &Context) {
+async fn resume_writes(context: &Context) {
     // If the executor has stopped, there are no writes to resume.
     let _ = context.executor.run(ResumeSlots(PauseId::End)).await;
 }
@@ -518,15 +518,17 @@ async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(
         let ended = context.executor.run(EndShard(with_slots));
         let why = match ended.await.map_err(refused)? {
             Ok(()) => return Ok(()),
-            Err(Lasts::HasKeys) => return Err(refused("The node contains keys")),
-            Err(Lasts::HasSlots) => {
+            Err(ShardStillNeeded::HasKeys) => return Err(refused("The node contains keys")),
+            Err(ShardStillNeeded::HasSlots) => {
                 let why = "To set a master the node must be empty and without assigned slots.";
                 return Err(refused(why));
             }
-            Err(Lasts::Moves) => "Slots are being migrated to or from this shard: see CLUSTER \
+            Err(ShardStillNeeded::Moves) => {
+                "Slots are being migrated to or from this shard: see CLUSTER \
                  GETSLOTMIGRATIONS and CLUSTER GETHELDSLOTS"
-                .into(),
-            Err(Lasts::HandsOff(slots)) => format!(
+                    .into()
+            }
+            Err(ShardStillNeeded::HandsOff(slots)) => format!(
                 "Slots {slots} were handed off to a shard that has not taken them over yet and \
                  still needs to query this node. If that shard is permanently lost, run CLUSTER \
                  FORGET for its nodes, then ADDSLOTS and DELSLOTS here"
@@ -555,7 +557,7 @@ pub async fn leave_and_reset(
         };
     }
     if let Err(error) = context.set_out(before, target).await {
-        go_on(&context).await;
+        resume_writes(&context).await;
         return Completion {
             member: Some(old),
             ..Completion::plain(token, Err(refused(error)))
@@ -649,7 +651,7 @@ pub async fn hand_over(
     to: NodeId,
 ) -> Result<(), ChangeError> {
     until_ready(group, to).await?;
-    without_writes(executor, turn.try_lock(), group.transfer_to(to)).await
+    with_writes_paused(executor, turn.try_lock(), group.transfer_to(to)).await
 }
 
 /// Transfers leadership to the best successor. Returns the successor and the result, or `None` if
@@ -666,7 +668,7 @@ pub async fn hand_over_to_successor(
     let outcome = async {
         let next = group.next_leader().await?;
         let done = match until_ready(group, next).await {
-            Ok(()) => without_writes(executor, Ok(turn), group.transfer_to(next)).await,
+            Ok(()) => with_writes_paused(executor, Ok(turn), group.transfer_to(next)).await,
             not_ready => not_ready,
         };
         Some((next, done))
@@ -686,7 +688,9 @@ async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
         let matched = successor.and_then(|m| m.matched);
         // On a non-leader, proceed and let the transfer report the error.
         !matches!(status.leadership, Leadership::Leader(_))
-            || matched.is_some_and(|matched| matched + NEAR >= status.appended.unwrap_or_default())
+            || matched.is_some_and(|matched| {
+                matched + SUCCESSOR_LAG_MAX >= status.appended.unwrap_or_default()
+            })
     };
     let began = Instant::now();
     while !is_near() {
@@ -711,7 +715,7 @@ async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
 ///
 /// # Errors
 /// Fails if another transfer is in progress, or if this one fails.
-async fn without_writes(
+async fn with_writes_paused(
     executor: &ExecutorHandle,
     turn: Result<MutexGuard<'_, ()>, TryLockError>,
     transfer: impl Future<Output = Result<(), ChangeError>>,
@@ -807,7 +811,7 @@ mod tests {
 
     /// A follower may not have applied the slots' assignment yet.
     #[test]
-    fn only_a_leader_says_that_its_shard_has_none_of_the_slots() {
+    fn only_the_leader_reports_no_slots_to_drop() {
         let owned = SlotRanges::new(&[(0, 9)]).expect("slots");
         let [some, none] = [9, 10].map(|first| SlotSet::from_ranges([(first, 12)]));
         for leads in [false, true] {
@@ -822,7 +826,7 @@ mod tests {
     /// A join is slow if the shard has a lot of data. Reporting a refusal would wrongly suggest
     /// that the node is not joining.
     #[test]
-    fn a_shard_that_takes_long_has_not_refused_a_node() {
+    fn slow_join_is_uncertain_not_refused() {
         let late = join_error(SHARD, ChangeError::Busy("no answer".into()));
         assert!(matches!(late, ShardError::Uncertain(_)), "{late:?}");
         let refused = join_error(SHARD, ChangeError::Refused("a password".into()));
@@ -840,12 +844,12 @@ mod tests {
         let turn = Mutex::new(());
         let refused = tokio::select! {
             biased;
-            _ = without_writes(&executor, turn.try_lock(), std::future::pending()) => None,
-            second = without_writes(&executor, turn.try_lock(), async { Ok(()) }) => Some(second),
+            _ = with_writes_paused(&executor, turn.try_lock(), std::future::pending()) => None,
+            second = with_writes_paused(&executor, turn.try_lock(), async { Ok(()) }) => Some(second),
         };
         let is_busy = matches!(refused, Some(Err(ChangeError::Busy(_))));
         assert!(is_busy, "{refused:?}");
-        let next = without_writes(&executor, turn.try_lock(), async { Ok(()) }).await;
+        let next = with_writes_paused(&executor, turn.try_lock(), async { Ok(()) }).await;
         assert!(next.is_ok(), "{next:?}");
     }
 
@@ -889,7 +893,7 @@ mod tests {
     /// The log's disk may be hung. Once it recovers, the old log would write into the files of its
     /// replacement.
     #[tokio::test]
-    async fn the_files_of_a_log_that_is_not_closed_stay() {
+    async fn files_of_an_open_log_are_kept() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
         let context = Context::alone(&MemDisk::new(), &server);
         let group = context.start_witness(SHARD, false).await;
@@ -907,7 +911,7 @@ mod tests {
     /// A leftover directory would make the witness count as missing from that shard, and prevent a
     /// reset.
     #[tokio::test]
-    async fn nothing_is_left_of_a_shard_that_a_witness_has_no_room_for() {
+    async fn witness_join_on_a_full_disk_leaves_no_directory() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
         let disk = MemDisk::new();
         let context = Context::alone(&disk, &server);
@@ -943,7 +947,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_does_not_end_while_a_replica_takes_over() {
+    async fn shutdown_waits_for_a_handover_in_progress() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
         let context = Context::alone(&MemDisk::new(), &server);
         let group = context.start_witness(SHARD, false).await;

@@ -1,7 +1,7 @@
 //! Command handling for clients of `sentinel-port`. Performs no I/O.
 
 use super::failover::Login;
-use super::view::{Node, View, Way};
+use super::view::{ClientRoute, Node, View};
 use holdfast_engine::glob;
 use holdfast_executor::COMPATIBLE_VALKEY_VERSION;
 use holdfast_resp::{Proto, parse_i64, write};
@@ -16,7 +16,7 @@ const NO_MASTER: &str = "ERR No such master with that name";
 #[derive(Debug)]
 pub struct Client {
     id: u64,
-    way: Way,
+    way: ClientRoute,
     /// The value of `sentinel-names`.
     names: Arc<[String]>,
     view: Arc<View>,
@@ -85,7 +85,7 @@ fn flags(node: &Node, role: &str) -> String {
 }
 
 impl Client {
-    pub fn new(id: u64, way: Way, names: Arc<[String]>, view: Arc<View>) -> Client {
+    pub fn new(id: u64, way: ClientRoute, names: Arc<[String]>, view: Arc<View>) -> Client {
         Client {
             id,
             way,
@@ -99,7 +99,7 @@ impl Client {
         }
     }
 
-    pub fn way(&self) -> &Way {
+    pub fn way(&self) -> &ClientRoute {
         &self.way
     }
 

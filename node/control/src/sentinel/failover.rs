@@ -4,7 +4,7 @@
 //! command therefore goes to the primary's client port, with the credentials that the client gave
 //! here and over the same kind of connection. The primary authorizes it and logs denials.
 
-use super::view::{Node, Way};
+use super::view::{ClientRoute, Node};
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_net::tls::{Link, Tls};
 use holdfast_resp::reply::{self, Reply};
@@ -25,7 +25,12 @@ pub type Login = Vec<Vec<u8>>;
 ///
 /// # Errors
 /// Returns the error reply for the client, including its error code.
-pub async fn request(primary: &Node, way: &Way, login: &Login, tls: &Tls) -> Result<(), String> {
+pub async fn request(
+    primary: &Node,
+    way: &ClientRoute,
+    login: &Login,
+    tls: &Tls,
+) -> Result<(), String> {
     let (host, port) = primary.place(way);
     let advice = format!("Send FAILOVER to the primary at {host}:{port}");
     let exchange = async {
@@ -76,7 +81,7 @@ fn refusal(error: &str, advice: &str) -> String {
 
 /// Connects to the primary, but only if that gives the client no more privileges than its own
 /// connection would.
-async fn connect(primary: &Node, way: &Way, tls: &Tls) -> io::Result<PeerStream> {
+async fn connect(primary: &Node, way: &ClientRoute, tls: &Tls) -> io::Result<PeerStream> {
     let (host, _) = primary.place(way);
     let port = primary.ports[usize::from(way.reach.tls)];
     if port == 0 {

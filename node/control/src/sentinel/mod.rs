@@ -25,14 +25,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use view::{Node, View, Way};
+use view::{ClientRoute, Node, View};
 
 /// Maximum number of concurrent connections. Clients may keep theirs open indefinitely.
 const CONNECTIONS_MAX: usize = 4096;
 /// Maximum size of a command in bytes.
 const COMMAND_MAX: usize = 64 << 10;
 /// Timeout for a TLS handshake and for writing each reply.
-const PATIENCE: Duration = Duration::from_secs(10);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `SENTINEL FAILOVER` waits for this node to learn of a primary.
 const PRIMARY_WAIT: Duration = Duration::from_secs(2);
 /// First byte of a TLS connection. No command starts with it.
@@ -139,7 +139,7 @@ impl Shared {
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
         let local = stream.local_addr()?.ip().to_canonical();
         #[cfg_attr(madsim, allow(unused_mut, reason = "the simulator has no TLS"))]
-        let mut way = Way {
+        let mut way = ClientRoute {
             reach: Reach {
                 tls: false,
                 ipv6: local.is_ipv6(),
@@ -154,14 +154,18 @@ impl Shared {
             if first[0] == TLS_HANDSHAKE {
                 way.reach.tls = true;
                 let handshake = tokio_rustls::TlsAcceptor::from(tls).accept(stream);
-                return self.talk(timeout(PATIENCE, handshake).await??, way).await;
+                return self.talk(timeout(IO_TIMEOUT, handshake).await??, way).await;
             }
         }
         self.talk(stream, way).await
     }
 
     /// Serves a client until it disconnects or stops reading its replies.
-    async fn talk(mut self, stream: impl AsyncRead + AsyncWrite, way: Way) -> io::Result<()> {
+    async fn talk(
+        mut self,
+        stream: impl AsyncRead + AsyncWrite,
+        way: ClientRoute,
+    ) -> io::Result<()> {
         let (mut from, mut to) = tokio::io::split(stream);
         let id = self.clients.fetch_add(1, Ordering::Relaxed) + 1;
         let view = self.view.borrow_and_update().clone();
@@ -188,8 +192,8 @@ impl Shared {
                 next = answer(&mut client, &mut parser, &mut input, &mut out);
             }
             if !out.is_empty() {
-                timeout(PATIENCE, to.write_all(&out)).await??;
-                timeout(PATIENCE, to.flush()).await??;
+                timeout(IO_TIMEOUT, to.write_all(&out)).await??;
+                timeout(IO_TIMEOUT, to.flush()).await??;
                 out.clear();
             }
             if next == Next::Close {

@@ -1,5 +1,5 @@
 use super::answers::Client;
-use super::view::{Node, View, Way};
+use super::view::{ClientRoute, Node, View};
 use super::*;
 use holdfast_resp::reply::{Reply, parse};
 
@@ -49,20 +49,20 @@ fn short(reply: &Reply) -> String {
     }
 }
 
-struct Asker {
+struct TestClient {
     client: Client,
     out: Vec<u8>,
 }
 
-impl Asker {
-    fn of(view: View, tls: bool) -> Asker {
-        let way = Way {
+impl TestClient {
+    fn of(view: View, tls: bool) -> TestClient {
+        let way = ClientRoute {
             reach: Reach { tls, ipv6: false },
             local: "10.0.0.9".into(),
             is_loopback: false,
         };
         let names: Arc<[String]> = ["mymaster", "cache"].map(String::from).into();
-        Asker {
+        TestClient {
             client: Client::new(5, way, names, Arc::new(view)),
             out: Vec::new(),
         }
@@ -91,7 +91,7 @@ impl Asker {
 
 #[test]
 fn clients_find_the_primary_and_its_replicas() {
-    let mut asker = Asker::of(view(1, &[2]), false);
+    let mut asker = TestClient::of(view(1, &[2]), false);
     for command in [
         "SENTINEL get-master-addr-by-name mymaster",
         "sentinel GET-MASTER-ADDR-BY-NAME cache",
@@ -128,16 +128,16 @@ fn clients_find_the_primary_and_its_replicas() {
 }
 
 #[test]
-fn clients_are_told_what_they_reach() {
-    let mut asker = Asker::of(view(1, &[]), true);
+fn clients_get_reachable_endpoints() {
+    let mut asker = TestClient::of(view(1, &[]), true);
     let ask = "SENTINEL get-master-addr-by-name mymaster";
     assert_eq!(asker.ask(ask), "[10.0.0.1 6380]");
     // A node that does not know its own address reports the one that the client connected to.
     let mut view = view(1, &[]);
     let nowhere = [String::new(), String::new()];
     view.primary.as_mut().expect("there is one").hosts = nowhere;
-    assert_eq!(Asker::of(view, false).ask(ask), "[10.0.0.9 6379]");
-    let mut unformed = Asker::of(View::default(), false);
+    assert_eq!(TestClient::of(view, false).ask(ask), "[10.0.0.9 6379]");
+    let mut unformed = TestClient::of(View::default(), false);
     assert_eq!(unformed.ask(ask), "null");
     assert_eq!(unformed.ask("SENTINEL masters"), "[]");
 }
@@ -146,7 +146,7 @@ fn clients_are_told_what_they_reach() {
 /// expect maps.
 #[test]
 fn clients_of_protocol_3_get_maps() {
-    let mut asker = Asker::of(view(1, &[2]), false);
+    let mut asker = TestClient::of(view(1, &[2]), false);
     assert!(asker.ask("HELLO").contains(" mode sentinel "));
     let hello = asker.ask("HELLO 3 AUTH default secret SETNAME me");
     assert!(
@@ -174,7 +174,7 @@ fn a_new_primary_is_published() {
         "[message +switch-master mymaster 10.0.0.1 6379 10.0.0.2 6379]",
         "[message +switch-master cache 10.0.0.1 6379 10.0.0.2 6379]",
     ];
-    let mut asker = Asker::of(view(1, &[2, 3]), false);
+    let mut asker = TestClient::of(view(1, &[2, 3]), false);
     assert_eq!(
         asker.ask("SUBSCRIBE +switch-master"),
         "[subscribe +switch-master 1]"
@@ -194,7 +194,7 @@ fn a_new_primary_is_published() {
         .on_view(Arc::new(view(2, &[3])), &mut asker.out);
     assert_eq!(asker.said(), switched[1..]);
 
-    let mut asker = Asker::of(view(1, &[2, 3]), false);
+    let mut asker = TestClient::of(view(1, &[2, 3]), false);
     asker.ask("HELLO 3");
     assert_eq!(asker.ask("PSUBSCRIBE *"), "<psubscribe * 1>");
     assert_eq!(asker.ask("PING"), "PONG");
@@ -226,7 +226,7 @@ fn a_lost_primary_is_published_and_keeps_its_down_time() {
     let lost = lost_at(at).after(&well);
     assert_eq!(lost_at(at + Duration::from_secs(1)).after(&lost), lost);
 
-    let mut asker = Asker::of(well.clone(), false);
+    let mut asker = TestClient::of(well.clone(), false);
     asker.ask("PSUBSCRIBE *");
     for (view, channel) in [(lost, "+sdown"), (well, "-sdown")] {
         asker.client.on_view(Arc::new(view), &mut asker.out);
@@ -236,8 +236,8 @@ fn a_lost_primary_is_published_and_keeps_its_down_time() {
 }
 
 #[test]
-fn what_a_port_for_questions_does_not_do() {
-    let mut asker = Asker::of(view(1, &[2]), false);
+fn unsupported_commands_are_rejected() {
+    let mut asker = TestClient::of(view(1, &[2]), false);
     assert!(
         asker
             .ask("GET key")
@@ -265,7 +265,7 @@ fn what_a_port_for_questions_does_not_do() {
         voters_up: 1,
         ..view(1, &[2])
     };
-    let mut asker = Asker::of(alone, false);
+    let mut asker = TestClient::of(alone, false);
     assert!(
         asker
             .ask("SENTINEL ckquorum mymaster")
@@ -276,7 +276,7 @@ fn what_a_port_for_questions_does_not_do() {
 async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut read = Vec::new();
     while !read.ends_with(end.as_bytes()) {
-        let len = timeout(PATIENCE, stream.read_buf(&mut read)).await;
+        let len = timeout(IO_TIMEOUT, stream.read_buf(&mut read)).await;
         let len = len
             .expect("it says something")
             .expect("the connection is there");
@@ -290,7 +290,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 }
 
 #[tokio::test]
-async fn commands_come_in_any_pieces_and_news_in_between() {
+async fn handles_fragmented_commands_and_events() {
     let (shown, seen) = watch::channel(Arc::new(view(1, &[2])));
     let shared = Shared {
         names: ["mymaster".to_owned()].into(),

@@ -25,7 +25,7 @@ pub struct Node {
 
 /// How a client is connected. It is given endpoints that it can reach the same way.
 #[derive(Clone, Debug, Default)]
-pub struct Way {
+pub struct ClientRoute {
     pub reach: Reach,
     /// The local address that the client connected to.
     pub local: String,
@@ -74,7 +74,7 @@ impl Node {
     }
 
     /// Returns the host and port to give to a client.
-    pub fn place<'a>(&'a self, way: &'a Way) -> (&'a str, u16) {
+    pub fn place<'a>(&'a self, way: &'a ClientRoute) -> (&'a str, u16) {
         let host = self.hosts[usize::from(way.reach.ipv6)].as_str();
         let [plain, tls] = self.ports;
         let port = match way.reach.tls {
@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Formats the endpoint as `host port`, for events.
-    fn words(&self, way: &Way) -> String {
+    fn words(&self, way: &ClientRoute) -> String {
         let (host, port) = self.place(way);
         format!("{host} {port}")
     }
@@ -182,7 +182,12 @@ impl View {
     }
 
     /// Returns the Sentinel events for the changes since `before`, as `(channel, message)` pairs.
-    pub fn events(&self, before: &View, name: &str, way: &Way) -> Vec<(&'static str, String)> {
+    pub fn events(
+        &self,
+        before: &View,
+        name: &str,
+        way: &ClientRoute,
+    ) -> Vec<(&'static str, String)> {
         let (Some(old), Some(new)) = (&before.primary, &self.primary) else {
             return Vec::new();
         };

@@ -6,7 +6,7 @@ pub(crate) mod readiness;
 use crate::bus::CONF_MAX_BYTES;
 use crate::cluster::ClusterHost;
 use crate::durable::news::News;
-use crate::event_loop::committed_slots::{CommittedSlots, Spoken};
+use crate::event_loop::committed_slots::{CommittedSlots, ShardReport};
 use crate::event_loop::settings::Settings;
 use crate::event_loop::slot_ownership::PlainMoves;
 use crate::event_loop::{Control, ControlError, Parts, RunningTasks};
@@ -444,7 +444,7 @@ impl Control {
             .into_iter()
             .for_each(|shard| context.return_to(shard));
         self.context = Some(context);
-        self.tell_bus(Spoken::default());
+        self.tell_bus(ShardReport::default());
         Ok(())
     }
 
@@ -508,7 +508,7 @@ mod tests {
 
     /// `witness yes` is easily omitted from a command line.
     #[tokio::test]
-    async fn who_starts_a_witness_as_a_data_node_hears_what_is_missing() {
+    async fn starting_a_witness_as_a_data_node_names_the_missing_directive() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
         let context = Context::alone(&MemDisk::new(), &server);
         let shards = [1, 2].map(|n| ShardId([n; 20]));
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_of_shard_may_be_cut_short_anywhere() {
+    async fn shard_change_survives_a_crash_at_any_step() {
         let [first, second, unused] = [1, 2, 3].map(|n| ShardId([n; 20]));
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
         for (crash, to) in [

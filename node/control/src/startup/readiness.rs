@@ -12,9 +12,9 @@ use tracing::warn;
 
 /// A node that receives no commit index for this long is declared ready anyway. Its shard is
 /// waiting for other nodes, which may only be started once this one is ready.
-const UNLED_MAX: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for polling the logs' progress.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Makes `PING` fail with `-LOADING` until [`announce`] declares the node ready.
 ///
@@ -30,8 +30,8 @@ pub async fn announce(groups: Vec<Group>, executor: ExecutorHandle) {
     for group in groups {
         while !has_caught_up(&group) {
             let told = group.told_commits();
-            let is_told = told.is_some_and(|(silent, _)| silent < UNLED_MAX);
-            if began.elapsed() > UNLED_MAX && !is_told {
+            let is_told = told.is_some_and(|(silent, _)| silent < LEADERLESS_TIMEOUT);
+            if began.elapsed() > LEADERLESS_TIMEOUT && !is_told {
                 let shard = group.shard();
                 warn!(
                     "This node cannot determine whether it is up to date: shard {shard} has no \
@@ -39,7 +39,7 @@ pub async fn announce(groups: Vec<Group>, executor: ExecutorHandle) {
                 );
                 break;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     // The executor may already have stopped.

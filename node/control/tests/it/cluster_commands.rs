@@ -17,12 +17,12 @@ const NOW: Now = Now {
 };
 
 /// A mock shard that records its requests.
-struct Noted {
+struct RecordingShard {
     leads: bool,
     asked: Vec<(Token, ShardRequest)>,
 }
 
-impl ShardControl for Noted {
+impl ShardControl for RecordingShard {
     fn is_quorum(&self) -> bool {
         true
     }
@@ -111,7 +111,7 @@ impl Setup {
 }
 
 #[test]
-fn errors_in_valkeys_words() {
+fn errors_match_valkey() {
     let mut s = setup();
     let other = name(2);
     for (words, expect) in [
@@ -272,7 +272,7 @@ fn a_node_alone() {
 /// The node's replica may have been elected, even while the node was down. Bumping the epoch would
 /// undo that failover and lose all later writes.
 #[test]
-fn a_slot_comes_by_hand_only_to_a_node_that_reaches_the_others() {
+fn setslot_node_requires_contact_with_the_cluster() {
     let [me, source, other] = [1, 2, 3].map(name);
     let long_ago = Now {
         mono_ms: NOW.mono_ms - 60_000,
@@ -303,7 +303,7 @@ fn a_slot_comes_by_hand_only_to_a_node_that_reaches_the_others() {
 /// The slot had moved away. The node restarted from an older data file and has not yet learned the
 /// slot's owner.
 #[test]
-fn no_keys_come_by_hand_to_where_old_ones_are_left() {
+fn importing_is_refused_while_stale_keys_remain() {
     let [me, source] = [1, 2].map(name);
     let text = format!(
         "{me} 10.0.0.1:7000@17000 myself,master - 0 0 1 connected 0\n\
@@ -323,7 +323,7 @@ fn no_keys_come_by_hand_to_where_old_ones_are_left() {
 
 /// `valkey-cli --cluster reshard` notifies every primary of every slot, sequentially.
 #[test]
-fn a_primary_that_is_no_part_of_a_move_does_not_hold_it_up() {
+fn uninvolved_primary_does_not_delay_a_move() {
     let [me, owner, other] = [1, 2, 3].map(name);
     let text = format!(
         "{me} 10.0.0.1:7000@17000 myself,master - 0 0 1 connected 0\n\
@@ -361,7 +361,7 @@ fn endpoints_by_preference() {
 
 /// Many IPv6 clients cannot reach IPv4 addresses, and vice versa.
 #[test]
-fn clients_are_told_addresses_of_their_own_kind() {
+fn clients_get_addresses_of_their_ip_family() {
     let mut s = setup();
     s.check("ADDSLOTS 0", "+OK");
     for (announced, ipv4) in [("192.0.2.1", "192.0.2.1"), ("", "10.0.0.1")] {
@@ -389,7 +389,7 @@ fn clients_are_told_addresses_of_their_own_kind() {
 
 /// The node replays its log next, and receives no bus messages during that time.
 #[test]
-fn a_node_that_starts_sends_clients_to_those_whom_its_file_names() {
+fn starting_node_redirects_from_nodes_conf() {
     let [me, mate, other] = [1, 2, 3].map(name);
     for (flags, is_named) in [("master", true), ("master,fail", false)] {
         let text = format!(
@@ -428,7 +428,7 @@ fn in_a_quorum_shard_the_log_decides() {
         },
         NOW,
     );
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: true,
         asked: Vec::new(),
     });
@@ -505,7 +505,7 @@ fn in_a_quorum_shard_the_log_decides() {
 
 /// A false success would lead the operator to assign the slots to other nodes.
 #[test]
-fn a_replica_does_not_say_that_its_shard_has_given_slots_up() {
+fn delslots_on_a_replica_fails() {
     let mut s = setup();
     s.bus = bus(true);
     let shard = s.bus.my_shard();
@@ -519,7 +519,7 @@ fn a_replica_does_not_say_that_its_shard_has_given_slots_up() {
         put_aside: 0,
     };
     s.bus.set_self(truth(ShardRole::Primary, None), NOW);
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: false,
         asked: Vec::new(),
     });
@@ -558,7 +558,7 @@ impl ShardControl for Following {
 
 /// The other nodes may have elected the primary's replica, whose acknowledged writes would be lost.
 #[test]
-fn a_shard_that_hears_nobody_takes_no_primarys_place() {
+fn isolated_shard_does_not_fail_over() {
     let mut s = setup();
     let (me, other) = (name(1), name(2));
     let text = format!(
@@ -646,11 +646,11 @@ fn durable_and_plain(is_told: bool) -> [Bus; 2] {
 /// A node that has just joined or started may not know the owner yet, and its claim would win as
 /// the newest.
 #[test]
-fn slots_that_look_free_are_taken_once_the_others_were_heard() {
+fn addslots_waits_for_other_nodes() {
     let mut s = setup();
     let [me, mut other] = durable_and_plain(false);
     s.bus = me;
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: true,
         asked: Vec::new(),
     });
@@ -672,7 +672,7 @@ fn slots_that_look_free_are_taken_once_the_others_were_heard() {
 
 /// A `MEET` for the node may still be in progress, here or on another node.
 #[test]
-fn a_node_that_is_about_to_be_known_can_be_replicated() {
+fn replicate_waits_for_a_pending_meet() {
     let at = |ms| Now {
         mono_ms: NOW.mono_ms + ms,
         ..NOW
@@ -680,12 +680,12 @@ fn a_node_that_is_about_to_be_known_can_be_replicated() {
     for is_quorum in [false, true] {
         let mut s = setup();
         s.bus = bus(is_quorum);
-        let mut shard = Noted {
+        let mut shard = RecordingShard {
             leads: true,
             asked: Vec::new(),
         };
         if is_quorum {
-            s.shard = Box::new(Noted {
+            s.shard = Box::new(RecordingShard {
                 leads: true,
                 asked: Vec::new(),
             });
@@ -737,12 +737,12 @@ fn a_node_that_is_about_to_be_known_can_be_replicated() {
 
 /// Right after a `MEET`, it is not yet known whether the old primary has a log.
 #[test]
-fn a_shard_follows_a_primary_once_that_has_said_that_it_has_no_log() {
+fn shard_follows_a_primary_once_known_to_be_plain() {
     let mut s = setup();
     let [me, mut other] = durable_and_plain(true);
     let primary = name(2);
     s.bus = me;
-    let noted = || Noted {
+    let noted = || RecordingShard {
         leads: true,
         asked: Vec::new(),
     };
@@ -760,10 +760,10 @@ fn a_shard_follows_a_primary_once_that_has_said_that_it_has_no_log() {
 
 /// Otherwise the command would wait until the next regular ping between the two nodes.
 #[test]
-fn a_primary_that_has_not_said_what_it_is_is_asked() {
+fn primary_of_unknown_kind_is_pinged() {
     let mut s = setup();
     [s.bus, _] = durable_and_plain(true);
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: true,
         asked: Vec::new(),
     });
@@ -781,7 +781,7 @@ fn a_primary_that_has_not_said_what_it_is_is_asked() {
 
 /// The target may be a node without a log, which would delete the keys sent to it.
 #[test]
-fn a_slot_is_opened_towards_nobody_who_has_not_been_heard() {
+fn migrating_requires_contact_with_the_target() {
     let mut s = setup();
     s.bus = bus(true);
     let truth = ShardTruth {
@@ -794,7 +794,7 @@ fn a_slot_is_opened_towards_nobody_who_has_not_been_heard() {
         put_aside: 0,
     };
     s.bus.set_self(truth, NOW);
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: true,
         asked: Vec::new(),
     });
@@ -817,14 +817,14 @@ fn a_slot_is_opened_towards_nobody_who_has_not_been_heard() {
 
 /// `valkey-cli --cluster reshard` notifies every primary, and a witness looks like one.
 #[test]
-fn a_witness_takes_note_of_where_slots_go() {
+fn witness_accepts_setslot_for_other_nodes() {
     let mut s = setup();
     let cfg = BusConfig {
         witness: true,
         ..bus(true).config().clone()
     };
     s.bus.reconfigure(cfg);
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: false,
         asked: Vec::new(),
     });
@@ -860,7 +860,7 @@ fn a_witness_takes_note_of_where_slots_go() {
 fn forget_always_asks_the_shard() {
     let mut s = setup();
     s.bus = bus(true);
-    s.shard = Box::new(Noted {
+    s.shard = Box::new(RecordingShard {
         leads: true,
         asked: Vec::new(),
     });

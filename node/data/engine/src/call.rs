@@ -10,7 +10,7 @@ use crate::blobs::Blobs;
 use crate::effects::Effects;
 pub use crate::error::CmdError;
 use crate::events::EventClass;
-use crate::number::{has_vanished, parse_f64};
+use crate::number::{has_underflowed, parse_f64};
 use crate::rng::Rng;
 use crate::value::Type;
 
@@ -40,7 +40,7 @@ pub enum Mode {
 impl Mode {
     /// Returns whether expired keys and fields are treated as absent in this mode.
     #[inline]
-    pub(crate) fn heeds_time(self) -> bool {
+    pub(crate) fn honors_expiry(self) -> bool {
         matches!(self, Mode::Primary | Mode::Replica)
     }
 }
@@ -132,7 +132,7 @@ impl<'a> Call<'a> {
     /// would refuse. The check is skipped when applying effects, since the primary has already
     /// accepted the value.
     pub fn float(&self, text: &[u8]) -> Option<f64> {
-        let taken = |value: &f64| self.mode == Mode::Apply || !has_vanished(text, *value);
+        let taken = |value: &f64| self.mode == Mode::Apply || !has_underflowed(text, *value);
         parse_f64(text).filter(taken)
     }
 

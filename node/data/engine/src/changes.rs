@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_that_is_too_long_becomes_one_of_databases() {
+    fn overflowing_key_list_collapses_to_databases() {
         let mut feed = Feed {
             listening: Listening::All,
             lists_keys: true,
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn few_long_keys_are_too_many_as_well() {
+    fn few_long_keys_exceed_the_byte_limit() {
         let mut feed = Feed {
             listening: Listening::All,
             lists_keys: true,

@@ -8,9 +8,9 @@ use crate::keyspace::Db;
 use crate::keyspace::slabs::{Clearing, Slabs};
 
 /// Number of 1 MiB page chunks examined per step, which takes tens of microseconds.
-const CHUNKS_A_STEP: usize = 64;
+const CHUNKS_PER_STEP: usize = 64;
 /// Approximate number of allocations examined per step.
-const PIECES_A_STEP: u64 = 600;
+const ALLOCATIONS_PER_STEP: u64 = 600;
 /// Cost of moving an allocation relative to examining one, including the cost of releasing pages to
 /// the OS.
 const COST_OF_MOVE: u64 = 4;
@@ -47,12 +47,12 @@ impl Run {
     pub fn step(&mut self, dbs: &mut [Db], slabs: &mut Slabs, moved: &mut (u64, u64)) -> bool {
         match self.stage {
             Stage::Choosing => {
-                if !self.clearing.choose_step(slabs, CHUNKS_A_STEP) {
+                if !self.clearing.choose_step(slabs, CHUNKS_PER_STEP) {
                     self.stage = Stage::Moving;
                 }
             }
             Stage::Moving => {
-                while moved.0 * COST_OF_MOVE + moved.1 < PIECES_A_STEP {
+                while moved.0 * COST_OF_MOVE + moved.1 < ALLOCATIONS_PER_STEP {
                     let Some(space) = dbs.get_mut(self.db) else {
                         self.stage = Stage::Releasing;
                         self.clearing.rewind();
@@ -74,7 +74,7 @@ impl Run {
                 }
             }
             Stage::Releasing => {
-                return self.clearing.release_step(slabs, CHUNKS_A_STEP);
+                return self.clearing.release_step(slabs, CHUNKS_PER_STEP);
             }
         }
         true

@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_is_whole() {
+    fn every_command_spec_is_well_formed() {
         fn check(command: &Command) {
             let spec = &command.spec;
             let args =
@@ -668,7 +668,7 @@ mod tests {
     }
 
     #[test]
-    fn older_clients_get_a_range() {
+    fn legacy_key_ranges_are_derived_from_key_specs() {
         let legacy = |name: &str| {
             Engine::command(name.as_bytes()).map(|c| (c.spec.legacy_range(), c.spec.movable_keys()))
         };

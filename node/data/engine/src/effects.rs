@@ -714,7 +714,7 @@ mod tests {
     /// A command may unblock other clients, whose units then start right after its last, omitted
     /// argument.
     #[test]
-    fn a_unit_leaves_what_the_one_before_has_omitted() {
+    fn multi_does_not_shift_omitted_arguments_of_previous_unit() {
         let mut fx = Effects::new();
         fx.set_enabled(true);
         let word = vec![b'v'; 100];
@@ -743,7 +743,7 @@ mod tests {
 
     /// Covers both a standalone message and messages in a unit that was set aside.
     #[test]
-    fn the_file_has_no_messages() {
+    fn aof_omits_pubsub_messages() {
         let mut fx = Effects::new();
         fx.set_enabled(true);
         fx.propagate_message(0, &MESSAGE);
@@ -767,7 +767,7 @@ mod tests {
 
     /// Scripts can select the sinks. Units stay atomic for each sink, even when set aside.
     #[test]
-    fn each_sink_gets_what_is_for_it() {
+    fn each_sink_receives_only_its_effects() {
         let words = |bytes: &[u8]| {
             let text = text(bytes);
             let words = text.split("\r\n").filter(|w| !w.starts_with(['*', '$']));

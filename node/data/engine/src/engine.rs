@@ -615,12 +615,12 @@ impl Engine {
         self.feed.expired(db, key);
         self.stats.expired_keys += 1;
         fx.notify(EventClass::EXPIRED, "expired", db, key);
-        fx.propagate_deletion(db, &[self.verb_of_expiry(), key]);
+        fx.propagate_deletion(db, &[self.expiry_delete_command(), key]);
         fx.touch(db, key);
     }
 
     /// Returns the command used to propagate the deletion of an expired key.
-    pub(crate) fn verb_of_expiry(&self) -> &'static [u8] {
+    pub(crate) fn expiry_delete_command(&self) -> &'static [u8] {
         if self.config.lazyfree_lazy_expire {
             b"UNLINK"
         } else {
@@ -1103,5 +1103,5 @@ impl Engine {
 /// Returns whether the entry counts as unexpired for this call.
 #[inline]
 pub(crate) fn is_live(entry: &Entry, call: &Call<'_>) -> bool {
-    entry.expire_at_ms() >= call.now_ms || !call.mode.heeds_time()
+    entry.expire_at_ms() >= call.now_ms || !call.mode.honors_expiry()
 }

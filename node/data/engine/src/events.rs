@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_and_back() {
+    fn class_letters_round_trip() {
         let check = |given: &str, shown: &str| {
             let classes = EventClass::parse(given).map(|c| c.to_string());
             assert_eq!(classes.as_deref(), Some(shown), "{given}");

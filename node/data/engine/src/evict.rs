@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_decay_and_rise_ever_more_slowly() {
+    fn lfu_counter_decays_over_time() {
         let how = Eviction::named("allkeys-lfu").expect("a policy");
         let noted = counted(20, 100 * 60_000);
         assert_eq!(how.frequency(noted, 100 * 60_000), 20);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_are_of_the_policy() {
+    fn access_note_matches_the_policy() {
         let now_ms = 1_700_000_000_000;
         let second = |back: u64| ((now_ms / 1000 - back) as u32) & ACCESS_MASK;
         let lru = Eviction::named("volatile-lru").expect("a policy");

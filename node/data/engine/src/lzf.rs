@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compressed_comes_back() {
+    fn compression_round_trips() {
         let mut c = Compressor::default();
         let mut seed = 7u32;
         for round in 0..400usize {

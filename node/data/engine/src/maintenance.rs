@@ -259,7 +259,7 @@ impl Engine {
         fx.notify(EventClass::EXPIRED, "hexpired", db, key);
         if is_empty {
             self.remove(db, place, key);
-            fx.propagate_deletion(db, &[self.verb_of_expiry(), key]);
+            fx.propagate_deletion(db, &[self.expiry_delete_command(), key]);
             fx.notify(EventClass::GENERIC, "del", db, key);
         }
         fx.touch(db, key);
@@ -668,7 +668,7 @@ impl Engine {
     pub fn key_info(&self, call: &Call<'_>, key: &[u8]) -> Option<KeyInfo> {
         let place = self.place(call, key);
         let entry = self.dbs.get(usize::from(call.db))?.find(place, key)?;
-        if call.mode.heeds_time() && entry.expire_at_ms() < call.now_ms {
+        if call.mode.honors_expiry() && entry.expire_at_ms() < call.now_ms {
             return None;
         }
         Some(KeyInfo {

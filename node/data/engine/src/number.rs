@@ -21,17 +21,17 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
 
 /// Returns whether a nonzero number in `text` underflowed to a `value` of zero, as `1e-400` does.
 /// Valkey rejects such numbers, even as a replica.
-pub fn has_vanished(text: &[u8], value: f64) -> bool {
+pub fn has_underflowed(text: &[u8], value: f64) -> bool {
     let mut digits = text.iter().take_while(|c| !matches!(c, b'e' | b'E'));
     value == 0.0 && digits.any(|c| matches!(c, b'1'..=b'9'))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{has_vanished, parse_f64};
+    use super::{has_underflowed, parse_f64};
 
     #[test]
-    fn what_is_too_small() {
+    fn detects_underflow() {
         for (text, expect) in [
             ("0", false),
             ("-0.0", false),
@@ -41,7 +41,7 @@ mod tests {
             ("-0.1E-400", true),
         ] {
             let value = parse_f64(text.as_bytes()).expect(text);
-            assert_eq!(has_vanished(text.as_bytes(), value), expect, "{text}");
+            assert_eq!(has_underflowed(text.as_bytes(), value), expect, "{text}");
         }
     }
 

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_as_the_specification_says() {
+    fn key_slots_match_the_specification() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         for (key, slot) in [
             ("foo", 12182),

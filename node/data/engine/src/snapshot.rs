@@ -204,13 +204,13 @@ impl Databases {
 }
 
 /// Number of skipped empty slots that cost as much of the step budget as one key.
-const EMPTY_SLOTS_A_KEY: usize = 64;
+const EMPTY_SLOTS_PER_KEY: usize = 64;
 /// Budget cost of freeing an entry whose value has a separate allocation.
-const POINTING: usize = 6;
+const HEAP_ENTRY_COST: usize = 6;
 /// Budget cost, in keys, of one chunk of a large value.
-const KEYS_A_PIECE: isize = 64;
+const KEYS_PER_CHUNK: isize = 64;
 /// Number of copied string bytes that cost as much as one additional key.
-const BYTES_A_KEY: usize = 4096;
+const BYTES_PER_KEY: usize = 4096;
 
 impl Snapshots {
     /// Returns the current epoch, which is the version of new entries.
@@ -442,7 +442,7 @@ impl Snapshots {
                     else {
                         (*slot, *cursor) = (slot_number + 1, 0);
                         skipped += 1;
-                        budget -= isize::from(skipped % EMPTY_SLOTS_A_KEY == 0);
+                        budget -= isize::from(skipped % EMPTY_SLOTS_PER_KEY == 0);
                         continue;
                     };
                     let from = *cursor;
@@ -454,7 +454,7 @@ impl Snapshots {
                         if !entry.is_at(epoch) {
                             let place = (Place::Live, db_number, slot);
                             if !defer(large, hasher, u32::MAX, place, entry) {
-                                budget -= keys_of_text(entry);
+                                budget -= string_cost(entry);
                                 give(running, epoch, epoch, db_number, slot, entry);
                             }
                         }
@@ -483,7 +483,7 @@ impl Snapshots {
                         if !entry.is_at(epoch) {
                             let place = (Place::Flushed(id, index), db, slot);
                             if !defer(large, hasher, latest, place, entry) {
-                                budget -= keys_of_text(entry);
+                                budget -= string_cost(entry);
                                 give(running, epoch, latest, db, slot, entry);
                             }
                         }
@@ -520,7 +520,7 @@ impl Snapshots {
                 .and_then(|f| Some(&mut f.tables.get_mut(index)?.1)),
         };
         let entry = table.and_then(|t| t.find_mut(first.hash, |e| *e.key() == *first.key));
-        let text = entry.as_deref().map_or(0, keys_of_text);
+        let text = entry.as_deref().map_or(0, string_cost);
         let given = match entry {
             // The entry was already captured when it was modified or removed.
             None => Given::All,
@@ -531,7 +531,7 @@ impl Snapshots {
             self.gave_large = true;
             self.large.pop_front();
         }
-        text.max(KEYS_A_PIECE)
+        text.max(KEYS_PER_CHUNK)
     }
 
     /// Takes ownership of flushed tables and keeps them while any running snapshot needs them.
@@ -596,7 +596,11 @@ impl Snapshots {
                 return !self.flushed.is_empty();
             };
             let more = table.pop_group(slabs, |slabs, mut entry| {
-                let cost = if entry.is_pointing() { POINTING } else { 1 };
+                let cost = if entry.is_pointing() {
+                    HEAP_ENTRY_COST
+                } else {
+                    1
+                };
                 large.extend(entry.take_if_large());
                 entry.free(slabs);
                 budget = budget.saturating_sub(cost);
@@ -619,9 +623,9 @@ impl Running {
 }
 
 /// Returns the additional budget cost, in keys, of copying the entry's string.
-fn keys_of_text(entry: &Entry) -> isize {
+fn string_cost(entry: &Entry) -> isize {
     match entry.value() {
-        ValueRef::Str(StrRef::Bytes(text)) => (text.len() / BYTES_A_KEY) as isize,
+        ValueRef::Str(StrRef::Bytes(text)) => (text.len() / BYTES_PER_KEY) as isize,
         _ => 0,
     }
 }

@@ -789,7 +789,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_found_in_any_case_and_nothing_else_is() {
+    fn name_lookup_ignores_case_and_rejects_near_misses() {
         let names = [
             "g",
             "go",
@@ -834,7 +834,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_key_is_where_the_rules_find_it() {
+    fn only_key_agrees_with_key_specs() {
         let mut with_one = 0;
         for command in crate::Engine::commands() {
             let Some(at) = command.spec.only_key() else {

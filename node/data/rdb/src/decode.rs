@@ -149,7 +149,7 @@ impl<'a> Input<'a> {
     }
 
     /// Skips a string without decompressing it.
-    pub fn pass_over_string(&mut self) -> Result<(), Stop> {
+    pub fn skip_string(&mut self) -> Result<(), Stop> {
         let len = match self.length_or_encoding()? {
             Ok(n) => self.string_length(n)?,
             Err(0) => 1,

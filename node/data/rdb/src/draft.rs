@@ -8,7 +8,7 @@ use crate::encode::push_length;
 use crate::format::Checksum;
 use holdfast_engine::lzf::Compressor;
 
-const ROOM_MAX: usize = 256 << 10;
+const RETAINED_CAPACITY_MAX: usize = 256 << 10;
 
 /// Strings up to this length are not worth compressing.
 const PLAIN_BYTES_MAX: usize = 20;
@@ -68,7 +68,7 @@ impl Draft {
     /// Empties the draft, keeping its allocation up to a size limit.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
-        self.bytes.shrink_to(ROOM_MAX);
+        self.bytes.shrink_to(RETAINED_CAPACITY_MAX);
         self.strings.clear();
     }
 
@@ -86,8 +86,8 @@ impl Draft {
     /// reallocation.
     pub(crate) fn take(&mut self) -> Draft {
         let next = Draft {
-            bytes: Vec::with_capacity(self.bytes.len().min(ROOM_MAX) * 9 / 8),
-            strings: Vec::with_capacity(self.strings.len().min(ROOM_MAX) * 9 / 8),
+            bytes: Vec::with_capacity(self.bytes.len().min(RETAINED_CAPACITY_MAX) * 9 / 8),
+            strings: Vec::with_capacity(self.strings.len().min(RETAINED_CAPACITY_MAX) * 9 / 8),
             compress: self.compress,
         };
         std::mem::replace(self, next)

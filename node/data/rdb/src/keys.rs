@@ -165,7 +165,7 @@ mod tests {
 
     /// This format is stored in logs, so later versions must be able to read it.
     #[test]
-    fn the_bytes_are_those_of_a_file() {
+    fn chunk_uses_rdb_record_format() {
         let expect = [
             &b"\x00\x01k\x05value"[..],
             b"\xfc\0\0\0\0\0\x02\0\0\x00\xc0\x0c\xc0\xfb",
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_unknown_is_an_error() {
+    fn truncated_or_unknown_records_are_errors() {
         let engine = Engine::new(EngineConfig::default(), Box::new(DumpCodec::default()));
         let mut batch = LoadBatch::new(engine.placer());
         let codec = DumpCodec::default();

@@ -85,7 +85,7 @@ impl SaveItems for Items<'_> {
 
 /// The kind of item that was skipped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Passed {
+pub(crate) enum Skipped {
     /// The integer 0, which is how an empty list is encoded.
     Zero,
     Item,
@@ -93,22 +93,22 @@ pub(crate) enum Passed {
 }
 
 /// Skips one item or the end marker.
-pub(crate) fn pass_over(input: &mut Input<'_>) -> Result<Passed, Stop> {
+pub(crate) fn skip_item(input: &mut Input<'_>) -> Result<Skipped, Stop> {
     match input.length()? {
-        op::EOF => return Ok(Passed::End),
-        op::SINT | op::UINT if input.length()? == 0 => return Ok(Passed::Zero),
+        op::EOF => return Ok(Skipped::End),
+        op::SINT | op::UINT if input.length()? == 0 => return Ok(Skipped::Zero),
         op::SINT | op::UINT => {}
         op::FLOAT => drop(input.take(4)?),
         op::DOUBLE => drop(input.take(8)?),
-        op::STRING => input.pass_over_string()?,
+        op::STRING => input.skip_string()?,
         other => return Err(Stop::Bad(format!("unknown module opcode {other}"))),
     }
-    Ok(Passed::Item)
+    Ok(Skipped::Item)
 }
 
 /// Reads an opcode and, if it denotes an unsigned integer, skips the integer. Returns whether it
 /// did.
-pub(crate) fn pass_over_integer(input: &mut Input<'_>) -> Result<bool, Stop> {
+pub(crate) fn skip_integer(input: &mut Input<'_>) -> Result<bool, Stop> {
     let is_integer = input.length()? == op::UINT;
     if is_integer {
         input.length()?;
@@ -141,9 +141,9 @@ impl ModuleDecoder {
         let start = input.at;
         loop {
             let whole = input.at;
-            match pass_over(input) {
-                Ok(Passed::Zero | Passed::Item) => {}
-                Ok(Passed::End) => {
+            match skip_item(input) {
+                Ok(Skipped::Zero | Skipped::Item) => {}
+                Ok(Skipped::End) => {
                     let last = &input.bytes[start..whole];
                     let value = match self.items.is_empty() {
                         true => self.load(last, input.string_max),
@@ -221,7 +221,7 @@ mod tests {
 
     /// Uses the type id of valkey-json values.
     #[test]
-    fn names_are_numbers() {
+    fn type_names_round_trip_through_ids() {
         let id = type_id("ReJSON-RL", 3);
         assert_eq!(id, 0x45e2_5238_df91_2c03);
         assert_eq!(type_name(id), "ReJSON-RL");

@@ -4,7 +4,7 @@ use crate::decode::{Decoded, Decoder, Input, Stop, Text, refuse};
 use crate::format::{
     Checksum, FOREIGN_TYPES, FOREIGN_VERSIONS, NEWEST_VERSION, kind, op, readable,
 };
-use crate::module::{self, ModuleDecoder, Passed};
+use crate::module::{self, ModuleDecoder, Skipped};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{AccessNote, LoadBatch, LoadHead, Value};
@@ -168,7 +168,7 @@ enum State {
     Module(String),
     /// Skipping the named module's auxiliary data. The flag records whether any item other than
     /// zero was seen.
-    Beside(String, bool),
+    ModuleAux(String, bool),
     Footer,
     Done,
 }
@@ -260,7 +260,7 @@ impl RdbReader {
     /// Appends the next bytes of the file to the input buffer.
     pub fn feed(&mut self, bytes: &[u8]) {
         if self.at > 0 {
-            self.sum_up();
+            self.update_checksum();
             self.summed = 0;
             self.buf.drain(..self.at);
             self.offset += self.at as u64;
@@ -271,7 +271,7 @@ impl RdbReader {
     }
 
     /// Adds the consumed bytes to the checksum, which covers everything before the checksum itself.
-    fn sum_up(&mut self) {
+    fn update_checksum(&mut self) {
         if self.options.checksum && !matches!(self.state, State::Done) {
             self.sum.update(&self.buf[self.summed..self.at]);
         }
@@ -346,7 +346,7 @@ impl RdbReader {
     pub fn poll(&mut self) -> Result<Option<Event>, RdbError> {
         loop {
             if matches!(self.state, State::Footer) {
-                self.sum_up();
+                self.update_checksum();
             }
             match self.state {
                 State::Done => return Ok(None),
@@ -591,24 +591,24 @@ impl Draft<'_> {
                 })
             }
             State::Module(skip) => {
-                if module::pass_over(input)? != Passed::End {
+                if module::skip_item(input)? != Skipped::End {
                     return Ok(None);
                 }
                 let name = std::mem::take(skip);
                 *state = State::Record;
                 Ok(Some(Event::Module(name)))
             }
-            State::Beside(name, has_any) => {
+            State::ModuleAux(name, has_any) => {
                 *self.doing = "read-module-aux";
-                match module::pass_over(input)? {
-                    Passed::Zero => {}
-                    Passed::Item if !self.options.skip_modules => {
+                match module::skip_item(input)? {
+                    Skipped::Zero => {}
+                    Skipped::Item if !self.options.skip_modules => {
                         return Err(Stop::Bad(format!(
                             "The RDB file contains AUX module data I can't load: no matching module '{name}'"
                         )));
                     }
-                    Passed::Item => *has_any = true,
-                    Passed::End => {
+                    Skipped::Item => *has_any = true,
+                    Skipped::End => {
                         let event = has_any.then(|| Event::Module(std::mem::take(name)));
                         *state = State::Record;
                         return Ok(event);
@@ -682,10 +682,10 @@ impl Draft<'_> {
             op::MODULE_AUX => {
                 *self.doing = "read-module-aux";
                 let name = module::type_name(input.length()?);
-                if !module::pass_over_integer(input)? {
+                if !module::skip_integer(input)? {
                     return Err("bad when_opcode".into());
                 }
-                *state = State::Beside(name, false);
+                *state = State::ModuleAux(name, false);
                 return Ok(None);
             }
             op::IDLE => {

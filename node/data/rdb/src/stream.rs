@@ -91,13 +91,13 @@ pub(crate) fn piece(
         number: nodes,
     };
     let says_active = version != RdbVersion::V10;
-    behind_nodes(&mut parts, stream, says_active)
+    write_metadata(&mut parts, stream, says_active)
         .err()
         .map(|Pause(at)| at)
 }
 
 /// Writes the counters and consumer groups. `says_active` includes each consumer's active time.
-fn behind_nodes(
+fn write_metadata(
     parts: &mut Parts<'_>,
     stream: &StreamValue,
     says_active: bool,

@@ -1,7 +1,7 @@
 //! The `server` table (also named `redis`), which is the API that scripts use to access the server.
 
 use crate::debugger::session;
-use crate::interpreter::{may_go_on, raise_kill, weigh};
+use crate::interpreter::{may_continue, raise_kill, weigh};
 use crate::lua::{Function, Raise, Returned, Stack, Type, function};
 use crate::reply::{arguments, mark_as_counted, push_error, push_field, push_reply};
 use crate::shared::{Run, Shared};
@@ -21,7 +21,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
     // A command can be slow yet take few Lua instructions, so check for interruption here too.
     //
     // SAFETY: this is called from Lua, and no local needs dropping yet.
-    if run.killed || run.calls.is_multiple_of(CALLS_A_STEP) && !unsafe { may_go_on(lua.0) } {
+    if run.killed || run.calls.is_multiple_of(CALLS_PER_STEP) && !unsafe { may_continue(lua.0) } {
         return Err(raise_kill(lua));
     }
     let argv = match arguments(lua) {
@@ -81,7 +81,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
 }
 
 /// The number of commands between checks of whether the script may continue.
-const CALLS_A_STEP: u32 = 16;
+const CALLS_PER_STEP: u32 = 16;
 /// The maximum reply buffer capacity retained between commands.
 const REPLY_BYTES_KEPT: usize = 64 << 10;
 

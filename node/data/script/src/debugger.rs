@@ -2,7 +2,7 @@
 //! debugger commands.
 
 use crate::api;
-use crate::interpreter::{REAL_GLOBALS, may_go_on, raise_kill};
+use crate::interpreter::{REAL_GLOBALS, may_continue, raise_kill};
 use crate::lua::{REGISTRY, Raise, Returned, Stack, State, Type, enter, function};
 use crate::reply::push_error;
 use crate::shared::{Run, Shared};
@@ -201,7 +201,7 @@ pub(crate) unsafe extern "C-unwind" fn on_line(state: *mut State, event: *mut sy
     unsafe {
         if (*event).event != sys::LUA_HOOKCOUNT {
             enter(state, stop);
-        } else if !may_go_on(state) {
+        } else if !may_continue(state) {
             enter(state, |lua| Err(raise_kill(lua)));
         }
     }

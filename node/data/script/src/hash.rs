@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_that_differ_anywhere_are_told_apart() {
+    fn every_byte_affects_the_hash() {
         let (mut text, mut all) = ([b'x'; 500], std::collections::HashSet::new());
         for at in 0..text.len() {
             for byte in 0..100 {

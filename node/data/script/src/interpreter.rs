@@ -83,7 +83,7 @@ pub struct Interpreter {
     stack: Option<DefaultStack>,
     suspended: Option<Coroutine<(), (), bool, DefaultStack>>,
     /// Whether the script ended successfully, leaving its result on top of the stack.
-    is_well: bool,
+    succeeded: bool,
     runs: u32,
 }
 
@@ -172,7 +172,7 @@ impl Interpreter {
             for_functions: options.for_functions,
             stack: None,
             suspended: None,
-            is_well: false,
+            succeeded: false,
             runs: 0,
         }
     }
@@ -316,14 +316,14 @@ impl Interpreter {
     fn begin(&mut self, place: c_int, server: &mut dyn Server, kill_text: &'static str) {
         assert!(self.suspended.is_none(), "one script at a time");
         self.lua.set_top(0);
-        self.make_room();
+        self.collect_if_needed();
         self.lua.get_element(REGISTRY, HANDLER);
         self.lua.get_element(REGISTRY, place);
         let shared = self.shared();
         shared.json = libs::json::Configs::default();
         let reply = std::mem::take(&mut shared.spare_reply);
         shared.run = Some(Run {
-            server: lasting(server),
+            server: erase_lifetime(server),
             yielder: None,
             call: Call::default(),
             reply,
@@ -344,9 +344,9 @@ impl Interpreter {
 
     /// Runs a full garbage collection if memory use is high. Lua fails an allocation without
     /// collecting first, so garbage from earlier scripts could otherwise make the next one fail.
-    fn make_room(&mut self) {
+    fn collect_if_needed(&mut self) {
         let shared = self.shared();
-        if shared.used <= shared.crowded {
+        if shared.used <= shared.collect_threshold {
             return;
         }
         // SAFETY: the state is valid; see the rules in `lua.rs`.
@@ -355,7 +355,7 @@ impl Interpreter {
         // script.
         let shared = self.shared();
         let middle = |from: usize| from + shared.limit.saturating_sub(from) / 2;
-        shared.crowded = middle(0).max(middle(shared.used));
+        shared.collect_threshold = middle(0).max(middle(shared.used));
     }
 
     /// Enables the debugger for the next script. `source` is the script text that the client sent.
@@ -395,9 +395,9 @@ impl Interpreter {
                 self.suspended = Some(coroutine);
                 Progress::Suspended
             }
-            CoroutineResult::Return(is_well) => {
+            CoroutineResult::Return(succeeded) => {
                 self.stack = Some(coroutine.into_stack());
-                self.is_well = is_well;
+                self.succeeded = succeeded;
                 Progress::Done
             }
         }
@@ -410,7 +410,7 @@ impl Interpreter {
     pub fn resume(&mut self, server: &mut dyn Server) -> Progress {
         let coroutine = self.suspended.take().expect("a script is suspended");
         if let Some(run) = &mut self.shared().run {
-            run.server = lasting(server);
+            run.server = erase_lifetime(server);
         }
         self.go_on(coroutine)
     }
@@ -428,7 +428,7 @@ impl Interpreter {
         set_hook(lua.0, None, 0);
         let run = self.shared().run.take();
         let resp3 = run.as_ref().is_some_and(|run| run.call.resp3);
-        let has_new_error = match self.is_well {
+        let has_new_error = match self.succeeded {
             true => write_reply(lua, resp3, proto, out),
             false => write_failure(lua, out),
         };
@@ -473,7 +473,7 @@ fn write_failure(lua: Stack, out: &mut Vec<u8>) -> bool {
 }
 
 /// Erases the lifetime of `server`.
-fn lasting(server: &mut dyn Server) -> NonNull<dyn Server> {
+fn erase_lifetime(server: &mut dyn Server) -> NonNull<dyn Server> {
     // SAFETY: the pointer is only used until `start` or `resume` returns.
     unsafe { std::mem::transmute(NonNull::from(server)) }
 }
@@ -592,7 +592,7 @@ unsafe extern "C-unwind" fn on_step(state: *mut State, _: *mut sys::lua_Debug) {
         if sys::lua_gethookcount(state) == 1 && sys::lua_gethookmask(state) == sys::LUA_MASKCOUNT {
             set_hook(state, Some(on_step), sys::LUA_MASKCOUNT);
         }
-        if !may_go_on(state) {
+        if !may_continue(state) {
             enter(state, |lua| Err(raise_kill(lua)));
         }
     }
@@ -603,7 +603,7 @@ unsafe extern "C-unwind" fn on_step(state: *mut State, _: *mut sys::lua_Debug) {
 ///
 /// # Safety
 /// Must be called from within Lua, with no borrow of the shared state live.
-pub(crate) unsafe fn may_go_on(state: *mut State) -> bool {
+pub(crate) unsafe fn may_continue(state: *mut State) -> bool {
     // SAFETY: guaranteed by the caller.
     unsafe {
         let run = (*Shared::of(state)).run.as_mut().map(|run| run as *mut Run);
@@ -623,10 +623,10 @@ pub(crate) fn raise_kill(lua: Stack) -> Raise {
 pub(crate) fn worked(lua: Stack) -> Result<(), Raise> {
     // SAFETY: no other borrow of the shared state is live.
     if unsafe { (*Shared::of(lua.0)).loading.is_some() } {
-        return may_go_on_loading(lua);
+        return may_continue_loading(lua);
     }
     // SAFETY: no borrow of the shared state is live.
-    match unsafe { may_go_on(lua.0) } {
+    match unsafe { may_continue(lua.0) } {
         true => Ok(()),
         false => Err(raise_kill(lua)),
     }
@@ -636,11 +636,11 @@ pub(crate) fn worked(lua: Stack) -> Result<(), Raise> {
 unsafe extern "C-unwind" fn on_loading(state: *mut State, _: *mut sys::lua_Debug) {
     // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
-        enter(state, |lua| may_go_on_loading(lua).map(|()| 0));
+        enter(state, |lua| may_continue_loading(lua).map(|()| 0));
     }
 }
 
-fn may_go_on_loading(lua: Stack) -> Result<(), Raise> {
+fn may_continue_loading(lua: Stack) -> Result<(), Raise> {
     // SAFETY: no other borrow of the shared state is live, and the `is_late` callback outlives the
     // load.
     let is_late = unsafe {

@@ -91,7 +91,7 @@ pub(crate) fn missing(lua: Stack) -> Returned {
 ///
 /// # Safety
 /// Must only be called from a function that Lua invoked and that has nothing to drop.
-unsafe fn call_own(state: *mut State) -> c_int {
+unsafe fn call_wrapped(state: *mut State) -> c_int {
     // SAFETY: guaranteed by the caller.
     unsafe {
         match sys::lua_tocfunction(state, Stack::own(1)) {
@@ -112,7 +112,7 @@ unsafe extern "C-unwind" fn reading(state: *mut State) -> c_int {
             }
             Ok(0)
         });
-        call_own(state)
+        call_wrapped(state)
     }
 }
 
@@ -128,7 +128,7 @@ unsafe extern "C-unwind" fn writing(state: *mut State) -> c_int {
             }
             false => Ok(0),
         });
-        call_own(state)
+        call_wrapped(state)
     }
 }
 
@@ -136,7 +136,7 @@ unsafe extern "C-unwind" fn writing(state: *mut State) -> c_int {
 unsafe extern "C-unwind" fn getfenv(state: *mut State) -> c_int {
     // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
-        let count = call_own(state);
+        let count = call_wrapped(state);
         enter(state, |lua| {
             lua.get_element(REGISTRY, REAL_GLOBALS);
             let is_real = lua.identity(-1) == lua.identity(-2);
@@ -155,7 +155,7 @@ unsafe extern "C-unwind" fn getfenv(state: *mut State) -> c_int {
 unsafe extern "C-unwind" fn resume(state: *mut State) -> c_int {
     // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
-        let count = call_own(state);
+        let count = call_wrapped(state);
         enter(state, |lua| match is_killed(lua) {
             true => Err(raise_kill(lua)),
             false => Ok(0),

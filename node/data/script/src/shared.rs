@@ -17,14 +17,14 @@ pub(crate) struct Shared {
     /// The memory limit, above which Lua's allocations fail.
     pub limit: usize,
     /// The memory use above which a full garbage collection runs before the next script.
-    pub crowded: usize,
+    pub collect_threshold: usize,
     /// Set while Rust code runs. Allocations then ignore the limit, because an out-of-memory error
     /// would longjmp over Rust frames.
     pub lenient: bool,
     pub random: Random,
     pub json: json::Configs,
     /// The allocator of registry indices for compiled functions.
-    pub places: Places,
+    pub places: RegistryIndices,
     /// The reply buffer, kept here between scripts for reuse.
     pub spare_reply: Vec<u8>,
     /// The running script, if any.
@@ -42,24 +42,24 @@ pub(crate) struct Shared {
 
 /// Allocates the integer keys under which functions are stored in the Lua registry.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct RegistryIndices {
     next: i32,
     free: Vec<i32>,
 }
 
 /// Lower registry indices are reserved for the interpreter.
-pub(crate) const FIRST_PLACE: i32 = 8;
+pub(crate) const FIRST_REGISTRY_INDEX: i32 = 8;
 
-impl Default for Places {
-    fn default() -> Places {
-        Places {
-            next: FIRST_PLACE,
+impl Default for RegistryIndices {
+    fn default() -> RegistryIndices {
+        RegistryIndices {
+            next: FIRST_REGISTRY_INDEX,
             free: Vec::new(),
         }
     }
 }
 
-impl Places {
+impl RegistryIndices {
     pub fn take(&mut self) -> i32 {
         self.free.pop().unwrap_or_else(|| {
             self.next += 1;
@@ -139,16 +139,16 @@ impl Shared {
         Shared {
             used: 0,
             limit,
-            crowded: limit / 2,
+            collect_threshold: limit / 2,
             lenient: true,
             random: Random::new(seed),
             json: json::Configs::default(),
-            places: Places::default(),
+            places: RegistryIndices::default(),
             spare_reply: Vec::new(),
             run: None,
             idle: Run {
                 // The type is zero-sized, so a dangling pointer is valid.
-                server: NonNull::<Nobody>::dangling(),
+                server: NonNull::<NoServer>::dangling(),
                 yielder: None,
                 call: Call::default(),
                 reply: Vec::new(),
@@ -182,9 +182,9 @@ impl Shared {
 }
 
 /// A stub server, used while no script is running.
-struct Nobody;
+struct NoServer;
 
-impl Server for Nobody {
+impl Server for NoServer {
     fn call(&mut self, _: &[&[u8]], _: Call, _: &mut Vec<u8>) -> Result<Called, String> {
         Err("No script is running".into())
     }

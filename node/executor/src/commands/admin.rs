@@ -62,7 +62,7 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let offset = ex.core.shard.journal.position().0 as i64;
     let replica = crate::path::leadership::role_name(ex) == "slave";
     let primary = super::info::primary_endpoint(ex);
-    let is_unled = ex.core.shard.journal.unled_s().is_some();
+    let is_unled = ex.core.shard.journal.leaderless_s().is_some();
     let mut online = crate::followers::shown::replicas(&ex.core, &ex.followers);
     online.retain(|replica| replica.state == "online");
     let upstream = ex.following.primary().map(|up| {

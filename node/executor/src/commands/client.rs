@@ -93,7 +93,7 @@ pub(super) fn list_clients(
     ex: &Executor,
     id: ConnId,
     argv: &[&[u8]],
-    with_guests: bool,
+    with_forwarded: bool,
 ) -> Result<String, String> {
     if argv.len() == 3 {
         return Err("ERR syntax error".into());
@@ -109,7 +109,7 @@ pub(super) fn list_clients(
         // Hide killed clients, even if their sockets are still open.
         .filter(|c| filter.selects(ex, c) && c.close != Close::Now)
         .filter(|c| !(filter.skip_me == Some(true) && c.conn == id))
-        .filter(|c| with_guests || !c.is_guest())
+        .filter(|c| with_forwarded || !c.is_guest())
         .map(|c| {
             (
                 c.id,
@@ -126,14 +126,14 @@ fn kill_all(
     id: ConnId,
     filter: &Filter,
     skip_me: bool,
-    with_guests: bool,
+    with_forwarded: bool,
 ) -> u64 {
     let doomed: Vec<ConnId> = ex
         .core
         .conns
         .iter()
         .filter(|c| filter.selects(ex, c) && !(skip_me && c.conn == id) && c.close != Close::Now)
-        .filter(|c| with_guests || !c.is_guest())
+        .filter(|c| with_forwarded || !c.is_guest())
         .map(|c| c.conn)
         .collect();
     for other in &doomed {
@@ -171,7 +171,7 @@ pub(super) fn kill_clients(
     ex: &mut Executor,
     id: ConnId,
     argv: &[&[u8]],
-    with_guests: bool,
+    with_forwarded: bool,
 ) -> Result<u64, String> {
     if let [_, _, addr] = argv {
         let filter = Filter::of_address(addr);
@@ -181,10 +181,16 @@ pub(super) fn kill_clients(
         if ex.following.primary().is_some_and(is_primary) && ex.renew_link() {
             return Ok(1);
         }
-        return Ok(kill_all(ex, id, &filter, false, with_guests));
+        return Ok(kill_all(ex, id, &filter, false, with_forwarded));
     }
     let filter = Filter::parse(ex, &argv[2..])?;
-    let n = kill_all(ex, id, &filter, filter.skip_me.unwrap_or(true), with_guests);
+    let n = kill_all(
+        ex,
+        id,
+        &filter,
+        filter.skip_me.unwrap_or(true),
+        with_forwarded,
+    );
     let primary = ex.following.shown_primary();
     let is_meant = primary.is_some_and(|primary| filter.selects(ex, &primary));
     Ok(n + u64::from(is_meant && ex.renew_link()))
@@ -230,7 +236,7 @@ fn client_reply(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     match argv[2].to_ascii_lowercase().as_slice() {
         b"on" => {
             let before = std::mem::replace(&mut ex.core.conns[id].reply, ReplyMode::On);
-            if before != ReplyMode::Off || ex.core.may_speak_of_silent_writes(id) {
+            if before != ReplyMode::Off || ex.core.gate_on_suppressed_writes(id) {
                 write::ok(ex.core.out(id));
             }
         }

@@ -55,7 +55,7 @@ fn parse<'a>(
 
 /// Returns whether this node is a witness of a durable server. A witness forwards reads and never
 /// sees key changes, so it cannot send invalidations.
-fn is_deaf(ex: &Executor) -> bool {
+fn cannot_track_keys(ex: &Executor) -> bool {
     let routing = ex
         .core
         .shard
@@ -131,7 +131,7 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Err(text) => return ex.core.reply_error(id, text),
     };
     if argv[2].eq_ignore_ascii_case(b"on") {
-        if is_deaf(ex) {
+        if cannot_track_keys(ex) {
             let text = "ERR A witness does not see key changes. Connect to a data node";
             return ex.core.reply_error(id, text);
         }

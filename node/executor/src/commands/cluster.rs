@@ -74,7 +74,7 @@ fn cluster_keyslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 /// Returns whether `slot` is being imported manually (`SETSLOT IMPORTING`) while another shard owns
 /// it. Once the source node has been forgotten, only the log records the import.
-fn comes_by_hand(ex: &Executor, slot: u16) -> bool {
+fn is_manual_import(ex: &Executor, slot: u16) -> bool {
     let routing = ex.core.shard.routing.as_deref();
     let by_log = ex.core.shard.served.open(slot) == Some(Open::In);
     let is_open = by_log || routing.is_some_and(|it| it.importing.contains_key(&slot));
@@ -100,7 +100,7 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         // `valkey-cli --cluster fix` assigns a half-migrated slot to the node that reports the most
         // keys. If that is this node, it adds the slot here and ignores the keys that have not
         // moved yet. Reporting zero makes it continue the migration instead.
-        true if comes_by_hand(ex, slot) && !planted("coming_keys_counted") => 0,
+        true if is_manual_import(ex, slot) && !planted("coming_keys_counted") => 0,
         true => ex.core.engine.slot_count_in(db, slot),
         false => ex.core.engine.slot_len_in(db, slot),
     };

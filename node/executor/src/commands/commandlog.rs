@@ -8,7 +8,7 @@ use holdfast_resp::{parse_i64, write};
 
 const BAD_COUNT: &str = "ERR count should be greater than or equal to -1";
 /// Default number of entries that `SLOWLOG GET` returns.
-const SHOWN: i64 = 10;
+const DEFAULT_COUNT: i64 = 10;
 
 fn kind_of(ex: &mut Executor, id: ConnId, name: &[u8]) -> Option<LogKind> {
     let kind = LogKind::named(name);
@@ -52,7 +52,7 @@ fn show_len(ex: &mut Executor, id: ConnId, kind: LogKind) {
 
 fn slowlog_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let count = match argv {
-        [_, _] => Some(SHOWN),
+        [_, _] => Some(DEFAULT_COUNT),
         [_, _, count] => count_of(ex, id, count),
         _ => return crate::commands::rows::wrong_arguments(ex, id, argv),
     };

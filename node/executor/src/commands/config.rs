@@ -15,7 +15,7 @@ use std::io;
 const LOCALE: &str = "locale-collate";
 
 /// Returns the primary of this cluster node as `"host port"`, or an empty string if there is none.
-fn primary_place(ex: &Executor) -> String {
+fn primary_address(ex: &Executor) -> String {
     let place = match ex.following.primary() {
         Some(up) => Some((up.host.clone(), up.port)),
         None if role_name(ex) == "slave" => primary_endpoint(ex),
@@ -32,7 +32,7 @@ fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             // In a cluster, the primary comes from the cluster state and cannot be set in the
             // config file.
             "replicaof" | "slaveof" if ex.core.settings.mode.has_bus() => {
-                *value = primary_place(ex)
+                *value = primary_address(ex)
             }
             _ => {}
         }

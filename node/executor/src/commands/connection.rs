@@ -202,7 +202,7 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     }
     // Leaving `CLIENT REPLY OFF` follows the same rule as in `CLIENT REPLY ON`.
     let may_answer =
-        ex.core.conns[id].reply != ReplyMode::Off || ex.core.may_speak_of_silent_writes(id);
+        ex.core.conns[id].reply != ReplyMode::Off || ex.core.gate_on_suppressed_writes(id);
     ex.discard(id);
     ex.core.stop_monitoring(id);
     ex.listeners.channels.drop_subscriptions(&mut ex.core, id);

@@ -189,12 +189,12 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             line.extend(b"\r\n");
             ex.core.reply_raw_error(id, &line);
         }
-        _ => of_cluster(ex, id, argv, &words),
+        _ => debug_cluster(ex, id, argv, &words),
     }
 }
 
 /// Handles the cluster subcommands. `words` holds the arguments in lowercase.
-fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+fn debug_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
         // The control thread owns the cluster bus, so these are deferred to it.
         [
@@ -229,12 +229,12 @@ fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
                 false => write::ok(ex.core.out(id)),
             }
         }
-        _ => of_dataset(ex, id, argv, words),
+        _ => debug_dataset(ex, id, argv, words),
     }
 }
 
 /// Handles the subcommands that save, load or populate the keyspace.
-fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
         // During a load, these would save a partial dataset as if it were complete, or discard the
         // data being loaded.
@@ -280,19 +280,19 @@ fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
                     return ex.core.reply_error(id, NOT_A_PRIMARY);
                 }
                 if bytes > ex.core.settings.write_bytes_max {
-                    return ex.core.reply_error(id, TOO_MUCH);
+                    return ex.core.reply_error(id, WRITE_TOO_LARGE);
                 }
             }
             let prefix = argv.get(3).copied().unwrap_or(b"key").to_vec();
             populate(ex, id, &prefix, count as u64, size as usize);
             write::ok(ex.core.out(id));
         }
-        _ => of_values(ex, id, argv, words),
+        _ => debug_values(ex, id, argv, words),
     }
 }
 
 /// Handles the subcommands that inspect keys and values.
-fn of_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+fn debug_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
         [b"digest"] => {
             let hex: String = ex
@@ -383,12 +383,12 @@ fn of_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
         {
             encoded(ex, id, kind, argv[2]);
         }
-        _ => of_switches(ex, id, argv, words),
+        _ => debug_switches(ex, id, argv, words),
     }
 }
 
 /// Handles the subcommands that set test switches.
-fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+fn debug_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
     match words {
         [b"set-active-expire", n] => {
             ex.core.switches.active_expire = *n != b"0";
@@ -429,7 +429,7 @@ fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
         [b"force-tls-write-error", n] => match holdfast_resp::parse_i64(n) {
             Some(n @ (0 | 1)) => {
                 ex.core.host.hold_tls_writes(n == 1);
-                ex.core.for_driver.tls_writes_go_on = n == 0;
+                ex.core.for_driver.tls_writes_resumed = n == 0;
                 write::ok(ex.core.out(id));
             }
             Some(_) => ex.core.reply_error(id, "ERR Value must be 0 or 1"),
@@ -480,7 +480,7 @@ fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
 
 const NOT_A_PRIMARY: &str = "READONLY Under 'durability quorum', keys can only be created on the shard's primary, which \
      logs them";
-const TOO_MUCH: &str = "ERR These keys exceed 'durability-max-write-size'";
+const WRITE_TOO_LARGE: &str = "ERR These keys exceed 'durability-max-write-size'";
 const NOT_RESTARTED: &str = "ERR failed to restart the server. Check server logs.";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 

@@ -400,7 +400,7 @@ fn clients(ex: &Executor, out: &mut String) {
             None if ex.migrate.pauses_plainly(&ex.core) => "slot_migration_in_progress",
             None => "none",
             _ if ex.shutdown_in_ms().is_some() => "shutdown_in_progress",
-            _ if ex.following.makes_way() => "failover_in_progress",
+            _ if ex.following.is_being_replaced() => "failover_in_progress",
             _ => "client_pause",
         },
         "paused_actions" = match pause {
@@ -756,8 +756,8 @@ fn replication(ex: &Executor, out: &mut String) {
         upstream(ex, up, out);
     } else if role == "slave" {
         let primary = primary_endpoint(ex);
-        let unled_s = ex.core.shard.journal.unled_s();
-        let is_up = primary.is_some() && unled_s.is_none();
+        let leaderless_s = ex.core.shard.journal.leaderless_s();
+        let is_up = primary.is_some() && leaderless_s.is_none();
         let (host, port) = primary.unwrap_or_default();
         lines!(
             out,
@@ -769,8 +769,8 @@ fn replication(ex: &Executor, out: &mut String) {
             "slave_read_repl_offset" = ex.core.shard.journal.position(),
             "slave_repl_offset" = ex.core.shard.journal.position(),
         );
-        if let Some(unled_s) = unled_s {
-            lines!(out, "master_link_down_since_seconds" = unled_s,);
+        if let Some(leaderless_s) = leaderless_s {
+            lines!(out, "master_link_down_since_seconds" = leaderless_s,);
         }
         lines!(
             out,

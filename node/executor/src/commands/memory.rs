@@ -220,7 +220,7 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 /// Minimum memory usage for `MEMORY DOCTOR` to give a diagnosis.
 const DOCTOR_BYTES_MIN: u64 = 5 * 1024 * 1024;
 /// Average size of a client's output and query buffers above which `MEMORY DOCTOR` warns.
-const CLIENT_BYTES_MANY: u64 = 200 * 1024;
+const CLIENT_BUFFER_WARN_BYTES: u64 = 200 * 1024;
 
 fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let m = Overview::of(ex);
@@ -248,7 +248,7 @@ fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             text += " * High allocator RSS overhead: over 10% of the resident memory has been \
                  freed but not returned to the OS. MEMORY PURGE releases it.\n\n";
         }
-        if m.clients > ex.core.conns.len() as u64 * CLIENT_BYTES_MANY {
+        if m.clients > ex.core.conns.len() as u64 * CLIENT_BUFFER_WARN_BYTES {
             text += " * Big client buffers: client buffers average more than 200K. Use CLIENT \
                  LIST to find clients that read too slowly or request too much at once.\n\n";
         }

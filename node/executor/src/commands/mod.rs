@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_can_be_taken_away() {
+    fn commands_can_be_renamed_or_removed() {
         let rename = |old: &str, new: &str| Table::build(&[(old.into(), new.into())]);
         assert!(rename("Failover", "").is_ok());
         assert!(rename("EVALUATE", "").is_err());
@@ -109,7 +109,7 @@ mod tests {
 
     /// `COMMAND DOCS` silently omits argument specs that it cannot parse.
     #[test]
-    fn the_arguments_of_all_commands_can_be_read() {
+    fn all_argument_specs_parse() {
         for entry in Table::shared().entries() {
             let args = holdfast_engine::docs::arguments(entry.spec.args);
             assert!(args.is_some(), "{}: {}", entry.full_name, entry.spec.args);

@@ -10,13 +10,13 @@ use holdfast_resp::write;
 pub(super) const KEPT_BY_LOG: &str =
     "ERR Under durability quorum, data is persisted in the shard's log";
 /// Error for `SAVE` under `durability quorum`.
-const HOLDS_UP: &str =
+const SAVE_WOULD_BLOCK: &str =
     "ERR SAVE would block the shard of a node under durability quorum. Use BGSAVE";
 const NO_DATA: &str = "ERR A witness keeps no data";
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.persist.is_enabled() {
-        return ex.core.reply_error(id, HOLDS_UP);
+        return ex.core.reply_error(id, SAVE_WOULD_BLOCK);
     }
     // As in Valkey, an RDB transfer to replicas counts as a background save.
     if ex.persist.is_saving() || ex.followers.transfer().is_some() {

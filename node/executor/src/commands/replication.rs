@@ -4,7 +4,7 @@
 use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
-use crate::following::logged::kept_without_slots;
+use crate::following::logged::no_slots_refusal;
 use crate::sessions::describe::client_for_log;
 use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
@@ -123,7 +123,7 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
 
 /// Implements `FAILOVER` on the primary of a durable server by transferring leadership to another
 /// member. The reply is sent once that member leads.
-fn hand_server_over(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+fn transfer_leadership(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let text = match argv {
         _ if !ex.core.leads() => "ERR FAILOVER is not valid when server is a replica.",
         _ if ex.core.is_executing_transaction() => {
@@ -143,7 +143,7 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         );
     }
     if ex.core.settings.mode.is_durable_server() {
-        return hand_server_over(ex, id, argv);
+        return transfer_leadership(ex, id, argv);
     }
     if ex.core.settings.mode.is_durable() {
         // The shard would discard its data and replicate from its own replica.
@@ -330,7 +330,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                     let text = format!("ERR Unrecognized RDB client id {number}");
                     return ex.core.reply_error(id, &text);
                 }
-                if ex.followers.answers_behind_file(id, client) {
+                if ex.followers.delays_reply_until_file_sent(id, client) {
                     return;
                 }
             }
@@ -365,15 +365,15 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let ends = is_forced || says([b"no", b"one"]);
     let host = String::from_utf8_lossy(argv[1]).into_owned();
     if ex.core.settings.mode.is_durable()
-        && let Some(text) = ex.kept_from_following((!ends).then_some(host.as_str()))
+        && let Some(text) = ex.follow_refusal((!ends).then_some(host.as_str()))
         && !ex.gives_keys_up(id, text)
     {
         return ex.core.reply_error(id, text);
     }
     let kept = match ends {
         true if is_forced => None,
-        true => ex.following.kept_from_leading(&ex.core),
-        false => kept_without_slots(&ex.core),
+        true => ex.following.promotion_refusal(&ex.core),
+        false => no_slots_refusal(&ex.core),
     };
     if let Some(text) = kept {
         return ex.core.reply_error(id, text);

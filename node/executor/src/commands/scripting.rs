@@ -17,14 +17,14 @@ use holdfast_shard::entry::Level;
 /// whole message.
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
-const NOTHING_FORKED: &str = "ERR Forked debugging sessions are not supported: use SCRIPT DEBUG \
+const FORKED_DEBUG_UNSUPPORTED: &str = "ERR Forked debugging sessions are not supported: use SCRIPT DEBUG \
      SYNC (valkey-cli --ldb-sync-mode), which blocks all clients";
 
 fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.core.feed_script(id, argv);
     let start = ex.core.out(id).len();
     match ex.core.conns[id].script_debug.is_refused() {
-        true => ex.core.reply_error(id, NOTHING_FORKED),
+        true => ex.core.reply_error(id, FORKED_DEBUG_UNSUPPORTED),
         false => run_body(ex, id, argv, is_read_only),
     }
     let scripting = ex.core.is_scripting(id);
@@ -181,7 +181,7 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         b"yes" => {
             ex.core.conns[id].script_debug.refuse();
-            ex.core.reply_error(id, NOTHING_FORKED);
+            ex.core.reply_error(id, FORKED_DEBUG_UNSUPPORTED);
         }
         _ => ex.core.reply_error(id, "ERR Use SCRIPT DEBUG YES/SYNC/NO"),
     }
@@ -209,7 +209,7 @@ fn may_change(ex: &mut Executor, id: ConnId) -> bool {
 
 /// Returns a check for whether loading a library has exceeded Valkey's time limit. The limit is
 /// needed because loading blocks the executor.
-fn is_late(observer: &Observer) -> impl FnMut() -> bool {
+fn load_timeout_check(observer: &Observer) -> impl FnMut() -> bool {
     const LOADING_NS_MAX: u64 = 500_000_000;
     let begun_ns = observer.now_ns();
     move || observer.now_ns().saturating_sub(begun_ns) > LOADING_NS_MAX
@@ -234,7 +234,7 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         &mut interpreter,
         code,
         replaces,
-        &mut is_late(&ex.core.observer),
+        &mut load_timeout_check(&ex.core.observer),
     );
     ex.scripts.give_back(Kind::Function, interpreter);
     let name = match loaded {
@@ -340,7 +340,7 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         &mut interpreter,
         &all,
         policy,
-        &mut is_late(&ex.core.observer),
+        &mut load_timeout_check(&ex.core.observer),
     );
     ex.scripts.give_back(Kind::Function, interpreter);
     if let Err(text) = restored {

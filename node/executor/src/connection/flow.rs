@@ -1,7 +1,7 @@
 //! Per-connection flow-control state shared between the executor and an I/O thread.
 
-use super::query::wants_less;
-use holdfast_queue::Bell;
+use super::query::is_oversized;
+use holdfast_queue::WakeFlag;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -11,7 +11,7 @@ pub struct Flow {
     /// Total bytes that the I/O thread has written to the socket.
     written: AtomicU64,
     /// Armed while the executor waits for the output to drain.
-    full: Bell,
+    full: WakeFlag,
     query_len: AtomicUsize,
     query_capacity: AtomicUsize,
     reply_room: AtomicUsize,
@@ -111,7 +111,7 @@ impl Elsewhere {
     pub fn look(&mut self, idle_ms: u64, smaller: impl Fn(usize) -> Option<usize>) -> bool {
         let (len, capacity) = self.flow.query();
         let reply_room = smaller(self.flow.reply_room());
-        self.trim = (reply_room.is_some() || wants_less(len, capacity, idle_ms)).then(|| Trim {
+        self.trim = (reply_room.is_some() || is_oversized(len, capacity, idle_ms)).then(|| Trim {
             idle_ms: u32::try_from(idle_ms).unwrap_or(u32::MAX),
             reply_room: reply_room.map(|n| u32::try_from(n).unwrap_or(u32::MAX)),
         });

@@ -67,7 +67,7 @@ pub(crate) struct Asked {
 
 /// The reason why a node ends a forwarded client's session.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Parting {
+pub(crate) enum EndReason {
     /// This node is no longer the primary.
     Deposed,
     /// This node is not the primary, or cannot be sure that it is, and rejects the current command.

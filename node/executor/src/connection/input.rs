@@ -1,6 +1,6 @@
 //! The bytes that a client has sent and the executor has not executed yet.
 
-use super::large_argument::{Intake, LargeArgument, LargeArguments, told_query_len};
+use super::large_argument::{Intake, LargeArgument, LargeArguments, reported_query_len};
 use super::query::{QUERY_IDLE_MS, QUERY_KEEP_BYTES, shrink_query};
 use holdfast_resp::RequestParser;
 use std::sync::Arc;
@@ -155,7 +155,7 @@ impl Input {
 
     /// The length that `CLIENT LIST` reports as `qbuf`.
     pub(super) fn reported_len(&self) -> usize {
-        told_query_len(&self.query, self.large.as_deref(), &self.parser)
+        reported_query_len(&self.query, self.large.as_deref(), &self.parser)
     }
 
     /// Allocated bytes, including those of the commands that are executing.

@@ -61,13 +61,13 @@ pub fn put_together(rest: &[u8], large: &[LargeArgument]) -> Vec<u8> {
 
 /// A partially received large argument.
 #[derive(Debug)]
-struct Coming {
+struct PartialArgument {
     /// The bytes received so far, possibly including part of the trailing CRLF.
     bytes: Vec<u8>,
     len: usize,
 }
 
-impl Coming {
+impl PartialArgument {
     fn missing(&self) -> usize {
         (self.len + LINE_END.len()).saturating_sub(self.bytes.len())
     }
@@ -88,7 +88,7 @@ impl Coming {
 #[derive(Debug, Default)]
 pub struct LargeArguments {
     whole: Vec<LargeArgument>,
-    coming: Option<Coming>,
+    coming: Option<PartialArgument>,
     /// An empty buffer preallocated for the next large argument.
     spare: Vec<u8>,
     /// Whether a large argument has arrived since the last call to `shrink`.
@@ -155,7 +155,7 @@ impl LargeArguments {
 
 /// Returns the query buffer length as Valkey would report it. While receiving a large argument,
 /// Valkey discards the bytes that precede it.
-pub fn told_query_len(
+pub fn reported_query_len(
     query: &[u8],
     large: Option<&LargeArguments>,
     parser: &RequestParser,
@@ -249,7 +249,7 @@ impl<'a> Intake<'a> {
         if !fits(bytes.capacity(), len + LINE_END.len()) {
             bytes = Vec::new();
         }
-        let mut coming = Coming { bytes, len };
+        let mut coming = PartialArgument { bytes, len };
         coming.make_room(come.len());
         coming.bytes.extend_from_slice(come);
         large.coming = Some(coming);
@@ -265,7 +265,7 @@ impl<'a> Intake<'a> {
         let Some(coming) = large.coming.take_if(|c| c.missing() == 0) else {
             return false;
         };
-        let Coming { mut bytes, len } = coming;
+        let PartialArgument { mut bytes, len } = coming;
         let (at, end) = (self.query.len(), len + LINE_END.len());
         if bytes[len..end] == *LINE_END
             && let Some(place) = self.parser.skip_bulk()
@@ -358,7 +358,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn commands_are_the_same_however_they_are_read(
+        fn results_do_not_depend_on_read_boundaries(
             lens in prop::collection::vec((a_length(), a_length()), 1..6),
             cuts in prop::collection::vec(prop_oneof![1..200usize, Just(65_536), Just(300_000)], 1..9),
             small in any::<bool>(),
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn large_arguments_are_read_to_where_they_are_gathered() {
+    fn large_arguments_are_read_directly_into_their_buffer() {
         let mut t = Test::new(false);
         let id = t.connect();
         let (replies, direct) = send(&mut t, id, set(1 << 20).as_bytes(), &[65_536]);
@@ -411,7 +411,7 @@ mod tests {
 
     /// The buffer that an argument was read into becomes the value, without excess capacity.
     #[test]
-    fn the_value_is_what_was_gathered() {
+    fn argument_buffer_becomes_the_value() {
         for len in [40_000, 400_000, 1 << 20, 5_000_000] {
             let mut t = Test::new(false);
             let id = t.connect();
@@ -447,7 +447,7 @@ mod tests {
     /// A spare buffer for the next argument is allocated immediately and freed after a period
     /// without large arguments.
     #[test]
-    fn room_is_kept_for_a_while() {
+    fn spare_buffer_is_kept_until_idle() {
         let mut t = Test::new(false);
         let id = t.connect();
         let room = |t: &Test| {
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_announced_takes_no_memory() {
+    fn announced_length_is_not_preallocated() {
         let mut t = Test::new(false);
         let id = t.connect();
         t.send(id, "*3\n$3\nSET\n$1\nk\n$500000000\n");
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_end_of_line_is_an_error() {
+    fn invalid_crlf_is_a_protocol_error() {
         for end in ["x\n", "\rx", "\n\r"] {
             let mut t = Test::new(false);
             let id = t.connect();
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_count_for_the_limit_of_the_query() {
+    fn large_arguments_count_against_query_buffer_limit() {
         let mut t = Test::new(false);
         let admin = t.connect();
         t.send(admin, "CONFIG SET client-query-buffer-limit 1048576\n");
@@ -529,7 +529,7 @@ mod tests {
 
     /// Input from a blocked client is buffered and executed in order once the client unblocks.
     #[test]
-    fn a_command_is_gathered_while_another_waits() {
+    fn input_is_buffered_while_client_is_blocked() {
         let mut t = Test::new(false);
         let (id, other) = (t.connect(), t.connect());
         t.send(id, "BLPOP list 0\n");
@@ -543,7 +543,7 @@ mod tests {
 
     /// The engine is not offered buffers that belong to an earlier command.
     #[test]
-    fn what_is_queued_is_copied() {
+    fn queued_arguments_are_copied() {
         let mut t = Test::new(false);
         let id = t.connect();
         let bytes = format!("MULTI\r\n{}EXEC\r\nGET k\r\n", set(100_000));
@@ -554,7 +554,7 @@ mod tests {
     /// Bytes read past the end of an argument belong to the next command, and the stored value does
     /// not keep their capacity.
     #[test]
-    fn nothing_beyond_an_argument_is_kept_with_it() {
+    fn value_excludes_bytes_read_past_the_argument() {
         let mut t = Test::new(false);
         let id = t.connect();
         let bytes = set(100_000) + "STRLEN k\r\nMEMORY USAGE k\r\n";
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_bring_them_along() {
+    fn batches_carry_large_arguments() {
         let value = Arc::new(vec![b'v'; 50_000]);
         let mut t = Test::new(false);
         let (id, other) = (t.connect(), t.connect());

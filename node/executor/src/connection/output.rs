@@ -39,7 +39,7 @@ pub(crate) const FREE: (JournalPos, HeldKind) = (JournalPos(0), HeldKind::Free);
 /// Returns the capacity that a reply buffer should shrink to, or `None` to keep it. An idle
 /// client's buffer is freed. Other buffers shrink to their recent `peak` if that is below half of
 /// the capacity.
-fn smaller_room(room: usize, peak: usize, is_silent: bool) -> Option<usize> {
+fn shrunk_capacity(room: usize, peak: usize, is_silent: bool) -> Option<usize> {
     match is_silent {
         true => (room > 0).then_some(0),
         false => {
@@ -218,7 +218,7 @@ impl Output {
                 self.blobs.shrink();
                 self.held.shrink_to_fit();
             }
-            if let Some(room) = smaller_room(self.buf.capacity(), self.peak, is_silent) {
+            if let Some(room) = shrunk_capacity(self.buf.capacity(), self.peak, is_silent) {
                 self.buf = Vec::with_capacity(room);
             }
         }
@@ -230,7 +230,7 @@ impl Output {
 
     /// Frees a drained buffer under memory pressure, since it counts as used memory and would cause
     /// key evictions. A buffer no larger than Valkey's fixed one is kept.
-    pub fn give_room_back(&mut self) {
+    pub fn release_capacity(&mut self) {
         if self.is_empty() && self.buf.capacity() > FIRST_CHUNK_BYTES {
             self.buf = Vec::new();
         }
@@ -251,7 +251,7 @@ impl Output {
         let peak = self.peak;
         self.elsewhere.as_mut().is_some_and(|e| {
             e.look(idle_ms, |room| match replies {
-                true => smaller_room(room, peak, is_silent),
+                true => shrunk_capacity(room, peak, is_silent),
                 false => None,
             })
         })
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_leave_in_order() {
+    fn replies_are_released_in_order() {
         let mut o = Output::default();
         put(&mut o, b"a", 0, HeldKind::Free);
         assert_eq!(ready(&o), b"a");
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn room_that_is_not_needed_is_given_back() {
+    fn unused_capacity_is_released() {
         let mut o = Output::default();
         o.make_room();
         o.buf.resize(40_000, 0);
@@ -591,22 +591,22 @@ mod tests {
     }
 
     #[test]
-    fn room_is_given_back_at_once_where_memory_is_short() {
+    fn capacity_is_released_immediately_under_memory_pressure() {
         let mut o = Output::default();
         o.make_room();
-        o.give_room_back();
+        o.release_capacity();
         assert_eq!(o.buf.capacity(), ROOM_BYTES_MIN);
         o.buf.resize(40_000, 0);
         o.on_written(10_000);
-        o.give_room_back();
+        o.release_capacity();
         assert_eq!(ready(&o).len(), 30_000);
         o.on_written(30_000);
-        o.give_room_back();
+        o.release_capacity();
         assert_eq!(o.buf.capacity(), 0);
     }
 
     #[test]
-    fn room_elsewhere_is_given_back() {
+    fn io_thread_buffers_are_shrunk() {
         let (mut o, flow) = (Output::default(), Arc::new(Flow::default()));
         o.write_elsewhere(flow.clone());
         assert!(!o.shrink_elsewhere(9000, true, true));
@@ -663,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn invalidations_of_a_lost_write_leave_behind_its_error() {
+    fn invalidations_of_a_lost_write_follow_its_error() {
         let mut o = Output::default();
         put(&mut o, b"w1", 10, HeldKind::Write);
         put(&mut o, b"i1", 10, HeldKind::Invalidation);
@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn another_thread_writes() {
+    fn output_is_handed_to_an_io_thread() {
         let mut o = Output::default();
         let flow = Arc::new(Flow::default());
         o.write_elsewhere(flow.clone());

@@ -46,15 +46,15 @@ impl Connection {
 
     /// If forwarded commands are outstanding, moves the local output written after offset `start`
     /// so that it follows their replies.
-    pub(crate) fn hold_behind_answers(&mut self, start: usize) {
+    pub(crate) fn hold_until_replies(&mut self, start: usize) {
         if self.awaits_primary() && self.out.bytes_since(start) > 0 {
             let said = self.out.take_since(start);
-            self.tell_behind_answers(said);
+            self.queue_after_replies(said);
         }
     }
 
     /// Queues local output to follow all outstanding replies.
-    pub(crate) fn tell_behind_answers(&mut self, said: Replies) {
+    pub(crate) fn queue_after_replies(&mut self, said: Replies) {
         if let Some(passed) = self.passed_mut() {
             passed.tell_behind(said);
         }

@@ -21,7 +21,7 @@ const QUERY_LARGE_BYTES: usize = 32 * 1024;
 pub(crate) const QUERY_IDLE_MS: u64 = 3000;
 
 /// Returns whether a query buffer has enough unused capacity to be considered for shrinking.
-pub(crate) fn wants_less(len: usize, capacity: usize, idle_ms: u64) -> bool {
+pub(crate) fn is_oversized(len: usize, capacity: usize, idle_ms: u64) -> bool {
     capacity - len.min(capacity) > QUERY_WASTE_BYTES
         && (idle_ms >= QUERY_IDLE_MS || capacity > QUERY_LARGE_BYTES)
 }
@@ -38,7 +38,7 @@ pub fn shrink_query(
     let awaited = awaited.filter(|(_, len)| *len < LARGE_ARGUMENT);
     let awaited = awaited.map_or(0, |(_, len)| len + 2);
     let capacity = query.capacity();
-    if wants_less(query.len(), capacity, idle_ms) {
+    if is_oversized(query.len(), capacity, idle_ms) {
         if idle_ms >= QUERY_IDLE_MS {
             query.shrink_to_fit();
         } else if capacity / 2 > *peak {

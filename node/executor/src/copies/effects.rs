@@ -3,7 +3,7 @@
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::sinks::{Around, Piece, Sink};
+use crate::sinks::{Piece, Sink, SinkContext};
 use holdfast_engine::Engine;
 use holdfast_shard::unit::Span;
 use std::borrow::Cow;
@@ -41,7 +41,7 @@ impl Executor {
     /// Like [`Executor::feed_on`], but writes `logged` to the append-only file instead of `bytes`.
     pub(crate) fn feed_on_as(&mut self, bytes: &[u8], logged: &[u8]) {
         if !bytes.is_empty() && !self.core.settings.mode.is_durable() {
-            self.pour(Piece {
+            self.write_to_sinks(Piece {
                 file: logged,
                 ..Piece::new(bytes)
             });
@@ -64,13 +64,13 @@ impl Executor {
             return false;
         };
         if !effects.is_empty() {
-            self.pour(Piece::of_file(&effects));
+            self.write_to_sinks(Piece::of_file(&effects));
         }
         true
     }
 
     /// Delivers a chunk of the stream to all sinks.
-    pub(crate) fn pour(&mut self, mut piece: Piece<'_>) {
+    pub(crate) fn write_to_sinks(&mut self, mut piece: Piece<'_>) {
         self.each_sink(|sink, around| sink.take(&mut piece, around));
     }
 
@@ -81,8 +81,8 @@ impl Executor {
         }
     }
 
-    pub(crate) fn each_sink(&mut self, mut tell: impl FnMut(&mut dyn Sink, &mut Around<'_>)) {
-        let mut around = Around {
+    pub(crate) fn each_sink(&mut self, mut tell: impl FnMut(&mut dyn Sink, &mut SinkContext<'_>)) {
+        let mut around = SinkContext {
             now: self.core.now,
             settings: &self.core.settings,
             // A durable shard's log always uses the original command names, ignoring
@@ -109,13 +109,13 @@ impl Executor {
     /// Appends the pending effects to the journal as one entry.
     pub fn flush_effects(&mut self) {
         if !self.log_own_effects() && !self.core.fx.is_empty() {
-            self.pour_effects(None);
+            self.append_effects(None);
         }
     }
 
     /// Like [`Executor::flush_effects`], where `unit` may be a log unit that already contains part
     /// of the effects.
-    pub(crate) fn pour_effects(&mut self, unit: Option<(u64, &[Span])>) {
+    pub(crate) fn append_effects(&mut self, unit: Option<(u64, &[Span])>) {
         // The effects of a transaction or script are appended only as a whole.
         if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
             return;
@@ -132,7 +132,7 @@ impl Executor {
             true => fx.for_file(),
             false => Cow::default(),
         };
-        self.pour(Piece {
+        self.write_to_sinks(Piece {
             file: &file,
             unit,
             ..Piece::new(fx.bytes())

@@ -16,12 +16,12 @@ impl Executor {
     }
 
     /// Resumes the replication history recorded in the file that this node loaded at startup.
-    pub(crate) fn go_on_with_history(&mut self) {
+    pub(crate) fn resume_replication_history(&mut self) {
         let Some((start, db)) = self.persist.take_history() else {
             return;
         };
         self.following.select_streamed_db(db);
-        self.followers.go_on_from(&mut self.core, start, db);
+        self.followers.resume_stream_at(&mut self.core, start, db);
         self.encode_effects();
     }
 

@@ -50,7 +50,7 @@ impl Executor {
         if let Some(db) = self.following.streamed_db() {
             let mut bytes = Vec::new();
             holdfast_resp::write::command(&mut bytes, &["SELECT", &db.to_string()]);
-            self.pour(Piece::of_file(&bytes));
+            self.write_to_sinks(Piece::of_file(&bytes));
         }
     }
 
@@ -59,7 +59,7 @@ impl Executor {
     pub fn awaits_disk(&self) -> Option<u64> {
         let synced = self.aof.sync_progress(&self.core);
         match self.waits_for_disk() {
-            true => Some(synced.unwrap_or(0) + self.drafts_taken()),
+            true => Some(synced.unwrap_or(0) + self.snapshot_disk_progress()),
             false => synced,
         }
     }
@@ -182,14 +182,12 @@ impl Executor {
         self.encode_effects();
         self.release_synced();
         self.core.retry_parked_later();
-        self.listeners
-            .waiting
-            .unblock_who_wait_for_log(&mut self.core);
+        self.listeners.waiting.unblock_aof_waiters(&mut self.core);
     }
 
     /// Performs periodic AOF maintenance, several times per second.
     pub(crate) fn log_cron(&mut self) {
-        self.aof.look_at_log(&self.core, &mut self.persist);
+        self.aof.poll_log(&self.core, &mut self.persist);
         if self.aof.is_rewrite_due(&self.core, &self.persist) {
             // `begin_rewrite` has already recorded any failure.
             let _ = self.begin_rewrite();

@@ -159,7 +159,7 @@ impl Executor {
     }
 
     /// Returns the combined disk write progress of all snapshot files being written.
-    pub(super) fn drafts_taken(&self) -> u64 {
+    pub(super) fn snapshot_disk_progress(&self) -> u64 {
         let savings = [self.persist.saving(), self.aof.rewriting()];
         let savings = savings.into_iter().flatten();
         let taken: u64 = savings.map(|saving| saving.taken()).sum();
@@ -200,7 +200,7 @@ impl Executor {
                 // Each step also hands keys to every other snapshot that lacks them. Nothing is
                 // sent while the executor is blocked, so those snapshots would buffer a second copy
                 // of the dataset.
-                self.give_up_sent("all data had to be saved synchronously");
+                self.abort_outgoing_snapshots("all data had to be saved synchronously");
             }
             if delay != 0 {
                 let us = delay_us(delay, given);
@@ -215,18 +215,18 @@ impl Executor {
     }
 
     /// Aborts the snapshots for other servers that have not yet received all keys.
-    fn give_up_sent(&mut self, why: &'static str) {
+    fn abort_outgoing_snapshots(&mut self, why: &'static str) {
         self.followers
             .give_up_unfinished_transfer(&mut self.core, why);
-        self.give_up_exports(why);
+        self.abort_unfinished_exports(why);
     }
 
     /// Aborts the snapshots that are stalling the shard snapshot. If it went ahead, it would hand
     /// them keys faster than they can drain them.
     fn give_up_slower_snapshots(&mut self, why: &'static str) {
         self.persist
-            .give_up_unfinished_save(&mut self.core, &mut self.aof, why);
-        self.give_up_sent(why);
+            .abort_unfinished_save(&mut self.core, &mut self.aof, why);
+        self.abort_outgoing_snapshots(why);
     }
 
     /// Starts a background save.
@@ -244,7 +244,7 @@ impl Executor {
     /// Aborts saves and transfers because the dataset is being replaced.
     pub(crate) fn give_up_snapshots(&mut self) {
         self.persist
-            .give_up_replaced_save(&mut self.core, &mut self.aof);
+            .abort_replaced_save(&mut self.core, &mut self.aof);
         self.followers.give_up_transfer(&mut self.core);
     }
 
@@ -280,8 +280,8 @@ impl Executor {
     }
 
     /// Aborts all export snapshots that have not yet received all keys.
-    pub(crate) fn give_up_exports(&mut self, why: &'static str) {
-        if self.migrate.give_up_exports(&mut self.core, why) {
+    pub(crate) fn abort_unfinished_exports(&mut self, why: &'static str) {
+        if self.migrate.abort_unfinished_exports(&mut self.core, why) {
             self.encode_effects();
         }
     }

@@ -122,7 +122,7 @@ impl Core {
         };
         let start = c.out.buf.len();
         c.out.buf.extend_from_slice(bytes);
-        c.hold_behind_answers(start);
+        c.hold_until_replies(start);
         self.hold_reply(id, start, needs, kind);
         self.mark_dirty(id);
     }
@@ -216,7 +216,7 @@ impl Core {
 
     /// Queues output to follow the forwarded reply that the client has partially received. The
     /// queued bytes are subject to the client's hard output buffer limit.
-    pub(crate) fn tell_behind_answer(&mut self, id: ConnId, said: Replies) {
+    pub(crate) fn queue_after_reply(&mut self, id: ConnId, said: Replies) {
         let limit = self.output_limit_of(id).map_or(0, |limit| limit.hard_bytes);
         let passed = self.conns.get_mut(id).and_then(Connection::passed_mut);
         let waiting = passed.map_or(0, |passed| passed.tell_next(said));
@@ -251,7 +251,7 @@ impl Core {
         if c.is_within_answer() {
             let mut kept = Replies::default();
             encode(&mut kept.buf, &mut kept.blobs, c.proto);
-            self.tell_behind_answer(id, kept);
+            self.queue_after_reply(id, kept);
             return true;
         }
         let start = c.out.buf.len();
@@ -271,7 +271,7 @@ impl Core {
                 continue;
             };
             if c.is_within_answer() {
-                self.tell_behind_answer(id, message);
+                self.queue_after_reply(id, message);
                 continue;
             }
             let start = c.out.buf.len();

@@ -193,7 +193,7 @@ impl Core {
     /// because the client treats it as acknowledging all writes whose replies were suppressed.
     ///
     /// Replies with an error and returns `false` if the outcome of those writes is unknown.
-    pub(crate) fn may_speak_of_silent_writes(&mut self, id: ConnId) -> bool {
+    pub(crate) fn gate_on_suppressed_writes(&mut self, id: ConnId) -> bool {
         let waits = |c: &&Connection| c.options.durability() != DurabilityChoice::Async;
         let last = self.conns.get(id).filter(waits).map(|c| c.last_write);
         let Some(last) =

@@ -93,7 +93,7 @@ pub trait Host: Send {
 
     /// Returns whether enough file descriptors remain for the node's own files if a new client gets
     /// this descriptor.
-    fn has_files_beside(&self, _fd: i32) -> bool {
+    fn has_spare_fds(&self, _fd: i32) -> bool {
         true
     }
 
@@ -157,7 +157,7 @@ pub trait Host: Send {
     ///
     /// # Errors
     /// Fails on an I/O error or if the host has no file system.
-    fn cut_file(&self, _path: &std::path::Path, _len: u64) -> io::Result<()> {
+    fn truncate_file(&self, _path: &std::path::Path, _len: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -197,7 +197,7 @@ pub trait Host: Send {
 
     /// Gives a file the access permissions of another file. Does nothing if the other file does not
     /// exist.
-    fn permit_as(&self, _path: &std::path::Path, _other: &std::path::Path) {}
+    fn copy_permissions(&self, _path: &std::path::Path, _other: &std::path::Path) {}
 
     /// Removes a file.
     ///

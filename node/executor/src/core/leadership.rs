@@ -9,7 +9,7 @@ use holdfast_raft_log::{Clock, Moment};
 /// election takes.
 const ELECTION_MS: u64 = 1500;
 /// Time after this node steps down by which all nodes know the next leader, if there is one.
-const TOLD_MS: u64 = 2000;
+const LEADER_KNOWN_MS: u64 = 2000;
 /// Minimum time that the quorum must be unresponsive before commands are rejected, even with a
 /// shorter `durability-timeout`. Long enough to ride out pauses and elections.
 pub(crate) const SILENCE_MS_MIN: u64 = 2000;
@@ -36,7 +36,7 @@ pub struct Leadership {
     silent_since_ms: Option<u64>,
     /// Seconds for which this replica of a durable shard has had no contact with a leader. `None`
     /// if it is in contact and has caught up.
-    unled_s: Option<u64>,
+    leaderless_s: Option<u64>,
     /// The entry count that this replica must reach to have caught up.
     missed: Option<u64>,
 }
@@ -57,7 +57,7 @@ impl Leadership {
             lost_ms: None,
             followed_since: None,
             silent_since_ms: None,
-            unled_s: None,
+            leaderless_s: None,
             missed: None,
         }
     }
@@ -132,12 +132,12 @@ impl Leadership {
     /// clients to it.
     pub(crate) fn has_just_led(&self, now_ms: u64) -> bool {
         let lost_ms = self.lost_ms.filter(|_| !self.leads_log);
-        lost_ms.is_some_and(|at| now_ms.saturating_sub(at) < TOLD_MS)
+        lost_ms.is_some_and(|at| now_ms.saturating_sub(at) < LEADER_KNOWN_MS)
     }
 
     /// Returns whether the leader changed recently enough that clients should wait for the new
     /// leader to start serving.
-    pub(crate) fn is_soon_led(&self, now_ms: u64) -> bool {
+    pub(crate) fn expects_leader_soon(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.since_ms) < ELECTION_MS
     }
 
@@ -152,12 +152,12 @@ impl Leadership {
     pub(crate) fn on_log_read(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
         // This node may have been down for a long time.
-        (self.unled_s, self.missed) = (Some(u64::MAX), None);
+        (self.leaderless_s, self.missed) = (Some(u64::MAX), None);
     }
 
     /// Records that this node has become the leader.
     pub(crate) fn on_lead(&mut self) {
-        self.unled_s = None;
+        self.leaderless_s = None;
     }
 
     /// Records that this node has lost leadership. If it was partitioned or suspended for a long
@@ -166,20 +166,20 @@ impl Leadership {
     pub(crate) fn on_lead_lost(&mut self) {
         let followed = self.followed_since.take();
         let silent_s = followed.map(|since| Clock::here().now().since(since).as_secs());
-        self.unled_s = silent_s.filter(|s| s.saturating_mul(1000) >= SILENCE_MS_MIN);
+        self.leaderless_s = silent_s.filter(|s| s.saturating_mul(1000) >= SILENCE_MS_MIN);
     }
 
     /// Returns whether this replica has no contact with a leader, or has not caught up since losing
     /// contact.
     pub(crate) fn is_unled(&self) -> bool {
-        self.unled_s.is_some()
+        self.leaderless_s.is_some()
     }
 
     /// Returns whether this replica has been without a leader for at least the node timeout and has
     /// not caught up since.
     pub(crate) fn is_long_unled(&self, node_timeout_ms: u64) -> bool {
-        let is_long = |unled_s: u64| unled_s.saturating_mul(1000) >= node_timeout_ms;
-        self.unled_s.is_some_and(is_long)
+        let is_long = |leaderless_s: u64| leaderless_s.saturating_mul(1000) >= node_timeout_ms;
+        self.leaderless_s.is_some_and(is_long)
     }
 
     /// Refreshes a replica's cached leader contact state. Querying the journal on every read would
@@ -191,8 +191,8 @@ impl Leadership {
         node_timeout_ms: u64,
     ) {
         let is_copy = self.follows_log();
-        let unled_s = match is_copy {
-            true => journal.unled_s(),
+        let leaderless_s = match is_copy {
+            true => journal.leaderless_s(),
             false => None,
         };
         // A node that has seen no leader since startup may have been down for a long time, unless
@@ -202,16 +202,17 @@ impl Leadership {
             false => (self.lost_ms).map(|at| now_ms.saturating_sub(at) / 1000),
         };
         let since_led_s = led_s.unwrap_or(u64::MAX);
-        let unled_s = unled_s.map(|s| u64::try_from(s).unwrap_or(u64::MAX).min(since_led_s));
+        let leaderless_s =
+            leaderless_s.map(|s| u64::try_from(s).unwrap_or(u64::MAX).min(since_led_s));
         let before = self
-            .unled_s
+            .leaderless_s
             .filter(|_| is_copy && self.is_long_unled(node_timeout_ms));
-        self.unled_s = match (unled_s, before) {
+        self.leaderless_s = match (leaderless_s, before) {
             // Contact is restored, but the data stays stale until the replica has caught up.
             (None, Some(_)) if self.lacks_missed(journal) => before,
             _ => {
                 self.missed = None;
-                unled_s.map(|s| s.max(before.unwrap_or_default()))
+                leaderless_s.map(|s| s.max(before.unwrap_or_default()))
             }
         };
     }
@@ -219,7 +220,7 @@ impl Leadership {
     /// Returns whether this replica still lacks entries that were committed by the time it regained
     /// contact with a leader. Catching up after a long outage can be slow.
     fn lacks_missed(&mut self, journal: &dyn Journal) -> bool {
-        let (told, here) = journal.told_entries();
+        let (told, here) = journal.entry_progress();
         let missed = self.missed.map_or(told, |missed| missed.min(told));
         self.missed = Some(missed);
         here < missed

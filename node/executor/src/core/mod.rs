@@ -359,5 +359,5 @@ pub struct ForDriver {
     /// Directives that `CONFIG SET` has changed.
     pub config_changed: Vec<&'static str>,
     /// Writes to TLS clients are no longer suspended.
-    pub tls_writes_go_on: bool,
+    pub tls_writes_resumed: bool,
 }

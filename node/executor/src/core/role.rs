@@ -105,12 +105,13 @@ impl Core {
     /// Returns whether the quorum has been unresponsive for longer than commands wait for it. With
     /// `for_writes`, also returns `true` if nothing has been committed for that long.
     pub(crate) fn has_quorum_stopped(&self, for_writes: bool) -> bool {
-        let patience_ms = self.patience_ms();
-        self.silence_ms() >= patience_ms || for_writes && self.standstill_ms() >= patience_ms
+        let quorum_timeout_ms = self.quorum_timeout_ms();
+        self.silence_ms() >= quorum_timeout_ms
+            || for_writes && self.standstill_ms() >= quorum_timeout_ms
     }
 
     /// Returns how long the quorum may be unresponsive before commands are rejected.
-    fn patience_ms(&self) -> u64 {
+    fn quorum_timeout_ms(&self) -> u64 {
         self.settings.durability_timeout_ms.max(SILENCE_MS_MIN)
     }
 

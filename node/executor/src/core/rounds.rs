@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_round_is_no_confirmation() {
+    fn an_abandoned_round_confirms_no_read() {
         let mut rounds = Rounds::default();
         let read = rounds.join();
         assert!(rounds.begin());
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_after_an_abandoned_round_leaves_nobody_behind() {
+    fn no_read_is_stranded_by_an_abandoned_round() {
         let mut rounds = Rounds::default();
         rounds.join();
         assert!(rounds.begin());

@@ -50,10 +50,10 @@ const PIECE_BYTES: usize = 32;
 /// Error while the in-memory state is being rebuilt or may contain writes that never commit.
 const REBUILDING: &str = "LOADING This node is rebuilding its data: it was the primary, and some of its writes may not be committed";
 /// Error for a node that has been removed from its shard.
-const BANISHED: &str = "CLUSTERDOWN This node was removed from its shard while it was offline, \
+const REMOVED_FROM_SHARD: &str = "CLUSTERDOWN This node was removed from its shard while it was offline, \
      and its data is stale. Rejoin it with CLUSTER REPLICATE";
 /// Error for writes while the uncommitted backlog is too large.
-const BEHIND: &str =
+const BACKLOG_FULL: &str =
     "NOREPLICAS Too many writes waiting for the quorum of this shard. Try again later.";
 
 /// Holds the Raft group once it has started. The group and the executor start independently.
@@ -402,7 +402,7 @@ impl Journal for QuorumJournal {
         self.replica.position()
     }
 
-    fn told_offset(&self) -> u64 {
+    fn advertised_offset(&self) -> u64 {
         // A node that has just joined is not loading, but has none of the shard's data yet.
         let has_begun = self.replica.last_applied().is_some();
         match has_begun && self.refusal(false).is_none() {
@@ -540,7 +540,7 @@ impl Journal for QuorumJournal {
             .collect()
     }
 
-    fn unled_s(&self) -> Option<i64> {
+    fn leaderless_s(&self) -> Option<i64> {
         let group = self.group.get()?;
         let leader = group.status().leader;
         let silent = group.told_commits().map(|(silent, _)| silent);
@@ -551,7 +551,7 @@ impl Journal for QuorumJournal {
         (!is_led).then_some(silent_s)
     }
 
-    fn told_entries(&self) -> (u64, u64) {
+    fn entry_progress(&self) -> (u64, u64) {
         let told = self.group.get().and_then(Group::told_commits);
         let last = self.replica.last_applied();
         let here = last.map_or(0, |last| last.index + 1);
@@ -564,7 +564,7 @@ impl Journal for QuorumJournal {
 
     fn refusal(&self, write: bool) -> Option<&'static str> {
         if self.banished {
-            return Some(BANISHED);
+            return Some(REMOVED_FROM_SHARD);
         }
         if self.loading || self.awaits_server() {
             return Some(LOADING);
@@ -582,7 +582,7 @@ impl Journal for QuorumJournal {
         // log's queue.
         let too_much = self.in_flight_bytes() > BACKLOG_BYTES_MAX || parts > 2 * BACKLOG_BYTES_MAX;
         let behind = write && too_much;
-        behind.then_some(BEHIND)
+        behind.then_some(BACKLOG_FULL)
     }
 
     fn info(&self, out: &mut String) {

@@ -19,7 +19,7 @@ pub const OTHER: MemberId = MemberId([2; 20]);
 
 /// The mock's state, controlled by the test.
 #[derive(Debug)]
-pub struct Play {
+pub struct MockState {
     /// The leadership state that the group reports for this node.
     pub leadership: Leadership,
     /// Proposals accepted under the current leadership that the test has not committed yet.
@@ -32,7 +32,7 @@ pub struct Play {
     pub commits: u64,
 }
 
-impl Play {
+impl MockState {
     /// Makes this node a follower of `leader`, discarding uncommitted proposals.
     pub fn follow(&mut self, leader: Option<MemberId>, term: u64) {
         let leader = leader.map(|node| NodeId(node.0));
@@ -51,13 +51,13 @@ impl Play {
 
 /// The mock Raft group. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Group(Arc<Mutex<Play>>);
+pub struct Group(Arc<Mutex<MockState>>);
 
 impl Default for Group {
     /// Creates a group without a leader.
     fn default() -> Group {
         let (leader, term) = (None, 0);
-        Group(Arc::new(Mutex::new(Play {
+        Group(Arc::new(Mutex::new(MockState {
             leadership: Leadership::Follower { leader, term },
             proposed: Vec::new(),
             lease: None,
@@ -70,7 +70,7 @@ impl Default for Group {
 impl Group {
     /// Locks the mock's state for inspection or modification. The guard must not be held while the
     /// executor runs.
-    pub fn play(&self) -> MutexGuard<'_, Play> {
+    pub fn play(&self) -> MutexGuard<'_, MockState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

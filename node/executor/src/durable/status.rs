@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_says_who_is_there() {
+    fn every_member_reports_member_health() {
         let leader = Leadership::Leader(LeadershipId {
             term: 1,
             first_index: 0,

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 const BLOCK_BYTES: usize = 64 << 10;
 /// Maximum number of blocks freed per call, in addition to as many as were added since the last
 /// call. Takes about 100 µs.
-const FREED_AT_ONCE: usize = 64;
+const FREE_BATCH_BLOCKS: usize = 64;
 
 /// A window of the replication stream, addressed by stream offset.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ impl Backlog {
 
     /// Frees a bounded number of fully trimmed blocks.
     pub fn free_some(&mut self) {
-        for _ in 0..FREED_AT_ONCE + std::mem::take(&mut self.added) {
+        for _ in 0..FREE_BATCH_BLOCKS + std::mem::take(&mut self.added) {
             let next = self.base + BLOCK_BYTES as u64;
             if self.blocks.len() < 2 || next > self.start {
                 return;
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_what_is_needed() {
+    fn trim_keeps_needed_bytes() {
         let mut b = Backlog::new(100);
         b.push(b"abcdef");
         assert_eq!((b.start(), b.end(), b.len()), (100, 106, 6));
@@ -140,7 +140,7 @@ mod tests {
     /// Pushes chunks of various lengths, trimming after each, and compares the contents with one
     /// contiguous buffer.
     #[test]
-    fn blocks_are_one_string() {
+    fn blocks_read_as_one_contiguous_buffer() {
         const AT: u64 = 7;
         let all: Vec<u8> = (0..6 * BLOCK_BYTES).map(|i| (i % 251) as u8).collect();
         let mut b = Backlog::new(AT);
@@ -162,14 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn memory_goes_back_little_by_little() {
+    fn trimmed_blocks_are_freed_incrementally() {
         let mut b = Backlog::new(0);
-        let count = 3 * FREED_AT_ONCE;
+        let count = 3 * FREE_BATCH_BLOCKS;
         b.push(&vec![0; count * BLOCK_BYTES]);
         b.trim(0, Some(0));
         assert_eq!(b.blocks.len(), count);
         b.trim(10, None);
-        assert_eq!((b.len(), b.blocks.len()), (10, count - FREED_AT_ONCE));
+        assert_eq!((b.len(), b.blocks.len()), (10, count - FREE_BATCH_BLOCKS));
         b.free_some();
         b.free_some();
         assert_eq!(b.blocks.len(), 1);

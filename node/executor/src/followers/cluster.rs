@@ -7,7 +7,7 @@ use crate::core::control::DeferredToken;
 use holdfast_ids::NodeId;
 
 /// The last version whose replicas do not accept `CLUSTER SETSLOT` from their primary: 7.2.
-const LAST_WITHOUT: u32 = 0x702ff;
+const LAST_WITHOUT_SETSLOT: u32 = 0x702ff;
 
 /// The first version whose replicas fail over at their primary's request: 9.0.
 const FIRST_WITH_REPLICAID: u32 = 9 << 16;
@@ -33,7 +33,7 @@ impl Followers {
     }
 
     pub(crate) fn know_setslot(&self) -> impl Iterator<Item = &Follower> {
-        let knows = |f: &&Follower| f.stage == Stage::Online && f.version > LAST_WITHOUT;
+        let knows = |f: &&Follower| f.stage == Stage::Online && f.version > LAST_WITHOUT_SETSLOT;
         self.iter().map(|(_, f)| f).filter(knows)
     }
 

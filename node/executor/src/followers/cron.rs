@@ -7,12 +7,12 @@ use crate::following::Following;
 use std::time::Duration;
 
 /// Interval between keepalives to replicas that are waiting for an RDB file.
-const NUDGE_MS: u64 = 1000;
+const KEEPALIVE_MS: u64 = 1000;
 
 impl Followers {
     /// Returns whether to send `REPLCONF GETACK` now, consuming the pending request.
     pub(crate) fn take_ack_request(&mut self, core: &Core, following: &Following) -> bool {
-        !following.is_stream_still(core)
+        !following.is_stream_frozen(core)
             && std::mem::take(&mut self.wants_acks)
             && self.is_active()
             && self.len() > 0
@@ -33,12 +33,12 @@ impl Followers {
 
     /// Sends a newline every second as a keepalive to replicas that are still waiting for an RDB
     /// file.
-    fn nudge_waiting(&mut self, core: &mut Core) {
+    fn send_keepalives(&mut self, core: &mut Core) {
         let (now_ms, now_s) = (core.now.mono_ms(), core.now.unix_us / 1_000_000);
-        if now_ms.saturating_sub(self.nudged_at_ms) < NUDGE_MS {
+        if now_ms.saturating_sub(self.keepalive_at_ms) < KEEPALIVE_MS {
             return;
         }
-        self.nudged_at_ms = now_ms;
+        self.keepalive_at_ms = now_ms;
         for (id, follower) in &self.all {
             if follower.stage == Stage::Waiting
                 && now_s.saturating_sub(follower.acked_at_s) > 1
@@ -53,7 +53,7 @@ impl Followers {
     /// Performs periodic maintenance, several times per second while the backlog exists.
     pub(crate) fn tend(&mut self, core: &mut Core) {
         self.expected_cron(core);
-        self.nudge_waiting(core);
+        self.send_keepalives(core);
         if let Some(backlog) = &mut self.backlog {
             backlog.free_some();
         }
@@ -73,7 +73,7 @@ impl Followers {
                 // A replica sends newlines as keepalives while it loads the RDB file.
                 silent_s = silent_s.min(c.activity.idle_ms(now) / 1000);
             }
-            let late = f.is_to_answer() && silent_s > timeout_s;
+            let late = f.must_send_heartbeats() && silent_s > timeout_s;
             // The backlog retained just for this replica counts against its output limit.
             let behind = f
                 .kept_from()
@@ -113,7 +113,7 @@ impl Followers {
         let now = core.now.mono_ms();
         let period_ms = core.config.size("repl-ping-replica-period") as u64 * 1000;
         let is_due = now.saturating_sub(self.pinged_at_ms) >= period_ms;
-        let pings = is_due && !core.follows() && !following.is_stream_still(core);
+        let pings = is_due && !core.follows() && !following.is_stream_frozen(core);
         if pings {
             self.pinged_at_ms = now;
         }

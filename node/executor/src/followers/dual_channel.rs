@@ -118,7 +118,7 @@ impl Followers {
     /// Returns whether the reply to `REPLCONF set-rdb-client-id` is delayed until the file is sent,
     /// and queues it if so. This emulates `DEBUG PAUSE-AFTER-FORK`, where a forking server would be
     /// stopped while its child sends the file.
-    pub(crate) fn answers_behind_file(&mut self, id: ConnId, client: u64) -> bool {
+    pub(crate) fn delays_reply_until_file_sent(&mut self, id: ConnId, client: u64) -> bool {
         let expected = self.expected.get(&client);
         let waits = self.pauses && expected.is_some_and(|it| !it.is_gone);
         if waits {

@@ -9,7 +9,7 @@ use crate::core::Core;
 const PENDING_BYTES_MAX: usize = 512 << 10;
 /// A replica switches to the live stream once at most this much is pending. No output buffer limit
 /// is lower than this.
-const LEVEL_BYTES: u64 = 16 << 10;
+const CAUGHT_UP_BYTES: u64 = 16 << 10;
 /// Retry delay when a replica's output buffer is full.
 const FULL_MS: u64 = 10;
 
@@ -24,7 +24,7 @@ impl Followers {
 
     /// Copies as much of the backlog to lagging replicas as their buffers allow. Must run after the
     /// turn's effects have been flushed.
-    pub(crate) fn feed_behind(&mut self, core: &mut Core) {
+    pub(crate) fn feed_lagging(&mut self, core: &mut Core) {
         self.feeds_at_ms = None;
         let Some(backlog) = &self.backlog else {
             return;
@@ -52,7 +52,8 @@ impl Followers {
                 let at_ms = &mut self.feeds_at_ms;
                 *at_ms = Some(at_ms.map_or(due_ms, |at| at.min(due_ms)));
             }
-            let is_level = upto == end && c.out.pending_bytes() as u64 + end - from <= LEVEL_BYTES;
+            let is_level =
+                upto == end && c.out.pending_bytes() as u64 + end - from <= CAUGHT_UP_BYTES;
             match follower.stage {
                 Stage::Online => follower.given = (!is_level).then_some(upto),
                 _ => follower.stage = Stage::Loading(upto),

@@ -25,7 +25,7 @@ use crate::connection::{Close, ConnId};
 use crate::core::Core;
 use crate::following::StreamStart;
 use crate::journal::JournalPos;
-use crate::sinks::{Around, Piece, Sink};
+use crate::sinks::{Piece, Sink, SinkContext};
 use backlog::Backlog;
 use dual_channel::Expected;
 use holdfast_ids::NodeId;
@@ -132,7 +132,7 @@ impl Follower {
 
     /// Returns whether the follower must send a heartbeat every second. One that does not is
     /// disconnected, since the stream is being retained for it.
-    fn is_to_answer(&self) -> bool {
+    fn must_send_heartbeats(&self) -> bool {
         match self.stage {
             Stage::Online => !self.silent,
             Stage::Ending(_) => !self.silent && !self.rdb_only,
@@ -198,7 +198,7 @@ pub struct Followers {
     wants_acks: bool,
     pinged_at_ms: u64,
     /// When the last keepalive was sent to followers waiting for a file.
-    nudged_at_ms: u64,
+    keepalive_at_ms: u64,
     none_since_ms: u64,
     full: u64,
     partial: u64,
@@ -233,7 +233,7 @@ impl Followers {
             near_members: 0,
             wants_acks: false,
             pinged_at_ms: 0,
-            nudged_at_ms: 0,
+            keepalive_at_ms: 0,
             none_since_ms: 0,
             full: 0,
             partial: 0,
@@ -297,7 +297,7 @@ impl Followers {
 
     /// Appends a chunk to the backlog and sends it to all caught-up followers. The others get it
     /// from the backlog later.
-    fn feed(&mut self, bytes: &[u8], end: JournalPos, around: &mut Around<'_>) {
+    fn feed(&mut self, bytes: &[u8], end: JournalPos, around: &mut SinkContext<'_>) {
         let Some(backlog) = &mut self.backlog else {
             return;
         };
@@ -416,7 +416,7 @@ impl Followers {
     /// A replica that is still receiving or loading its RDB file has not, and writes since the
     /// snapshot may exist only on this node. Always `true` in a durable shard, whose followers
     /// resync with the next leader.
-    pub(crate) fn followers_are_level(&self, core: &Core) -> bool {
+    pub(crate) fn followers_are_caught_up(&self, core: &Core) -> bool {
         let end = core.shard.journal.position().0;
         let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
         let mut replicas = self.iter().filter(|(_, f)| f.is_replica());
@@ -471,7 +471,7 @@ impl Followers {
 }
 
 impl Sink for Followers {
-    fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
+    fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>) {
         if piece.stream.is_empty() || !self.is_active() {
             return;
         }
@@ -484,7 +484,7 @@ impl Sink for Followers {
         }
     }
 
-    fn on_durable(&mut self, upto: JournalPos, around: &mut Around<'_>) {
+    fn on_durable(&mut self, upto: JournalPos, around: &mut SinkContext<'_>) {
         let is_committed = |(end, _): &(JournalPos, Vec<u8>)| *end <= upto;
         while self.uncommitted.front().is_some_and(is_committed) {
             if let Some((end, bytes)) = self.uncommitted.pop_front() {
@@ -494,7 +494,7 @@ impl Sink for Followers {
     }
 
     /// Disconnects replicas, which need a full resync. Backup transfers continue.
-    fn on_break(&mut self, around: &mut Around<'_>) {
+    fn on_break(&mut self, around: &mut SinkContext<'_>) {
         self.uncommitted.clear();
         self.backlog = None;
         let all = self.iter().filter(|(_, f)| !f.rdb_only);

@@ -96,7 +96,7 @@ impl Followers {
     }
 
     /// Resumes a stream at `start`, with database `db` selected.
-    pub(crate) fn go_on_from(&mut self, core: &mut Core, start: StreamStart, db: u16) {
+    pub(crate) fn resume_stream_at(&mut self, core: &mut Core, start: StreamStart, db: u16) {
         self.selected_before = Some(db);
         let id = match core.follows() {
             true => start.id.clone(),

@@ -11,7 +11,7 @@ use holdfast_resp::write;
 
 /// By default, a transfer is delayed by one second per this many bytes of data, so that other
 /// replicas can share it. Sending that much takes several seconds.
-const BYTES_A_SECOND: u64 = 512 << 20;
+const BYTES_PER_DELAY_SECOND: u64 = 512 << 20;
 
 impl Followers {
     /// Handles `SYNC` and `PSYNC`. Returns whether this created the backlog.
@@ -23,7 +23,7 @@ impl Followers {
     ) -> bool {
         let now_s = core.now.unix_us / 1_000_000;
         if let Some((name, offset)) = asked {
-            if self.goes_on(core, id, name, offset) {
+            if self.try_partial_resync(core, id, name, offset) {
                 return false;
             }
             self.refused += u64::from(!name.starts_with(b"?"));
@@ -56,7 +56,13 @@ impl Followers {
 
     /// Accepts a partial resync if the backlog still has the requested offset. Returns whether it
     /// did.
-    fn goes_on(&mut self, core: &mut Core, id: ConnId, name: &[u8], offset: i64) -> bool {
+    fn try_partial_resync(
+        &mut self,
+        core: &mut Core,
+        id: ConnId,
+        name: &[u8],
+        offset: i64,
+    ) -> bool {
         let wanted = u64::try_from(offset).ok().and_then(|n| n.checked_sub(1));
         let (Some(from), Some(backlog)) = (wanted, &self.backlog) else {
             return false;
@@ -142,7 +148,7 @@ impl Followers {
         let most_s = core.config.size("repl-diskless-sync-delay") as u64;
         let delay_s = match core.config.is_given("repl-diskless-sync-delay") {
             true => most_s,
-            false => most_s.min(core.used_memory() / BYTES_A_SECOND),
+            false => most_s.min(core.used_memory() / BYTES_PER_DELAY_SECOND),
         };
         let enough = core.config.size("repl-diskless-sync-max-replicas");
         let now_s = core.now.unix_us / 1_000_000;

@@ -22,7 +22,7 @@ pub(crate) struct Transfer {
     /// The file ends with an EOF marker instead of having a length prefix.
     marked: bool,
     outcome: Option<Result<(), String>>,
-    nudged_at_ms: u64,
+    keepalive_at_ms: u64,
     /// The last time at which every recipient had buffer capacity.
     flowed_at_ms: u64,
 }
@@ -171,7 +171,7 @@ impl Followers {
             at,
             marked,
             outcome: None,
-            nudged_at_ms: core.now.mono_ms(),
+            keepalive_at_ms: core.now.mono_ms(),
             flowed_at_ms: core.now.mono_ms(),
         });
     }
@@ -251,9 +251,9 @@ impl Followers {
                 }
             }
         }
-        if !progress && !t.marked && now.saturating_sub(t.nudged_at_ms) >= 1000 {
+        if !progress && !t.marked && now.saturating_sub(t.keepalive_at_ms) >= 1000 {
             // Send newlines as keepalives until the length prefix is ready.
-            t.nudged_at_ms = now;
+            t.keepalive_at_ms = now;
             if !t.saving.has_given_bytes() {
                 for id in &t.to {
                     if let Some(c) = core.conns.get_mut(*id) {

@@ -70,7 +70,7 @@ pub struct LinkPlan {
     /// Inactivity timeout for the primary, in milliseconds. May change at run time.
     pub timeout_ms: Arc<AtomicU64>,
     /// How to load the primary's RDB file.
-    pub load: LoadWay,
+    pub load: LoadMode,
     /// The final and the temporary path of the file.
     pub file: [PathBuf; 2],
     /// Options for reading the file.
@@ -90,11 +90,11 @@ impl fmt::Debug for LinkPlan {
 
 /// How a primary's RDB file is loaded, derived from `repl-diskless-load` and the current dataset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LoadWay {
+pub enum LoadMode {
     /// Receive the file to disk first, serving the old data until it is complete.
     FromDisk,
     /// Flush the old data, then load the file as it arrives.
-    AsItComes,
+    Streaming,
     /// Load the file as it arrives into a separate dataset, serving the old data meanwhile.
     Beside,
 }
@@ -205,11 +205,11 @@ impl Following {
         let text = |name: &str| Some(core.config.get(name).to_owned()).filter(|t| !t.is_empty());
         let load = match core.config.get("repl-diskless-load") {
             // The whole file is validated before any of it is written to the log.
-            _ if is_logged => LoadWay::FromDisk,
-            "swapdb" => LoadWay::Beside,
-            "flush-before-load" => LoadWay::AsItComes,
-            "on-empty-db" if is_empty => LoadWay::AsItComes,
-            _ => LoadWay::FromDisk,
+            _ if is_logged => LoadMode::FromDisk,
+            "swapdb" => LoadMode::Beside,
+            "flush-before-load" => LoadMode::Streaming,
+            "on-empty-db" if is_empty => LoadMode::Streaming,
+            _ => LoadMode::FromDisk,
         };
         Some(LinkPlan {
             host: up.host.clone(),
@@ -282,7 +282,7 @@ impl Following {
         }
         up.stage = Stage::Connect;
         up.is_named = false;
-        let mut will = up.stream.take_will();
+        let mut will = up.stream.take_successor_command();
         if !will.is_empty() {
             // Identify the old primary, since the cluster may already know that another node has
             // replaced it.

@@ -34,7 +34,7 @@ use holdfast_resp::format_i64;
 use holdfast_shard::entry::Level;
 use holdfast_shard::origin::{Origin, Reached};
 use holdfast_shard::replica::RecordId;
-use holdfast_shard::unit::{Place, Span, long_words, refer_around};
+use holdfast_shard::unit::{Place, Span, long_arguments, refer_around};
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::path::PathBuf;
 
@@ -152,13 +152,13 @@ impl Upstream {
 
 impl Following {
     /// Returns the error text if the shard cannot start replicating from `host`, or stop
-    /// replicating if `host` is `None`. `kept_from_flushes` is the error, if any, that prevents
+    /// replicating if `host` is `None`. `flush_refusal` is the error, if any, that prevents
     /// deleting the shard's keys.
-    pub(crate) fn kept_from_following(
+    pub(crate) fn follow_refusal(
         &self,
         core: &Core,
         host: Option<&str>,
-        kept_from_flushes: Option<&'static str>,
+        flush_refusal: Option<&'static str>,
     ) -> Option<&'static str> {
         // Clients that waited for a rebuild resume just before the leadership starts. At that point
         // the node adopts the primary named in the log, which would override this still uncommitted
@@ -186,7 +186,7 @@ impl Following {
                  version",
             );
         }
-        if let Some(text) = kept_from_flushes {
+        if let Some(text) = flush_refusal {
             return Some(text);
         }
         // A staging record that is still in flight would delete keys received from the primary.
@@ -216,7 +216,7 @@ impl Following {
     ///
     /// Clients would not find the data that the shard is missing. The operator's usual next step,
     /// making the old primary a replica of this shard, would then destroy the remaining copy.
-    pub(crate) fn kept_from_leading(&self, core: &Core) -> Option<&'static str> {
+    pub(crate) fn promotion_refusal(&self, core: &Core) -> Option<&'static str> {
         let up = self
             .upstream
             .as_deref()
@@ -258,7 +258,7 @@ impl Following {
 
     /// Returns the error text if `record` adds or removes slots while the shard replicates from a
     /// primary.
-    pub(crate) fn kept_from_slots(&self, core: &Core, record: &SlotRecord) -> Option<String> {
+    pub(crate) fn slot_change_refusal(&self, core: &Core, record: &SlotRecord) -> Option<String> {
         let way = match record {
             SlotRecord::Assign { .. }
             | SlotRecord::Take { .. }
@@ -337,7 +337,7 @@ impl Following {
     }
 
     /// Handles an accepted partial resync. Adopts `id` if the primary has a new replication ID.
-    pub(crate) fn go_on_logged(&mut self, id: Option<String>) {
+    pub(crate) fn resume_logged(&mut self, id: Option<String>) {
         if let (Some(up), Some(id)) = (self.upstream.as_deref_mut(), id)
             && let Reached::Place { stream, .. } = &mut up.reached
             && *stream != id
@@ -553,7 +553,7 @@ pub(crate) fn is_moving_clients(core: &Core, id: ConnId, reason: &str) -> bool {
 /// Returns the error text for `REPLICAOF host port` if the shard has no slots. Such a shard may
 /// replicate only from a primary in its own cluster (`Executor::replicate_by_log`), whose slots it
 /// later takes over.
-pub(crate) fn kept_without_slots(core: &Core) -> Option<&'static str> {
+pub(crate) fn no_slots_refusal(core: &Core) -> Option<&'static str> {
     let has_none = |slots: &ShardSlots| slots.owned().is_empty();
     let lacks = core.settings.mode.is_cluster() && core.shard.journal.slots().is_some_and(has_none);
     lacks.then_some(NO_SLOTS)
@@ -623,7 +623,7 @@ pub(crate) fn log_long_key(core: &mut Core, key: &mut LongKey) -> Option<u64> {
 /// effect. Returns the spans that describe the effect in terms of the parts already logged.
 pub(crate) fn end_long_key(core: &mut Core, key: &LongKey) -> Vec<Span> {
     let text = &key.command[..];
-    let words = long_words(text, LONG_BYTES);
+    let words = long_arguments(text, LONG_BYTES);
     let logged = words.map(|(word, from)| LoggedArgument::new(word, from));
     core.fx.set_logged(logged.collect());
     let argv: Vec<&[u8]> = key.command.iter().flatten().map(Vec::as_slice).collect();

@@ -26,7 +26,7 @@ pub(crate) mod stream;
 pub use ahead::Ahead;
 pub use cluster::StreamFacts;
 pub use failure::LinkFailure;
-pub use link::{FileCount, LinkPlan, LoadWay};
+pub use link::{FileCount, LinkPlan, LoadMode};
 pub use logged::{PausedPrimary, Taken};
 pub(crate) use script::{Replayed, SCRIPT_FIELD};
 pub(crate) use stream::{FileEnd, FileStream};
@@ -123,7 +123,7 @@ impl Following {
     }
 
     /// Whether a `FAILOVER` or `CLUSTER FAILOVER` is replacing this primary.
-    pub(crate) fn makes_way(&self) -> bool {
+    pub(crate) fn is_being_replaced(&self) -> bool {
         self.hands_over() || self.is_taken_over()
     }
 
@@ -278,7 +278,7 @@ impl Following {
     ///   longer logged would force it to rebuild its keyspace.
     /// - The primary is shutting down. It may have named its successor, which must be the last
     ///   command in the stream.
-    pub(crate) fn is_stream_still(&self, core: &Core) -> bool {
+    pub(crate) fn is_stream_frozen(&self, core: &Core) -> bool {
         self.is_taken_over()
             || core.settings.mode.is_durable() && core.shard.served.is_paused()
             || core.ending() != Ending::Running

@@ -64,7 +64,7 @@ impl Incoming {
     /// Takes the command with which the primary named its successor. It is valid only if the
     /// connection ends right after it. If the stream continues, the primary was merely forwarding
     /// its predecessor's command.
-    pub fn take_will(&mut self) -> Vec<Bytes> {
+    pub fn take_successor_command(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.will)
     }
 
@@ -137,7 +137,7 @@ impl FileStream {
 
     /// Returns whether execution can resume without new input because a suspended script has
     /// finished, and clears that flag.
-    pub fn take_going_on(&mut self) -> bool {
+    pub fn take_resumable(&mut self) -> bool {
         std::mem::take(&mut self.goes_on)
     }
 

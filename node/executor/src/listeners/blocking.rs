@@ -610,7 +610,7 @@ impl Waiting {
 
     /// Fails the `WAITAOF` calls that wait for the local disk, after the append-only file has been
     /// turned off.
-    pub(crate) fn unblock_who_wait_for_log(&mut self, core: &mut Core) {
+    pub(crate) fn unblock_aof_waiters(&mut self, core: &mut Core) {
         let copies = self.copies.iter();
         let ids: Vec<ConnId> = copies.filter(|(_, w)| w.here).map(|(id, _)| *id).collect();
         for id in ids {

@@ -21,13 +21,13 @@ use std::collections::BTreeMap;
 
 /// Number of keys evicted per step when the table exceeds `tracking-table-max-keys`. The number
 /// grows after each step that was not enough.
-const GIVEN_UP_AT_ONCE: usize = 100;
+const EVICTIONS_PER_STEP: usize = 100;
 /// Upper limit on the keys evicted per step.
-const GIVEN_UP_AT_ONCE_MAX: usize = 1000;
+const EVICTIONS_PER_STEP_MAX: usize = 1000;
 /// Number of tracked keys scanned per turn to find those in slots that moved away.
-const SEARCHED_A_TURN: usize = 500;
+const SCANNED_PER_TURN: usize = 500;
 /// Number of keys freed per turn after the table was cleared.
-const FREED_A_TURN: usize = 1000;
+const FREED_PER_TURN: usize = 1000;
 
 /// An incremental scan of the tracking table for keys in slots that moved away.
 #[derive(Debug)]
@@ -268,7 +268,7 @@ impl Caching {
         };
         let (keys, last) = self
             .table
-            .search(leaving.after.as_deref(), SEARCHED_A_TURN, |key| {
+            .search(leaving.after.as_deref(), SCANNED_PER_TURN, |key| {
                 leaving.slots.contains(key_slot(key))
             });
         for key in keys {
@@ -305,8 +305,8 @@ impl Caching {
     /// is not enough.
     #[cold]
     pub(crate) fn bound(&mut self, core: &mut Core) {
-        let effort = GIVEN_UP_AT_ONCE * (self.still_full + 1);
-        for _ in 0..effort.min(GIVEN_UP_AT_ONCE_MAX) {
+        let effort = EVICTIONS_PER_STEP * (self.still_full + 1);
+        for _ in 0..effort.min(EVICTIONS_PER_STEP_MAX) {
             let victim = match self.tracks_too_much(core) {
                 true => self.table.next_victim(),
                 false => None,
@@ -326,7 +326,7 @@ impl Caching {
     /// Runs incremental cleanup and sends pending broadcasts at the end of a turn.
     pub(crate) fn end_turn(&mut self, core: &mut Core) {
         if self.freeing {
-            self.freeing = self.table.free_step(FREED_A_TURN);
+            self.freeing = self.table.free_step(FREED_PER_TURN);
         }
         if !self.is_active() {
             return;

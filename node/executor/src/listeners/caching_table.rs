@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_told_to_each_of_its_clients_once() {
+    fn key_lists_each_client_once() {
         let mut t = KeyTable::default();
         for n in [3, 1, 2, 1, 3] {
             t.remember(b"k", id(n), |_| true);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_loses_clients_that_are_gone() {
+    fn long_list_prunes_disconnected_clients() {
         let mut t = KeyTable::default();
         for n in 0..1000 {
             t.remember(b"k", id(n), |other| other.index + 3 > n);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_its_turn_to_be_given_up() {
+    fn eviction_is_round_robin() {
         let mut t = KeyTable::default();
         for key in [b"a", b"b", b"c"] {
             t.remember(key, id(0), |_| true);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_goes_on_where_it_ended() {
+    fn search_resumes_from_cursor() {
         let mut t = KeyTable::default();
         for n in 0..10u8 {
             t.remember(&[n], id(0), |_| true);

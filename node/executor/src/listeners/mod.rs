@@ -1,7 +1,7 @@
 //! Listeners that are notified of every key change, whatever its cause. See
 //! [`holdfast_engine::changes`].
 //!
-//! To add a listener, add a field to [`Listeners`], a call in [`Listeners::tell_changes`], and a
+//! To add a listener, add a field to [`Listeners`], a call in [`Listeners::notify_changes`], and a
 //! flag to [`Interest`](crate::core::Interest).
 
 pub(crate) mod blocking;
@@ -37,14 +37,14 @@ impl Listeners {
     /// change is attributed to the right client. For other sources of changes, call it by the end
     /// of the turn.
     #[inline]
-    pub(crate) fn tell_changes(&mut self, core: &mut Core, by: Option<ConnId>) {
+    pub(crate) fn notify_changes(&mut self, core: &mut Core, by: Option<ConnId>) {
         if core.engine.has_changes() {
-            self.tell_some(core, by);
+            self.notify_listeners(core, by);
         }
     }
 
     #[inline(never)]
-    fn tell_some(&mut self, core: &mut Core, by: Option<ConnId>) {
+    fn notify_listeners(&mut self, core: &mut Core, by: Option<ConnId>) {
         let changes = core.engine.take_changes();
         self.caching.invalidate_changed(core, &changes, by);
         let now_ms = core.now.unix_ms();
@@ -64,7 +64,7 @@ impl Listeners {
         command: &'static Command,
         argv: &[&[u8]],
     ) {
-        self.tell_changes(core, Some(id));
+        self.notify_changes(core, Some(id));
         if self.caching.is_active() {
             self.caching.cache_read(core, id, command, argv);
         }

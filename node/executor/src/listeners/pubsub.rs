@@ -177,7 +177,7 @@ impl Channels {
         let behind = self.behind_unit(core).unwrap_or(FREE);
         let receivers = self.deliver(core, channel, message, sharded, behind);
         if core.settings.mode.has_bus() {
-            self.tell_nodes(core, passing, channel, message, sharded, behind.0);
+            self.publish_to_nodes(core, passing, channel, message, sharded, behind.0);
         }
         receivers
     }
@@ -212,7 +212,7 @@ impl Channels {
         self.release_published(core, passing);
     }
 
-    fn tell_nodes(
+    fn publish_to_nodes(
         &mut self,
         core: &mut Core,
         passing: &mut Passing,
@@ -235,7 +235,7 @@ impl Channels {
         self.send_behind(core, passing, Message::Published(message), bytes, needs);
     }
 
-    fn tell_event(
+    fn send_event_to_nodes(
         &mut self,
         core: &mut Core,
         passing: &mut Passing,
@@ -392,7 +392,7 @@ impl Channels {
                     channel.extend_from_slice(name);
                     self.deliver(core, &channel, message, false, behind);
                     if is_sent {
-                        self.tell_event(core, passing, &channel, message, behind.0);
+                        self.send_event_to_nodes(core, passing, &channel, message, behind.0);
                     }
                 }
             }
@@ -546,10 +546,10 @@ mod tests {
 
     /// Clients keep publishing while the quorum does not respond.
     #[test]
-    fn only_so_much_waits_to_be_told_to_other_nodes() {
+    fn outgoing_queue_is_bounded() {
         let mut t = Test::new(true);
         for _ in 0..3 {
-            t.ex.listeners.channels.tell_nodes(
+            t.ex.listeners.channels.publish_to_nodes(
                 &mut t.ex.core,
                 &mut t.ex.passing,
                 b"c",
@@ -562,7 +562,7 @@ mod tests {
         assert_eq!(t.ex.listeners.channels.outgoing.waiting.len(), 1);
         // Keyspace events leave capacity for client messages.
         t.ex.listeners.channels.outgoing.bytes = EVENT_BYTES_MAX;
-        t.ex.listeners.channels.tell_event(
+        t.ex.listeners.channels.send_event_to_nodes(
             &mut t.ex.core,
             &mut t.ex.passing,
             b"c",
@@ -570,7 +570,7 @@ mod tests {
             JournalPos(1),
         );
         assert_eq!(t.ex.listeners.channels.outgoing.waiting.len(), 1);
-        t.ex.listeners.channels.tell_nodes(
+        t.ex.listeners.channels.publish_to_nodes(
             &mut t.ex.core,
             &mut t.ex.passing,
             b"c",

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_server_is_waited_for_without_end() {
+    fn timeout_is_clamped() {
         let timeout = |ms: &str| {
             let parsed = Migrate::parse(&["migrate", "h", "1", "k", "0", ms]);
             parsed.map(|it| it.timeout)

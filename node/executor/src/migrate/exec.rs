@@ -12,7 +12,7 @@ use crate::core::Core;
 use crate::core::control::DeferredToken;
 use crate::following::Following;
 use crate::persist::save::{is_full, keys_allowed_since};
-use crate::sinks::{Around, Piece, Sink};
+use crate::sinks::{Piece, Sink, SinkContext};
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
 use holdfast_slot_migration::{
@@ -150,7 +150,7 @@ pub enum PauseId {
 
 /// Why a shard cannot be dissolved together with its last data node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lasts {
+pub enum ShardStillNeeded {
     HasKeys,
     HasSlots,
     /// Slots are being migrated to or from the shard.
@@ -171,7 +171,7 @@ pub struct ExportStep {
 
 /// Statistics of [`ExecMigrations`] for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MigrationFigures {
+pub struct MigrationStats {
     /// Number of jobs that are exporting slots.
     pub exports: usize,
     /// Number of links that are importing slots.
@@ -240,12 +240,12 @@ impl ExecMigrations {
     }
 
     /// Returns the current migration statistics.
-    pub fn figures(&self) -> MigrationFigures {
+    pub fn figures(&self) -> MigrationStats {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let flows = || self.exports.values().map(|e| &e.flow);
         let streamed: u64 = flows().map(|f| load(&f.streamed)).sum();
         let executed: u64 = flows().map(|f| load(&f.executed)).sum();
-        MigrationFigures {
+        MigrationStats {
             exports: self.exports.len(),
             imports: self.imports.len(),
             paused_slots: self.paused.values().map(SlotRanges::len).sum(),
@@ -492,7 +492,7 @@ impl ExecMigrations {
                         done = true;
                     }
                     SnapshotProgress::Unknown => {
-                        self.give_up_exports(core, "the dataset was replaced");
+                        self.abort_unfinished_exports(core, "the dataset was replaced");
                         return None;
                     }
                 }
@@ -532,7 +532,7 @@ impl ExecMigrations {
     }
 
     /// Aborts the exports whose snapshots are unfinished. Returns whether there were any.
-    pub(crate) fn give_up_exports(&mut self, core: &mut Core, why: &'static str) -> bool {
+    pub(crate) fn abort_unfinished_exports(&mut self, core: &mut Core, why: &'static str) -> bool {
         let exports = self.exports.iter();
         let unfinished = exports.filter(|(_, export)| export.snapshot.is_some());
         let jobs: Vec<JobId> = unfinished.map(|(job, _)| *job).collect();
@@ -673,7 +673,7 @@ impl ExecMigrations {
 
     /// Returns the error text if flushing is refused because it would delete hidden keys, which may
     /// be the only copies of acknowledged writes.
-    pub(crate) fn kept_from_flushes(&self, core: &Core) -> Option<&'static str> {
+    pub(crate) fn flush_refusal(&self, core: &Core) -> Option<&'static str> {
         let aside = |slots: &ShardSlots| !slots.aside().is_empty();
         if core.shard.served.is_outranked() || core.shard.journal.slots().is_some_and(aside) {
             return Some(ASIDE);
@@ -718,9 +718,9 @@ impl ExecMigrations {
 
 impl Sink for ExecMigrations {
     /// Does nothing: an export ends only with its job, as decided by the log.
-    fn on_break(&mut self, _: &mut Around<'_>) {}
+    fn on_break(&mut self, _: &mut SinkContext<'_>) {}
 
-    fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
+    fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>) {
         if piece.stream.is_empty() {
             return;
         }
@@ -752,9 +752,9 @@ impl Sink for ExecMigrations {
 ///
 /// # Errors
 /// Returns the reason why the shard is still needed.
-pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> {
+pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), ShardStillNeeded> {
     if !core.is_known_empty() {
-        return Err(Lasts::HasKeys);
+        return Err(ShardStillNeeded::HasKeys);
     }
     // A pending record may be about to give the shard slots.
     let records = core
@@ -763,11 +763,11 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> 
         .quorum()
         .map(|it| it.replica().pending_records());
     if records.is_some_and(|records| !records.is_empty()) {
-        return Err(Lasts::Moves);
+        return Err(ShardStillNeeded::Moves);
     }
     if let Some(slots) = core.shard.journal.slots() {
         if !with_slots && !slots.owned().is_empty() {
-            return Err(Lasts::HasSlots);
+            return Err(ShardStillNeeded::HasSlots);
         }
         // A source deletes its keys as soon as this shard has the slots.
         let moves = [
@@ -776,12 +776,12 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> 
             slots.exports().is_empty(),
         ];
         if moves.contains(&false) {
-            return Err(Lasts::Moves);
+            return Err(ShardStillNeeded::Moves);
         }
         // Only this shard's log can confirm the hand-off to the target.
         let mut given = slots.handed_off().values().map(|job| &job.slots);
         if let Some(slots) = given.find(|slots| !slots.is_empty()) {
-            return Err(Lasts::HandsOff(slots.clone()));
+            return Err(ShardStillNeeded::HandsOff(slots.clone()));
         }
     }
     Ok(())

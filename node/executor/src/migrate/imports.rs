@@ -22,7 +22,7 @@ const WINDOW_BYTES_MAX: u64 = 8 << 20;
 const WINDOW_MS_MIN: u64 = 500;
 const WINDOW_MS_MAX: u64 = 1000;
 /// Interval of progress reports to the control thread while a link receives data.
-const TOLD_MS: u64 = 1000;
+const REPORT_INTERVAL_MS: u64 = 1000;
 
 pub(super) struct Import {
     pub(super) job: JobId,
@@ -40,7 +40,7 @@ pub(super) struct Import {
     /// at this deadline.
     asks_at: Option<(JournalPos, u64)>,
     /// Monotonic time of the last progress report to the control thread.
-    told_ms: u64,
+    reported_ms: u64,
     window: Window,
     /// Whether the link is stalled until more of its data is committed.
     waits: bool,
@@ -114,7 +114,7 @@ impl ExecMigrations {
             closed: false,
             flushed: false,
             asks_at: None,
-            told_ms: core.now.mono_ms(),
+            reported_ms: core.now.mono_ms(),
             window: Window::new(),
             waits: false,
         };
@@ -360,15 +360,15 @@ impl ExecMigrations {
                 .conns
                 .get(*conn)
                 .map_or(0, |c| c.activity.last_seen_ms());
-            let is_coming = import.waits || seen_ms > import.told_ms;
+            let is_coming = import.waits || seen_ms > import.reported_ms;
             if import.waits && !import.is_ahead() {
                 // Retry the link once. It may now have to wait for something else.
                 import.waits = false;
                 goes_on = true;
             }
-            let is_due = now_ms.saturating_sub(import.told_ms) >= TOLD_MS;
+            let is_due = now_ms.saturating_sub(import.reported_ms) >= REPORT_INTERVAL_MS;
             if import.reported > before || is_coming && is_due {
-                import.told_ms = now_ms;
+                import.reported_ms = now_ms;
                 told.push((import.job, import.reported));
             }
         }

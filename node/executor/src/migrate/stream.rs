@@ -646,7 +646,7 @@ mod tests {
     /// Effects are interleaved with the snapshot's keys, and commands read keys that have not been
     /// sent yet.
     #[test]
-    fn the_target_has_the_same_keys_whatever_is_executed_meanwhile() {
+    fn target_matches_source_under_concurrent_writes() {
         let forms = [
             (KeyForm::Single, None),
             (KeyForm::Chunks, Some(KeyForm::Chunks)),
@@ -746,7 +746,7 @@ mod tests {
 
     /// Ending the chunk orders the effect after the keys that preceded it.
     #[test]
-    fn an_effect_ends_a_chunk_and_so_does_another_database() {
+    fn effect_or_database_change_ends_chunk() {
         let stream = Stream::default();
         let mut sink = KeySink::new(stream.clone(), KeyForm::Chunks, Arc::default());
         let value = Value::Str(StrValue::new(b"v"));
@@ -773,7 +773,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_have_a_length_and_a_large_value_has_one_of_its_own() {
+    fn chunks_are_bounded_and_large_value_gets_own_chunk() {
         let stream = Stream::default();
         let mut sink = KeySink::new(stream.clone(), KeyForm::Chunks, Arc::default());
         let text = |len: usize| Value::Str(StrValue::new(&vec![b'v'; len]));
@@ -808,7 +808,7 @@ mod tests {
     /// Any refused command aborts the migration, so a target must accept every valid client
     /// command.
     #[test]
-    fn a_target_refuses_databases_that_it_lacks_and_nothing_that_clients_may_say() {
+    fn target_refuses_unknown_databases_but_accepts_valid_commands() {
         let mut it = node(1);
         let slots = SlotSet::from_iter([key_slot(b"{t}")]);
         let mut execute = |line: &str| {
@@ -838,7 +838,7 @@ mod tests {
 
     /// Without a log, the selected database carries over from one turn to the next.
     #[test]
-    fn effects_are_in_the_database_that_an_earlier_turn_has_selected() {
+    fn selected_database_carries_over_between_turns() {
         let slots = SlotSet::from_iter([key_slot(b"foo")]);
         let (stream, mut db) = (Stream::default(), 0);
         let first = [&["SELECT", "3"][..], &["SET", "foo", "1"]];
@@ -859,7 +859,7 @@ mod tests {
 
     /// The target may have renamed or disabled the commands differently.
     #[test]
-    fn renamed_commands_are_sent_by_their_own_names() {
+    fn renamed_commands_are_sent_with_original_names() {
         let renames = [
             ["INCR", "bump"],
             ["XGROUP", "readers"],

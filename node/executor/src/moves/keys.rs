@@ -15,10 +15,10 @@ use holdfast_resp::{parse_i64, write};
 use holdfast_slot_migration::SlotRecord;
 
 /// Maximum number of keys deleted per step, since each step blocks clients.
-const DROPPED_AT_ONCE: usize = 1000;
+const DROP_BATCH_KEYS: usize = 1000;
 
 /// Maximum number of keys in one `UNLINK` effect of `CLUSTER FLUSHSLOT`.
-const KEYS_AT_ONCE: usize = 1000;
+const KEYS_PER_UNLINK: usize = 1000;
 
 impl Executor {
     /// Serializes those of `keys` that exist for `MIGRATE`, and pauses writes to their slots.
@@ -160,9 +160,9 @@ impl Executor {
         let (mut gone, mut last) = (0, None);
         let is_due = |slot: &u16| *slot >= from && foreign.contains(*slot);
         for slot in slots.iter().filter(is_due) {
-            gone += self.delete_from_slot(slot, DROPPED_AT_ONCE - gone);
+            gone += self.delete_from_slot(slot, DROP_BATCH_KEYS - gone);
             last = Some(slot);
-            if gone == DROPPED_AT_ONCE {
+            if gone == DROP_BATCH_KEYS {
                 break;
             }
         }
@@ -170,7 +170,7 @@ impl Executor {
             return DropStep::Done;
         };
         self.note_background_writes();
-        let has_more = gone == DROPPED_AT_ONCE && self.core.engine.slot_count(slot) > 0;
+        let has_more = gone == DROP_BATCH_KEYS && self.core.engine.slot_count(slot) > 0;
         let next = if has_more { slot } else { slot + 1 };
         // The slot is not open, so this record is a no-op. It serves as a barrier: its outcome
         // shows that the preceding deletions are committed.
@@ -194,7 +194,7 @@ impl Executor {
         for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
             let keys = self.core.engine.slot_keys(db, slot, count - gone);
             gone += keys.len();
-            for keys in keys.chunks(KEYS_AT_ONCE) {
+            for keys in keys.chunks(KEYS_PER_UNLINK) {
                 let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
                 unlink.extend(keys.iter().map(|key| &key[..]));
                 self.core.execute_quietly(db, &unlink);

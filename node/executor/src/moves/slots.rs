@@ -4,7 +4,7 @@
 use crate::durable::exec::Proposed;
 use crate::durable::journal::QuorumJournal;
 use crate::executor::Executor;
-use crate::migrate::exec::{ExecEvent, ExportStep, Flow, Lasts, PauseId, may_end_shard};
+use crate::migrate::exec::{ExecEvent, ExportStep, Flow, PauseId, ShardStillNeeded, may_end_shard};
 use crate::migrate::stream::KeyForm;
 use holdfast_ids::{JobId, NodeId, SETTLED, ShardRole, SlotRanges, SlotSet};
 use holdfast_raft_log::Leadership;
@@ -57,7 +57,7 @@ impl Executor {
     /// # Errors
     /// Returns a message that explains why the record is not allowed.
     pub(crate) fn propose_by_command(&mut self, record: SlotRecord) -> Result<Proposed, String> {
-        if let Some(why) = self.kept_from_slots(&record) {
+        if let Some(why) = self.slot_change_refusal(&record) {
             return Err(why);
         }
         let replica = self.core.shard.journal.quorum().map(QuorumJournal::replica);
@@ -137,7 +137,7 @@ impl Executor {
         // Clients may also have cached the absence of a key. The invalidations have no originating
         // client, so `NOLOOP` clients receive them too.
         self.core.engine.note_lost_slots(&slots);
-        self.listeners.tell_changes(&mut self.core, None);
+        self.listeners.notify_changes(&mut self.core, None);
     }
 
     /// Deletes all keys of `slots`. `dirty` lists the slots that contain keys.
@@ -175,7 +175,7 @@ impl Executor {
     ///
     /// # Errors
     /// Returns the reason why the shard cannot be dissolved.
-    pub fn end_shard(&mut self, with_slots: bool) -> Result<(), Lasts> {
+    pub fn end_shard(&mut self, with_slots: bool) -> Result<(), ShardStillNeeded> {
         self.flush_effects();
         may_end_shard(&self.core, with_slots)?;
         self.pause_slots(PauseId::End, &SlotRanges::all());
@@ -387,10 +387,10 @@ impl Executor {
     /// slot's keys once it learns of the new owner. The deletions would arrive in its stream, and
     /// the shard would lose the keys too. If a slot were removed, clients could not find its keys
     /// once the shard stops following.
-    pub fn kept_from_slots(&self, record: &SlotRecord) -> Option<String> {
+    pub fn slot_change_refusal(&self, record: &SlotRecord) -> Option<String> {
         if self.migrate.is_paused_for(PauseId::End) {
             return Some("This node is leaving its shard. Try again later".into());
         }
-        self.following.kept_from_slots(&self.core, record)
+        self.following.slot_change_refusal(&self.core, record)
     }
 }

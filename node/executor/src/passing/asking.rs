@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_fan_outs_share_the_room_for_answers() {
+    fn fan_outs_share_answer_memory_limit() {
         let mut gathered = Gathered::default();
         assert!(gathered.add(1, GATHERED_BYTES_MAX - 10) && gathered.add(2, 10));
         assert!(!gathered.add(3, 1));

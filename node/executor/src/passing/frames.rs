@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_read_as_they_were_written() {
+    fn frames_round_trip() {
         let choices = Choices {
             db: 700,
             proto: Proto::Resp3,
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_versions_say_less_of_the_end() {
+    fn end_decodes_shorter_format_of_earlier_versions() {
         let node = NodeId([7; 20]);
         let committed = End {
             begun: 3,
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_version_says_is_skipped() {
+    fn unknown_frame_kind_is_skipped() {
         let mut bytes = Vec::new();
         put_number(&mut bytes, Kind::Close, Session(2), 7);
         bytes[7] = 200;

@@ -35,7 +35,7 @@ const POLL_MS: u64 = 2;
 /// Poll interval while waiting for clients to read their replies.
 const READ_POLL_MS: u64 = 20;
 /// Grace period in which a replaced primary can report which commands it has started.
-const FAREWELL_MS: u64 = 100;
+const REPLACED_GRACE_MS: u64 = 100;
 
 /// Events dropped since the last warning.
 #[derive(Debug, Default)]
@@ -336,7 +336,7 @@ impl Passing {
 
     /// Returns `bytes` appended to the link's buffered partial frame, or `None` if the link is
     /// closed.
-    pub fn behind_kept(&mut self, link: LinkId, bytes: Vec<u8>) -> Option<Vec<u8>> {
+    pub fn append_to_partial_frame(&mut self, link: LinkId, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let port = self.ports.get_mut(&link)?;
         if port.input.is_empty() {
             return Some(bytes);
@@ -396,7 +396,7 @@ impl Passing {
 
     /// Whether the loopback links have unprocessed data.
     #[cfg(test)]
-    pub(crate) fn says_to_itself(&self) -> bool {
+    pub(crate) fn has_loopback_data(&self) -> bool {
         !self.own.is_empty()
     }
 
@@ -430,7 +430,7 @@ impl Passing {
                 continue;
             }
             let since_ms = *line.replaced_since_ms.get_or_insert(now_ms);
-            ended.push((*to, now_ms >= since_ms + FAREWELL_MS));
+            ended.push((*to, now_ms >= since_ms + REPLACED_GRACE_MS));
         }
         ended
     }
@@ -514,7 +514,7 @@ pub(crate) fn primary_of(
 }
 
 /// Returns the destination of a client's next command, if known.
-pub(crate) fn next_stop(
+pub(crate) fn next_destination(
     core: &Core,
     migrate: &ExecMigrations,
     passed: &Passed,

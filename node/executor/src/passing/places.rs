@@ -57,7 +57,7 @@ pub(crate) fn may_write(entry: &Entry, flags: Flags) -> bool {
 
 /// Returns whether a command may be forwarded as part of a transaction. With `is_server` (a durable
 /// server), this includes commands that report on the data or on all nodes.
-pub(crate) fn may_go_along(table: &Table, entry: &Entry, is_server: bool) -> bool {
+pub(crate) fn may_forward_in_transaction(table: &Table, entry: &Entry, is_server: bool) -> bool {
     let plain = [
         "select", "ping", "echo", "time", "publish", "spublish", "unwatch",
     ];
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_primary_executes_what_is_about_data() {
+    fn data_commands_need_primary() {
         let table = Table::shared();
         let goes = |words: &str| {
             let argv: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();

@@ -7,7 +7,7 @@
 
 use super::frames;
 use super::frames::{Invalid, Kind};
-use super::lines::{Passing, next_stop};
+use super::lines::{Passing, next_destination};
 use crate::connection::guest::{End, LinkId};
 use crate::connection::passed::{Command, LOST, Passed};
 use crate::connection::side::Side;
@@ -23,7 +23,7 @@ use holdfast_raft_log::planted::planted;
 use holdfast_resp::write;
 
 /// Delay before commands are resent to a node that rejected them.
-const AGAIN_MS: u64 = 20;
+const RESEND_DELAY_MS: u64 = 20;
 
 /// Delivered reply bytes are acknowledged to the primary in steps of this size.
 const ROOM_STEP_BYTES: u64 = crate::connection::guest::WINDOW_BYTES as u64 / 4;
@@ -388,7 +388,7 @@ impl Passing {
         if core.settings.mode.is_durable_server() {
             return None;
         }
-        let node = next_stop(core, migrate, passed)??;
+        let node = next_destination(core, migrate, passed)??;
         let endpoint = core.shard.routing.as_deref()?.endpoint(&node)?;
         Some(endpoint.clone()).filter(|_| self.is_refused_by(&node))
     }
@@ -516,7 +516,7 @@ impl Passing {
                 let passed = core.conns.get(id).and_then(Connection::passed);
                 let is_next = passed.is_some_and(|it| it.answered() == end.begun);
                 self.on_session_over(core, id, end);
-                let again_ms = core.now.mono_ms() + AGAIN_MS;
+                let again_ms = core.now.mono_ms() + RESEND_DELAY_MS;
                 let asked = end.asked.filter(|_| is_next);
                 choose_next(core, id, asked, (to, again_ms));
             }

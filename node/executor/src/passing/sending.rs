@@ -2,7 +2,7 @@
 
 use super::frames;
 use super::frames::{Choices, Kind};
-use super::lines::{Passing, next_stop};
+use super::lines::{Passing, next_destination};
 use super::places::may_write;
 use crate::connection::guest::{End, Session};
 use crate::connection::passed::{Chosen, Command, LOST, Opened, Passed};
@@ -200,7 +200,7 @@ impl Passing {
         let (is_idle, has_watches) = (passed.sent == 0, first.has_watches);
         let (opened, again) = (passed.session, passed.again.filter(|_| is_idle));
         let waits = |to| again.is_some_and(|(node, until_ms)| node == to && now_ms < until_ms);
-        let to = next_stop(core, migrate, passed).filter(|to| !waits(*to));
+        let to = next_destination(core, migrate, passed).filter(|to| !waits(*to));
         let Some(to) = to.filter(|to| self.reaches(*to)) else {
             return self.list_sender(core, id);
         };

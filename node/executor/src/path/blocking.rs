@@ -14,7 +14,7 @@ use holdfast_resp::write;
 use smallvec::SmallVec;
 
 /// Number of blocked clients served per step, which keeps a step well below a millisecond.
-const SERVED_A_STEP: usize = 128;
+const SERVED_PER_STEP: usize = 128;
 
 impl Executor {
     /// Returns whether a `WAIT` or `WAITAOF` is satisfied, and the reply with the current counts.
@@ -69,7 +69,7 @@ impl Executor {
         if self.scripts.is_paused() || !self.core.may_go_on() {
             return;
         }
-        for _ in 0..SERVED_A_STEP {
+        for _ in 0..SERVED_PER_STEP {
             let Some(id) = self.listeners.waiting.next_served(&mut self.core) else {
                 return;
             };
@@ -135,8 +135,8 @@ impl Executor {
         }
         self.core.settle_group();
         // A replica does not delete expired keys.
-        let keeps =
-            self.following.is_copy(&self.core) || !writes && self.keeps_still(command, &argv);
+        let keeps = self.following.is_copy(&self.core)
+            || !writes && self.read_must_not_write(command, &argv);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
@@ -204,7 +204,7 @@ impl Executor {
         self.listeners
             .channels
             .deliver_events(&mut self.core, &mut self.passing);
-        self.listeners.tell_changes(&mut self.core, None);
+        self.listeners.notify_changes(&mut self.core, None);
         self.core.fx.clear_touched();
         self.core.mark_dirty(id);
         self.core.postponed.unblock(id);

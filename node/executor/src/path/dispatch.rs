@@ -24,7 +24,7 @@ const TURN_BYTES_MAX: usize = crate::durable::MIB;
 const EXPIRED_FIELDS_MAX: usize = 1000;
 /// Reply size above which the output limit is checked after each command, not only at the end of
 /// the turn. A client may pipeline thousands of commands.
-const REPLIES_UNWATCHED: usize = 1 << 20;
+const UNCHECKED_REPLY_BYTES_MAX: usize = 1 << 20;
 
 impl Executor {
     /// Executes a client's command.
@@ -142,7 +142,7 @@ impl Executor {
         };
         // The buffer is cleared if the client was closed for its memory usage.
         let start = start.min(c.out.buf.len());
-        let has_much = c.out.buf.len() > REPLIES_UNWATCHED;
+        let has_much = c.out.buf.len() > UNCHECKED_REPLY_BYTES_MAX;
         // `ASKING` applies to a whole transaction.
         if was_asking && !c.transaction.is_open() {
             c.options.set_asking(false);
@@ -173,7 +173,7 @@ impl Executor {
             }
         }
         if is_passing && let Some(c) = self.core.conns.get_mut(id) {
-            c.hold_behind_answers(start);
+            c.hold_until_replies(start);
         }
         if self.core.shard.gated {
             self.core.gate_reply(id, start);
@@ -224,7 +224,7 @@ impl Executor {
             self.listeners
                 .channels
                 .deliver_events(&mut self.core, &mut self.passing);
-            self.listeners.tell_changes(&mut self.core, None);
+            self.listeners.notify_changes(&mut self.core, None);
             self.core.fx.clear_touched();
             self.serve_ready();
         }
@@ -381,7 +381,8 @@ impl Executor {
         may_block: bool,
     ) {
         let before = self.core.fx.len();
-        let keeps = !command.spec.flags.has(Flags::WRITE) && self.keeps_still(command, argv);
+        let keeps =
+            !command.spec.flags.has(Flags::WRITE) && self.read_must_not_write(command, argv);
         // A writable replica executes its clients' writes as a primary would.
         let writes = self.core.follows() && command.spec.flags.has(Flags::WRITE);
         let mode = if self.following.is_copy(&self.core) && !writes || keeps {
@@ -552,7 +553,7 @@ impl Executor {
     /// unless a transaction is open or the client is blocked and has not read yet.
     #[cold]
     pub(crate) fn after_tracked_command(&mut self, id: ConnId, entry: Option<&'static Entry>) {
-        self.listeners.tell_changes(&mut self.core, Some(id));
+        self.listeners.notify_changes(&mut self.core, Some(id));
         let parent = entry
             .and_then(|e| e.parent)
             .map(|p| self.core.table.entry(p));

@@ -20,13 +20,13 @@ impl Executor {
         };
         // Imported keys cannot be evicted, so enforce `maxmemory` here. Otherwise all members would
         // run out of memory together.
-        let result = if self.following.makes_way() {
+        let result = if self.following.is_being_replaced() {
             // The successor has been given the final offset, so the stream must not grow.
             Err("A failover is in progress".into())
         } else if self.aof.awaits_base(&self.core) {
             Err("The append-only file cannot be written".into())
         } else if self.make_room() {
-            let told = self.told_of_keys();
+            let told = self.propagation_form();
             let owned = self.fan_outs.layout.owned(&self.core);
             let has_slots = owned.is_some_and(|it| !it.is_empty());
             (self.migrate).import_data(&mut self.core, conn, argv, told, has_slots)
@@ -39,7 +39,7 @@ impl Executor {
 
     /// Returns the form in which bulk-imported keys are propagated, or `None` if nothing consumes
     /// the effects.
-    fn told_of_keys(&self) -> Option<KeyForm> {
+    fn propagation_form(&self) -> Option<KeyForm> {
         // A replica that is not a member of the shard may be a Valkey server, and the shard may
         // have older members. Neither understands chunks.
         let is_followed = self.followers.is_active();

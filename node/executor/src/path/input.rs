@@ -24,7 +24,7 @@ impl Executor {
     pub fn on_accept(&mut self, info: AcceptInfo) -> Result<ConnId, &'static [u8]> {
         let is_full =
             self.core.conns.len() - self.passing.guests() >= self.core.settings.maxclients;
-        if is_full || !self.core.host.has_files_beside(info.fd) {
+        if is_full || !self.core.host.has_spare_fds(info.fd) {
             self.core.stats.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");
         }
@@ -202,7 +202,7 @@ impl Executor {
 
     /// Accounts for a read, and parses its first commands if no earlier input is pending.
     fn begin<'a>(&mut self, read: Read, buffer: &'a [u8], ahead: &mut Ahead<'a>) -> Begun {
-        if self.core.settings.certificates_name_users {
+        if self.core.settings.client_certificates_authenticate_users {
             // Authenticate before parsing, because the first command may exceed the limits for
             // unauthenticated clients.
             self.access.log_in_by_certificate(&mut self.core, read.conn);
@@ -695,7 +695,7 @@ impl Executor {
             self.core.append_answer(id, bytes, FREE);
         }
         if is_last {
-            self.go_on_in_turn(id);
+            self.continue_sequential_exec(id);
             self.resume(id);
         }
     }
@@ -726,7 +726,7 @@ mod tests {
     use super::sample;
 
     #[test]
-    fn long_input_is_shown_in_part() {
+    fn long_input_is_abbreviated() {
         assert_eq!(sample(b"*1\r\n$x"), "*1..$x");
         let long = ["a".repeat(64), "b".repeat(3), "c".repeat(64)].concat();
         let shown = format!("{} (... more 3 bytes ...) {}", &long[..64], &long[67..]);

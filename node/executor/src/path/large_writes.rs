@@ -6,7 +6,7 @@ use crate::connection::{Close, ConnId, OwnedArgv, ReplyMode, State};
 use crate::executor::Executor;
 use crate::table::{Entry, Special};
 use holdfast_engine::{Flags, LoggedArgument};
-use holdfast_shard::unit::{long_words, refer_around};
+use holdfast_shard::unit::{long_arguments, refer_around};
 use smallvec::SmallVec;
 
 impl Executor {
@@ -92,11 +92,11 @@ impl Executor {
             let bytes_min = self.large_writes.refer_bytes_min();
             self.core.fx.set_logged(match queue {
                 Some(multi) if held.is_exec => {
-                    let words = long_words(&multi.queue[..], bytes_min);
+                    let words = long_arguments(&multi.queue[..], bytes_min);
                     words.map(logged).collect()
                 }
                 _ => {
-                    let words = long_words(&held.commands[..], bytes_min);
+                    let words = long_arguments(&held.commands[..], bytes_min);
                     words.map(logged).collect()
                 }
             });
@@ -114,7 +114,7 @@ impl Executor {
                 true => refer_around(effects, omitted, &held.commands[..]),
                 false => refer_around(effects, omitted, &logged.queue[..]),
             };
-            self.pour_effects(Some((unit, &spans[..])));
+            self.append_effects(Some((unit, &spans[..])));
         }
         self.core.mark_dirty(id);
         self.resume(id);

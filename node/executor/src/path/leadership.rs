@@ -3,7 +3,7 @@
 //! A held reply is one that waits in the client's output buffer until the writes that it depends on
 //! are committed.
 
-use crate::connection::guest::Parting;
+use crate::connection::guest::EndReason;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::{Close, ConnId, OwnedArgv, State};
 use crate::executor::Executor;
@@ -16,7 +16,7 @@ const WRITE_LATE: &[u8] =
     b"-UNCERTAIN The write was not confirmed by the quorum in time and may still take effect\r\n";
 
 /// Maximum number of parked commands retried per turn.
-const RETRIES_A_TURN: usize = 256;
+const RETRIES_PER_TURN: usize = 256;
 /// Time limit for retrying parked commands in one turn. Messages from the control thread wait in
 /// the meantime, and a node that is unresponsive for long loses its leadership.
 const RETRYING_NS_MAX: u64 = 100_000_000;
@@ -71,7 +71,7 @@ impl Executor {
                 .core
                 .shard
                 .leadership
-                .is_soon_led(self.core.now.mono_ms());
+                .expects_leader_soon(self.core.now.mono_ms());
         if is_unled && self.core.postponed.has_parked() {
             self.retry_parked();
         }
@@ -169,7 +169,7 @@ impl Executor {
     /// `durability-timeout` it fails the clients that wait for a key or a slot. Another node may
     /// serve the key by then.
     pub(crate) fn watch_quorum(&mut self) {
-        self.core.let_writes_go_on();
+        self.core.resume_throttled_writes();
         let now_ms = self.core.now.mono_ms();
         if !self
             .core
@@ -195,7 +195,7 @@ impl Executor {
             return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         }
         if self.core.conns.get(id).is_some_and(|c| c.is_guest()) {
-            return self.end_guest(id, Parting::Refused);
+            return self.end_guest(id, EndReason::Refused);
         }
         self.core
             .reply_raw_error(id, self.core.unserved().no_quorum_read);
@@ -249,7 +249,7 @@ impl Executor {
             return;
         }
         let mut end_ns = None;
-        for _ in 0..RETRIES_A_TURN {
+        for _ in 0..RETRIES_PER_TURN {
             // Blocked clients go first. No input is read until they are served, not even
             // `SCRIPT KILL`.
             if self.listeners.waiting.is_serving() {
@@ -259,7 +259,7 @@ impl Executor {
                 return;
             };
             let c = self.core.conns.get(id);
-            if c.is_some_and(|c| c.held_back && !c.input.is_over()) && self.core.holds_writes_back()
+            if c.is_some_and(|c| c.held_back && !c.input.is_over()) && self.core.throttles_writes()
             {
                 // Still throttled. Park it again directly, to avoid copying its possibly large
                 // arguments.
@@ -280,7 +280,7 @@ impl Executor {
                 continue;
             }
             self.execute_owned(id, &argv);
-            self.go_on_in_turn(id);
+            self.continue_sequential_exec(id);
             // Mark the connection so that an unheld reply is sent, since no read will trigger that.
             self.core.mark_dirty(id);
             self.resume(id);
@@ -309,7 +309,7 @@ impl Executor {
         if self.core.shard.commits.has_many_expired() {
             self.upkeep.go_on_expiring();
         }
-        self.core.let_writes_go_on();
+        self.core.resume_throttled_writes();
     }
 }
 

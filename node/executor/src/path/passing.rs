@@ -1,15 +1,15 @@
 //! Decides whether a command is forwarded to another node or executed locally. See
 //! [`crate::passing`].
 
-use crate::connection::guest::{End, Parting};
+use crate::connection::guest::{End, EndReason};
 use crate::connection::passed::Passed;
 use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
-use crate::passing::lines::{next_stop, primary_of};
+use crate::passing::lines::{next_destination, primary_of};
 use crate::passing::places::{
-    Place, Step, ends_watches, goes_to_primary, is_queued, may_be_delayed, may_go_along, may_write,
-    passes_for, redirection_of,
+    Place, Step, ends_watches, goes_to_primary, is_queued, may_be_delayed,
+    may_forward_in_transaction, may_write, passes_for, redirection_of,
 };
 use crate::passing::relay::wait_for_answers;
 use crate::passing::sending::is_of_shard;
@@ -83,7 +83,7 @@ impl Executor {
                 (None, Some((host, port))) => self.redirect(id, entry, &host, port),
                 (None, None) => {
                     let split = self.split_transaction(id);
-                    self.pass_on(id, entry, argv, None);
+                    self.forward_command(id, entry, argv, None);
                     if let Some(split) = split {
                         self.await_split(id, argv, split);
                     }
@@ -210,7 +210,8 @@ impl Executor {
         }
         let to = primary_of(&self.core, &self.migrate, slot);
         let waits = awaits
-            && passed.is_some_and(|passed| next_stop(&self.core, &self.migrate, passed) != to);
+            && passed
+                .is_some_and(|passed| next_destination(&self.core, &self.migrate, passed) != to);
         let node = to.flatten();
         if node.is_some_and(|node| self.passing.is_refused_by(&node)) {
             return Step::Here;
@@ -223,7 +224,7 @@ impl Executor {
             if let Some(to) = to.filter(|_| !awaits && !is_exec) {
                 self.passing.leave_others(&mut self.core, id, to);
             }
-            self.pass_on(id, entry, argv, slot);
+            self.forward_command(id, entry, argv, slot);
         }
         Step::Done
     }
@@ -271,13 +272,14 @@ impl Executor {
         let multi = c.transaction.take()?;
         let is_forwarded = |argv: &OwnedArgv| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            (table.find(&argv)).is_some_and(|entry| may_go_along(table, entry, is_server))
+            (table.find(&argv))
+                .is_some_and(|entry| may_forward_in_transaction(table, entry, is_server))
         };
         let last_forwarded = multi.queue.iter().rposition(is_forwarded);
         let refusal = multi.queue.iter().enumerate().find_map(|(at, argv)| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             let entry = table.find(&argv)?;
-            let is_taken = may_go_along(table, entry, is_server)
+            let is_taken = may_forward_in_transaction(table, entry, is_server)
                 || may_split && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
             match is_taken {
                 true => self.forbids_queued(id, entry, &argv),
@@ -334,7 +336,13 @@ impl Executor {
     }
 
     /// Forwards a command to the primary of `slot`.
-    fn pass_on(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]], slot: Option<u16>) {
+    fn forward_command(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        slot: Option<u16>,
+    ) {
         let mut read = Vec::new();
         if entry.special == Special::Exec
             && let Some(multi) = self
@@ -366,13 +374,13 @@ impl Executor {
 
     /// Ends a forwarded client's session. Its held replies are dropped, unless this node remains
     /// the primary of other slots and can still commit them.
-    pub(crate) fn end_guest(&mut self, id: ConnId, why: Parting) {
+    pub(crate) fn end_guest(&mut self, id: ConnId, why: EndReason) {
         let (is_refused, asked) = match why {
-            Parting::Deposed => (false, None),
-            Parting::Refused => (true, None),
-            Parting::Elsewhere(asked) => (true, asked),
+            EndReason::Deposed => (false, None),
+            EndReason::Refused => (true, None),
+            EndReason::Elsewhere(asked) => (true, asked),
         };
-        let confirms = matches!(why, Parting::Elsewhere(_));
+        let confirms = matches!(why, EndReason::Elsewhere(_));
         let durable = self.core.shard.journal.durable();
         self.unblock_quietly_if(id, |c| {
             let waits = matches!(
@@ -408,7 +416,7 @@ impl Executor {
     /// Ends the sessions of all forwarded clients, because this node is no longer the primary.
     pub(crate) fn end_guests(&mut self) {
         for id in self.passing.all_guests() {
-            self.end_guest(id, Parting::Deposed);
+            self.end_guest(id, EndReason::Deposed);
         }
     }
 

@@ -89,7 +89,7 @@ impl Executor {
     /// `CLIENT PAUSE`, since the next leader's clock may be behind. The exception is a shard with
     /// an external replica: someone may be waiting for that replica to reach the end of the stream.
     #[inline(always)]
-    pub(crate) fn keeps_still(&self, command: &'static Command, argv: &[&[u8]]) -> bool {
+    pub(crate) fn read_must_not_write(&self, command: &'static Command, argv: &[&[u8]]) -> bool {
         let is_still =
             self.core.pause.is_some() && (!self.core.shard.gated || self.followers.is_active());
         let Some(slots) = self.core.shard.served.paused() else {

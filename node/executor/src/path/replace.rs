@@ -35,7 +35,7 @@ impl Executor {
         self.scripts.forget_functions();
         self.core.fx.reset_stream();
         self.core.shard.gate.clear();
-        self.listeners.tell_changes(&mut self.core, None);
+        self.listeners.notify_changes(&mut self.core, None);
         old
     }
 

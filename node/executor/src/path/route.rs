@@ -2,7 +2,7 @@
 //! later, or leaves it to another node.
 
 use crate::connection::ConnId;
-use crate::connection::guest::Parting;
+use crate::connection::guest::EndReason;
 use crate::durable::modules;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
@@ -166,12 +166,12 @@ impl Executor {
         if is_guest && elsewhere.is_for_primary() && !is_own {
             let why = match elsewhere {
                 Elsewhere::Route(Route::Ask(_, to)) if self.are_gone(id, entry, argv) => {
-                    Parting::Elsewhere(Some(to.node))
+                    EndReason::Elsewhere(Some(to.node))
                 }
                 Elsewhere::Route(Route::Ask(..) | Route::Moved(..) | Route::TryAgain) => {
-                    Parting::Elsewhere(None)
+                    EndReason::Elsewhere(None)
                 }
-                _ => Parting::Refused,
+                _ => EndReason::Refused,
             };
             self.end_guest(id, why);
             return Err(());
@@ -248,7 +248,7 @@ impl Executor {
             return Err(Elsewhere::Route(route));
         }
         if wanted.flushes
-            && let Some(text) = self.migrate.kept_from_flushes(&self.core)
+            && let Some(text) = self.migrate.flush_refusal(&self.core)
         {
             return Err(Elsewhere::Refused(text));
         }
@@ -316,7 +316,7 @@ impl Executor {
                     .core
                     .shard
                     .leadership
-                    .is_soon_led(self.core.now.mono_ms());
+                    .expects_leader_soon(self.core.now.mono_ms());
             if wanted.write && !has_slot && is_unled {
                 // Wait, as for writes with keys: this node may be the next leader and already be
                 // advertised as such.
@@ -340,7 +340,7 @@ impl Executor {
         // logged again. A queued command is throttled later, with its `EXEC`.
         let has_begun = id == ConnId::SCRIPT || self.large_writes.executing().is_some();
         let goes_on = has_begun || self.is_only_queued(id, entry);
-        if self.core.shard.gated && wanted.may_write && !goes_on && self.core.holds_writes_back() {
+        if self.core.shard.gated && wanted.may_write && !goes_on && self.core.throttles_writes() {
             return Err(Elsewhere::Behind);
         }
         Ok(slot)
@@ -437,7 +437,7 @@ impl Executor {
                     .core
                     .shard
                     .leadership
-                    .is_soon_led(self.core.now.mono_ms())
+                    .expects_leader_soon(self.core.now.mono_ms())
             {
                 return Err(Elsewhere::Soon);
             }
@@ -500,7 +500,7 @@ impl Executor {
                     .core
                     .shard
                     .leadership
-                    .is_soon_led(self.core.now.mono_ms()) =>
+                    .expects_leader_soon(self.core.now.mono_ms()) =>
             {
                 Elsewhere::Soon
             }

@@ -118,20 +118,20 @@ impl Executor {
     }
 
     /// Executes a server command without a client. Returns its error, if any.
-    pub(crate) fn run_for_nobody(
+    pub(crate) fn run_without_client(
         &mut self,
         db: u16,
         run: ServerFn,
         argv: &[&[u8]],
     ) -> Option<String> {
-        let reply = self.answer_nobody(db, Proto::Resp2, run, argv);
+        let reply = self.reply_without_client(db, Proto::Resp2, run, argv);
         let error = reply.strip_prefix(b"-")?;
         Some(String::from_utf8_lossy(error).trim_end().to_owned())
     }
 
     /// Executes a server command without a client and returns its reply. As in a transaction the
     /// command cannot block, since nothing would resume it.
-    pub(crate) fn answer_nobody(
+    pub(crate) fn reply_without_client(
         &mut self,
         db: u16,
         proto: Proto,

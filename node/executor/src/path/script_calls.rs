@@ -21,7 +21,7 @@ const DEBUG_BYTES_MAX: usize = 1 << 20;
 
 impl Access<'_> {
     /// Checks whether the script may execute a command.
-    fn judge(&mut self, entry: &'static Entry, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
+    fn check_command(&mut self, entry: &'static Entry, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
         let (ex, run) = (&mut *self.ex, &mut *self.run);
         let id = ConnId::SCRIPT;
         ex.permits(Caller::Script(run), id, entry, argv)?;
@@ -71,7 +71,7 @@ impl Server for Access<'_> {
                     "-ERR unknown subcommand '{sub}'. Try {upper} HELP."
                 ))
             }
-            Some(entry) => match self.judge(entry, argv) {
+            Some(entry) => match self.check_command(entry, argv) {
                 Ok(()) => Ok(entry),
                 Err(refusal) => Err(self.ex.core.worded(&refusal.for_script()).into_owned()),
             },

@@ -7,7 +7,7 @@
 use crate::connection::passed::Split;
 use crate::connection::{ConnId, Connection};
 use crate::executor::Executor;
-use crate::passing::places::may_go_along;
+use crate::passing::places::may_forward_in_transaction;
 use crate::passing::relay::wait_for_answers;
 use holdfast_resp::skip::Skip;
 use holdfast_resp::write;
@@ -21,7 +21,8 @@ impl Executor {
         let multi = self.core.conns.get_mut(id)?.transaction.multi_mut()?;
         let is_local = |argv: &[Box<[u8]>]| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            (table.find(&argv)).is_some_and(|entry| !may_go_along(table, entry, is_server))
+            (table.find(&argv))
+                .is_some_and(|entry| !may_forward_in_transaction(table, entry, is_server))
         };
         if !multi.queue.iter().any(|argv| is_local(argv)) {
             return None;
@@ -67,7 +68,7 @@ impl Executor {
         for local in split.queue {
             if let Some(argv) = local {
                 self.core.fx.begin_unit();
-                self.go_on_with_transaction(id, vec![argv]);
+                self.continue_transaction(id, vec![argv]);
                 self.core.settle_unit();
             } else if let Ok((len, _)) = Skip::default().on_bytes(elements) {
                 let (element, rest) = elements.split_at(len);

@@ -118,11 +118,11 @@ impl Executor {
     /// Stage 1.
     #[inline(always)]
     fn prepare(&mut self, Attempt { id, entry, .. }: Attempt<'_>) -> ControlFlow<(), Client> {
-        if self.core.settings.certificates_name_users {
+        if self.core.settings.client_certificates_authenticate_users {
             self.access.log_in_by_certificate(&mut self.core, id);
         }
         if entry.special == Special::Exec {
-            self.forget_doomed(id);
+            self.drop_aborted_queue(id);
         }
         let Some(c) = self.core.conns.get_mut(id) else {
             return Break(());

@@ -26,7 +26,7 @@ const SLOT_CHANGES: [&str; 5] = [
 impl Executor {
     /// Drops the queue of a transaction that `EXEC` will abort. This precedes checks such as
     /// routing, so that the client gets the real reason for the abort.
-    pub(crate) fn forget_doomed(&mut self, id: ConnId) {
+    pub(crate) fn drop_aborted_queue(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id)
             && c.transaction.is_doomed()
             && let Some(multi) = c.transaction.multi_mut()
@@ -79,10 +79,10 @@ impl Executor {
         let asks_cluster =
             self.core.settings.mode.is_cluster() && multi.queue.iter().any(asks_cluster);
         if asks_cluster && multi.queue.iter().all(in_turn) {
-            return self.exec_in_turn(id, multi.queue.into());
+            return self.exec_sequentially(id, multi.queue.into());
         }
         self.core.fx.begin_unit();
-        let queue = self.go_on_with_transaction(id, std::mem::take(&mut multi.queue));
+        let queue = self.continue_transaction(id, std::mem::take(&mut multi.queue));
         if self.scripts.is_paused() {
             return;
         }
@@ -95,7 +95,7 @@ impl Executor {
 
     /// Executes a transaction's commands and ends its unit of effects. If a script among them is
     /// suspended, the remaining commands wait with it. Returns the commands that were executed.
-    pub(crate) fn go_on_with_transaction(
+    pub(crate) fn continue_transaction(
         &mut self,
         id: ConnId,
         mut queue: Vec<OwnedArgv>,
@@ -142,7 +142,7 @@ impl Executor {
     /// Slot changes at the start are sent together. `valkey-cli --cluster fix` deletes a slot and
     /// adds it again with the next command. If other nodes saw only the deletion, a node that is
     /// importing the slot manually would claim it, and the keys here would be deleted.
-    fn exec_in_turn(&mut self, id: ConnId, mut queue: VecDeque<OwnedArgv>) {
+    fn exec_sequentially(&mut self, id: ConnId, mut queue: VecDeque<OwnedArgv>) {
         let first = self.core.next_deferred;
         let changes = self.count_slot_changes(id, &queue);
         self.core.control.gather();
@@ -186,9 +186,9 @@ impl Executor {
         queue.iter().take_while(is_change).count()
     }
 
-    /// Continues a sequential transaction (see `exec_in_turn`) after one of its commands was
+    /// Continues a sequential transaction (see `exec_sequentially`) after one of its commands was
     /// answered.
-    pub(crate) fn go_on_in_turn(&mut self, id: ConnId) {
+    pub(crate) fn continue_sequential_exec(&mut self, id: ConnId) {
         while let Some(c) = self.core.conns.get_mut(id)
             && matches!(c.state, State::Ready)
             && let Some(whole) = &mut c.in_turn
@@ -196,14 +196,14 @@ impl Executor {
             let is_open = c.close == Close::Open;
             match whole.queue.pop_front() {
                 Some(argv) if is_open => self.execute_owned(id, &argv),
-                _ => self.end_in_turn(id),
+                _ => self.end_sequential_exec(id),
             }
             self.core.mark_dirty(id);
         }
     }
 
     /// Completes a sequential transaction once all its commands are answered.
-    fn end_in_turn(&mut self, id: ConnId) {
+    fn end_sequential_exec(&mut self, id: ConnId) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };

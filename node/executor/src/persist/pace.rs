@@ -87,7 +87,7 @@ mod tests {
     /// For various step costs and turn intervals, the snapshot keeps to its share and no turn takes
     /// much more than the maximum credit.
     #[test]
-    fn half_of_the_time_is_given() {
+    fn snapshot_gets_half_of_the_time() {
         for (cost_us, every_us) in [(8, 50), (8, 1000), (100, 300), (900, 1000), (20, 3000)] {
             let mut pace = Pace::new(0);
             let (mut now, mut worked, mut longest) = (0, 0, 0);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dear_step_is_paid_back() {
+    fn expensive_step_delays_later_steps() {
         let mut pace = Pace::new(1_000_000);
         assert!(pace.take_step());
         pace.learn(20_000);

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 /// Number of keys per step, which takes about 10 µs.
 const STEP_KEYS: usize = 32;
 /// Number of steps between checks of the actual CPU time against [`TURN_US`].
-const STEPS_UNSEEN: usize = 4;
+const STEPS_PER_TIME_CHECK: usize = 4;
 /// CPU time limit per turn, equal to the maximum credit of [`Pace`].
 const TURN_US: u64 = 300;
 /// Limit on the bytes serialized per turn. Long strings come in chunks of up to a megabyte, whose
@@ -127,7 +127,7 @@ impl Saving {
             // Check the real CPU time too, because cache misses can make these steps slower than
             // estimated.
             unseen += 1;
-            if unseen == STEPS_UNSEEN {
+            if unseen == STEPS_PER_TIME_CHECK {
                 unseen = 0;
                 if host.thread_cpu_us().saturating_sub(begin_us) > TURN_US {
                     break;
@@ -378,7 +378,7 @@ impl Persistence {
         // Only the disk throttles clients. A slow replica is disconnected at its output limit
         // instead.
         let is_copy = following.is_copy(core);
-        self.give_up_stuck_save(core, is_copy);
+        self.abort_stuck_save(core, is_copy);
         let savings = [self.saving.as_mut(), log.rewriting_mut()];
         let engine = &mut core.engine;
         let mut savings = savings.into_iter().flatten();
@@ -387,7 +387,7 @@ impl Persistence {
 
     /// Aborts the save if the disk hangs while clients wait, since they may not need the disk
     /// otherwise. A new save starts when the disk recovers.
-    fn give_up_stuck_save(&mut self, core: &mut Core, is_copy: bool) {
+    fn abort_stuck_save(&mut self, core: &mut Core, is_copy: bool) {
         let now_ms = core.now.mono_ms();
         let Some(saving) = &mut self.saving else {
             return;
@@ -427,7 +427,7 @@ impl Persistence {
     }
 
     /// Aborts the background save if it still has keys to serialize.
-    pub(crate) fn give_up_unfinished_save(
+    pub(crate) fn abort_unfinished_save(
         &mut self,
         core: &mut Core,
         log: &mut AppendOnly,
@@ -469,7 +469,7 @@ impl Persistence {
     }
 
     /// Aborts the background save because the data is being replaced.
-    pub(crate) fn give_up_replaced_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
+    pub(crate) fn abort_replaced_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
         if self.is_saving() {
             tracing::warn!(
                 "Background saving aborted: this node's data was replaced with a \

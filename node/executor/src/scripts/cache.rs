@@ -146,17 +146,17 @@ impl Cache {
 
     /// Adds a script without compiling it, or marks it as used if it is already cached. If
     /// `announces` is set, a new script is recorded as a change.
-    pub fn store(&mut self, sha: [u8; 20], body: &[u8], for_good: bool, announces: bool) {
+    pub fn store(&mut self, sha: [u8; 20], body: &[u8], pinned: bool, announces: bool) {
         match self.scripts.get_mut(&sha) {
             Some(Cached { used: None, .. }) => {}
             Some(cached) => {
                 self.uses += 1;
-                self.passing -= usize::from(for_good);
-                cached.used = (!for_good).then_some(self.uses);
+                self.passing -= usize::from(pinned);
+                cached.used = (!pinned).then_some(self.uses);
             }
             None => {
                 let Ok(head) = Head::of(body) else { return };
-                self.insert(sha, body, head.flags, for_good);
+                self.insert(sha, body, head.flags, pinned);
                 if announces {
                     self.note(Change::Script(sha));
                 }
@@ -173,7 +173,7 @@ impl Cache {
         interpreter: &mut Interpreter,
         sha: [u8; 20],
         body: &[u8],
-        for_good: bool,
+        pinned: bool,
     ) -> Result<(Known, u64), String> {
         let head = Head::of(body)?;
         if !head.engine.eq_ignore_ascii_case(b"lua") {
@@ -185,7 +185,7 @@ impl Cache {
             .map_err(|text| format!("Error compiling script (new function): {text}"))?;
         let mut evicted = 0;
         if !self.scripts.contains_key(&sha) {
-            evicted = self.insert(sha, body, head.flags, for_good);
+            evicted = self.insert(sha, body, head.flags, pinned);
             self.note(Change::Script(sha));
         }
         (self.scripts.entry(sha)).and_modify(|cached| cached.script = Some(script));
@@ -195,21 +195,21 @@ impl Cache {
     }
 
     /// Adds the text of a new script. Returns the number of scripts evicted for it.
-    fn insert(&mut self, sha: [u8; 20], body: &[u8], flags: Option<u8>, for_good: bool) -> u64 {
+    fn insert(&mut self, sha: [u8; 20], body: &[u8], flags: Option<u8>, pinned: bool) -> u64 {
         let mut evicted = 0;
-        while !for_good && self.passing >= KEPT_MAX {
+        while !pinned && self.passing >= KEPT_MAX {
             self.forget_oldest();
             evicted += 1;
         }
         self.uses += 1;
         self.additions += 1;
-        self.passing += usize::from(!for_good);
+        self.passing += usize::from(!pinned);
         self.body_bytes += body.len();
         let cached = Cached {
             script: None,
             flags,
             body: body.into(),
-            used: (!for_good).then_some(self.uses),
+            used: (!pinned).then_some(self.uses),
             announced: self.additions,
         };
         self.scripts.insert(sha, cached);
@@ -295,7 +295,7 @@ mod tests {
     use holdfast_engine::Rng;
 
     #[test]
-    fn first_lines() {
+    fn shebang_lines_are_parsed() {
         let flags = |text: &str| Head::of(text.as_bytes()).map(|head| head.flags);
         assert_eq!(flags("return 1"), Ok(None));
         assert_eq!(flags("#!lua\nreturn 1"), Ok(Some(0)));
@@ -310,13 +310,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_is_forgotten() {
+    fn least_recently_used_script_is_evicted() {
         let mut lua = Scripts::default().take(Kind::Script, &mut Rng::new(0));
         let mut cache = Cache::default();
         let sha = |i: usize| holdfast_script::sha1(&i.to_ne_bytes());
-        let mut add = |cache: &mut Cache, i: usize, for_good| {
+        let mut add = |cache: &mut Cache, i: usize, pinned| {
             let body = format!("return {i}");
-            let added = cache.add(&mut lua, sha(i), body.as_bytes(), for_good);
+            let added = cache.add(&mut lua, sha(i), body.as_bytes(), pinned);
             added.map(|(_, evicted)| evicted)
         };
         for i in 0..KEPT_MAX {

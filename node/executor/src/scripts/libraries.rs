@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn several_are_restored_or_none() {
+    fn restore_is_atomic() {
         let mut lua = Scripts::default().take(Kind::Function, &mut Rng::new(0));
         let mut loaded = Loaded::default();
         loaded

@@ -224,9 +224,9 @@ impl Scripts {
         core: &mut Core,
         sha: [u8; 20],
         body: &[u8],
-        for_good: bool,
+        pinned: bool,
     ) -> Result<Known, String> {
-        if for_good {
+        if pinned {
             self.cache.keep(&sha);
         }
         if let Some(known) = self.cache.find(&sha) {
@@ -234,7 +234,7 @@ impl Scripts {
         }
         let mut interpreter = self.take(Kind::Script, &mut core.rng);
         let cache = &mut self.cache;
-        let added = cache.add(&mut interpreter, sha, body, for_good);
+        let added = cache.add(&mut interpreter, sha, body, pinned);
         self.give_back(Kind::Script, interpreter);
         let (known, evicted) = added?;
         core.stats.evicted_scripts += evicted;

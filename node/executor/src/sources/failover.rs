@@ -38,7 +38,7 @@ impl Executor {
             true => self.aof.kept_offset(&self.core, &self.following),
             // A durable replica that has long been without a leader serves no reads.
             false if self.core.is_cut_off() => 0,
-            false => self.core.shard.journal.told_offset(),
+            false => self.core.shard.journal.advertised_offset(),
         };
         let can_take_over = self.following.is_linked() && !self.aof.awaits_base(&self.core);
         let is_loading = self.persist.is_loading_kept_file();
@@ -119,7 +119,7 @@ impl Executor {
     /// Returns `None` if the stream is frozen. A replica that is about to take over has been given
     /// the final offset, and would wait for it forever if the stream grew.
     pub fn send_setslot(&mut self, argv: &[Bytes]) -> Option<(u64, usize)> {
-        if self.following.is_stream_still(&self.core) {
+        if self.following.is_stream_frozen(&self.core) {
             return None;
         }
         let count = self.followers.know_setslot().count();

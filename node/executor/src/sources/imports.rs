@@ -30,7 +30,7 @@ impl Executor {
     /// Returns whether slots may be granted to another node now. They may not while a replica is
     /// about to take over, because it might not learn of their new owner in time.
     pub fn may_grant_slots(&self) -> bool {
-        moves_plainly(&self.core) && !self.following.makes_way() && !self.is_stopping()
+        moves_plainly(&self.core) && !self.following.is_being_replaced() && !self.is_stopping()
     }
 
     /// Makes `conn` the link of a migration job in a plain shard, and hides the job's slots from
@@ -48,7 +48,7 @@ impl Executor {
         slots: &SlotRanges,
     ) -> Result<(), String> {
         self.flush_effects();
-        if self.following.makes_way() {
+        if self.following.is_being_replaced() {
             // The successor has been given the final offset, so the stream must not grow.
             return Err("A failover is in progress".into());
         }
@@ -96,7 +96,7 @@ impl Executor {
         if self.core.shard.leadership.role() == ShardRole::Replica {
             return Dropping::NotOurs;
         }
-        if self.persist.is_loading() || self.following.makes_way() {
+        if self.persist.is_loading() || self.following.is_being_replaced() {
             return Dropping::Later;
         }
 

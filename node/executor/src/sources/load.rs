@@ -13,7 +13,7 @@ use holdfast_engine::LoadBatch;
 use holdfast_resp::write;
 
 /// Number of key batches inserted per turn, which takes on the order of 100 µs.
-const BATCHES_A_TURN: usize = 2;
+const BATCHES_PER_TURN: usize = 2;
 
 impl Executor {
     /// Enables persistence, and starts loading the data file if there is one. Must be called before
@@ -127,7 +127,7 @@ impl Executor {
     /// Processes some of the data read from an RDB file. At the end of the file, returns whether
     /// the load succeeded.
     fn load_some(&mut self) -> Option<bool> {
-        for _ in 0..BATCHES_A_TURN {
+        for _ in 0..BATCHES_PER_TURN {
             match self.persist.read_step(&mut self.core, &mut self.aof) {
                 Step::More => {}
                 Step::Waits => return None,
@@ -144,7 +144,7 @@ impl Executor {
                 }
                 Step::Script(body) => self.keep_script_of_file(&body),
                 Step::Keys(batch) => {
-                    self.go_on_with_history();
+                    self.resume_replication_history();
                     self.tell_expired(&batch);
                     if let Err(e) =
                         self.persist
@@ -195,7 +195,7 @@ impl Executor {
         tracing::info!("DB loaded from disk: {:.3} seconds", us as f64 / 1e6);
         self.core.host.on_ready(&self.core.config);
         self.persist.update_restrictions(&self.core, &self.aof);
-        self.go_on_with_history();
+        self.resume_replication_history();
         self.lose_slots(lost);
     }
 

@@ -22,10 +22,10 @@ use holdfast_slot_migration::{ShardSlots, SlotRecord};
 impl Executor {
     /// Returns the error text if `REPLICAOF` is not allowed under `durability quorum`. `host` is
     /// the new primary, or `None` for `REPLICAOF NO ONE`.
-    pub(crate) fn kept_from_following(&mut self, host: Option<&str>) -> Option<&'static str> {
-        let kept_from_flushes = self.migrate.kept_from_flushes(&self.core);
+    pub(crate) fn follow_refusal(&mut self, host: Option<&str>) -> Option<&'static str> {
+        let flush_refusal = self.migrate.flush_refusal(&self.core);
         self.following
-            .kept_from_following(&self.core, host, kept_from_flushes)
+            .follow_refusal(&self.core, host, flush_refusal)
     }
 
     /// Returns whether `reason` is overridden because writes are paused and `holdfast migrate` has
@@ -83,7 +83,7 @@ impl Executor {
         host: String,
         port: u16,
     ) -> Result<JournalPos, &'static str> {
-        if let Some(text) = self.kept_from_following(Some(&host)) {
+        if let Some(text) = self.follow_refusal(Some(&host)) {
             return Err(text);
         }
         let owns_slots = |slots: &ShardSlots| !slots.owned().is_empty();
@@ -336,7 +336,7 @@ impl Executor {
             // The next entry must contain only this effect.
             self.flush_effects();
             let spans = end_long_key(&mut self.core, &key);
-            self.pour_effects(Some((unit, &spans[..])));
+            self.append_effects(Some((unit, &spans[..])));
         }
         true
     }

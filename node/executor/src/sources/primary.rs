@@ -207,7 +207,7 @@ impl Executor {
         self.following.note_continued(link);
         self.on_handed_over();
         if self.core.settings.mode.is_durable() {
-            self.following.go_on_logged(id);
+            self.following.resume_logged(id);
             return true;
         }
         if let Some(id) = id.filter(|id| id != self.followers.id()) {

@@ -351,7 +351,7 @@ impl Server for Replay<'_> {
                     mono_us: self.run.now.mono_us + us,
                 });
                 let f = ex.functions[f];
-                reply.extend_from_slice(&ex.answer_nobody(self.state.db, proto, f, argv));
+                reply.extend_from_slice(&ex.reply_without_client(self.state.db, proto, f, argv));
             }
         }
         Ok(Called::Answered)

@@ -149,7 +149,7 @@ impl Executor {
                 &mut self.passing,
                 &state.fx.take_events(),
             );
-            self.listeners.tell_changes(&mut self.core, None);
+            self.listeners.notify_changes(&mut self.core, None);
             for (db, key) in state.fx.take_ready().iter() {
                 self.core.fx.signal_ready(db, key);
             }
@@ -241,7 +241,7 @@ impl Executor {
         if let Some(before) = self.replica() {
             // Outcomes of the old shard's records may still be stored, so their ids must not be
             // reused.
-            journal.replica_mut().continue_names(before);
+            journal.replica_mut().continue_ids(before);
         }
         self.fail_held_writes();
         self.restart_large_writes();

@@ -50,7 +50,7 @@ fn is_message(entry: &Entry) -> bool {
 }
 
 /// Returns whether a command sets a relative TTL. Redis before 7 replicates such commands verbatim.
-fn counts_from_now(argv: &[&[u8]]) -> bool {
+fn has_relative_ttl(argv: &[&[u8]]) -> bool {
     let [name, _, rest @ ..] = argv else {
         return false;
     };
@@ -299,7 +299,7 @@ impl Executor {
         }
         let begun_ns = stream.begun_ns;
         match std::mem::take(&mut stream.in_transaction) {
-            true => self.execute_whole(stream, unit),
+            true => self.execute_transaction(stream, unit),
             false => self.execute_streamed(stream, argv),
         }
         let used = SlotTraffic {
@@ -377,7 +377,7 @@ impl Executor {
     /// Cluster commands about slots are omitted. Holdfast skips them in a file, but a Valkey server
     /// started from the file would reclaim slots that have since moved to another node.
     fn how_logged(&self, argv: &[&[u8]]) -> Logged {
-        if counts_from_now(argv) {
+        if has_relative_ttl(argv) {
             return Logged::Effects;
         }
         match self.find_streamed(argv) {
@@ -393,7 +393,7 @@ impl Executor {
     }
 
     /// Executes a transaction atomically.
-    fn execute_whole(&mut self, stream: &mut Incoming, data: &[u8]) {
+    fn execute_transaction(&mut self, stream: &mut Incoming, data: &[u8]) {
         let mut parser = RequestParser::new();
         let mut at = 0;
         let is_logged = self.core.fx.enabled();
@@ -530,7 +530,7 @@ impl Executor {
             // the append-only file, and current subscribers must not receive them again.
             Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
             Run::Server(f) => {
-                if let Some(error) = self.run_for_nobody(stream.db, self.functions[f], argv) {
+                if let Some(error) = self.run_without_client(stream.db, self.functions[f], argv) {
                     self.complain(argv, &error);
                 }
             }

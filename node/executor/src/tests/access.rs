@@ -45,7 +45,7 @@ fn commands_are_checked_when_they_come_when_queued_and_when_executed() {
 }
 
 #[test]
-fn who_waits_for_a_key_is_checked_again() {
+fn blocked_client_is_checked_again() {
     let mut t = Test::new(false);
     let (admin, user) = clients(&mut t, "+@all ~a*");
     t.send(user, "BLPOP a 0\n");
@@ -70,7 +70,7 @@ fn a_transaction_is_checked_against_the_databases_that_it_selects() {
 
 /// Held slots contain the keys of all databases.
 #[test]
-fn held_slots_are_for_who_may_access_all_databases() {
+fn held_slot_commands_require_access_to_all_databases() {
     let mut t = Test::new(false);
     let (_, user) = clients(&mut t, "+@all ~* db=0");
     for name in ["ADOPT", "DROP", "EXPORT"] {
@@ -98,7 +98,7 @@ fn patterns_of_sort_need_all_keys() {
 /// Keys, groups and consumers may have the same names as options, which must not confuse key
 /// extraction.
 #[test]
-fn no_name_hides_a_key() {
+fn option_like_names_do_not_hide_keys() {
     let mut t = Test::new(false);
     let (admin, user) = clients(&mut t, "+@all ~a* ~BY ~STREAMS");
     t.send(admin, "SET b 1\n");
@@ -112,7 +112,7 @@ fn no_name_hides_a_key() {
 }
 
 #[test]
-fn clients_go_with_their_users() {
+fn clients_are_closed_when_their_user_is_deleted_or_restricted() {
     let mut t = Test::new(false);
     let (admin, user) = clients(&mut t, "+@all ~* &a*");
     t.send(user, "SUBSCRIBE a1\n");
@@ -158,7 +158,7 @@ fn refusals_are_logged() {
 }
 
 #[test]
-fn a_configuration_with_users_is_judged_by_line() {
+fn user_directives_are_validated() {
     let of = |args: &[&str]| config::from_args(args).map_err(|e| e.reason);
     assert!(of(&["--user", "a", "on", "+eval", "-module", "~*"]).is_ok());
     let wrong = of(&["--user", "a", "on", "+nothing"]).expect_err("no command");
@@ -204,7 +204,7 @@ fn nodes_join_as_users_who_may_replicate() {
 
 /// Certificate authentication needs no password.
 #[test]
-fn a_certificate_lets_in_whom_it_names_if_that_user_may_log_in() {
+fn certificate_authenticates_its_user_if_enabled() {
     let directives = [("requirepass", "x"), ("tls-auth-clients-user", "CN")];
     let mut t = Test::with(false, &directives);
     let admin = t.connect();
@@ -229,7 +229,7 @@ fn a_certificate_lets_in_whom_it_names_if_that_user_may_log_in() {
 
 /// If the default user were not saved completely, the next startup could allow anyone in.
 #[test]
-fn a_rewritten_configuration_says_all_of_the_default_user() {
+fn rewritten_configuration_preserves_the_default_user() {
     for rules in [
         "off",
         ">y",
@@ -283,7 +283,7 @@ fn no_command_reaches_a_database_that_its_user_may_not_access() {
 
 /// Otherwise they would keep receiving messages that they may no longer read.
 #[test]
-fn subscribers_go_when_their_channels_are_taken_away() {
+fn subscribers_are_closed_when_they_lose_channel_access() {
     for (subscribe, stays) in [
         ("SUBSCRIBE a1", false),
         ("PSUBSCRIBE a*", false),
@@ -349,7 +349,7 @@ impl Host for OneFile {
 
 /// Otherwise a restart could readmit a locked-out user, or lock out a valid one.
 #[test]
-fn users_are_as_they_were_saved() {
+fn acl_load_restores_the_saved_users() {
     let mut t = Test::new(false);
     let (file, admin) = (OneFile::default(), t.connect());
     t.send(admin, "ACL SAVE\nACL LOAD\n");

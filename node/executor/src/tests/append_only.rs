@@ -30,12 +30,12 @@ use std::sync::atomic::Ordering;
 fn append(t: &mut Test, bytes: &[u8], end: u64) {
     let journal = t.ex.core.shard.journal.plain().expect("no log of a shard");
     journal.set_position(JournalPos(end));
-    t.ex.pour(Piece::of_file(bytes));
+    t.ex.write_to_sinks(Piece::of_file(bytes));
 }
 
 /// A rewrite created the next file but could not open it, so writes continued in the previous one.
 #[test]
-fn a_file_that_was_cut_is_loaded_if_those_behind_it_are_empty() {
+fn truncated_file_is_loaded_if_later_files_are_empty() {
     let whole = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
     let torn = format!("{whole}*3\r\n$3\r\nSE");
     let manifest = "file a seq 1 type i\nfile b seq 2 type i\n";
@@ -113,7 +113,7 @@ fn an_old_file_that_cannot_be_read_stops_the_start() {
 
 /// Otherwise client writes would be lost at the next restart.
 #[test]
-fn a_node_that_cannot_log_ends() {
+fn node_exits_if_the_append_only_file_cannot_be_opened() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
     files.put(
         &dir.join("appendonly.aof.manifest"),
@@ -172,7 +172,7 @@ fn starting_from(incr: &[u8]) -> Test {
 
 /// Redis before 5 wrote such files. Health checks must still get a reply during the load.
 #[test]
-fn others_hear_of_a_load_while_a_long_script_of_the_file_runs() {
+fn clients_get_loading_while_a_long_script_from_the_file_runs() {
     let script = "redis.call('set', 'k', 1) for i = 1, 1000000 do end redis.call('incr', 'k')";
     let mut t = starting(&[&["EVAL", script, "0"], &["INCR", "k"]]);
     while t.ex.is_loading() {
@@ -252,7 +252,7 @@ fn nothing_is_reloaded_while_a_file_is_loaded() {
 
 /// The node crashed before the manifest was renamed into place.
 #[test]
-fn a_file_that_no_manifest_names_is_begun_anew() {
+fn file_missing_from_the_manifest_is_truncated() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
     let path = dir.join("appendonly.aof.1.incr.aof");
     let old = files.replace_file(&path, b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n");
@@ -283,7 +283,7 @@ fn a_node_starts_on_a_full_disk() {
 
 /// An operator who disables the file because the disk is full expects writes to resume.
 #[test]
-fn writes_are_refused_only_for_a_file_that_is_wanted() {
+fn disabling_the_append_only_file_clears_the_write_error() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     files.is_full.store(true, Ordering::Relaxed);
@@ -297,7 +297,7 @@ fn writes_are_refused_only_for_a_file_that_is_wanted() {
 
 /// With reused names, a startup after a crash could read a mix of old and new files.
 #[test]
-fn files_that_are_begun_while_the_server_runs_have_no_old_names() {
+fn enabling_appendonly_at_runtime_uses_new_file_names() {
     let (mut t, files, dir) = node(&[]);
     let manifest = |n: u8| {
         format!(
@@ -322,7 +322,7 @@ fn files_that_are_begun_while_the_server_runs_have_no_old_names() {
 
 /// Otherwise the disk would stay full.
 #[test]
-fn a_base_goes_that_no_manifest_can_name() {
+fn base_is_removed_if_the_manifest_cannot_be_written() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let id = t.connect();
@@ -341,7 +341,7 @@ fn a_base_goes_that_no_manifest_can_name() {
 
 /// The file may have been completed just as the rewrite was cancelled.
 #[test]
-fn a_base_goes_that_is_given_up() {
+fn base_of_a_cancelled_rewrite_is_removed() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let id = t.connect();
@@ -392,7 +392,7 @@ fn a_rewrite_is_not_followed_by_another_one_at_once() {
 
 /// The next startup looks for the data only in the append-only file.
 #[test]
-fn a_first_base_that_was_put_off_is_written_at_the_end() {
+fn postponed_first_base_is_written_at_shutdown() {
     let (mut t, files, dir) = node(&[]);
     t.ex.persist.enable();
     let id = t.connect();
@@ -432,7 +432,7 @@ fn a_scheduled_save_waits_for_a_rewrite() {
 
 /// Immediate retries would keep a nearly full disk full and the executor busy.
 #[test]
-fn a_first_base_that_has_failed_is_put_off() {
+fn failed_first_base_is_retried_after_a_delay() {
     let (mut t, files, _) = node(&[]);
     t.ex.persist.enable();
     let id = t.connect();
@@ -475,7 +475,7 @@ fn rewrites_that_cannot_begin_leave_few_files() {
 
 /// Each attempt blocks on the disk and logs an error.
 #[test]
-fn rewrites_for_which_there_is_no_room_are_put_off() {
+fn rewrites_back_off_on_a_full_disk() {
     let (mut t, files, _) = node(&[
         ("appendonly", "yes"),
         ("auto-aof-rewrite-min-size", "1"),
@@ -517,7 +517,7 @@ fn a_rewrite_begins_when_little_is_left_to_be_synced() {
 
 /// `no-appendfsync-on-rewrite` avoids adding load to a busy disk.
 #[test]
-fn syncs_rest_while_other_files_are_written_if_that_is_wanted() {
+fn no_appendfsync_on_rewrite_suspends_syncs() {
     for command in ["BGREWRITEAOF\n", "BGSAVE\n"] {
         let (mut t, files, _) = node(&[
             ("appendonly", "yes"),
@@ -536,7 +536,7 @@ fn syncs_rest_while_other_files_are_written_if_that_is_wanted() {
 
 /// Writes made just before the script must still be synced.
 #[test]
-fn the_disk_is_told_of_each_second_while_a_script_runs() {
+fn periodic_sync_continues_while_a_script_runs() {
     let (mut t, disk) = node_on_slow_disk();
     t.slice_scripts();
     let id = t.connect();
@@ -549,7 +549,7 @@ fn the_disk_is_told_of_each_second_while_a_script_runs() {
 
 /// The path may be a regular file, or belong to another user.
 #[test]
-fn a_node_that_logs_nothing_needs_no_directory_for_that() {
+fn appendonlydir_is_not_needed_without_appendonly() {
     let (mut t, files, dir) = node(&[]);
     files.put(&dir, b"");
     assert_eq!(t.ex.begin_persistence(), Ok(()));
@@ -557,7 +557,7 @@ fn a_node_that_logs_nothing_needs_no_directory_for_that() {
 
 /// Otherwise the next startup would look for a missing base.
 #[test]
-fn no_manifest_names_a_primarys_file_behind_which_nothing_can_be_logged() {
+fn primarys_file_is_not_made_a_base_if_appending_fails() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
     let file = t.ex.core.config.path("dump.rdb");
     files.replace_file(&file, b"VALKEY").expect("a file");
@@ -603,7 +603,7 @@ fn only_the_file_that_was_loaded_becomes_a_base() {
 /// The replica may take over and then crash. Its former primary, which has acknowledged every
 /// write, then replicates from it.
 #[test]
-fn a_replica_has_what_is_on_its_disk() {
+fn replica_reports_only_synced_offsets_with_appendfsync_always() {
     let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
     let end = 100 + set.len() as u64;
     for (policy, known) in [("always", 100), ("everysec", end)] {
@@ -688,7 +688,7 @@ fn a_replicas_file_has_what_clients_write_there() {
 
 /// A `SETSLOT` is stale when the file is loaded, and would make Valkey reclaim the slot.
 #[test]
-fn no_file_says_whose_a_slot_was() {
+fn setslot_is_not_written_to_the_append_only_file() {
     let words = ["CLUSTER", "SETSLOT", "1", "STABLE"];
     let mut command = Vec::new();
     write::command(&mut command, &words);
@@ -723,7 +723,7 @@ fn no_file_says_whose_a_slot_was() {
 
 /// Otherwise subscribers would receive them again at the next startup.
 #[test]
-fn no_file_has_messages() {
+fn publish_is_not_written_to_the_append_only_file() {
     for is_replica in [false, true] {
         let (mut t, files, _) = node(&[("appendonly", "yes")]);
         if is_replica {

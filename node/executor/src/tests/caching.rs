@@ -80,7 +80,7 @@ fn an_invalidation_that_waits_too_long_is_sent() {
 }
 
 #[test]
-fn other_memory_invalidates_everything() {
+fn replacing_the_engine_invalidates_everything() {
     let mut t = Test::new(true);
     let a = tracker(&mut t, "");
     t.send(a, "GET k\n");
@@ -120,8 +120,8 @@ fn a_replica_that_is_cut_off_invalidates_everything() {
     t.ex.core.shard.routing = Some(table_of_replica());
     t.ex.on_role(ShardRole::Replica, 2);
     let a = tracker(&mut t, "BCAST");
-    for (unled_s, told) in [(4, String::new()), (5, invalidated("_\n"))] {
-        t.journal().unled_s = Some(unled_s);
+    for (leaderless_s, told) in [(4, String::new()), (5, invalidated("_\n"))] {
+        t.journal().leaderless_s = Some(leaderless_s);
         t.pass(100);
         assert_eq!(t.read(a), told);
     }
@@ -141,7 +141,7 @@ fn a_member_that_was_removed_invalidates_everything() {
 }
 
 #[test]
-fn a_clients_own_invalidation_comes_behind_its_reply() {
+fn own_invalidation_follows_the_reply() {
     let mut t = Test::new(false);
     let a = tracker(&mut t, "");
     t.send(a, "GET k\nSET k 1\nPING\n");
@@ -173,7 +173,7 @@ fn a_long_script_delays_no_invalidation_of_what_was_written_before() {
 }
 
 #[test]
-fn nobody_hears_of_his_own_changes_with_noloop() {
+fn noloop_suppresses_own_invalidations() {
     let mut t = Test::new(false);
     let writer = t.connect();
     for options in ["NOLOOP", "BCAST NOLOOP"] {
@@ -198,7 +198,7 @@ fn expiry_invalidates() {
 /// An expiry is not the client's own change for `NOLOOP`, whichever command detects it. A command
 /// that recreates the key does count as the client's change.
 #[test]
-fn nobody_changes_a_key_by_finding_it_expired() {
+fn lazy_expiry_is_reported_despite_noloop() {
     let mut t = Test::new(false);
     t.ex.core.switches.active_expire = false;
     let a = tracker(&mut t, "BCAST NOLOOP");
@@ -228,7 +228,7 @@ fn messages_that_nobody_reads_count_for_the_clients_memory() {
 }
 
 #[test]
-fn messages_are_redirected_and_a_broken_redirection_is_told() {
+fn messages_are_redirected_and_a_broken_redirection_is_reported() {
     let mut t = Test::new(false);
     let (writer, to) = (t.connect(), t.connect());
     t.send(to, "SUBSCRIBE __redis__:invalidate\n");
@@ -257,7 +257,7 @@ fn messages_are_redirected_and_a_broken_redirection_is_told() {
 }
 
 #[test]
-fn a_table_that_is_too_full_gives_keys_up() {
+fn full_tracking_table_evicts_keys() {
     let mut t = Test::new(false);
     let a = tracker(&mut t, "");
     t.send(a, "CONFIG SET tracking-table-max-keys 3\n");
@@ -320,7 +320,7 @@ fn optin_and_optout_look_at_the_next_command_only() {
 
 /// A blocking command reads its key only once data arrives.
 #[test]
-fn optin_holds_for_what_a_client_waits_for() {
+fn optin_applies_to_blocking_commands() {
     let mut t = Test::new(false);
     let writer = t.connect();
     let a = tracker(&mut t, "OPTIN");

@@ -3,7 +3,7 @@
 //!
 //! Each run is determined by its seed. A failure prints the seed and the most recent actions.
 
-pub(super) use holdfast_fixtures::diary::{Diary, shown_line};
+pub(super) use holdfast_fixtures::diary::{ActionLog, shown_line};
 
 use super::Test;
 use super::large_write::{UnitJournal, journal};
@@ -60,7 +60,7 @@ fn a_member_that_applies_the_log_has_the_same_data() {
 
 struct World {
     words: Words,
-    diary: Diary,
+    diary: ActionLog,
     t: Test,
     /// The other member's data.
     copy: Engine,
@@ -93,7 +93,7 @@ impl World {
         };
         World {
             words: Words::new(seed),
-            diary: Diary::new(seed),
+            diary: ActionLog::new(seed),
             t,
             copy: Engine::new(config, Box::new(DumpCodec::default())),
             clients,

@@ -168,7 +168,7 @@ fn a_replica_that_never_asks_is_not_expected_for_long() {
 }
 
 #[test]
-fn a_primary_ends_behind_a_replica_that_has_yet_to_ask_for_the_stream() {
+fn shutdown_waits_for_a_replica_that_has_not_requested_the_stream() {
     let (mut t, main, _, stream, client) = file_is_sent();
     t.ex.begin_shutdown(ShutdownOptions::default(), None);
     t.pass(1);
@@ -229,7 +229,7 @@ fn a_follower_that_wants_replies_is_closed() {
 }
 
 #[test]
-fn keys_that_are_deleted_are_not_sent_to_the_end() {
+fn flushall_aborts_a_full_sync() {
     let mut t = Test::with(false, &[("rdb-key-save-delay", "1000000")]);
     t.ex.core.host = Box::new(OneWord);
     t.ex.persist.enable();
@@ -280,7 +280,7 @@ fn a_backup_goes_on_although_the_stream_ends_or_grows_too_long() {
 }
 
 #[test]
-fn pieces_of_a_file_may_be_longer_than_a_replicas_output() {
+fn rdb_chunks_are_exempt_from_the_replica_output_limit() {
     let mut t = Test::new(false);
     t.ex.core.host = Box::new(OneWord);
     let (follower, other) = (t.connect(), t.connect());
@@ -310,7 +310,7 @@ fn pieces_of_a_file_may_be_longer_than_a_replicas_output() {
 }
 
 #[test]
-fn what_waits_for_a_replica_evicts_no_keys() {
+fn replica_output_buffers_do_not_cause_eviction() {
     let mut t = Test::new(false);
     t.ex.core.host = Box::new(OneWord);
     let (follower, other) = (t.connect(), t.connect());

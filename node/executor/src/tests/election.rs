@@ -76,7 +76,7 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
 /// A node gets no updates from its shard while it replays its log. A redirection is better than
 /// `-CLUSTERDOWN`, which clients report to the application.
 #[test]
-fn who_reads_its_log_sends_clients_to_the_last_known_owner() {
+fn replaying_node_redirects_to_the_last_known_owner() {
     let directives = [
         ("durability", "quorum"),
         ("cluster-enabled", "yes"),
@@ -144,7 +144,7 @@ fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
 
 /// A client may drop its connection shortly after the command's timeout.
 #[test]
-fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
+fn election_does_not_extend_a_blocking_timeout() {
     let mut t = Test::new(true);
     let (worker, producer) = (t.connect(), t.connect());
     t.ex.core.shard.served.own(SlotSet::full());
@@ -206,7 +206,7 @@ fn a_write_without_keys_waits_for_the_new_leader() {
 
 /// Otherwise the command would pop an element that no client receives.
 #[test]
-fn who_hangs_up_while_nobody_leads_waits_for_no_key_any_more() {
+fn client_that_disconnects_during_an_election_is_unblocked() {
     let mut t = Test::new(true);
     let (worker, producer) = (t.connect(), t.connect());
     t.ex.core.shard.served.own(SlotSet::full());
@@ -227,7 +227,7 @@ fn who_hangs_up_while_nobody_leads_waits_for_no_key_any_more() {
 
 /// Remote subscribers must not see a message about an uncommitted write before local ones do.
 #[test]
-fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
+fn messages_reach_other_nodes_only_after_preceding_writes_commit() {
     let mut t = Test::new(true);
     let (control, mut inbox) = control_queue();
     t.ex.core.control = control;
@@ -291,7 +291,7 @@ fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
 
 /// This also applies on a replica, where nothing else would unblock the reader.
 #[test]
-fn a_reader_that_waits_for_a_key_is_sent_on_when_the_slot_leaves() {
+fn blocked_reader_is_redirected_when_the_slot_moves() {
     let mut t = Test::new(true);
     let reader = t.connect();
     t.ex.core.shard.routing = Some(table_of_replica());
@@ -316,7 +316,7 @@ fn a_reader_that_waits_for_a_key_is_sent_on_when_the_slot_leaves() {
 
 /// A replica that is far behind gets a snapshot, and no later entry records the slot's removal.
 #[test]
-fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
+fn blocked_reader_is_redirected_when_a_snapshot_lacks_the_slot() {
     let mut t = Test::new(false);
     let reader = t.connect();
     let replica = |slots| Replica::new(MemberId([1; 20]), slots);
@@ -344,7 +344,7 @@ fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
 
 /// Proxies send writes to any node that reports the role `master`.
 #[test]
-fn only_who_leads_a_durable_shard_is_a_master() {
+fn only_the_leader_of_a_durable_shard_reports_master() {
     let mut t = Test::new(true);
     let client = t.connect();
     let role = |t: &mut Test| {
@@ -385,7 +385,7 @@ fn a_witness_is_a_replica_of_itself() {
 /// Some clients send keyless commands to an arbitrary cluster node, and follow redirections for
 /// them too.
 #[test]
-fn a_witness_sends_those_on_who_ask_for_data() {
+fn witness_redirects_keyless_data_commands() {
     let mut t = Test::new(false);
     let client = t.connect();
     let mut routing = Routing::clone(&table(2));
@@ -473,7 +473,7 @@ fn a_replica_names_its_primary_by_its_address() {
 
 /// The shard may have continued without this replica.
 #[test]
-fn a_replica_that_hears_no_leader_does_not_answer_for_ever() {
+fn replica_without_a_leader_stops_serving_reads() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
     let reader = t.connect();
     let follow = |t: &mut Test, reads_when_down| {
@@ -493,8 +493,8 @@ fn a_replica_that_hears_no_leader_does_not_answer_for_ever() {
     assert_eq!(t.read(reader), "+OK\n");
     let waiting = t.connect();
     t.send(waiting, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");
-    let get = |t: &mut Test, unled_s| {
-        t.journal().unled_s = unled_s;
+    let get = |t: &mut Test, leaderless_s| {
+        t.journal().leaderless_s = leaderless_s;
         t.pass(100);
         t.send(reader, "GET k\n");
         t.read(reader)
@@ -524,9 +524,9 @@ fn a_replica_that_is_back_answers_once_it_has_caught_up() {
     t.ex.on_role(ShardRole::Replica, 2);
     t.send(reader, "READONLY\n");
     assert_eq!(t.read(reader), "+OK\n");
-    let get = |t: &mut Test, unled_s, told_entries| {
-        t.journal().unled_s = unled_s;
-        t.journal().told_entries = told_entries;
+    let get = |t: &mut Test, leaderless_s, entry_progress| {
+        t.journal().leaderless_s = leaderless_s;
+        t.journal().entry_progress = entry_progress;
         t.pass(100);
         t.send(reader, "GET k\n");
         t.read(reader)
@@ -559,8 +559,8 @@ fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     t.ex.on_role(ShardRole::Replica, 2);
     t.send(reader, "READONLY\n");
     assert_eq!(t.read(reader), "+OK\n");
-    let get = |t: &mut Test, told_entries| {
-        t.journal().told_entries = told_entries;
+    let get = |t: &mut Test, entry_progress| {
+        t.journal().entry_progress = entry_progress;
         t.pass(100);
         t.send(reader, "GET k\n");
         t.read(reader)
@@ -572,7 +572,7 @@ fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
 
 /// The former primary has had no contact with another leader since startup.
 #[test]
-fn who_may_read_from_a_replica_waits_on_where_the_primary_has_become_one() {
+fn readonly_client_stays_blocked_when_the_primary_is_demoted() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
     t.ex.core.shard.routing = Some(table(1));
     t.ex.core.shard.served.own(SlotSet::full());
@@ -580,7 +580,7 @@ fn who_may_read_from_a_replica_waits_on_where_the_primary_has_become_one() {
     let waiting = t.connect();
     t.send(waiting, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");
     assert_eq!(t.read(waiting), "+OK\n");
-    t.journal().unled_s = Some(-1);
+    t.journal().leaderless_s = Some(-1);
     t.ex.on_role(ShardRole::Replica, 2);
     t.ex.core.note_leader(false, None);
     for _ in 0..40 {
@@ -637,7 +637,7 @@ fn a_read_in_a_paused_slot_does_not_say_that_a_field_has_expired() {
 
 /// The read deletes the key as usual, and replies once the deletion is committed.
 #[test]
-fn a_read_beside_paused_slots_deletes_what_has_expired() {
+fn read_outside_paused_slots_deletes_expired_keys() {
     let mut t = Test::new(true);
     t.ex.core.switches.active_expire = false;
     t.ex.core.shard.routing = Some(table(1));
@@ -713,7 +713,7 @@ fn table_with_an_open_slot() -> Arc<Routing> {
 
 /// Another node may be leader by now, and the key may be back in this shard.
 #[test]
-fn a_leader_without_a_lease_sends_nobody_after_a_key() {
+fn leader_without_a_lease_holds_ask_redirections() {
     let mut t = Test::new(true);
     let client = t.connect();
     t.ex.core.shard.routing = Some(table_with_an_open_slot());
@@ -729,7 +729,7 @@ fn a_leader_without_a_lease_sends_nobody_after_a_key() {
 /// The next leader's clock may be behind. The key would then reappear here, after clients have
 /// recreated it on the target.
 #[test]
-fn nobody_is_sent_after_an_expired_key_before_its_deletion_is_committed() {
+fn no_ask_for_an_expired_key_until_its_deletion_is_committed() {
     let mut t = Test::new(true);
     t.ex.core.switches.active_expire = false;
     let client = t.connect();

@@ -10,7 +10,7 @@
 mod clients;
 
 use super::Test;
-use super::copies::{Diary, Words, assert_same_data, shown_effects, shown_line};
+use super::copies::{ActionLog, Words, assert_same_data, shown_effects, shown_line};
 use super::election::{table, table_of_replica};
 use crate::connection::{Close, ConnId, State};
 use crate::core::Ending;
@@ -62,7 +62,7 @@ const WRITING: &str = "redis.call('SET', KEYS[1], ARGV[2]) \
 const READING: &str = "for i = 1, tonumber(ARGV[1]) do end return redis.call('KEYS', '*')";
 
 #[test]
-fn what_clients_were_told_holds_whoever_leads() {
+fn replies_match_the_log_across_leadership_changes() {
     let (mut rebuilt, mut replaced) = (0, 0);
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
@@ -200,7 +200,7 @@ impl Member {
 
 struct World {
     words: Words,
-    diary: Diary,
+    diary: ActionLog,
     t: Test,
     /// The clock that measures script time slices.
     clock: &'static AtomicU64,
@@ -278,7 +278,7 @@ impl World {
         let noticed = group.play().leadership;
         let mut world = World {
             words: Words::new(seed),
-            diary: Diary::new(seed),
+            diary: ActionLog::new(seed),
             clock: t.slice_scripts(),
             t,
             inbox,

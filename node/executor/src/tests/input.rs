@@ -214,7 +214,7 @@ fn a_command_that_is_executed_counts_for_its_client() {
 /// A write that is not in the final RDB file must not be acknowledged, even if it was read in the
 /// same turn as `SHUTDOWN`.
 #[test]
-fn nothing_is_executed_behind_the_end() {
+fn nothing_is_executed_after_shutdown() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     let bytes = b"SHUTDOWN NOSAVE\r\nSET k v\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";

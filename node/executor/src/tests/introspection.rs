@@ -266,7 +266,7 @@ fn help_lists_each_subcommand_with_its_arguments() {
 
 /// This matches all other container commands.
 #[test]
-fn an_unknown_subcommand_of_cluster_spoils_a_transaction() {
+fn unknown_cluster_subcommand_aborts_a_transaction() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     answers(
         &mut t,

@@ -145,7 +145,7 @@ fn strlen(t: &mut Test, id: ConnId, key: &str) -> String {
 }
 
 #[test]
-fn a_large_write_is_executed_once_its_words_are_logged() {
+fn large_write_is_executed_once_its_arguments_are_logged() {
     let mut t = gated();
     let (a, b) = (t.connect(), t.connect());
     t.send(a, &(set("k", 9) + "GET other\n"));
@@ -220,7 +220,7 @@ fn a_script_in_a_large_transaction_is_suspended() {
 
 /// The unblocked client's effects are in the same entry, directly after the large argument.
 #[test]
-fn who_has_waited_for_a_large_write_is_served_behind_it() {
+fn blocked_client_is_served_after_a_large_write() {
     let mut t = gated();
     let (a, b) = (t.connect(), t.connect());
     t.send(b, "XGROUP CREATE s g $ MKSTREAM\n");
@@ -244,7 +244,7 @@ fn who_has_waited_for_a_large_write_is_served_behind_it() {
 /// There are more blocked clients than one step can serve. A write that is logged in the meantime
 /// runs after all of them.
 #[test]
-fn who_has_waited_is_served_before_a_large_write_that_came_later() {
+fn blocked_clients_are_served_before_a_later_large_write() {
     let mut t = gated();
     let ids: Vec<ConnId> = (0..1000).map(|_| t.connect()).collect();
     ids.iter().for_each(|id| t.send(*id, "BLPOP k 0\n"));
@@ -282,7 +282,7 @@ fn a_logged_write_is_executed_before_scripts_that_have_waited() {
 }
 
 #[test]
-fn what_has_no_effect_ends_its_unit() {
+fn write_without_effects_aborts_its_unit() {
     let mut t = gated();
     let a = t.connect();
     t.send(a, "SET k v\n");
@@ -296,7 +296,7 @@ fn what_has_no_effect_ends_its_unit() {
 }
 
 #[test]
-fn a_client_that_goes_leaves_nothing() {
+fn disconnect_aborts_a_large_write() {
     let mut t = gated();
     let (a, b, c) = (t.connect(), t.connect(), t.connect());
     t.send(a, &set("k", 9));
@@ -315,7 +315,7 @@ fn a_client_that_goes_leaves_nothing() {
 }
 
 #[test]
-fn a_silent_quorum_is_told_and_nothing_was_executed() {
+fn quorum_timeout_fails_a_large_write_without_executing_it() {
     let mut t = gated();
     let (a, b) = (t.connect(), t.connect());
     t.send(a, &(set("k", 9) + "PING\n"));
@@ -335,7 +335,7 @@ fn a_silent_quorum_is_told_and_nothing_was_executed() {
 /// Otherwise its arguments would be logged repeatedly, for as long as other clients write faster
 /// than the quorum commits.
 #[test]
-fn a_large_write_waits_no_more_once_its_words_are_logged() {
+fn logged_large_write_is_exempt_from_backpressure() {
     let mut t = gated();
     let (a, b) = (t.connect(), t.connect());
     t.send(a, &set("k", 2));
@@ -354,7 +354,7 @@ fn a_large_write_waits_no_more_once_its_words_are_logged() {
 
 /// The client would mistake the error for the reply to a later command.
 #[test]
-fn who_wants_no_replies_does_not_hear_of_a_silent_quorum() {
+fn quorum_timeout_respects_client_reply_off() {
     for mode in ["OFF", "SKIP"] {
         let mut t = gated();
         let a = t.connect();
@@ -381,7 +381,7 @@ fn a_write_that_was_not_logged_ends_no_watch() {
 }
 
 #[test]
-fn another_primary_is_told_of_where_nothing_was_executed() {
+fn leadership_loss_fails_a_large_write_without_executing_it() {
     let mut t = gated();
     let a = t.connect();
     t.send(a, &set("k", 9));

@@ -17,7 +17,7 @@ fn replica() -> Replica {
 /// Another node was elected and sent a snapshot while the executor was busy. A write under the old
 /// leadership would terminate the process.
 #[test]
-fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_news() {
+fn parked_write_fails_when_a_snapshot_precedes_the_leadership_change() {
     let cell = GroupCell::default();
     let mut t = Test::new(false);
     let journal = QuorumJournal::new(replica(), cell.clone());
@@ -94,7 +94,7 @@ fn payloads_are_made_as_configured_in_another_engine() {
 
 /// Otherwise monitoring would conclude that the node had restarted.
 #[test]
-fn what_was_counted_stays_when_memory_is_replaced() {
+fn statistics_survive_replacing_the_engine() {
     let mut t = Test::new(false);
     let client = t.connect();
     t.send(client, "GET k\nGET k\n");
@@ -109,7 +109,7 @@ fn what_was_counted_stays_when_memory_is_replaced() {
 
 /// In these states the data may be stale, incomplete or never committed.
 #[test]
-fn nobody_uses_what_are_not_surely_the_shards_data() {
+fn untrusted_data_is_never_served() {
     type Build = fn(QuorumJournal) -> QuorumJournal;
     type Change = fn(&mut QuorumJournal);
     let states: [(&str, Build, Change); 5] = [

@@ -6,7 +6,7 @@ use crate::followers::Stage;
 
 /// Otherwise the kernel would kill the process, losing all data that exists nowhere else.
 #[test]
-fn a_full_memory_takes_no_more() {
+fn maxmemory_rejects_commands_that_grow_the_data() {
     let script = |command: &str| {
         let words = command.replace(' ', "','");
         format!("EVAL \"return redis.call('{words}')\" 0")
@@ -55,7 +55,7 @@ fn a_full_memory_takes_no_more() {
 }
 
 #[test]
-fn no_more_clients_are_let_in_than_there_may_be() {
+fn maxclients_is_enforced() {
     let mut t = Test::with(false, &[("maxclients", "2")]);
     let first = t.connect();
     t.connect();

@@ -142,7 +142,7 @@ fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
 
 /// `DEBUG POPULATE` is not flagged as a write. The primary's RDB file may contain the same keys.
 #[test]
-fn no_key_is_made_for_tests_in_a_shard_that_follows_a_primary() {
+fn debug_populate_is_rejected_while_following_a_primary() {
     let settings = [("durability", "quorum"), ("enable-debug-command", "yes")];
     let mut t = Test::with(false, &settings);
     lead(&mut t, Level::NEWEST, 1);
@@ -206,7 +206,7 @@ fn a_long_value_is_logged_anew_in_another_leadership() {
 /// Otherwise the leadership would end before anything was logged, and the next leader would receive
 /// the same chunk.
 #[test]
-fn a_piece_of_the_stream_that_takes_long_is_executed_little_by_little() {
+fn slow_stream_chunk_is_executed_incrementally() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     take(&mut t, Loaded::Accepted);
@@ -386,7 +386,7 @@ fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
 
 /// Staging the slots would delete their keys, including those received from the primary.
 #[test]
-fn no_slots_come_to_a_shard_that_follows_or_is_about_to() {
+fn slot_imports_and_following_exclude_each_other() {
     let stage = SlotRecord::Stage {
         job: JobId([1; 20]),
         slots: SlotRanges::single(7),
@@ -402,11 +402,11 @@ fn no_slots_come_to_a_shard_that_follows_or_is_about_to() {
     let mut t = leader(Level::NEWEST);
     let (slots, taken) = (SlotRanges::single(7), 9);
     let assign = SlotRecord::Assign { slots, taken };
-    assert_eq!(t.ex.kept_from_slots(&assign), None);
+    assert_eq!(t.ex.slot_change_refusal(&assign), None);
     ask(&mut t, "REPLICAOF primary 6379\n");
     assert!(t.ex.following.has_primary());
     assert!(!t.ex.propose_slots(stage));
-    assert!(t.ex.kept_from_slots(&assign).is_some());
+    assert!(t.ex.slot_change_refusal(&assign).is_some());
 }
 
 /// Otherwise every later step of the migration would succeed, and the shard would then refuse all
@@ -424,23 +424,23 @@ fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     assert_eq!(ask(&mut t, "REPLICAOF primary 6379\n"), "", "not committed");
     assert!(t.ex.following.has_primary());
     let slots = SlotRanges::all();
-    let refused = t.ex.kept_from_slots(&SlotRecord::Unassign { slots });
+    let refused = t.ex.slot_change_refusal(&SlotRecord::Unassign { slots });
     assert!(refused.is_some_and(|why| why.contains("REPLICAOF NO ONE")));
 }
 
 /// Clients would not find those keys. The old server would then replicate from the shard, and lose
 /// them too.
 #[test]
-fn a_shard_with_keys_of_slots_that_it_lacks_does_not_lead_unless_that_is_meant() {
+fn promotion_with_keys_in_unowned_slots_requires_force() {
     let slot = holdfast_engine::key_slot(b"k");
     for (own, is_kept) in [(slot, false), (slot - 1, true)] {
         let mut t = leader_with_slots(Some(SlotRanges::single(own)));
         ask(&mut t, "REPLICAOF primary 6379\n");
         take(&mut t, Loaded::Accepted);
         take(&mut t, Loaded::End);
-        assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
+        assert_eq!(t.ex.following.promotion_refusal(&t.ex.core), None);
         assert!(t.ex.apply_stream(LINK, INCR).is_some());
-        let kept = t.ex.following.kept_from_leading(&t.ex.core);
+        let kept = t.ex.following.promotion_refusal(&t.ex.core);
         assert_eq!(kept.is_some(), is_kept, "{kept:?}");
         assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
         assert!(!t.ex.following.has_primary());
@@ -449,7 +449,7 @@ fn a_shard_with_keys_of_slots_that_it_lacks_does_not_lead_unless_that_is_meant()
 
 /// Until the commit, the next leader may not know of the change if this node is lost.
 #[test]
-fn who_asks_again_waits_for_the_commit_as_well() {
+fn repeated_replicaof_also_waits_for_the_commit() {
     let mut t = leader(Level::NEWEST);
     for line in ["REPLICAOF primary 6379\n", "REPLICAOF NO ONE\n"] {
         assert_eq!(ask(&mut t, line), "");
@@ -461,7 +461,7 @@ fn who_asks_again_waits_for_the_commit_as_well() {
 
 /// The old server would then replicate from an empty shard, and lose all its keys.
 #[test]
-fn a_shard_without_its_primarys_data_does_not_lead_unless_that_is_meant() {
+fn promotion_before_the_full_sync_requires_force() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     for has_a_part in [false, true] {
@@ -482,35 +482,35 @@ fn a_shard_without_its_primarys_data_does_not_lead_unless_that_is_meant() {
 /// The old server would then replicate from the shard, and its data would be replaced by the
 /// shard's earlier data.
 #[test]
-fn a_shard_with_data_of_another_history_does_not_lead_unless_that_is_meant() {
+fn promotion_with_data_of_another_history_requires_force() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF wrong 6379\n");
     take(&mut t, Loaded::Accepted);
     take(&mut t, Loaded::End);
-    assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
+    assert_eq!(t.ex.following.promotion_refusal(&t.ex.core), None);
     ask(&mut t, "REPLICAOF primary 6379\n");
     let link = LINK + 1;
     let refused = ask(&mut t, "REPLICAOF NO ONE\n");
     assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
     assert!(t.ex.continue_stream(link, None));
-    assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
+    assert_eq!(t.ex.following.promotion_refusal(&t.ex.core), None);
 
     // The primary may be lost permanently, so promotion is allowed.
     t.ex.following.on_link_down(&mut t.ex.core, link);
-    assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
+    assert_eq!(t.ex.following.promotion_refusal(&t.ex.core), None);
     // The primary was only restarted, and has begun a new replication history.
     assert!(
         t.ex.following
             .note_link(&t.ex.core, link, LinkStage::Handshake)
     );
-    assert!(t.ex.following.kept_from_leading(&t.ex.core).is_some());
+    assert!(t.ex.following.promotion_refusal(&t.ex.core).is_some());
     let start = StreamStart {
         id: "x".repeat(40),
         offset: 7,
     };
     assert!(t.ex.begin_sync(link, None, &start).is_some());
     t.ex.following.on_link_down(&mut t.ex.core, link);
-    assert!(t.ex.following.kept_from_leading(&t.ex.core).is_some());
+    assert!(t.ex.following.promotion_refusal(&t.ex.core).is_some());
     assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
     assert!(!t.ex.following.has_primary());
 }
@@ -527,19 +527,19 @@ fn the_next_leader_knows_that_the_data_are_of_another_history() {
         up.expect("it follows").origin()
     };
     let ex = next_leader(logged(&t)).ex;
-    assert_eq!(ex.following.kept_from_leading(&ex.core), None);
+    assert_eq!(ex.following.promotion_refusal(&ex.core), None);
     ask(&mut t, "REPLICAOF primary 6379\n");
     let mut next = next_leader(logged(&t));
     let refused = ask(&mut next, "REPLICAOF NO ONE\n");
     assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
     assert!(next.ex.continue_stream(LINK, None));
     let ex = next_leader(logged(&next)).ex;
-    assert_eq!(ex.following.kept_from_leading(&ex.core), None);
+    assert_eq!(ex.following.promotion_refusal(&ex.core), None);
 }
 
 /// The old server would then replicate from the shard, and lose the writes that failed here.
 #[test]
-fn a_shard_that_has_refused_commands_does_not_lead_unless_that_is_meant() {
+fn promotion_after_failed_commands_requires_force() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     take(&mut t, Loaded::Accepted);
@@ -634,7 +634,7 @@ fn a_shard_follows_once_its_log_says_so() {
 /// Parked clients resume before the leader serves. The log would record a primary while the leader
 /// accepted writes, and the next leader would overwrite them with the primary's data.
 #[test]
-fn nobody_has_a_shard_follow_before_its_leader_serves() {
+fn replicaof_is_rejected_until_the_leader_serves() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "SET k v\n");
     t.ex.flush_effects();
@@ -698,7 +698,7 @@ fn nobody_follows_a_leader_that_was_removed() {
 /// Otherwise the new primary would count the shard as having writes that it has not received
 /// (`WAIT`).
 #[test]
-fn a_primary_is_not_told_how_far_the_one_before_it_was() {
+fn previous_primarys_offset_is_not_acknowledged_to_the_new_one() {
     let reached = Reached::Place {
         stream: "b".repeat(40),
         offset: 1000,
@@ -761,7 +761,7 @@ fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
 
 /// The same rule applies in a cluster, to a shard that owns slots.
 #[test]
-fn a_shard_without_a_cluster_gives_up_no_keys_to_follow() {
+fn replicaof_is_rejected_if_a_standalone_shard_has_keys() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "SET k 1\n");
     let refused = ask(&mut t, "REPLICAOF primary 6379\n");
@@ -772,7 +772,7 @@ fn a_shard_without_a_cluster_gives_up_no_keys_to_follow() {
 
 /// Manually migrated keys have already been deleted from their source.
 #[test]
-fn a_shard_gives_up_no_keys_that_come_by_hand_to_follow() {
+fn replicaof_is_rejected_while_a_slot_is_importing() {
     let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
     let mut t = Test::with(false, &settings);
     let mut slots = ShardSlots::new(ShardId([9; 20]));
@@ -780,9 +780,9 @@ fn a_shard_gives_up_no_keys_that_come_by_hand_to_follow() {
     let open = SlotRecord::SetImporting { slot, node };
     assert!(slots.apply(&open).is_ok());
     lead_with(&mut t, slots, Level::NEWEST, 1);
-    let refused = t.ex.kept_from_following(Some("primary"));
+    let refused = t.ex.follow_refusal(Some("primary"));
     assert!(refused.is_some_and(|why| why.contains("being migrated")));
-    assert_eq!(t.ex.kept_from_following(None), None);
+    assert_eq!(t.ex.follow_refusal(None), None);
 }
 
 /// On the next leader, a local address would refer to a different server.
@@ -803,7 +803,7 @@ fn a_shard_on_several_machines_follows_no_local_address() {
         let mut routing = Routing::new(nodes[0], endpoints, std::iter::empty());
         routing.shard.extend(nodes);
         t.ex.core.shard.routing = Some(Arc::new(routing));
-        t.ex.kept_from_following(Some(host)).is_some()
+        t.ex.follow_refusal(Some(host)).is_some()
     };
     let apart = ["10.0.0.1", "10.0.0.2"];
     for host in ["127.0.0.1", "localhost", "::1"] {

@@ -67,7 +67,7 @@ fn a_migrate_that_began_without_leadership_deletes_nothing() {
 
 /// If the deletion is lost, the key exists on both nodes.
 #[test]
-fn a_wait_behind_a_migrate_is_about_the_deletion() {
+fn wait_after_migrate_covers_the_deletion() {
     let mut t = Test::new(true);
     let a = t.connect();
     t.send(a, "SET k v\n");
@@ -161,7 +161,7 @@ fn a_migrate_sends_no_key_whose_slot_has_moved() {
 
 /// Other clients may have changed the key since, which would make the transfer stale.
 #[test]
-fn a_migrate_hears_that_its_leadership_is_over() {
+fn migrate_detects_the_loss_of_leadership() {
     let mut t = Test::new(true);
     let a = t.connect();
     t.send(a, "SET k v\n");

@@ -7,7 +7,7 @@ use crate::core::control::DeferredToken;
 use crate::durable::journal::QuorumJournal;
 use crate::executor::Executor;
 use crate::followers::Stage;
-use crate::migrate::exec::{ExecEvent, Lasts, PauseId};
+use crate::migrate::exec::{ExecEvent, PauseId, ShardStillNeeded};
 use crate::migrate::held::begin_held_export;
 use crate::migrate::held::export_held_step;
 use crate::migrate::held::{DropStep, Reason};
@@ -99,7 +99,7 @@ fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
 /// `DEBUG POPULATE` is not flagged as a write. The key would be dropped here with the slot, but
 /// stay on replicas.
 #[test]
-fn no_key_is_made_for_tests_in_a_slot_that_is_about_to_be_handed_over() {
+fn debug_populate_does_not_write_to_a_paused_slot() {
     let mut t = Test::with(true, &[("enable-debug-command", "yes")]);
     let client = t.connect();
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
@@ -116,7 +116,7 @@ fn no_key_is_made_for_tests_in_a_slot_that_is_about_to_be_handed_over() {
 /// The log uses original command names. On this node, `rename-command` has given one of those names
 /// to another command.
 #[test]
-fn a_command_moves_as_what_it_is_whatever_clients_call_by_its_name() {
+fn renamed_command_is_exported_under_its_original_name() {
     let names = [["RPUSH", "append_to"], ["LPUSH", "RPUSH"]];
     let words = names.map(|[old, new]| ["--rename-command", old, new]);
     let config = config::from_args(&words.concat()).expect("commands that there are");
@@ -155,7 +155,7 @@ fn records_of_a_new_shard_have_new_names() {
 /// The control thread answers other shards from its own view. It may not know yet that another node
 /// has led the shard and that this one is leader again.
 #[test]
-fn what_was_known_in_an_earlier_leadership_is_no_answer() {
+fn migration_state_of_an_earlier_leadership_is_not_used() {
     let mut t = Test::new(true);
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (tx, events) = std::sync::mpsc::channel();
@@ -297,7 +297,7 @@ fn data_that_has_waited_is_not_taken_without_leadership() {
 }
 
 #[test]
-fn an_import_ends_where_memory_does() {
+fn import_fails_at_maxmemory() {
     let mut t = Test::new(true);
     let (link, client) = (t.connect(), t.connect());
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
@@ -313,7 +313,7 @@ fn an_import_ends_where_memory_does() {
 }
 
 #[test]
-fn keys_that_come_at_once_are_logged_as_all_who_follow_read_them() {
+fn imported_keys_are_logged_in_a_form_that_all_replicas_support() {
     for (logs_keys, is_followed, logged) in [
         (true, false, "LOADKEYS"),
         (false, false, "RESTORE"),
@@ -399,7 +399,7 @@ fn data_that_is_not_logged_yet_is_not_committed() {
 
 /// On a slow network, one command can take longer than the target's timeout for its source.
 #[test]
-fn a_long_command_of_a_link_is_heard_of_while_it_comes() {
+fn partial_import_command_counts_as_progress() {
     let mut t = Test::new(true);
     let link = t.connect();
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
@@ -557,7 +557,7 @@ fn a_job_of_an_earlier_leadership_is_not_handed_off() {
 
 /// The clients' writes were paused until the hand-off records were committed.
 #[test]
-fn who_waits_for_slots_that_leave_together_is_sent_to_their_new_owner() {
+fn paused_writers_are_redirected_after_a_batched_hand_off() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
     let (slots, taken) = (SlotRanges::all(), 1);
     assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
@@ -631,7 +631,7 @@ fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
 
 /// Otherwise the replica would keep keys that are hidden from the shard's own clients.
 #[test]
-fn who_follows_a_shard_begins_anew_when_slots_are_put_aside() {
+fn external_replicas_resync_when_slots_are_put_aside() {
     let mut t = leader_with_an_open_slot();
     let outside = t.connect();
     t.ex.followers.handshake(outside).stage = Stage::Online;
@@ -656,7 +656,7 @@ fn who_follows_a_shard_begins_anew_when_slots_are_put_aside() {
 
 /// The migration was aborted, so new elements are pushed on the slot's owner.
 #[test]
-fn who_waits_for_a_key_that_comes_no_more_is_sent_to_its_owner() {
+fn blocked_client_is_redirected_when_an_import_is_aborted() {
     let mut t = leader_with_an_open_slot();
     show_owners(&mut t, &["b"]);
     let client = t.connect();
@@ -793,7 +793,7 @@ fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
 
 /// This holds across leadership changes.
 #[test]
-fn a_shard_that_ends_takes_no_writes() {
+fn dissolving_shard_accepts_no_writes() {
     let mut t = Test::new(true);
     let client = t.connect();
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
@@ -806,7 +806,7 @@ fn a_shard_that_ends_takes_no_writes() {
 
 /// The only copy of their keys would be lost with the shard.
 #[test]
-fn a_shard_that_ends_takes_no_slots() {
+fn dissolving_shard_imports_no_slots() {
     let mut t = Test::new(true);
     let link = t.connect();
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
@@ -829,12 +829,12 @@ fn a_shard_that_ends_takes_no_slots() {
     };
     let mine = t.journal().slots.as_mut().unwrap();
     assert!(mine.apply(&stage).is_ok());
-    assert_eq!(t.ex.end_shard(true), Err(Lasts::Moves));
+    assert_eq!(t.ex.end_shard(true), Err(ShardStillNeeded::Moves));
 }
 
 /// Otherwise the operator would get OK, and the slots would be lost with the log.
 #[test]
-fn a_shard_that_ends_is_given_no_slots() {
+fn dissolving_shard_cannot_be_assigned_slots() {
     let assign = || SlotRecord::Assign {
         slots: SlotRanges::single(7),
         taken: 1,
@@ -842,14 +842,14 @@ fn a_shard_that_ends_is_given_no_slots() {
     let lead = || leader_of(ShardSlots::new(ShardId([9; 20])));
     let mut t = lead();
     assert!(t.ex.propose_record(assign()).is_some());
-    assert_eq!(t.ex.end_shard(false), Err(Lasts::Moves));
+    assert_eq!(t.ex.end_shard(false), Err(ShardStillNeeded::Moves));
 
     let mut t = lead();
     assert_eq!(t.ex.end_shard(false), Ok(()));
-    assert!(t.ex.kept_from_slots(&assign()).is_some());
+    assert!(t.ex.slot_change_refusal(&assign()).is_some());
     assert_eq!(t.ex.propose_record(assign()), None);
     t.ex.resume_slots(PauseId::End);
-    assert_eq!(t.ex.kept_from_slots(&assign()), None);
+    assert_eq!(t.ex.slot_change_refusal(&assign()), None);
     assert!(t.ex.propose_record(assign()).is_some());
 }
 
@@ -896,14 +896,14 @@ fn asking_is_about_the_next_command() {
 
 /// Otherwise its slots or keys would be lost.
 #[test]
-fn a_shard_that_has_something_does_not_end() {
+fn shard_with_slots_or_keys_cannot_be_dissolved() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
     let (slots, taken) = (SlotRanges::all(), 1);
     assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
     let mut t = leader_of(shard);
-    assert_eq!(t.ex.end_shard(false), Err(Lasts::HasSlots));
+    assert_eq!(t.ex.end_shard(false), Err(ShardStillNeeded::HasSlots));
     assert!(t.ex.core.execute_quietly(0, &[b"SET", b"k", b"v"]));
-    assert_eq!(t.ex.end_shard(true), Err(Lasts::HasKeys));
+    assert_eq!(t.ex.end_shard(true), Err(ShardStillNeeded::HasKeys));
     assert!(t.ex.core.execute_quietly(0, &[b"DEL", b"k"]));
     assert_eq!(t.ex.end_shard(true), Ok(()));
 }

@@ -87,8 +87,8 @@ pub(crate) struct ManualJournal {
     pub replicas: Vec<ReplicaView>,
     /// The position up to which the log is durable on this node.
     pub flushed: Option<JournalPos>,
-    pub unled_s: Option<i64>,
-    pub told_entries: (u64, u64),
+    pub leaderless_s: Option<i64>,
+    pub entry_progress: (u64, u64),
     pub level: Option<Level>,
     pub lacks_modules: bool,
     /// The shard's slot state. If set, this node is the serving leader.
@@ -164,12 +164,12 @@ impl Journal for ManualJournal {
         self.flushed.is_some_and(|flushed| upto <= flushed)
     }
 
-    fn unled_s(&self) -> Option<i64> {
-        self.unled_s
+    fn leaderless_s(&self) -> Option<i64> {
+        self.leaderless_s
     }
 
-    fn told_entries(&self) -> (u64, u64) {
-        self.told_entries
+    fn entry_progress(&self) -> (u64, u64) {
+        self.entry_progress
     }
 
     fn level(&self) -> Option<Level> {

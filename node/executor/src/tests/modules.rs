@@ -73,7 +73,7 @@ fn clients_write_documents_once_all_members_know_them() {
 }
 
 #[test]
-fn the_log_takes_documents_from_their_level_on() {
+fn log_accepts_documents_from_the_modules_level() {
     for (level, takes) in [(Level::PASSWORDS, false), (Level::MODULES, true)] {
         assert_eq!(
             leader(level).ex.core.shard.journal.logs_modules(),

@@ -222,7 +222,7 @@ fn check(steps: &[Step], gated: bool) {
 
 proptest! {
     #[test]
-    fn it_is_as_if_all_were_in_one_buffer(steps in prop::collection::vec(step(), 1..60), gated in any::<bool>()) {
+    fn output_behaves_like_a_single_buffer(steps in prop::collection::vec(step(), 1..60), gated in any::<bool>()) {
         check(&steps, gated);
     }
 }
@@ -285,7 +285,7 @@ fn held_strings_do_not_change() {
 
 /// Thousands of commands may arrive at once. Those after the limit is exceeded are not executed.
 #[test]
-fn who_asks_for_too_much_at_once_is_closed_in_time() {
+fn output_limit_is_enforced_within_a_pipeline() {
     let limit = ("client-output-buffer-limit", "normal 2mb 0 0");
     let mut t = Test::with(false, &[limit]);
     let id = t.connect();

@@ -164,7 +164,7 @@ impl Server {
                     is_done = false;
                     self.carry(i, message);
                 }
-                is_done &= !self.nodes[i].t.ex.passing.says_to_itself();
+                is_done &= !self.nodes[i].t.ex.passing.has_loopback_data();
             }
             if is_done {
                 return;
@@ -242,7 +242,7 @@ impl Server {
 }
 
 #[test]
-fn passed_commands_are_answered_in_order_however_links_cut_them() {
+fn forwarded_commands_are_answered_in_order_for_any_chunk_size() {
     for piece in [1, 7, 64, usize::MAX] {
         let mut server = Server::new();
         server.piece = piece;
@@ -389,7 +389,7 @@ fn a_waiting_client_can_be_unblocked_at_its_own_node() {
 }
 
 #[test]
-fn who_hangs_up_gets_the_answers_to_what_it_has_sent() {
+fn half_closed_client_gets_all_forwarded_replies() {
     let mut server = Server::new();
     let a = server.connect(1);
     server.send(a, "SET k 1\nGET k\nPING\nGET k\n");
@@ -408,7 +408,7 @@ fn who_hangs_up_gets_the_answers_to_what_it_has_sent() {
 }
 
 #[test]
-fn replies_that_nobody_wants_do_not_come() {
+fn client_reply_off_applies_to_forwarded_commands() {
     let mut server = Server::new();
     let a = server.connect(1);
     let told = server.ask(
@@ -420,7 +420,7 @@ fn replies_that_nobody_wants_do_not_come() {
 
 /// A write that the old primary may have started is never retried.
 #[test]
-fn when_the_primary_dies_each_command_has_the_fate_it_should() {
+fn primary_death_retries_only_commands_that_are_safe() {
     let uncertain = "-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\n";
     let unread = "-LOADING The primary has changed before the read was confirmed\n";
     for (lines, told) in [
@@ -474,7 +474,7 @@ fn an_unanswered_write_is_not_sent_again_with_the_next_command() {
 }
 
 #[test]
-fn a_write_that_may_be_lost_has_no_copies() {
+fn wait_returns_zero_for_a_write_that_may_be_lost() {
     let write = "CLIENT DURABILITY async\nSET k v\n";
     for elected in [1, 2] {
         let mut server = Server::new();
@@ -571,7 +571,7 @@ fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
 }
 
 #[test]
-fn who_has_waited_at_its_own_node_waits_no_longer_elsewhere() {
+fn forwarding_a_blocked_command_keeps_its_deadline() {
     let mut server = Server::new();
     let a = server.connect(0);
     server.ask(a, "BLPOP l 10\n");
@@ -585,7 +585,7 @@ fn who_has_waited_at_its_own_node_waits_no_longer_elsewhere() {
 
 /// It is unknown whether an element was popped, and an error reply might terminate a worker.
 #[test]
-fn who_waits_at_a_primary_that_dies_is_closed() {
+fn client_blocked_at_a_dead_primary_is_closed() {
     let mut server = Server::new();
     let a = server.connect(1);
     server.ask(a, "BLPOP l 0\n");
@@ -712,7 +712,7 @@ fn a_client_that_does_not_read_holds_nobody_up() {
 /// The primary stops executing when replies fill the flow-control window. Without quorum
 /// confirmation those replies become short errors, which must reopen the window.
 #[test]
-fn commands_behind_unconfirmed_replies_are_executed() {
+fn commands_after_unconfirmed_replies_are_executed() {
     let mut server = Server::new();
     let a = server.connect(1);
     server.ask(a, "SETRANGE big 299999 x\n");
@@ -749,7 +749,7 @@ fn messages_come_while_a_client_waits_at_the_primary() {
 }
 
 #[test]
-fn who_wants_to_read_here_does() {
+fn readonly_client_reads_locally() {
     let mut server = Server::new();
     let a = server.connect(1);
     server.nodes[1].t.journal().slots = Some(ShardSlots::new(ShardId([9; 20])));
@@ -762,7 +762,7 @@ fn who_wants_to_read_here_does() {
 /// This node may learn of a change before an older forwarded reply arrives. Without a second
 /// invalidation, the client would cache the old value forever.
 #[test]
-fn a_cached_answer_that_is_too_old_is_forgotten_behind_it() {
+fn stale_forwarded_reply_is_followed_by_an_invalidation() {
     let mut server = Server::new();
     let (a, b) = (server.connect(1), server.connect(0));
     server.ask(b, "SET k 1\n");
@@ -794,7 +794,7 @@ fn a_cached_answer_that_is_too_old_is_forgotten_behind_it() {
 
 /// Subscriptions live on the client's own node, so they cannot be part of a forwarded transaction.
 #[test]
-fn nobody_listens_within_a_transaction_that_is_passed_on() {
+fn subscribe_is_rejected_in_a_forwarded_transaction() {
     let mut server = Server::new();
     let a = server.connect(1);
     let told = server.ask(a, "MULTI\nSUBSCRIBE c\nGET k\nEXEC\nGET k\n");
@@ -810,7 +810,7 @@ fn nobody_listens_within_a_transaction_that_is_passed_on() {
 }
 
 #[test]
-fn clients_that_can_be_sent_on_are() {
+fn clients_with_the_redirect_capability_are_redirected() {
     let mut server = Server::new();
     let a = server.connect(1);
     let told = server.ask(a, "CLIENT CAPA redirect\nGET k\nPING\nMULTI\nGET k\nEXEC\n");

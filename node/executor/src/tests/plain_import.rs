@@ -119,7 +119,7 @@ fn keys_are_seen_once_the_slot_is_ours() {
 
 /// A Valkey source sends such commands between keys.
 #[test]
-fn what_brings_no_keys_ends_no_import() {
+fn keyless_commands_do_not_end_an_import() {
     let (mut t, link, _) = importing();
     t.send(link, "PING\nSELECT 0\nMULTI\nEXEC\nDEL foo\n");
     assert_eq!(
@@ -130,7 +130,7 @@ fn what_brings_no_keys_ends_no_import() {
 }
 
 #[test]
-fn keys_of_a_job_that_has_failed_go() {
+fn keys_of_a_failed_import_are_deleted() {
     let (mut t, link, _) = importing();
     assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::More);
     t.send(link, "SET foo 2\n");
@@ -141,7 +141,7 @@ fn keys_of_a_job_that_has_failed_go() {
 
 /// As a replica, this node kept its primary's keys in databases that are not configured here.
 #[test]
-fn keys_go_from_all_databases() {
+fn slot_keys_are_deleted_from_all_databases() {
     let value = || Value::Str(StrValue::new(b"v"));
     let (mut t, _, _) = importing();
     t.ex.core.engine.make_database(1);
@@ -241,7 +241,7 @@ fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
 /// The replica that takes over waits for the final offset it was given, so the stream must not
 /// grow.
 #[test]
-fn keys_of_lost_slots_go_when_a_takeover_is_over() {
+fn keys_of_lost_slots_are_deleted_after_a_takeover() {
     let (mut t, _, _) = importing();
     t.ex.adopt_plain_import(JOB);
     let slot = key_slot(b"foo");
@@ -259,7 +259,7 @@ fn keys_of_lost_slots_go_when_a_takeover_is_over() {
 /// Otherwise the replica would claim slots that another node may claim too, and delete the keys of
 /// importing slots.
 #[test]
-fn no_replica_is_to_take_over_before_it_is_known_whose_slots_are() {
+fn shutdown_failover_waits_until_slot_ownership_is_settled() {
     let options = ShutdownOptions {
         failover: true,
         ..ShutdownOptions::default()

@@ -50,7 +50,7 @@ fn writes_are_timed_until_the_quorum_has_them() {
 /// Clients released by one commit write again at about the same time. Their writes are batched into
 /// one entry, which does not wait for a slow client.
 #[test]
-fn who_was_answered_together_shares_the_next_entry() {
+fn clients_answered_together_share_the_next_entry() {
     let mut t = Test::new(true);
     let clients = [t.connect(), t.connect(), t.connect()];
     t.pass(10);
@@ -83,7 +83,7 @@ fn who_was_answered_together_shares_the_next_entry() {
 /// proposed at the control thread's next request, or after a short delay. Their replies are
 /// released by that entry, not by an earlier one.
 #[test]
-fn effects_gather_behind_an_entry_under_way() {
+fn effects_are_batched_while_an_entry_is_in_flight() {
     let mut t = Test::new(true);
     let (a, b) = (t.connect(), t.connect());
     t.pass(10);
@@ -191,7 +191,7 @@ fn a_former_leader_does_not_show_its_last_functions() {
 /// Otherwise subscribers could learn of a write that is later lost, such as the increment of a
 /// message counter.
 #[test]
-fn what_a_unit_publishes_leaves_with_what_it_has_written() {
+fn messages_of_a_unit_wait_for_its_commit() {
     let mut t = Test::new(true);
     let (subscriber, a) = (t.connect(), t.connect());
     t.send(subscriber, "SUBSCRIBE c\n");
@@ -238,7 +238,7 @@ fn what_a_unit_publishes_leaves_with_what_it_has_written() {
 
 /// Bulk loaders treat this reply as confirmation of all earlier writes.
 #[test]
-fn who_wants_replies_again_hears_of_what_was_written_without_them() {
+fn client_reply_on_reports_the_outcome_of_silent_writes() {
     let ways = [("CLIENT REPLY ON\n", "+OK\n"), ("RESET\n", "+RESET\n")];
     for ((on, answer), is_lost) in ways.into_iter().flat_map(|way| [(way, false), (way, true)]) {
         let mut t = Test::new(true);
@@ -333,7 +333,7 @@ fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
 
 /// The next primary's clock may be behind. Background expiry removes fields up to 64 ms late.
 #[test]
-fn a_field_that_a_client_has_missed_is_gone_for_good() {
+fn field_seen_as_expired_is_deleted_durably() {
     for time_ms in [51, 200] {
         let mut t = Test::new(true);
         t.ex.core.switches.active_expire = false;
@@ -356,7 +356,7 @@ fn a_field_that_a_client_has_missed_is_gone_for_good() {
 /// A read deletes the expired fields that it names, even if the hash has more of them than one
 /// expiry step handles.
 #[test]
-fn a_field_that_a_client_has_missed_is_gone_for_good_however_many_others_are() {
+fn field_seen_as_expired_is_deleted_durably_among_many_others() {
     let mut t = Test::new(true);
     t.ex.core.switches.active_expire = false;
     let a = t.connect();
@@ -380,7 +380,7 @@ fn a_field_that_a_client_has_missed_is_gone_for_good_however_many_others_are() {
 
 /// The next primary's clock may be behind, so the key could otherwise reappear.
 #[test]
-fn a_key_that_a_waiting_client_has_found_expired_is_gone_once_that_is_committed() {
+fn expiry_found_by_a_blocking_command_is_visible_only_after_its_commit() {
     let mut t = Test::new(true);
     t.ex.core.switches.active_expire = false;
     let (a, b) = (t.connect(), t.connect());
@@ -432,7 +432,7 @@ fn each_key_of_a_unit_is_noted_once() {
 }
 
 #[test]
-fn a_turn_is_one_entry_whoever_wrote() {
+fn writes_of_one_turn_form_one_entry() {
     let mut t = Test::new(true);
     let (a, b) = (t.connect(), t.connect());
     t.ex.begin_turn(t.now);
@@ -645,7 +645,7 @@ fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {
 
 /// Without backpressure, these writes and all later ones would time out before being committed.
 #[test]
-fn clients_that_write_more_than_the_quorum_takes_wait() {
+fn slow_quorum_applies_backpressure_to_writers() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
     let (a, b) = (t.connect(), t.connect());
     let value = "v".repeat(50_000);
@@ -869,7 +869,7 @@ fn a_connection_may_choose_not_to_wait() {
 
 /// The quorum may consist of this node and a witness, which stores no data.
 #[test]
-fn writes_wait_for_replicas_if_an_operator_wants_some() {
+fn min_replicas_to_write_applies_to_a_durable_shard() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
     let a = t.connect();
     t.send(a, "CONFIG SET min-replicas-to-write 1\nSET k v\n");
@@ -895,7 +895,7 @@ fn writes_wait_for_replicas_if_an_operator_wants_some() {
 /// Clients that waited for the election resume immediately, so the replica count must already be
 /// current.
 #[test]
-fn a_new_leader_refuses_no_write_for_want_of_replicas_that_are_there() {
+fn new_leader_counts_its_replicas_immediately() {
     let directives = [("durability", "quorum"), ("min-replicas-to-write", "1")];
     let mut t = Test::with(true, &directives);
     let a = t.connect();
@@ -914,7 +914,7 @@ fn a_new_leader_refuses_no_write_for_want_of_replicas_that_are_there() {
 
 /// Clients check `loading` before sending commands, and backup scripts compare `LASTSAVE`.
 #[test]
-fn a_node_that_reads_its_log_says_so_as_one_that_reads_a_file() {
+fn replaying_node_reports_loading() {
     let mut t = Test::with(false, &[("durability", "quorum")]);
     let a = t.connect();
     t.send(a, "GET k\nPING\nLASTSAVE\n");

@@ -108,7 +108,7 @@ fn clients_transactions_and_scripts_are_refused_the_same() {
 
 /// Subscriptions are tested separately, because they cannot occur in scripts or effects.
 #[test]
-fn nobody_listens_to_what_is_forbidden() {
+fn forbidden_channels_cannot_be_subscribed_to() {
     let mut t = Test::new(false);
     let admin = t.connect();
     for (rules, command, expect) in [
@@ -137,7 +137,7 @@ fn nobody_listens_to_what_is_forbidden() {
 
 /// A removed password no longer authenticates, regardless of earlier rules.
 #[test]
-fn who_has_no_password_any_more_stays_out() {
+fn removed_password_no_longer_authenticates() {
     let mut t = Test::new(false);
     let admin = t.connect();
     for (rules, password, expect) in [

@@ -197,7 +197,7 @@ fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
 
 /// As in Valkey, a restarted server that is not a replica has an empty script cache.
 #[test]
-fn scripts_of_a_file_are_kept_for_the_stream_behind_it() {
+fn scripts_in_an_rdb_file_are_kept_only_on_a_replica() {
     for follows in [false, true] {
         let mut t = Test::new(false);
         if follows {
@@ -262,7 +262,7 @@ fn the_append_only_file_has_what_scripts_have_written() {
 
 /// Redis before 7 replicates relative TTLs, which would restart with each load of the file.
 #[test]
-fn the_append_only_file_says_when_a_key_goes() {
+fn append_only_file_has_absolute_expiry_times() {
     let mut t = replica();
     let log = Log::default();
     t.ex.begin_logging(Box::new(log.clone()));
@@ -439,7 +439,7 @@ fn a_script_of_the_primary_waits_for_no_other_thread() {
 
 /// Redis rejected that write on the primary too.
 #[test]
-fn a_script_writes_nothing_behind_what_is_random() {
+fn replayed_script_cannot_write_after_a_random_command() {
     let mut t = replica();
     let script = "redis.call('incr', 'k') redis.call('randomkey') redis.pcall('incr', 'k')";
     let eval = commands(&[&["EVAL", script, "0"]]);

@@ -93,7 +93,7 @@ fn a_replica_that_has_started_from_an_old_file_does_not_take_over() {
 /// Otherwise the cluster bus would still list the node as a replica, and treat its stale data as
 /// the primary's.
 #[test]
-fn only_the_cluster_ends_that_its_node_follows() {
+fn psync_failover_is_rejected_in_a_cluster() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     t.ex.follow_in_cluster("primary".into(), 6379, false);
     let stream = adopt_stream(&mut t);
@@ -109,7 +109,7 @@ fn only_the_cluster_ends_that_its_node_follows() {
 /// A replica that missed its primary's shutdown receives the final `CLUSTER FAILOVER` from the next
 /// primary, whose stream continues after it.
 #[test]
-fn a_primarys_last_will_counts_only_if_it_ends_there() {
+fn shutdown_failover_applies_only_at_the_end_of_the_stream() {
     let (mut will, mut incr) = (Vec::new(), Vec::new());
     write::command(
         &mut will,
@@ -186,7 +186,7 @@ fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
 /// Otherwise periodic pings would always keep the stream ahead of a replica that acknowledges once
 /// per second.
 #[test]
-fn a_primary_looks_whether_it_can_hand_over_before_it_sends_more() {
+fn failover_is_checked_before_the_next_ping() {
     let mut t = Test::with(false, &[("repl-ping-replica-period", "1")]);
     let (replica, client) = (t.connect(), t.connect());
     adopt_stream(&mut t);
@@ -227,7 +227,7 @@ fn clients_are_redirected_once_the_next_primary_has_accepted() {
 
 /// The pop that serves a blocked client counts as that client's own write.
 #[test]
-fn a_wait_is_also_about_what_its_client_has_waited_for() {
+fn wait_covers_the_pop_of_a_blocking_command() {
     let mut t = Test::new(false);
     let (replica, client, other) = (t.connect(), t.connect(), t.connect());
     adopt_stream(&mut t);
@@ -247,7 +247,7 @@ fn a_wait_is_also_about_what_its_client_has_waited_for() {
 
 /// Checking all of them at once would take too long for one turn.
 #[test]
-fn many_who_wait_for_copies_are_answered_in_steps() {
+fn many_wait_commands_are_answered_incrementally() {
     let mut t = Test::new(false);
     let replica = t.connect();
     adopt_stream(&mut t);
@@ -274,7 +274,7 @@ fn many_who_wait_for_copies_are_answered_in_steps() {
 
 /// They would wait forever, or for offsets of another replication history.
 #[test]
-fn nobody_waits_for_copies_at_a_replica() {
+fn wait_is_unblocked_when_the_node_becomes_a_replica() {
     for is_clustered in ["no", "yes"] {
         let mut t = Test::with(false, &[("cluster-enabled", is_clustered)]);
         let client = t.connect();
@@ -290,7 +290,7 @@ fn nobody_waits_for_copies_at_a_replica() {
 /// The stream is buffered for the replica, without bound if `client-output-buffer-limit` is
 /// disabled.
 #[test]
-fn a_replica_that_hangs_behind_its_file_is_given_up() {
+fn replica_that_hangs_after_the_rdb_transfer_times_out() {
     for is_loading in [true, false] {
         let mut t = Test::with(false, &[("repl-timeout", "5")]);
         let replica = t.connect();
@@ -308,7 +308,7 @@ fn a_replica_that_hangs_behind_its_file_is_given_up() {
 
 /// Writes made since the RDB transfer started may exist nowhere else.
 #[test]
-fn a_primary_ends_behind_a_replica_that_loads_its_file() {
+fn shutdown_waits_for_a_loading_replica() {
     for stage in [followers::Stage::Ending, followers::Stage::Loading] {
         let mut t = Test::new(false);
         let replica = t.connect();
@@ -326,7 +326,7 @@ fn a_primary_ends_behind_a_replica_that_loads_its_file() {
 
 /// The client may send no further input that would trigger its processing.
 #[test]
-fn who_has_waited_for_an_end_that_is_given_up_goes_on() {
+fn client_resumes_after_an_aborted_shutdown() {
     let mut t = Test::new(false);
     let (replica, a, b) = (t.connect(), t.connect(), t.connect());
     adopt_stream(&mut t);
@@ -371,7 +371,7 @@ fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
 /// The command may have arrived just before a replica requested a takeover. That replica waits for
 /// exactly the final offset.
 #[test]
-fn no_setslot_is_put_behind_the_end_of_the_stream() {
+fn setslot_is_not_appended_during_a_takeover_pause() {
     let mut t = Test::new(false);
     adopt_stream(&mut t);
     t.ex.encode_effects();
@@ -438,7 +438,7 @@ fn a_replica_keeps_an_estimate_for_itself() {
 /// The link was lost while an RDB file was loading alongside the existing data. The server now at
 /// the primary's address may be a different one, whose stream matches only the old data.
 #[test]
-fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
+fn partial_resync_requires_unchanged_data() {
     for is_loaded in [false, true] {
         let mut t = Test::new(false);
         t.ex.replica_of("primary".into(), 6379);
@@ -469,7 +469,7 @@ fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
 /// Otherwise the same bad data would be requested forever. Data that was only damaged in transit is
 /// correct on the first retry.
 #[test]
-fn a_stream_that_stays_garbled_is_given_up_for_the_file() {
+fn persistently_garbled_stream_triggers_a_full_sync() {
     let mut t = Test::new(false);
     t.ex.replica_of("primary".into(), 6379);
     let stream = adopt_stream(&mut t);
@@ -492,7 +492,7 @@ fn a_stream_that_stays_garbled_is_given_up_for_the_file() {
 
 /// By default the replica continues, as Valkey does.
 #[test]
-fn a_replica_ends_instead_of_having_other_data_if_it_may_not() {
+fn replica_exits_on_a_propagation_error_if_configured() {
     for (behavior, ending) in [
         ("ignore", Ending::Running),
         ("panic-on-replicas", Ending::Done),
@@ -587,7 +587,7 @@ fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
 
 /// `holdfast migrate` assumes that equal offsets under one replication id mean equal data.
 #[test]
-fn a_stream_ends_when_nobody_counts_it_any_more() {
+fn replication_id_changes_when_the_backlog_expires() {
     let mut t = Test::with(false, &[("repl-backlog-ttl", "1")]);
     let stream = adopt_stream(&mut t);
     t.pass(2000);
@@ -687,7 +687,7 @@ fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
 
 /// Older replicas receive a deletion for each key instead.
 #[test]
-fn replicas_hear_in_one_word_that_a_slot_was_emptied() {
+fn flushslot_is_replicated_as_one_command() {
     for (version, word) in [("9.0.0", "FLUSHSLOT"), ("8.1.0", "UNLINK")] {
         let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
         let stream = adopt_stream(&mut t);
@@ -924,7 +924,7 @@ fn monitors_see_what_the_primary_sends() {
 
 /// Otherwise a replica of the earlier stream would resume this one, and miss the writes in between.
 #[test]
-fn a_stream_that_begins_anew_has_another_name() {
+fn restarted_stream_has_a_new_replication_id() {
     let mut t = Test::new(false);
     let (replica, client) = (t.connect(), t.connect());
     t.send(replica, "PSYNC ? -1\n");

@@ -89,7 +89,7 @@ fn a_replica_loads_files_with_more_databases_than_it_has() {
 
 /// Valkey reads part of a file before it serves any client, so a short load causes no `-LOADING`.
 #[test]
-fn nobody_hears_of_a_short_load() {
+fn short_load_delays_clients_without_an_error() {
     let mut t = Test::new(false);
     t.ex.replica_of("primary".into(), 6379);
     let clients: [_; 3] = std::array::from_fn(|_| t.connect());
@@ -139,7 +139,7 @@ fn nobody_waits_long_for_a_load() {
 
 /// Otherwise this node or its replicas would mistake partial data for the complete data set.
 #[test]
-fn nothing_is_left_of_a_file_that_breaks_off() {
+fn partially_loaded_file_is_discarded() {
     for (is_begun, left) in [(false, 1), (true, 0)] {
         let mut t = Test::new(false);
         let client = t.connect();

@@ -56,7 +56,7 @@ fn subscribers_hear_that_a_slot_has_no_owner_any_more() {
 /// `SETSLOT` gives away an empty slot. The routing table reflects that only once `nodes.conf` is
 /// written.
 #[test]
-fn no_key_comes_to_a_slot_that_is_about_to_be_given_away() {
+fn writes_wait_while_setslot_gives_a_slot_away() {
     let mut t = in_cluster();
     let (client, conn) = (t.connect(), t.connect());
     let operator = DeferredToken { conn, seq: 1 };
@@ -149,7 +149,7 @@ fn a_slot_that_comes_back_is_counted_anew() {
 /// If most of the slot's keys were counted here, `valkey-cli --cluster fix` would assign it to this
 /// node. The owning shard's log would disagree, and clients would find none of these keys.
 #[test]
-fn keys_that_come_to_a_durable_shard_by_hand_are_counted_with_their_slot() {
+fn importing_slot_of_a_durable_shard_reports_no_keys() {
     let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
     let mut t = Test::with(true, &directives);
     t.ex.on_message(owns(0..16384));

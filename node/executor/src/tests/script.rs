@@ -186,7 +186,7 @@ fn a_long_script_is_one_unit_and_others_wait() {
 
 /// Valkey reads no input while a short script runs, so it would execute this command too.
 #[test]
-fn who_hangs_up_while_a_script_runs_gets_his_replies() {
+fn client_that_half_closes_during_a_script_gets_its_replies() {
     let (mut t, _) = stepwise();
     let (a, b) = (t.connect(), t.connect());
     eval(&mut t, a, LONG, "0");
@@ -236,7 +236,7 @@ fn a_session_that_cannot_begin_is_over_at_once() {
 }
 
 #[test]
-fn a_transaction_goes_on_behind_its_long_scripts() {
+fn transaction_continues_after_its_long_scripts() {
     let (mut t, _) = stepwise();
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "MULTI\nSET x 1\n");
@@ -409,7 +409,7 @@ fn a_script_is_stepped_through() {
 }
 
 #[test]
-fn what_follows_a_reply_does_so_behind_a_long_script() {
+fn invalidations_follow_the_reply_of_a_long_script() {
     let (mut t, _) = stepwise();
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "HELLO 3\nCLIENT TRACKING ON\nSET a old\n");
@@ -565,7 +565,7 @@ fn a_follower_changes_no_functions() {
 /// A waiting script starts in mid-turn, when another one ends. The rest of that turn must not
 /// write, because those writes would be logged before the script's earlier ones.
 #[test]
-fn nothing_is_evicted_behind_a_scripts_back() {
+fn nothing_is_evicted_while_a_script_is_suspended() {
     let (mut t, _) = stepwise();
     let (a, b) = (t.connect(), t.connect());
     for n in 0..1000 {

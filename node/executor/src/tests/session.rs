@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// The client would mistake the reply for that of a later command.
 #[test]
-fn who_wants_no_replies_gets_none_from_the_control_thread() {
+fn client_reply_off_suppresses_deferred_replies() {
     for (mode, later) in [("OFF", ""), ("SKIP", "+PONG\n")] {
         let mut t = Test::new(false);
         let (control, _inbox) = control_queue();
@@ -45,7 +45,7 @@ fn who_wants_no_replies_gets_none_from_the_control_thread() {
 
 /// Receiving a long reply can take minutes on a slow network.
 #[test]
-fn who_takes_a_long_reply_is_not_idle() {
+fn client_receiving_a_long_reply_is_not_idle() {
     let mut t = Test::with(false, &[("timeout", "10")]);
     let id = t.connect();
     t.send(id, "SETRANGE k 100000 v\nGET k\n");
@@ -62,7 +62,7 @@ fn who_takes_a_long_reply_is_not_idle() {
 
 /// Otherwise a worker that waited long for its job would lose its connection while processing it.
 #[test]
-fn who_waits_for_an_answer_is_not_idle_and_has_time_behind_it() {
+fn idle_timeout_restarts_after_a_delayed_reply() {
     let directives = [("timeout", "3"), ("durability-timeout", "60000")];
     for (is_durable, command) in [(true, "SET k v\n"), (false, "BLPOP list 0\n")] {
         let mut t = Test::with(is_durable, &directives);
@@ -239,7 +239,7 @@ fn watch_sees_what_becomes_of_an_expired_key() {
 }
 
 #[test]
-fn who_monitors_may_not_ask_for_keys() {
+fn monitor_client_cannot_access_keys() {
     let mut t = Test::new(false);
     let id = t.connect();
     t.send(id, "MONITOR\nGET k\n");
@@ -312,7 +312,7 @@ fn bad_input_gets_valkeys_errors() {
 }
 
 #[test]
-fn strangers_authenticate_first() {
+fn clients_must_authenticate_first() {
     let mut t = Test::new(false);
     let b = t.connect();
     t.send(b, "CONFIG SET requirepass secret\n");
@@ -441,7 +441,7 @@ fn a_file_may_have_commands_that_clients_may_not_use() {
 
 /// No client could select such databases.
 #[test]
-fn who_imports_data_makes_no_databases() {
+fn import_source_cannot_create_databases() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
     let id = t.connect();
     t.send(id, "CLIENT IMPORT-SOURCE ON\nSET k v\n");
@@ -452,7 +452,7 @@ fn who_imports_data_makes_no_databases() {
 
 /// Only expiry is disabled for an import source.
 #[test]
-fn who_imports_data_is_checked_as_others_are() {
+fn import_source_arguments_are_validated() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
     let id = t.connect();
     t.send(
@@ -501,7 +501,7 @@ impl Host for StrictHost {
 }
 
 #[test]
-fn what_the_system_refuses_stays_as_it_was() {
+fn setting_rejected_by_the_os_is_unchanged() {
     let mut t = Test::new(false);
     t.ex.core.host = Box::new(StrictHost::default());
     let id = t.connect();
@@ -523,7 +523,7 @@ fn what_the_system_refuses_stays_as_it_was() {
 /// Otherwise the shard's log, with all its data, would cross the cluster port unencrypted despite
 /// the setting.
 #[test]
-fn a_guard_that_would_do_nothing_cannot_be_set() {
+fn ineffective_security_setting_is_rejected() {
     let directives = [("durability", "quorum"), ("cluster-enabled", "yes")];
     let mut t = Test::with(true, &directives);
     let id = t.connect();
@@ -538,7 +538,7 @@ fn a_guard_that_would_do_nothing_cannot_be_set() {
 
 /// Each slot move produces a new routing table, and each failed attempt is logged.
 #[test]
-fn the_system_is_asked_again_only_for_another_role() {
+fn oom_score_is_set_only_when_the_role_changes() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     let host = StrictHost::default();
     let asked = host.asked.clone();

@@ -438,7 +438,7 @@ fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
 
 /// The snapshot must copy the value before it changes, which would otherwise block all clients.
 #[test]
-fn only_who_changes_a_huge_value_waits_until_a_snapshot_has_it() {
+fn only_the_writer_of_a_huge_value_waits_for_the_snapshot() {
     let mut t = Test::new(false);
     t.ex.core.host = Box::new(SlowHost::default());
     t.ex.persist.enable();
@@ -459,7 +459,7 @@ fn only_who_changes_a_huge_value_waits_until_a_snapshot_has_it() {
 
 /// There may be many huge values, each with a client that changes it.
 #[test]
-fn who_changes_a_huge_value_does_not_wait_for_another_one() {
+fn writer_of_a_huge_value_does_not_wait_for_other_values() {
     let mut t = Test::new(false);
     t.ex.core.host = Box::new(SlowHost::default());
     t.ex.persist.enable();

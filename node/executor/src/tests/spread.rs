@@ -4,7 +4,7 @@
 //! range.
 
 use super::passing::{Server, endpoints, name};
-use crate::connection::guest::Parting;
+use crate::connection::guest::EndReason;
 use crate::routing::Routing;
 use crate::seam::ToExecutor;
 use holdfast_ids::{SLOTS, ShardRole};
@@ -132,7 +132,7 @@ fn a_watch_holds_wherever_its_key_is() {
 
 /// Each shard has its own script cache.
 #[test]
-fn a_script_that_one_node_knows_runs_at_all() {
+fn script_loaded_on_one_node_runs_on_all_shards() {
     let mut cluster = cluster();
     let client = cluster.connect(0);
     let told = cluster.ask(
@@ -192,7 +192,7 @@ fn a_client_that_waits_for_a_key_goes_on_when_its_slot_moves() {
         .find(|c| c.is_guest())
         .expect("a guest");
     let guest = guest.conn;
-    there.end_guest(guest, Parting::Elsewhere(None));
+    there.end_guest(guest, EndReason::Elsewhere(None));
     cluster.run();
     let ex = &mut cluster.nodes[0].t.ex;
     ex.passing.expire_unsent(&mut ex.core, &ex.migrate);
@@ -270,7 +270,7 @@ fn what_a_dead_primary_has_begun_is_not_sent_to_the_next_one() {
 /// This node is not notified of changes in other shards, so it invalidates forwarded reads
 /// immediately.
 #[test]
-fn nobody_keeps_keys_of_other_shards() {
+fn keys_of_other_shards_are_invalidated_immediately() {
     let mut cluster = cluster();
     let client = cluster.connect(0);
     let told = cluster.ask(client, "HELLO 3\nCLIENT TRACKING ON\nGET k\n");
@@ -399,7 +399,7 @@ fn clients_are_sent_once_to_a_node_that_is_about_to_get_a_slot() {
 
 /// The first node is a replica of the second.
 #[test]
-fn a_replica_refuses_writes_if_its_primary_takes_none_of_it() {
+fn replica_rejects_writes_if_its_primary_refuses_forwarding() {
     let mut cluster = cluster();
     let ex = &mut cluster.nodes[0].t.ex;
     ex.core.note_leader(false, Some(name(1)));

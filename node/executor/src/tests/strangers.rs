@@ -57,7 +57,7 @@ fn without_a_password_only_this_machine_is_let_in() {
 }
 
 #[test]
-fn guarded_commands_are_for_whom_the_configuration_says() {
+fn protected_commands_follow_their_enable_directives() {
     let refusals = ["command not allowed", "can't set protected config"];
     for (directive, command) in [
         ("enable-debug-command", "DEBUG SLEEP 0"),
@@ -87,7 +87,7 @@ fn guarded_commands_are_for_whom_the_configuration_says() {
 /// This applies before authentication, and after `RESET`, which connection pools send between
 /// users.
 #[test]
-fn strangers_can_only_log_in() {
+fn unauthenticated_clients_can_only_log_in() {
     let mut t = Test::with(false, &[("requirepass", "x")]);
     let id = t.connect();
     t.send(id, "AUTH x\nACL SETUSER u on nopass ~* &* +@all\n");
@@ -128,7 +128,7 @@ fn strangers_can_only_log_in() {
 
 /// Operators use `rename-command` to disable dangerous commands for all users.
 #[test]
-fn a_command_that_was_taken_away_can_be_called_in_no_way() {
+fn removed_command_cannot_be_called() {
     let config = config::from_args(&["--rename-command", "FLUSHALL", ""]);
     let mut t = Test::of(false, config.expect("a command"));
     let id = t.connect();

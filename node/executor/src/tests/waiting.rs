@@ -7,7 +7,7 @@ use crate::core::Ending;
 use holdfast_ids::ShardRole;
 
 #[test]
-fn a_pause_that_a_transaction_ends_lets_nobody_into_it() {
+fn unpause_in_a_transaction_keeps_it_atomic() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "CLIENT PAUSE 100000 WRITE\n");
@@ -21,7 +21,7 @@ fn a_pause_that_a_transaction_ends_lets_nobody_into_it() {
 
 /// Sentinel promotes a replica inside a transaction.
 #[test]
-fn a_replica_that_a_transaction_promotes_lets_nobody_into_it() {
+fn promotion_in_a_transaction_keeps_it_atomic() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);
     t.ex.replica_of("primary".into(), 6379);
     let (a, b) = (t.connect(), t.connect());
@@ -36,7 +36,7 @@ fn a_replica_that_a_transaction_promotes_lets_nobody_into_it() {
 
 /// The data files are closed by then, so the write would be acknowledged and lost.
 #[test]
-fn what_has_waited_for_a_pause_is_not_executed_behind_the_end() {
+fn paused_write_is_not_executed_after_shutdown() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "CLIENT PAUSE 100000 WRITE\n");
@@ -71,7 +71,7 @@ fn a_reply_that_is_not_wanted_is_not_given_later_either() {
 }
 
 #[test]
-fn nor_when_a_key_has_come() {
+fn suppressed_reply_stays_suppressed_when_a_key_arrives() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     t.send(b, "CLIENT REPLY SKIP\nBLPOP q 0\nPING\n");
@@ -84,7 +84,7 @@ fn nor_when_a_key_has_come() {
 }
 
 #[test]
-fn nor_when_another_node_leads() {
+fn suppressed_reply_stays_suppressed_after_losing_leadership() {
     let mut t = Test::new(true);
     let a = t.connect();
     t.send(a, "CLIENT REPLY SKIP\nBLPOP q 0\nPING\n");
@@ -115,7 +115,7 @@ fn readers_are_not_served_what_a_former_leader_has_written() {
 }
 
 #[test]
-fn what_tells_of_functions_waits_for_their_commit() {
+fn function_list_waits_for_uncommitted_changes() {
     let mut t = Test::new(true);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "FUNCTION FLUSH\n");
@@ -129,7 +129,7 @@ fn what_tells_of_functions_waits_for_their_commit() {
 }
 
 #[test]
-fn who_may_not_administer_moves_no_slots() {
+fn slot_commands_require_the_admin_category() {
     let mut t = Test::new(false);
     let id = t.connect();
     t.send(id, "ACL SETUSER app on nopass ~* +@all -@admin\n");
@@ -214,7 +214,7 @@ fn many_waiting_clients_are_served_in_steps() {
 
 /// The previous step ended with the last of the clients that filled the key.
 #[test]
-fn who_waits_for_a_key_that_another_waiting_client_has_filled_is_served_before_others_go_on() {
+fn chained_blocked_client_is_served_before_other_commands() {
     // Chosen so that the check that finds the list empty is the last one of the second step.
     const ELEMENTS: usize = 255;
     let mut t = Test::new(false);
@@ -235,7 +235,7 @@ fn who_waits_for_a_key_that_another_waiting_client_has_filled_is_served_before_o
 
 /// Inside a transaction, where they cannot block, they reply like `LMOVE`.
 #[test]
-fn all_who_have_waited_in_vain_are_answered_alike() {
+fn blmove_timeout_and_unblock_give_the_same_reply() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "CLIENT ID\n");
@@ -254,7 +254,7 @@ fn all_who_have_waited_in_vain_are_answered_alike() {
 
 /// The periodic timer also serves blocked clients, but does not itself resume postponed commands.
 #[test]
-fn commands_go_on_whoever_serves_the_last_waiting_client() {
+fn commands_resume_after_the_timer_serves_the_last_blocked_client() {
     let mut t = Test::new(false);
     for _ in 0..500 {
         let id = t.connect();
@@ -292,7 +292,7 @@ fn a_pause_keeps_commands_for_later() {
 /// Otherwise each retry would pop an element that no client receives, and hold a connection.
 /// Eventually none would be left for the client that ends the pause.
 #[test]
-fn who_hangs_up_during_a_pause_has_given_up() {
+fn disconnect_during_a_pause_discards_the_command() {
     let mut t = Test::new(false);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "RPUSH q job\nCLIENT PAUSE 100000 WRITE\n");
@@ -306,7 +306,7 @@ fn who_hangs_up_during_a_pause_has_given_up() {
 
 /// Nothing would ever end the wait, and the server would poll for replicas every 2 ms forever.
 #[test]
-fn who_has_hung_up_waits_for_no_copies() {
+fn wait_does_not_block_a_half_closed_client() {
     let mut t = Test::new(false);
     let id = t.connect();
     t.ex.core.conns[id].input.end();
@@ -387,7 +387,7 @@ fn nothing_waits_within_a_transaction_or_a_script() {
 
 /// A majority may have committed the write while this node's disk is slow.
 #[test]
-fn who_asks_for_this_nodes_disk_waits_until_it_has_the_write() {
+fn waitaof_waits_for_the_local_disk() {
     let mut t = Test::new(true);
     let client = t.connect();
     t.send(client, "SET k v\n");
@@ -405,7 +405,7 @@ fn who_asks_for_this_nodes_disk_waits_until_it_has_the_write() {
 
 /// No client will push to the key on this node any more.
 #[test]
-fn who_waits_for_a_key_is_sent_to_the_new_primary_or_told_and_closed() {
+fn blocked_clients_are_redirected_or_closed_on_demotion() {
     let mut t = Test::new(false);
     let [plain, moves, reads] = [(); 3].map(|()| t.connect());
     t.send(moves, "CLIENT CAPA REDIRECT\nBLPOP k 0\n");

@@ -25,7 +25,7 @@ impl Executor {
                 false => self.core.now.mono_ms(),
             };
         }
-        let mut at = match self.is_at_rest() {
+        let mut at = match self.is_idle_node() {
             true => self.end_of_rest_ms(),
             false => self.upkeep.next_ms(),
         };
@@ -80,7 +80,7 @@ impl Executor {
 
     /// Whether this node of a durable shard is idle: the periodic work has just run and every
     /// client has its replies. Any input starts a turn and restores the normal tick rate.
-    fn is_at_rest(&self) -> bool {
+    fn is_idle_node(&self) -> bool {
         let is_content = |c: &Connection| {
             matches!(c.state, State::Ready) && c.out.is_empty() && !c.awaits_primary()
         };
@@ -110,7 +110,7 @@ impl Executor {
 
     /// Whether the end of this turn has background work in addition to client requests, so that its
     /// duration is worth measuring.
-    pub fn has_work_of_its_own(&self) -> bool {
+    pub fn has_background_work(&self) -> bool {
         if self.scripts.is_paused() {
             return false;
         }
@@ -130,17 +130,17 @@ impl Executor {
     /// releases the replies that may be sent.
     pub fn end_turn(&mut self) {
         let commands_ns = self.core.stats.command_ns;
-        let took_ns = self.timed(Self::do_what_is_due);
+        let took_ns = self.timed(Self::run_due_work);
         // Exclude the time spent on commands of clients that were just resumed.
         let commands_ns = self.core.stats.command_ns.saturating_sub(commands_ns);
         self.core.stats.cron_ns += took_ns.saturating_sub(commands_ns);
     }
 
-    fn do_what_is_due(&mut self) {
+    fn run_due_work(&mut self) {
         self.core.stats.turns += 1;
         self.upkeep.set_done(false);
         if self.passing.is_active() {
-            self.hear_itself();
+            self.process_loopback();
         }
         if self.scripts.is_paused() && !self.script_turn() {
             return self.end_turn_of_script();
@@ -223,7 +223,7 @@ impl Executor {
         }
         self.migrate
             .migrate_end_turn(&mut self.core, &self.followers);
-        self.listeners.tell_changes(&mut self.core, None);
+        self.listeners.notify_changes(&mut self.core, None);
         self.listeners.caching.end_turn(&mut self.core);
         if self.core.shard.gated {
             self.release_held();
@@ -239,7 +239,7 @@ impl Executor {
         if !self.core.fx.is_empty() && !self.gathers_effects() {
             self.flush_effects();
         }
-        self.followers.feed_behind(&mut self.core);
+        self.followers.feed_lagging(&mut self.core);
         self.listeners.caching.broadcast(&mut self.core);
         self.sync_log();
         self.show_stream();
@@ -255,13 +255,13 @@ impl Executor {
             self.retry_some();
         }
         self.flush_effects();
-        self.followers.feed_behind(&mut self.core);
+        self.followers.feed_lagging(&mut self.core);
         self.sync_log();
         let now = self.core.now.mono_ms();
         if self.upkeep.is_due(now) {
             self.upkeep.plan_next(now, self.core.settings.hz);
             self.core.stats.sample(now);
-            self.aof.look_at_log(&self.core, &mut self.persist);
+            self.aof.poll_log(&self.core, &mut self.persist);
             if self.core.shard.gated {
                 self.expire_held();
             }

@@ -15,7 +15,7 @@ use holdfast_resp::{Limits, Parse, RequestParser};
 
 impl Executor {
     /// Processes the data on the loopback links. Called before the turn's effects are logged.
-    pub(crate) fn hear_itself(&mut self) {
+    pub(crate) fn process_loopback(&mut self) {
         for (link, bytes) in self.passing.take_own() {
             self.on_link_bytes(link, bytes);
         }
@@ -111,7 +111,7 @@ impl Executor {
     }
 
     fn on_link_bytes(&mut self, link: LinkId, bytes: Vec<u8>) {
-        let Some(bytes) = self.passing.behind_kept(link, bytes) else {
+        let Some(bytes) = self.passing.append_to_partial_frame(link, bytes) else {
             return;
         };
         let read = match link {

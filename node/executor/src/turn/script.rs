@@ -65,7 +65,7 @@ impl Executor {
             self.core.update_tracking();
             let is_cut_off = paused.run.is_killed;
             self.end_paused_replay(paused.interpreter, replayed, is_cut_off);
-            self.go_on_after_script(id);
+            self.resume_after_script(id);
             return true;
         }
         let start = self.core.conns[id].out.buf.len();
@@ -92,7 +92,7 @@ impl Executor {
             self.core.current.set_within(false);
         }
         if let Some(Rest(queue)) = paused.transaction {
-            self.go_on_with_transaction(id, queue.into());
+            self.continue_transaction(id, queue.into());
         }
         let unit = std::mem::replace(&mut self.core.fx, paused.fx);
         self.core.now = now;
@@ -125,7 +125,7 @@ impl Executor {
         if paused.run.is_caller_gone {
             self.on_closed(id);
         }
-        self.go_on_after_script(id);
+        self.resume_after_script(id);
         true
     }
 
@@ -148,7 +148,7 @@ impl Executor {
     }
 
     /// Resumes the messages and clients that waited for a script to finish.
-    fn go_on_after_script(&mut self, id: ConnId) {
+    fn resume_after_script(&mut self, id: ConnId) {
         while !self.scripts.is_paused()
             && let Some(message) = self.kept_messages.pop_front()
         {

@@ -5,7 +5,7 @@
 use crate::core::Core;
 
 /// Steps per millisecond. One step takes about a quarter of a millisecond.
-const STEPS_A_MS: u64 = 4;
+const STEPS_PER_MS: u64 = 4;
 
 /// The state of the current defragmentation run, and statistics of earlier ones.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl Defrag {
         let took_ns = core.observer.now_ns().saturating_sub(begin_ns);
         core.note_latency("active-defrag-cycle", took_ns);
         if more {
-            let wait = steps * (100 - effort) / (effort * STEPS_A_MS);
+            let wait = steps * (100 - effort) / (effort * STEPS_PER_MS);
             self.next_ms = now + wait.max(1);
             return;
         }

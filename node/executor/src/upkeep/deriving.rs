@@ -4,7 +4,7 @@
 use crate::core::Core;
 
 /// Maximum number of steps per turn. [`TURN_US`] limits their CPU time.
-const STEPS_A_TURN: usize = 8;
+const STEPS_PER_TURN: usize = 8;
 const TURN_US: u64 = 500;
 /// Retry interval for waiting commands while work remains, since that work may not concern them.
 const RETRY_MS: u64 = 10;
@@ -45,7 +45,7 @@ impl Deriving {
         let mut has_more = may_work && core.engine.derive_step(now_ms);
         if has_more {
             let until_us = core.host.thread_cpu_us() + TURN_US;
-            for _ in 1..STEPS_A_TURN {
+            for _ in 1..STEPS_PER_TURN {
                 has_more = core.engine.derive_step(now_ms);
                 if !has_more || core.host.thread_cpu_us() >= until_us {
                     break;

@@ -7,11 +7,11 @@
 use crate::core::Core;
 
 /// Maximum number of chunks copied per turn. [`TURN_US`] limits their CPU time.
-const PIECES_A_TURN: usize = 8;
+const CHUNKS_PER_TURN: usize = 8;
 const TURN_US: u64 = 500;
 
 /// After this long without capacity, copying continues anyway, since the disk may be hung.
-const PATIENCE_MS: u64 = 2000;
+const DISK_TIMEOUT_MS: u64 = 2000;
 
 /// Paces the copying of huge values to snapshots.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl HugeValues {
     /// accept more.
     pub fn is_due(&self, core: &Core, has_room: impl FnOnce() -> bool) -> bool {
         self.had_room_ms.is_some_and(|had_room_ms| {
-            has_room() || core.now.mono_ms().saturating_sub(had_room_ms) >= PATIENCE_MS
+            has_room() || core.now.mono_ms().saturating_sub(had_room_ms) >= DISK_TIMEOUT_MS
         })
     }
 
@@ -40,7 +40,7 @@ impl HugeValues {
             self.had_room_ms = Some(core.now.mono_ms());
         }
         let until_us = core.host.thread_cpu_us() + TURN_US;
-        for _ in 0..PIECES_A_TURN {
+        for _ in 0..CHUNKS_PER_TURN {
             if !core.engine.snapshot_give_piece() {
                 self.had_room_ms = None;
                 return core.retry_parked_later();

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn precise_numbers_are_those_of_c() {
+    fn precise_format_matches_c() {
         for (value, text) in [
             (0.0, "0"),
             (-0.0, "-0"),

@@ -157,9 +157,9 @@ impl Chunk {
             Chunk::Packed(packed) => {
                 let rest = packed.split_off(sample.time);
                 let is_new = rest.first().is_none_or(|it| it.time != sample.time);
-                packed.push_in_any_case(sample);
+                packed.push_growing(sample);
                 let behind = rest.into_iter().filter(|it| it.time != sample.time);
-                behind.for_each(|it| packed.push_in_any_case(it));
+                behind.for_each(|it| packed.push_growing(it));
                 is_new
             }
             Chunk::Plain { samples, size } => {
@@ -186,7 +186,7 @@ impl Chunk {
             Chunk::Packed(packed) => {
                 let rest = packed.split_off(from).into_iter();
                 let kept = rest.filter(|it| it.time > to);
-                kept.for_each(|it| packed.push_in_any_case(it));
+                kept.for_each(|it| packed.push_growing(it));
             }
             Chunk::Plain { samples, .. } => {
                 samples.retain(|it| it.time < from || it.time > to);
@@ -204,7 +204,7 @@ impl Chunk {
                 let middle = packed.iter().nth(keep).map_or(u64::MAX, |it| it.time);
                 let mut second = Packed::new(size);
                 let rest = packed.split_off(middle).into_iter();
-                rest.for_each(|it| second.push_in_any_case(it));
+                rest.for_each(|it| second.push_growing(it));
                 packed.trim();
                 second.trim();
                 Chunk::Packed(second)

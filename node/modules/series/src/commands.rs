@@ -87,7 +87,7 @@ fn make(
 
 /// Implicitly creates a series for a command that adds samples, together with the destination
 /// series and rules of the compaction policy.
-fn make_with_others(
+fn create_with_compactions(
     engine: &mut Engine,
     call: &mut Call<'_>,
     key: &[u8],
@@ -98,7 +98,7 @@ fn make_with_others(
     let policy = compactions(&engine.config().series.compactions).unwrap_or_default();
     for compaction in policy {
         let to = name_of(key, &compaction);
-        if !rules::can_tie(engine, key, &to) || engine.exists(call, &to) {
+        if !rules::can_link(engine, key, &to) || engine.exists(call, &to) {
             continue;
         }
         let settings = filled(engine, &compaction, &labels);
@@ -217,7 +217,7 @@ pub fn alter(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 /// Rewrites a `WRONGTYPE` error as RedisTimeSeries does, with an additional `ERR` prefix.
-fn module_words(error: CmdError) -> CmdError {
+fn module_error(error: CmdError) -> CmdError {
     match error == CmdError::WRONG_TYPE {
         true => CmdError::Static(
             "ERR WRONGTYPE Operation against a key holding the wrong kind of value",
@@ -231,12 +231,12 @@ fn look<'a>(
     call: &mut Call<'_>,
     key: &[u8],
 ) -> Result<Option<&'a Series>, CmdError> {
-    engine.look::<Series>(call, key).map_err(module_words)
+    engine.look::<Series>(call, key).map_err(module_error)
 }
 
 /// Returns the series at a key that the command has already touched.
 pub fn seen<'a>(engine: &'a Engine, call: &Call<'_>, key: &[u8]) -> Result<&'a Series, CmdError> {
-    let series = engine.peek::<Series>(call, key).map_err(module_words)?;
+    let series = engine.peek::<Series>(call, key).map_err(module_error)?;
     series.ok_or(NO_KEY)
 }
 
@@ -378,7 +378,7 @@ pub fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let mut done = put_it(engine, call)?;
     if done.is_none() {
         let settings = args::settings(words, "ts.add", defaults(engine), call.mode)?;
-        make_with_others(engine, call, key, settings)?;
+        create_with_compactions(engine, call, key, settings)?;
         is_plain = false;
         done = put_it(engine, call)?;
     }
@@ -503,7 +503,7 @@ fn add_to_last(
     }
     if found.is_none() {
         let settings = args::settings(words, name, defaults(engine), call.mode)?;
-        make_with_others(engine, call, key, settings)?;
+        create_with_compactions(engine, call, key, settings)?;
     }
     let sample = Sample { time, value };
     let put = put(engine, call, key, sample, Some(Duplicates::Last))?;

@@ -179,7 +179,7 @@ impl Packed {
     }
 
     /// Like [`push`](Self::push), but grows the chunk if it is full.
-    pub fn push_in_any_case(&mut self, sample: Sample) {
+    pub fn push_growing(&mut self, sample: Sample) {
         while !self.push(sample) {
             self.size += GROWTH_BYTES;
         }

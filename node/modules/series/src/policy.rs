@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policies_of_compaction() {
+    fn parses_compaction_policies() {
         let of = |kind, duration, retention, align| Compaction {
             kind,
             duration,

@@ -15,7 +15,7 @@ use crate::series::Series;
 pub const EMPTY_MAX: u64 = 10_000_000;
 
 /// Batch size for reading samples when many series are merged.
-const AT_ONCE: usize = 64;
+const BATCH_LEN: usize = 64;
 
 const TOO_MANY: CmdError =
     CmdError::Static("ERR TSDB: EMPTY would return more than 10000000 empty buckets");
@@ -144,8 +144,8 @@ impl Query {
                 }
                 given = 0;
                 out.samples.clear();
-                let mut some = Vec::with_capacity(AT_ONCE);
-                some.extend(samples.by_ref().take(AT_ONCE));
+                let mut some = Vec::with_capacity(BATCH_LEN);
+                some.extend(samples.by_ref().take(BATCH_LEN));
                 is_done = some.is_empty() || !out.take(&mut some);
                 if is_done && let Err(error) = out.finish() {
                     out.samples.clear();

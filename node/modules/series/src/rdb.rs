@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_chunks_of_others() {
+    fn loads_foreign_uncompressed_chunks() {
         assert_eq!(plain(&[1, 2], 32).map(|it| it.len()), Ok(2));
         assert!(plain(&[1, 2], 16).is_err(), "more samples than fit");
         assert!(plain(&[u64::MAX, 5], 32).is_err(), "no such time");
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_compressed_series() {
+    fn loads_version_1_compressed_series() {
         let mut items = vec![name(), int(0), int(360), int(0)];
         items.extend([int(0), int(0), int(2)]);
         items.extend([int(5), Item::Double(1.0), int(6), Item::Double(2.0)]);

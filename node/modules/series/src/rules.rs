@@ -19,7 +19,7 @@ fn peek<'a>(engine: &'a Engine, call: &Call<'_>, key: &[u8]) -> Option<&'a Serie
 /// Returns whether a rule may link two keys. In a cluster they must share a slot, because another
 /// slot may be on another node or migrating. Cross-slot rules loaded from a standalone server are
 /// treated as stale.
-pub fn can_tie(engine: &Engine, key: &[u8], other: &[u8]) -> bool {
+pub fn can_link(engine: &Engine, key: &[u8], other: &[u8]) -> bool {
     !engine.config().cluster || key_slot(key) == key_slot(other)
 }
 
@@ -28,7 +28,7 @@ pub fn alive<'a>(engine: &Engine, call: &Call<'_>, series: &'a Series) -> Vec<&'
     let fills = |rule: &&Rule| {
         let to = peek(engine, call, &rule.to);
         to.is_some_and(|to| to.source.as_deref() == Some(&series.name))
-            && can_tie(engine, &series.name, &rule.to)
+            && can_link(engine, &series.name, &rule.to)
     };
     series.rules.iter().filter(fills).collect()
 }
@@ -40,7 +40,7 @@ pub fn source<'a>(
     series: &Series,
 ) -> Option<(&'a Series, &'a Rule)> {
     let source = series.source.as_deref();
-    let source = source.filter(|source| can_tie(engine, &series.name, source));
+    let source = source.filter(|source| can_link(engine, &series.name, source));
     let source = peek(engine, call, source?)?;
     let rule = source.rules.iter().find(|rule| rule.to == series.name)?;
     Some((source, rule))
@@ -55,7 +55,7 @@ pub fn settle(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
         others.extend(series.rules.iter().map(|rule| rule.to.clone()));
     }
     for other in others {
-        if can_tie(engine, key, &other) {
+        if can_link(engine, key, &other) {
             engine.exists(call, &other);
         }
     }
@@ -87,7 +87,7 @@ pub fn carry_out(
     changes: &[(Box<[u8]>, Change)],
 ) {
     for (to, change) in changes {
-        if !can_tie(engine, key, to) {
+        if !can_link(engine, key, to) {
             continue;
         }
         let Ok(Some(series)) = engine.write::<Series>(call, to) else {
@@ -128,7 +128,7 @@ pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
         return;
     }
     let old = std::mem::replace(&mut series.name, key.into());
-    if !can_tie(engine, key, &old) || engine.exists(call, &old) {
+    if !can_link(engine, key, &old) || engine.exists(call, &old) {
         // The series is a copy or has changed slots, so it does not inherit the rules.
         if let Ok(Some(series)) = engine.write::<Series>(call, key) {
             series.source = None;
@@ -141,8 +141,8 @@ pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
     };
     let source = series.source.clone();
     let mut to: Vec<_> = series.rules.iter().map(|rule| rule.to.clone()).collect();
-    to.retain(|to| can_tie(engine, key, to));
-    if let Some(source) = source.filter(|source| can_tie(engine, key, source))
+    to.retain(|to| can_link(engine, key, to));
+    if let Some(source) = source.filter(|source| can_link(engine, key, source))
         && let Ok(Some(source)) = engine.write::<Series>(call, &source)
     {
         // A rule that targeted the key's previous value is stale, and must not write to this

@@ -193,7 +193,7 @@ mod tests {
     use holdfast_engine::Rng;
 
     #[test]
-    fn behaves_as_a_vector_and_copies_stay_as_they_are() {
+    fn matches_a_vec_and_clones_are_isolated() {
         let len = 3 * CHUNK + 100;
         let (mut chunks, mut model, mut rng) = (Chunks::zeros(len), vec![0; len], Rng::new(1));
         assert!(chunks.memory() < 100);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_with_and_without_memory_have_one_digest() {
+    fn allocated_and_unallocated_zeros_have_the_same_digest() {
         let (mut written, mut digests) = (Chunks::zeros(2 * CHUNK), [ValueDigest::new(); 2]);
         *written.byte_mut(CHUNK) = 0;
         written.digest(&mut digests[0]);

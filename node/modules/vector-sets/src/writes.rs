@@ -10,7 +10,7 @@ use crate::set::{M_DEFAULT, M_RANGE, VectorSet};
 const EFFORT_DEFAULT: usize = 200;
 
 /// The arguments of `VADD`.
-struct Addition<'a> {
+struct VaddArgs<'a> {
     reduce: Option<usize>,
     vector: Vec<f32>,
     name: &'a [u8],
@@ -20,14 +20,14 @@ struct Addition<'a> {
     m: usize,
 }
 
-impl<'a> Addition<'a> {
-    fn parse(call: &Call<'a>) -> Result<Addition<'a>, CmdError> {
+impl<'a> VaddArgs<'a> {
+    fn parse(call: &Call<'a>) -> Result<VaddArgs<'a>, CmdError> {
         let reduce = match call.arg_is(2, "REDUCE") {
             true => Some(args::number(call, 3, 1..=DIMS_MAX, INVALID_VECTOR)?),
             false => None,
         };
         let (vector, mut at) = args::vector(call, if reduce.is_some() { 4 } else { 2 })?;
-        let mut it = Addition {
+        let mut it = VaddArgs {
             reduce,
             vector,
             name: call
@@ -140,7 +140,7 @@ impl<'a> Addition<'a> {
 }
 
 pub fn vadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let (key, addition) = (call.arg(1), Addition::parse(call)?);
+    let (key, addition) = (call.arg(1), VaddArgs::parse(call)?);
     let is_new = match engine.write::<VectorSet>(call, key)? {
         Some(set) => {
             let code = addition.code_for(set)?;

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn halves_are_those_of_the_standard() {
+    fn f16_conversion_follows_ieee_754() {
         for (half, single) in [
             (0x0000, 0.0),
             (0x0001, 2f32.powi(-24)),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn vectors_come_back_nearly_the_same() {
+    fn quantization_error_is_bounded() {
         let vector: Vec<f32> = (0..100)
             .map(|at| ((at * 37 % 100) as f32 - 50.0) * 3.0)
             .collect();

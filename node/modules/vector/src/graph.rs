@@ -47,13 +47,13 @@ pub struct Coded<'a> {
 const NO_UPPER: u32 = u32::MAX;
 
 /// Maximum number of dimensions, chosen so that sums of byte products fit in 32 bits.
-const MOST_DIMS: usize = 65_536;
+const DIMS_MAX: usize = 65_536;
 
 /// Maximum number of links. Link selection compares the candidates pairwise.
-const MOST_LINKS: usize = 512;
+const LINKS_MAX: usize = 512;
 
 /// The highest level that a node can have.
-const HIGHEST: u32 = 15;
+const LEVEL_MAX: u32 = 15;
 
 /// Maximum number of links that a node gains to replace its link to a removed node.
 const REPAIRS: usize = 8;
@@ -86,8 +86,8 @@ impl Graph {
             links,
             ..
         } = options;
-        assert!((1..=MOST_DIMS).contains(&dims), "{dims} dimensions");
-        assert!((1..=MOST_LINKS).contains(&links), "{links} links");
+        assert!((1..=DIMS_MAX).contains(&dims), "{dims} dimensions");
+        assert!((1..=LINKS_MAX).contains(&links), "{links} links");
         Graph {
             kernel: Kernel::new(format, metric),
             nodes: Nodes::new(format.words(dims), links * 2),
@@ -425,7 +425,7 @@ impl Graph {
 
     /// Returns the level of a node with this hash. A hash of 0 yields the maximum level.
     pub fn level_for(hash: u64) -> usize {
-        (hash.leading_zeros() / 4).min(HIGHEST) as usize
+        (hash.leading_zeros() / 4).min(LEVEL_MAX) as usize
     }
 
     /// Selects a new node's links on each of its levels that already exists in the graph, from the
@@ -490,7 +490,7 @@ impl Graph {
 
     fn check(&self, node: &Coded<'_>) -> Result<(), &'static str> {
         let Options { dims, format, .. } = self.options;
-        let fits = node.numbers.len() == format.words(dims) && node.level <= HIGHEST as usize;
+        let fits = node.numbers.len() == format.words(dims) && node.level <= LEVEL_MAX as usize;
         let is_finite = || {
             let numbers = format.decode(&node.numbers, node.scale, dims);
             node.norm.is_finite() && numbers.iter().all(|number| number.is_finite())

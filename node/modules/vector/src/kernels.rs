@@ -87,7 +87,7 @@ pub(crate) struct Target<'a> {
 }
 
 /// Prefetch distance, in nodes.
-const AHEAD: usize = 4;
+const PREFETCH_DISTANCE: usize = 4;
 
 #[inline(always)]
 fn each(
@@ -97,12 +97,12 @@ fn each(
     distances: &mut Vec<f32>,
     product: impl Fn(&[u32], &[u32]) -> f32,
 ) {
-    for place in places.iter().take(AHEAD) {
+    for place in places.iter().take(PREFETCH_DISTANCE) {
         prefetch(nodes.get(*place).coded());
     }
     distances.clear();
     distances.extend(places.iter().enumerate().map(|(at, place)| {
-        if let Some(later) = places.get(at + AHEAD) {
+        if let Some(later) = places.get(at + PREFETCH_DISTANCE) {
             prefetch(nodes.get(*later).coded());
         }
         let node = nodes.get(*place);

@@ -201,7 +201,7 @@ impl Graph {
         let mut left = left.peekable();
         while left.peek().is_some() {
             places.clear();
-            places.extend(left.by_ref().take(SCANNED));
+            places.extend(left.by_ref().take(SCAN_BATCH));
             self.kernel
                 .distances(target, &self.nodes, places, distances);
             for (place, distance) in places.iter().zip(distances.iter()) {
@@ -217,14 +217,14 @@ impl Graph {
 }
 
 /// Number of nodes that a scan compares per batch.
-const SCANNED: usize = 256;
+const SCAN_BATCH: usize = 256;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_a_number_is_the_farthest() {
+    fn nan_distance_sorts_last() {
         for distance in [f32::NAN, -f32::NAN] {
             let near = Near::new(distance, 1);
             assert_eq!(near.distance(), f32::INFINITY);

@@ -3,11 +3,11 @@
 //!
 //! rustls supports only TLS 1.2 and 1.3 suites with forward secrecy and authenticated encryption.
 
-use super::context::Problem;
+use super::context::ConfigError;
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion, version};
 
 /// Parses `tls-protocols` into the enabled protocol versions.
-pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVersion>, Problem> {
+pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVersion>, ConfigError> {
     if text.trim().is_empty() {
         return Ok(vec![&version::TLS13, &version::TLS12]);
     }
@@ -20,7 +20,7 @@ pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVers
                 tracing::warn!("tls-protocols: {word} is insecure and not supported");
             }
             _ => {
-                return Err(Problem(
+                return Err(ConfigError(
                     "Invalid tls-protocols specified. Use a combination of 'TLSv1.2' and 'TLSv1.3'."
                         .into(),
                 ));
@@ -28,7 +28,7 @@ pub(super) fn protocols(text: &str) -> Result<Vec<&'static SupportedProtocolVers
         }
     }
     if found.is_empty() {
-        return Err(Problem(format!(
+        return Err(ConfigError(format!(
             "tls-protocols '{text}': only TLSv1.2 and TLSv1.3 are supported"
         )));
     }
@@ -88,7 +88,7 @@ fn is_meant((suite, name, groups): Row, word: &str) -> bool {
 }
 
 /// Returns the TLS 1.2 suites selected by an OpenSSL cipher list, in list order.
-fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
+fn tls12(text: &str) -> Result<Vec<CipherSuite>, ConfigError> {
     let mut chosen: Vec<Row> = Vec::new();
     let mut banned: Vec<Row> = Vec::new();
     for word in text.split([':', ',', ' ']).filter(|w| !w.is_empty()) {
@@ -123,7 +123,7 @@ fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
     }
     if chosen.is_empty() {
         let names: Vec<&str> = TLS12.iter().map(|row| row.1).collect();
-        return Err(Problem(format!(
+        return Err(ConfigError(format!(
             "Failed to configure ciphers: {text}: none is supported; supported ciphers: {}",
             names.join(", ")
         )));
@@ -132,7 +132,7 @@ fn tls12(text: &str) -> Result<Vec<CipherSuite>, Problem> {
 }
 
 /// Parses a colon-separated list of TLS 1.3 suites.
-fn tls13(text: &str, supported: &[SupportedCipherSuite]) -> Result<Vec<CipherSuite>, Problem> {
+fn tls13(text: &str, supported: &[SupportedCipherSuite]) -> Result<Vec<CipherSuite>, ConfigError> {
     let name_of = |suite: &SupportedCipherSuite| {
         // rustls uses the prefix `TLS13_` where the standard names have `TLS_`.
         let name = suite.suite().as_str().unwrap_or_default();
@@ -152,7 +152,7 @@ fn tls13(text: &str, supported: &[SupportedCipherSuite]) -> Result<Vec<CipherSui
                     .filter(|s| s.tls13().is_some())
                     .map(name_of)
                     .collect();
-                return Err(Problem(format!(
+                return Err(ConfigError(format!(
                     "Failed to configure ciphersuites: {text}: '{word}' is not supported; \
                      supported ciphersuites: {}",
                     names.join(", ")
@@ -169,7 +169,7 @@ pub(super) fn suites(
     ciphers: &str,
     ciphersuites: &str,
     supported: &[SupportedCipherSuite],
-) -> Result<Vec<SupportedCipherSuite>, Problem> {
+) -> Result<Vec<SupportedCipherSuite>, ConfigError> {
     let of = |names: Vec<CipherSuite>| -> Vec<SupportedCipherSuite> {
         names
             .iter()
@@ -240,12 +240,12 @@ mod tests {
 
     #[test]
     fn a_list_without_a_supported_suite_is_refused() {
-        let Problem(text) = tls12("AES128-SHA256").unwrap_err();
+        let ConfigError(text) = tls12("AES128-SHA256").unwrap_err();
         assert!(text.contains("ECDHE-RSA-AES128-GCM-SHA256"), "{text}");
     }
 
     #[test]
-    fn protocols_are_those_that_are_safe() {
+    fn only_secure_protocols_are_enabled() {
         assert_eq!(protocols("").unwrap().len(), 2);
         assert_eq!(protocols("TLSv1.1 tlsv1.2").unwrap(), [&version::TLS12]);
         assert!(protocols("TLSv1").is_err());

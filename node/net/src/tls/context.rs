@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 /// A TLS configuration error, as a log message.
 #[derive(Debug)]
-pub(super) struct Problem(pub String);
+pub(super) struct ConfigError(pub String);
 
-impl Problem {
-    fn of(what: &str) -> impl FnOnce(rustls::Error) -> Problem {
-        move |e| Problem(format!("{what}: {e}"))
+impl ConfigError {
+    fn of(what: &str) -> impl FnOnce(rustls::Error) -> ConfigError {
+        move |e| ConfigError(format!("{what}: {e}"))
     }
 }
 
@@ -46,8 +46,8 @@ fn path(config: &Config, name: &str) -> Option<PathBuf> {
         .map(|p| config.path(p))
 }
 
-fn identity(config: &Config, cert: &str, key: &str, pass: &str) -> Result<Identity, Problem> {
-    let missing = |name: &str| Problem(format!("No {name} configured!"));
+fn identity(config: &Config, cert: &str, key: &str, pass: &str) -> Result<Identity, ConfigError> {
+    let missing = |name: &str| ConfigError(format!("No {name} configured!"));
     let cert = path(config, cert).ok_or_else(|| missing(cert))?;
     let key = path(config, key).ok_or_else(|| missing(key))?;
     Ok(Identity {
@@ -74,16 +74,16 @@ struct Base<'a> {
 }
 
 impl Base<'_> {
-    fn shown(&self, identity: &Identity) -> Result<Arc<SingleCertAndKey>, Problem> {
+    fn shown(&self, identity: &Identity) -> Result<Arc<SingleCertAndKey>, ConfigError> {
         let (chain, key) = (identity.chain.clone(), identity.key.clone_key());
         holdfast_certificates::identity(chain, key, &self.provider)
-            .map_err(Problem::of("Failed to load certificate or private key"))
+            .map_err(ConfigError::of("Failed to load certificate or private key"))
     }
 
-    fn server(&self, identity: &Identity, ask: Ask) -> Result<Arc<ServerConfig>, Problem> {
+    fn server(&self, identity: &Identity, ask: Ask) -> Result<Arc<ServerConfig>, ConfigError> {
         let builder = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.protocols)
-            .map_err(Problem::of("Failed to configure protocols and ciphers"))?;
+            .map_err(ConfigError::of("Failed to configure protocols and ciphers"))?;
         let builder = match (&self.trusted, ask) {
             (Some(trusted), Ask::Optional | Ask::Certificate) => {
                 let verifier = Peers::clients(trusted.clone(), ask == Ask::Certificate);
@@ -117,11 +117,11 @@ impl Base<'_> {
         &self,
         identity: &Identity,
         trusted: &Arc<Authorities>,
-    ) -> Result<Arc<ClientConfig>, Problem> {
+    ) -> Result<Arc<ClientConfig>, ConfigError> {
         let verifier = Peers::servers(trusted.clone(), HostNames::Ignored);
         let mut client = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.protocols)
-            .map_err(Problem::of("Failed to configure protocols and ciphers"))?
+            .map_err(ConfigError::of("Failed to configure protocols and ciphers"))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(self.shown(identity)?);
@@ -132,7 +132,7 @@ impl Base<'_> {
 
 impl Contexts {
     /// Reads the configured files and builds all contexts.
-    pub fn of(config: &Config) -> Result<Contexts, Problem> {
+    pub fn of(config: &Config) -> Result<Contexts, ConfigError> {
         let server = identity(config, "tls-cert-file", "tls-key-file", "tls-key-file-pass")?;
         let (file, dir) = (
             path(config, "tls-ca-cert-file"),
@@ -146,7 +146,7 @@ impl Contexts {
         let needs_roots =
             ask != Ask::Nothing || config.yes("tls-cluster") || config.yes("tls-replication");
         if needs_roots && file.is_none() && dir.is_none() {
-            return Err(Problem(
+            return Err(ConfigError(
                 "Either tls-ca-cert-file or tls-ca-cert-dir must be specified when tls-cluster, tls-replication or \
                  tls-auth-clients are enabled!"
                     .into(),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_forgotten_after_their_time() {
+    fn sessions_expire() {
         let sessions = sessions(3, Duration::ZERO);
         sessions.put(vec![1], vec![1]);
         std::thread::sleep(Duration::from_millis(2));

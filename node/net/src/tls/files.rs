@@ -1,6 +1,6 @@
 //! Loads certificates and private keys from files.
 
-use super::context::Problem;
+use super::context::ConfigError;
 use holdfast_certificates::Authorities;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 /// Maximum size of a certificate or key file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-fn read(path: &Path, what: &str) -> Result<Vec<u8>, Problem> {
+fn read(path: &Path, what: &str) -> Result<Vec<u8>, ConfigError> {
     let failed = |e: &dyn std::fmt::Display| {
-        Problem(format!("Failed to load {what}: {}: {e}", path.display()))
+        ConfigError(format!("Failed to load {what}: {}: {e}", path.display()))
     };
     let size = fs::metadata(path).map_err(|e| failed(&e))?.len();
     if size > FILE_BYTES_MAX {
@@ -26,10 +26,10 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, Problem> {
 pub(super) fn certificates(
     path: &Path,
     what: &str,
-) -> Result<Vec<CertificateDer<'static>>, Problem> {
+) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
     let bytes = read(path, what)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let failed = |e: String| Problem(format!("Failed to load {what}: {}: {e}", path.display()));
+    let failed = |e: String| ConfigError(format!("Failed to load {what}: {}: {e}", path.display()));
     let found = found.map_err(|e| failed(e.to_string()))?;
     if found.is_empty() {
         return Err(failed("it contains no certificate".into()));
@@ -38,9 +38,9 @@ pub(super) fn certificates(
 }
 
 /// Reads a private key, decrypting it with `password` if it is encrypted PKCS #8.
-pub(super) fn key(path: &Path, password: &str) -> Result<PrivateKeyDer<'static>, Problem> {
+pub(super) fn key(path: &Path, password: &str) -> Result<PrivateKeyDer<'static>, ConfigError> {
     let failed = |e: String| {
-        Problem(format!(
+        ConfigError(format!(
             "Failed to load private key: {}: {e}",
             path.display()
         ))
@@ -82,7 +82,7 @@ fn decrypt(text: &str, password: &str) -> Result<PrivateKeyDer<'static>, String>
 pub(super) fn authorities(
     file: Option<PathBuf>,
     dir: Option<PathBuf>,
-) -> Result<Vec<CertificateDer<'static>>, Problem> {
+) -> Result<Vec<CertificateDer<'static>>, ConfigError> {
     const WHAT: &str = "CA certificate";
     let mut found = Vec::new();
     if let Some(file) = &file {
@@ -90,7 +90,7 @@ pub(super) fn authorities(
     }
     if let Some(dir) = &dir {
         let failed = |e: std::io::Error| {
-            Problem(format!(
+            ConfigError(format!(
                 "Failed to configure CA certificate(s) file/directory: {}: {e}",
                 dir.display()
             ))
@@ -120,10 +120,10 @@ pub(super) fn trusted(
     certificates: &[CertificateDer<'static>],
     provider: &CryptoProvider,
     needed: bool,
-) -> Result<Authorities, Problem> {
+) -> Result<Authorities, ConfigError> {
     let trusted = Authorities::new(certificates, provider);
     if trusted.count() == 0 {
-        return Err(Problem(
+        return Err(ConfigError(
             "Failed to configure CA certificate(s) file/directory: there is no usable certificate"
                 .into(),
         ));
@@ -132,7 +132,7 @@ pub(super) fn trusted(
     for (name, reason) in &unsupported {
         let text = format!("The CA certificate '{name}' cannot be used: {reason}");
         if needed && unsupported.len() == trusted.count() {
-            return Err(Problem(text));
+            return Err(ConfigError(text));
         }
         tracing::warn!("{text}");
     }

@@ -51,7 +51,7 @@ pub use holdfast_executor::executor::{CertificateInfo, TlsInfo};
 
 #[cfg(not(madsim))]
 mod handle {
-    use super::context::{Contexts, Problem};
+    use super::context::{ConfigError, Contexts};
     use super::reload::{Reload, Stamps};
     use super::{Link, TlsInfo};
     use holdfast_config::Config;
@@ -167,7 +167,7 @@ mod handle {
                 // Take the fingerprints first, so that a file modified during the read is detected
                 // later.
                 state.stamps = Stamps::of(config);
-                let contexts = Contexts::of(config).map_err(|Problem(text)| text)?;
+                let contexts = Contexts::of(config).map_err(|ConfigError(text)| text)?;
                 warn_of_expiry(&contexts.info);
                 state.contexts = Some(Arc::new(contexts));
             }

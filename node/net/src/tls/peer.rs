@@ -16,14 +16,14 @@ use tokio::net::TcpStream;
 use tokio::net::{TcpSocket, lookup_host};
 
 #[cfg(madsim)]
-type Socket = holdfast_raft_log::breaks::Frail;
+type Socket = holdfast_raft_log::breaks::FaultyStream;
 #[cfg(not(madsim))]
 type Socket = TcpStream;
 
 /// Tunes a connection between nodes for latency by setting `TCP_NODELAY`. If both ends are on this
 /// machine, also selects Reno congestion control, as for client connections, to avoid the
 /// per-packet CPU cost of bandwidth modelling and pacing.
-pub fn hasten(stream: &TcpStream) {
+pub fn set_low_latency(stream: &TcpStream) {
     // Ignore errors: the connection works without these options.
     let _ = stream.set_nodelay(true);
     #[cfg(not(madsim))]

@@ -16,7 +16,7 @@ const RETRY_MS: u64 = 1000;
 
 /// Interval between warnings about expiring certificates. Established connections survive the
 /// expiry, but a restarted node cannot reconnect.
-const WARNED_MS: u64 = 24 * 3600 * 1000;
+const WARN_INTERVAL_MS: u64 = 24 * 3600 * 1000;
 
 /// The directives that name files.
 const FILES: [&str; 5] = [
@@ -85,7 +85,7 @@ impl Reload {
     /// Returns `true` if the expiry warning is due again. The first one is logged at startup.
     fn warns_again(&mut self, now_ms: u64) -> bool {
         let before = *self.warned_ms.get_or_insert(now_ms);
-        let is_due = now_ms.saturating_sub(before) >= WARNED_MS;
+        let is_due = now_ms.saturating_sub(before) >= WARN_INTERVAL_MS;
         if is_due {
             self.warned_ms = Some(now_ms);
         }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_look_is_taken_once_an_interval_and_sooner_after_a_failure() {
+    fn check_runs_per_interval_and_sooner_after_failure() {
         let mut r = Reload::default();
         assert!(r.begin(10_000, 5000));
         assert!(!r.begin(99_000, 5000), "one at a time");
@@ -176,9 +176,9 @@ mod tests {
 
     /// A node may run for years, so warning only at startup is not enough.
     #[test]
-    fn certificates_are_looked_at_every_day() {
+    fn expiry_warning_repeats_daily() {
         let mut r = Reload::default();
-        let day_ms = WARNED_MS;
+        let day_ms = WARN_INTERVAL_MS;
         let days = [7, 7 + day_ms / 2, 7 + day_ms, 8 + day_ms, 9 + 2 * day_ms];
         let warned = days.map(|now_ms| r.warns_again(now_ms));
         assert_eq!(warned, [false, false, true, false, true]);
@@ -186,7 +186,7 @@ mod tests {
 
     /// For example, the `CONFIG SET` may have enabled `tls-cluster` and named different files.
     #[test]
-    fn a_look_that_begins_late_does_not_undo_a_config_set() {
+    fn late_reload_does_not_undo_config_set() {
         let tls = Tls::default();
         let in_force = tls.stamps();
         tls.put(Tls::prepare(&Config::default()).expect("no TLS"));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn every_named_file_counts_and_those_of_the_directory() {
+    fn stamps_cover_files_and_ca_directory() {
         let dir = tempfile::tempdir().unwrap();
         let (file, more) = (dir.path().join("crt"), dir.path().join("ca"));
         fs::create_dir(&more).unwrap();

@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 /// Maximum size of one socket read: a few records of maximum size.
 const READ_BYTES: usize = 80 << 10;
 /// Maximum plaintext encrypted at once: four records of maximum size.
-const SEAL_BYTES: usize = 64 << 10;
+const ENCRYPT_BYTES: usize = 64 << 10;
 /// Allowance for record overhead and for a preceding key update.
 const OVERHEAD_BYTES: usize = 1 << 10;
 /// Maximum handshake output buffered while the client is not reading.
@@ -27,7 +27,7 @@ const OUTGOING_BYTES_MAX: usize = 256 << 10;
 
 thread_local! {
     static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
-    static SEALED: RefCell<Vec<u8>> = RefCell::new(vec![0; SEAL_BYTES + OVERHEAD_BYTES]);
+    static CIPHERTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; ENCRYPT_BYTES + OVERHEAD_BYTES]);
 }
 
 /// A TLS connection over a non-blocking socket.
@@ -336,8 +336,8 @@ impl<S: Read + Write> TlsStream<S> {
         if self.is_held() || self.wants_write() {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let plain = &plain[..plain.len().min(SEAL_BYTES)];
-        SEALED.with_borrow_mut(|sealed| {
+        let plain = &plain[..plain.len().min(ENCRYPT_BYTES)];
+        CIPHERTEXT.with_borrow_mut(|sealed| {
             let len = self.seal(plain, sealed)?;
             let mut written = 0;
             while written < len {

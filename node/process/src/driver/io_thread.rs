@@ -8,7 +8,7 @@
 
 use super::wire::{Framing, FromIo, ToIo, Wire};
 use holdfast_executor::executor::{Close, Flow, IoThreadStats};
-use holdfast_queue::{Bell, Consumer, Producer};
+use holdfast_queue::{Consumer, Producer, WakeFlag};
 use mio::{Events, Interest, Poll, Token, Waker};
 use std::io;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const WAKE_EVERY: usize = 8;
 
 /// How long to spin for replies before sleeping. Most commands take under a microsecond, so an
 /// active executor replies before this thread would be asleep and does not need to wake it.
-const AWAKE: Duration = Duration::from_micros(5);
+const SPIN_DURATION: Duration = Duration::from_micros(5);
 /// Retry delay while the queue to the executor is full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 /// Reply buffers that grow beyond this size are not reused.
@@ -39,7 +39,7 @@ const KEEP_BYTES: usize = 64 * 1024;
 /// Wakes a thread that is sleeping in `epoll`.
 #[derive(Debug)]
 pub(super) struct Sleeper {
-    pub bell: Bell,
+    pub bell: WakeFlag,
     pub waker: Arc<Waker>,
 }
 
@@ -140,7 +140,7 @@ impl IoThread {
     ) -> io::Result<(IoThread, Arc<Seen>)> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
-        let bell = Bell::default();
+        let bell = WakeFlag::default();
         let seen = Arc::new(Seen {
             sleeper: Sleeper { bell, waker },
             pthread: AtomicU64::new(0),
@@ -227,7 +227,7 @@ impl IoThread {
     fn wait_awake(&mut self) -> bool {
         let begin = Instant::now();
         while self.from_executor.is_empty() {
-            if begin.elapsed() >= AWAKE {
+            if begin.elapsed() >= SPIN_DURATION {
                 self.expected = 0;
                 return false;
             }

@@ -24,7 +24,7 @@ const KEEPALIVE: Duration = Duration::from_secs(1);
 /// A link is dropped if the peer's TCP stack accepts no data for this long, since data for its
 /// clients would be lost as well. This also drops the link to a primary that runs one command for
 /// longer while its buffers are full.
-const SILENCE: Duration = Duration::from_secs(5);
+const USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Links {
     /// Requests from the executor.
@@ -249,7 +249,7 @@ impl Link {
             .with_interval(KEEPALIVE);
         // The connection still works if an option cannot be set.
         let _ = options.set_tcp_keepalive(&alive);
-        let _ = options.set_tcp_user_timeout(Some(SILENCE));
+        let _ = options.set_tcp_user_timeout(Some(USER_TIMEOUT));
         let socket = socket.as_raw_fd();
         let both = Interest::READABLE | Interest::WRITABLE;
         registry.register(&mut SourceFd(&socket), token, both)?;

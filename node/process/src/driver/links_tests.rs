@@ -147,7 +147,7 @@ async fn connected_by_tls() -> (Carried, Carried) {
 }
 
 #[test]
-fn both_ends_say_much_at_once_and_in_order() {
+fn large_bidirectional_transfer_arrives_in_order() {
     let runtime = runtime();
     let by_tls = runtime.block_on(connected_by_tls());
     assert!(matches!(by_tls.0, Carried::Other(_)));
@@ -177,7 +177,7 @@ fn both_ends_say_much_at_once_and_in_order() {
 }
 
 #[test]
-fn what_was_said_before_the_end_arrives() {
+fn data_sent_before_close_is_delivered() {
     let runtime = runtime();
     let (a, b) = connected_by_tcp(&runtime);
     let (mut a, mut b) = (End::on(a), End::on(b));
@@ -190,7 +190,7 @@ fn what_was_said_before_the_end_arrives() {
 }
 
 #[test]
-fn a_link_may_be_closed_before_it_is_made() {
+fn link_can_be_closed_before_it_is_established() {
     let (stream, b) = connected_by_tcp(&runtime());
     let (mut a, mut b) = (End::new(), End::on(b));
     let node = NodeId([1; 20]);

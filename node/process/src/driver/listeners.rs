@@ -6,7 +6,7 @@ use holdfast_executor::executor::AcceptInfo;
 use holdfast_net::listen::{is_absent, listen_tcp};
 use holdfast_net::tls::Tls;
 use holdfast_net::tls::session::TlsStream;
-use holdfast_os::{errors::system_words, runtime_files};
+use holdfast_os::{errors::os_error_message, runtime_files};
 use mio::event::Source;
 use mio::net::{TcpListener, UnixListener};
 use std::fs::Permissions;
@@ -148,7 +148,7 @@ pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Ve
                 Err(e) if optional && is_absent(&e) => {}
                 Err(e) => {
                     let reason = match e.raw_os_error() {
-                        Some(_) => format!("bind: {}", system_words(&e)),
+                        Some(_) => format!("bind: {}", os_error_message(&e)),
                         None => e.to_string(),
                     };
                     let text = format!(
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unix_socket_has_the_group_that_is_asked_for() {
+    fn unix_socket_has_the_configured_group() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("socket");
         let mut config = Config::default();
@@ -276,7 +276,7 @@ mod tests {
 
     /// Otherwise any local user could connect.
     #[test]
-    fn a_unix_socket_is_for_whom_the_configuration_says() {
+    fn unix_socket_has_the_configured_permissions() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("socket");
         let mut config = Config::default();

@@ -21,7 +21,7 @@ use holdfast_executor::seam::{ExecutorHandle, ExecutorInbox, ToExecutor, Wake, e
 use holdfast_net::tls::{HANDSHAKE_LIMIT, Tls};
 use holdfast_os::proc_title::ProcTitle;
 use holdfast_os::resources::thread_cpu_us;
-use holdfast_queue::Bell;
+use holdfast_queue::WakeFlag;
 use holdfast_resp::Limits;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use std::collections::VecDeque;
@@ -176,7 +176,7 @@ impl MioDriver {
             handshakes: VecDeque::new(),
             links: parts.links,
             remotes: Remotes::new(Arc::new(Sleeper {
-                bell: Bell::default(),
+                bell: WakeFlag::default(),
                 waker: parts.waker,
             })),
             remote_events: Vec::new(),
@@ -306,7 +306,7 @@ impl MioDriver {
             let tell = |news| executor.on_message(ToExecutor::Passing(news));
             (self.links).read(self.poll.registry(), &mut self.buffer, tell);
             self.execute_remote();
-            if self.executor.has_work_of_its_own() {
+            if self.executor.has_background_work() {
                 let (before, cpu_before) = (self.clock.now(), thread_cpu_us());
                 self.executor.end_turn();
                 let took = self.clock.now().mono_us - before.mono_us;
@@ -320,8 +320,8 @@ impl MioDriver {
             if !self.executor.core.for_driver.config_changed.is_empty() {
                 self.on_config_changed();
             }
-            if std::mem::take(&mut self.executor.core.for_driver.tls_writes_go_on) {
-                self.go_on_with_tls_writes();
+            if std::mem::take(&mut self.executor.core.for_driver.tls_writes_resumed) {
+                self.resume_tls_writes();
             }
             self.write_all();
             self.executor.core.on_turn_over();
@@ -727,7 +727,7 @@ impl MioDriver {
         for id in &dirty {
             self.write_one(*id);
             if lacks_memory && let Some(c) = self.executor.core.conns.get_mut(*id) {
-                c.out.give_room_back();
+                c.out.release_capacity();
             }
         }
         self.dirty = dirty;
@@ -797,7 +797,7 @@ impl MioDriver {
 
     /// Resumes TLS writes that were held back. Their sockets are already writable, so no event will
     /// trigger this.
-    fn go_on_with_tls_writes(&mut self) {
+    fn resume_tls_writes(&mut self) {
         for socket in self.sockets.iter().flatten() {
             if matches!(socket.stream, Stream::Tls(_)) {
                 self.executor.core.mark_dirty(socket.conn);

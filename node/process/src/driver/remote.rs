@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 /// Capacity of the queue in each direction.
-const QUEUE_ROOM: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// Maximum number of batches per I/O thread that are executed in one turn.
 const TURN_BATCHES: usize = 128;
 /// Maximum number of unwritten bytes per connection at its I/O thread. Beyond this, no more output
@@ -145,8 +145,8 @@ impl Remotes {
     }
 
     fn start(&mut self, framing: Framing) -> io::Result<()> {
-        let (to_executor, from) = ring(QUEUE_ROOM);
-        let (to, from_executor) = ring(QUEUE_ROOM);
+        let (to_executor, from) = ring(QUEUE_CAPACITY);
+        let (to, from_executor) = ring(QUEUE_CAPACITY);
         let (thread, seen) = IoThread::new(framing, self.me.clone(), to_executor, from_executor)?;
         let name = format!("io_thd_{}", self.threads.len() + 1);
         let handle = std::thread::Builder::new().name(name).spawn(move || {

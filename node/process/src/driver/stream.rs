@@ -14,26 +14,26 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Maximum number of decrypted bytes per TLS read.
-const OPENED_BYTES: usize = 64 << 10;
+const TLS_READ_BYTES: usize = 64 << 10;
 /// Maximum number of slices per vectored write.
 const PARTS_MAX: usize = 64;
 /// Output up to this size is copied into one buffer and written in one piece. Copying into cached
 /// memory costs less than the kernel's handling of scattered slices. Measured with strings of 16 to
 /// 256 KiB.
-const TOGETHER_BYTES_MAX: usize = 128 << 10;
+const COALESCE_BYTES_MAX: usize = 128 << 10;
 
 thread_local! {
-    static TOGETHER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static COALESCE_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Writes the first part over TLS. A short part is merged with those after it, because each write
 /// produces its own TLS record.
-fn write_sealed(tls: &mut TlsStream<TcpStream>, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+fn write_tls_parts(tls: &mut TlsStream<TcpStream>, parts: &[IoSlice<'_>]) -> io::Result<usize> {
     const SHORT: usize = 16 << 10;
     const ENOUGH: usize = 64 << 10;
     match parts.first() {
         Some(first) if first.len() >= SHORT => tls.write(first),
-        _ => TOGETHER.with_borrow_mut(|bytes| {
+        _ => COALESCE_BUFFER.with_borrow_mut(|bytes| {
             bytes.clear();
             for part in parts {
                 let room = ENOUGH - bytes.len();
@@ -98,7 +98,7 @@ impl Stream {
             Stream::Tcp(s) => recv(&*s, spare_capacity(buf), RecvFlags::empty()).map(|(n, _)| n),
             Stream::Unix(s) => rustix::io::read(&*s, spare_capacity(buf)),
             Stream::Tls(_) => {
-                let room = room.min(OPENED_BYTES);
+                let room = room.min(TLS_READ_BYTES);
                 buf.resize(have + room, 0);
                 let read = self.read(&mut buf[have..]);
                 buf.truncate(have + read.as_ref().map_or(0, |n| *n));
@@ -132,7 +132,7 @@ impl Stream {
         let first = parts.next().unwrap_or_default();
         let Some(second) = parts.next() else {
             let n = self.write(first)?;
-            return Ok((n, n < first.len() && !self.seals()));
+            return Ok((n, n < first.len() && !self.is_tls()));
         };
         let mut slices = [IoSlice::new(&[]); PARTS_MAX];
         let mut count = 0;
@@ -143,25 +143,25 @@ impl Stream {
             offered += part.len();
         }
         let slices = &slices[..count];
-        if offered <= TOGETHER_BYTES_MAX {
-            return TOGETHER.with_borrow_mut(|bytes| {
+        if offered <= COALESCE_BYTES_MAX {
+            return COALESCE_BUFFER.with_borrow_mut(|bytes| {
                 bytes.clear();
                 slices.iter().for_each(|part| bytes.extend_from_slice(part));
                 let n = self.write(bytes)?;
-                Ok((n, n < offered && !self.seals()))
+                Ok((n, n < offered && !self.is_tls()))
             });
         }
         let n = match self {
             Stream::Tcp(s) => s.write_vectored(slices)?,
             Stream::Unix(s) => s.write_vectored(slices)?,
-            Stream::Tls(s) => return Ok((write_sealed(s, slices)?, false)),
+            Stream::Tls(s) => return Ok((write_tls_parts(s, slices)?, false)),
         };
         Ok((n, n < offered))
     }
 
     /// Returns whether the stream uses TLS, where a short write does not imply a full socket
     /// buffer.
-    fn seals(&self) -> bool {
+    fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_connections_of_this_machine_do_without_models_of_the_network() {
+    fn only_local_connections_use_reno() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         let congestion = |is_local: Option<bool>| {

@@ -8,7 +8,7 @@ use super::stream::Stream;
 use holdfast_executor::commands::Table;
 use holdfast_executor::executor::{
     Batch, Close, ConnId, Flow, Intake, LargeArgument, LargeArguments, QUERY_BYTES_MIN,
-    QUERY_KEEP_BYTES, Replies, Trim, shrink_large, shrink_query, told_query_len,
+    QUERY_KEEP_BYTES, Replies, Trim, reported_query_len, shrink_large, shrink_query,
 };
 use holdfast_resp::{Limits, Parse, RequestParser};
 use smallvec::SmallVec;
@@ -236,7 +236,7 @@ impl Wire {
     }
 
     fn note_query(&self) {
-        let len = told_query_len(&self.query, self.large.as_deref(), &self.parser);
+        let len = reported_query_len(&self.query, self.large.as_deref(), &self.parser);
         self.flow.note_query(len, self.gathered_capacity());
     }
 
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_front_of_a_large_argument_is_not_told_of() {
+    fn reported_query_length_excludes_bytes_before_a_large_argument() {
         let (mut w, framing) = (wire(), framing());
         assert!(!w.frame(b"*2\r\n$4\r\nECHO\r\n$100000\r\nabc", &framing));
         assert_eq!(w.flow.query().0, 3);
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_another_large_argument() {
+    fn spare_buffer_is_kept_for_the_next_large_argument() {
         let (mut w, framing) = (wire(), framing());
         let all = command(&[b"ECHO".to_vec(), vec![b'x'; 100_000]]);
         let (first, second) = all.split_at(60_000);
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_client_keeps_nothing() {
+    fn idle_client_releases_its_buffers() {
         let (mut w, framing) = (wire(), framing());
         assert!(w.frame(b"*1\r\n$4\r\nPING\r\n", &framing));
         w.keep_replies(

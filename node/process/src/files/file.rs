@@ -6,7 +6,7 @@ use holdfast_control::sync_files::{Kept, Pieces, SyncFiles};
 use holdfast_engine::types::TypeLimits;
 use holdfast_executor::persist::{Framing, LoadRequest, RdbIn, RdbOut, SaveRequest};
 use holdfast_ids::{JobId, SlotRanges};
-use holdfast_raft_log::disk::{Taken, create_for, sync_names, take_parts};
+use holdfast_raft_log::disk::{Taken, create_for, sync_names, write_back_parts};
 use holdfast_rdb::{Draft, DumpCodec, Event, Packer, RdbReader, RdbVersion, ReadOptions};
 use holdfast_resp::write;
 use holdfast_slot_migration::ImportNotice;
@@ -177,7 +177,7 @@ fn write(
                 if request.incremental_sync
                     && let Some(parts) = taken.add(bytes.len())
                 {
-                    take_parts(&file, parts)?;
+                    write_back_parts(&file, parts)?;
                 }
             }
             Ok(Message::Finish) => break,
@@ -523,7 +523,7 @@ fn keep_pieces(
             Some(piece) => {
                 file.write_all(&piece)?;
                 if let Some(parts) = taken.add(piece.len()) {
-                    take_parts(&file, parts)?;
+                    write_back_parts(&file, parts)?;
                 }
             }
         }
@@ -554,7 +554,7 @@ mod tests {
     /// Otherwise a durable shard would already have discarded its own data when the file is
     /// rejected.
     #[test]
-    fn a_file_that_uses_a_missing_database_gives_nothing_before_it_is_refused() {
+    fn file_with_a_missing_database_is_rejected_before_any_key_is_loaded() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("primary.rdb");
         // One key in database 0 and one in database 5.
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_save_that_was_given_up_replaces_nothing() {
+    fn cancelled_save_does_not_replace_the_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let request = SaveRequest {
             path: dir.path().join("dump.rdb"),
@@ -619,7 +619,7 @@ mod tests {
 
     /// This lets the caller free the space on another thread.
     #[test]
-    fn a_file_that_has_no_name_any_more_keeps_its_space_for_a_moment() {
+    fn unlinked_file_keeps_its_space_until_the_handle_is_dropped() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("old.aof");
         std::fs::write(&path, b"old").expect("written");
@@ -630,7 +630,7 @@ mod tests {
 
     /// Otherwise every failed attempt would leave a partial file.
     #[test]
-    fn commands_that_cannot_be_written_to_their_end_leave_the_disk() {
+    fn failed_conversion_to_commands_leaves_no_partial_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("temp.rdb");
         std::fs::write(&path, b"VALKEY080").expect("written");
@@ -642,7 +642,7 @@ mod tests {
     /// Without the notice, the keys would never be deleted if the node is killed before it owns the
     /// slots.
     #[test]
-    fn a_base_of_commands_says_which_slots_were_coming_in() {
+    fn command_base_records_slot_imports() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("temp.rdb");
         let (job, ranges) = (JobId([7; 20]), [(3, 5)]);
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primarys_file_that_nobody_waits_for_gets_no_name() {
+    fn abandoned_sync_file_is_not_renamed() {
         for is_wanted in [false, true] {
             let dir = tempfile::tempdir().expect("a folder");
             let names = ["dump.rdb", "temp.rdb"].map(|name| dir.path().join(name));

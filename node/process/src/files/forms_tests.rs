@@ -20,7 +20,7 @@ use holdfast_executor::migrate::stream::{KeyForm, KeySink, Stream};
 use holdfast_executor::seam::ControlOut;
 use holdfast_fixtures::Node;
 use holdfast_fixtures::calls::Calls;
-use holdfast_fixtures::diary::{Diary, shown_line};
+use holdfast_fixtures::diary::{ActionLog, shown_line};
 use holdfast_fixtures::held::{Held, held};
 use holdfast_fixtures::rare::Rare;
 use holdfast_ids::{MemberId, ShardId};
@@ -49,7 +49,7 @@ const LEADER: MemberId = MemberId([2; 20]);
 const SHARD: ShardId = ShardId([9; 20]);
 
 #[test]
-fn what_leaves_a_node_comes_back_equal() {
+fn data_round_trips_through_every_format() {
     let mut starts = 0;
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
@@ -67,7 +67,7 @@ fn what_leaves_a_node_comes_back_equal() {
 /// The member may become leader and have to evict. Without this metadata, all loaded keys would be
 /// evicted first.
 #[test]
-fn a_member_that_starts_knows_which_keys_are_used() {
+fn snapshot_restores_lru_and_lfu_metadata() {
     let (idle, used) = (AccessNote::IdleSeconds, AccessNote::Frequency);
     for (policy, noted, known) in [
         ("allkeys-lru", idle(100), idle(100)),
@@ -92,7 +92,7 @@ fn a_member_that_starts_knows_which_keys_are_used() {
 }
 
 struct World {
-    diary: Diary,
+    diary: ActionLog,
     rng: Rng,
     calls: Calls,
     rare: Rare,
@@ -149,7 +149,7 @@ impl World {
             ..EngineConfig::default()
         });
         World {
-            diary: Diary::new(seed),
+            diary: ActionLog::new(seed),
             rng: Rng::new(seed),
             calls: Calls::new(),
             rare: Rare::default(),

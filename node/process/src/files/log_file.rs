@@ -24,9 +24,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Read size: roughly what the executor processes in one step.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks queued for the executor.
-const PIECES: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 /// A write buffer that has grown beyond this capacity is freed instead of reused.
 const KEEP_BYTES: usize = 1 << 20;
 /// The amount of unsynced data that can be synced without a noticeable stall.
@@ -143,7 +143,7 @@ impl FileLog {
     }
 
     /// Passes the buffered bytes to the kernel or, with [`SyncPolicy::Always`], to the sync thread.
-    fn pass_on(&mut self) {
+    fn flush_buffer(&mut self) {
         if self.unwritten.is_empty() {
             return;
         }
@@ -186,7 +186,7 @@ impl LogOut for FileLog {
     }
 
     fn commit(&mut self) {
-        self.pass_on();
+        self.flush_buffer();
     }
 
     fn switch(&mut self, path: &Path) -> io::Result<()> {
@@ -209,11 +209,11 @@ impl LogOut for FileLog {
         self.policy = policy;
         self.sync();
         // Flush any remaining bytes under the new policy.
-        self.pass_on();
+        self.flush_buffer();
     }
 
     fn tick(&mut self) {
-        self.pass_on();
+        self.flush_buffer();
         if self.policy == SyncPolicy::EverySecond && self.syncing < self.given {
             self.sync();
         }
@@ -256,7 +256,7 @@ impl LogOut for FileLog {
 
     fn settle(&mut self) -> io::Result<()> {
         self.ahead = (0, 0);
-        self.pass_on();
+        self.flush_buffer();
         if !self.unwritten.is_empty() {
             return Err(io::Error::other("earlier log data has not been written"));
         }
@@ -266,7 +266,7 @@ impl LogOut for FileLog {
     }
 
     fn drain(&mut self) {
-        self.pass_on();
+        self.flush_buffer();
         let (tell, told) = sync_channel(1);
         self.send(Job::Tell(tell));
         // If the thread has exited, there is nothing to wait for.
@@ -385,7 +385,7 @@ fn give_up(error: &io::Error) -> ! {
 /// Fails if the file cannot be read, written or synced.
 pub fn write_back(path: &Path, mut at: u64) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut piece = vec![0; CHUNK_BYTES];
     loop {
         let len = match file.read_at(&mut piece, at) {
             Ok(0) => break,
@@ -412,12 +412,12 @@ struct FileIn(Receiver<io::Result<Vec<u8>>>);
 pub fn open(path: &Path, from: u64) -> io::Result<Box<dyn LogIn>> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(from))?;
-    let (to, pieces) = sync_channel(PIECES);
+    let (to, pieces) = sync_channel(QUEUED_CHUNKS_MAX);
     std::thread::Builder::new()
         .name("aof-load".into())
         .spawn(move || {
             loop {
-                let mut piece = vec![0; PIECE_BYTES];
+                let mut piece = vec![0; CHUNK_BYTES];
                 let read = match file.read(&mut piece) {
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                     read => read.map(|n| {
@@ -477,10 +477,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_back_is_as_it_was() {
+    fn write_back_preserves_contents() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("a");
-        let len = 2 * PIECE_BYTES + 7;
+        let len = 2 * CHUNK_BYTES + 7;
         let bytes: Vec<u8> = (0..len).map(|n| (n % 251) as u8).collect();
         std::fs::write(&path, &bytes).expect("written");
         for from in [0, 1, len - 1, len, len + 1] {
@@ -506,7 +506,7 @@ mod tests {
 
     /// Otherwise switching to the next file would block all clients on one long sync.
     #[test]
-    fn much_is_synced_before_anybody_waits_for_it() {
+    fn large_backlog_is_synced_in_the_background() {
         let (mut log, _dir) = file_log(SyncPolicy::Never);
         log.append(b"x");
         assert!(log.settles_soon());
@@ -531,7 +531,7 @@ mod tests {
 
     /// Otherwise clients would get acknowledgements for writes that were never logged.
     #[test]
-    fn what_a_full_disk_does_not_take_is_kept_and_told() {
+    fn full_disk_keeps_unwritten_bytes_and_reports_failure() {
         let path = Path::new("/dev/full");
         let log = FileLog::open(path, SyncPolicy::EverySecond, None);
         let mut log = log.expect("a log");

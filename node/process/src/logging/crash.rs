@@ -30,7 +30,7 @@ static IS_WANTED: AtomicBool = AtomicBool::new(true);
 
 /// The previous handlers of the [`FATAL`] signals. The standard library's handler reports stack
 /// overflows.
-static BEFORE: OnceLock<[libc::sigaction; FATAL.len()]> = OnceLock::new();
+static PREVIOUS_HANDLERS: OnceLock<[libc::sigaction; FATAL.len()]> = OnceLock::new();
 
 /// Enables or disables crash logging.
 pub(super) fn set_wanted(is_wanted: bool) {
@@ -50,7 +50,7 @@ pub(super) fn watch() {
         libc::sigaction(signal, null(), &raw mut before);
         before
     });
-    if BEFORE.set(before).is_err() {
+    if PREVIOUS_HANDLERS.set(before).is_err() {
         return;
     }
     for signal in FATAL {
@@ -88,7 +88,9 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
         unsafe { libc::write(log, bytes.as_ptr().cast(), bytes.len()) };
     }
     let at = FATAL.iter().position(|it| *it == signal);
-    let before = at.zip(BEFORE.get()).and_then(|(at, all)| all.get(at));
+    let before = at
+        .zip(PREVIOUS_HANDLERS.get())
+        .and_then(|(at, all)| all.get(at));
     // SAFETY: restores either the previous handler or the default action.
     unsafe {
         match before {

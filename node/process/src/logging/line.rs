@@ -84,7 +84,7 @@ pub(super) struct Line<'a> {
     pub rank: u8,
     pub unix_ms: u64,
     /// The local time zone's offset east of UTC, in seconds.
-    pub ahead_s: i32,
+    pub utc_offset_s: i32,
     pub text: &'a str,
 }
 
@@ -97,7 +97,7 @@ impl Line<'_> {
             true => ("replica", 'S'),
             false => ("primary", 'M'),
         };
-        let (pid, time) = (self.pid, Time(self.unix_ms, self.ahead_s, style.stamp));
+        let (pid, time) = (self.pid, Time(self.unix_ms, self.utc_offset_s, style.stamp));
         match style.format {
             Format::Legacy => {
                 let mark = [".", "-", "*", "#"][rank];
@@ -149,8 +149,8 @@ impl fmt::Display for Time {
         const MONTHS: [&str; 12] = [
             "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
         ];
-        let Time(unix_ms, ahead_s, stamp) = *self;
-        let seconds = (unix_ms / 1000).saturating_add_signed(ahead_s.into());
+        let Time(unix_ms, utc_offset_s, stamp) = *self;
+        let seconds = (unix_ms / 1000).saturating_add_signed(utc_offset_s.into());
         // Howard Hinnant's `civil_from_days`, for days since 1970.
         let z = seconds / 86400 + 719_468;
         let era = z / 146_097;
@@ -175,8 +175,8 @@ impl fmt::Display for Time {
         write!(f, "{hours:02}:{minutes:02}:{seconds:02}.{ms:03}")?;
         match stamp {
             Stamp::Iso8601 => {
-                let sign = if ahead_s < 0 { '-' } else { '+' };
-                let minutes = ahead_s.unsigned_abs() / 60;
+                let sign = if utc_offset_s < 0 { '-' } else { '+' };
+                let minutes = utc_offset_s.unsigned_abs() / 60;
                 write!(f, "{sign}{:02}:{:02}", minutes / 60, minutes % 60)
             }
             _ => Ok(()),
@@ -196,7 +196,7 @@ mod tests {
             is_replica: false,
             rank: 3,
             unix_ms: 1_795_210_316_123,
-            ahead_s: 0,
+            utc_offset_s: 0,
             text,
         };
         let mut out = String::new();
@@ -232,8 +232,8 @@ mod tests {
 
     #[test]
     fn time_zones() {
-        let shown = |ahead_s, stamp| Time(1_709_164_800_000, ahead_s, stamp).to_string();
-        for (ahead_s, local, stated) in [
+        let shown = |utc_offset_s, stamp| Time(1_709_164_800_000, utc_offset_s, stamp).to_string();
+        for (utc_offset_s, local, stated) in [
             (
                 19_800,
                 "29 Feb 2024 05:30:00.000",
@@ -245,9 +245,9 @@ mod tests {
                 "2024-02-28T20:30:00.000-03:30",
             ),
         ] {
-            assert_eq!(shown(ahead_s, Stamp::Legacy), local);
-            assert_eq!(shown(ahead_s, Stamp::Iso8601), stated);
-            assert_eq!(shown(ahead_s, Stamp::Milliseconds), "1709164800000");
+            assert_eq!(shown(utc_offset_s, Stamp::Legacy), local);
+            assert_eq!(shown(utc_offset_s, Stamp::Iso8601), stated);
+            assert_eq!(shown(utc_offset_s, Stamp::Milliseconds), "1709164800000");
         }
     }
 }

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_reach_the_system_also_after_it_has_begun_anew() {
+    fn reconnects_after_syslog_restarts() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("log");
         let syslog = Syslog::new(&path, "valkey", LOCAL + 2);

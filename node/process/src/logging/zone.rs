@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicI32, Ordering};
 
-static AHEAD_S: AtomicI32 = AtomicI32::new(0);
+static UTC_OFFSET_S: AtomicI32 = AtomicI32::new(0);
 
 /// Refreshes the cached UTC offset for the given time.
 pub(super) fn look_up(unix_ms: u64) {
@@ -15,11 +15,11 @@ pub(super) fn look_up(unix_ms: u64) {
         libc::localtime_r(&raw const time, &raw mut local);
         local
     };
-    AHEAD_S.store(local.tm_gmtoff as i32, Ordering::Relaxed);
+    UTC_OFFSET_S.store(local.tm_gmtoff as i32, Ordering::Relaxed);
 }
 
 /// Returns the cached UTC offset in seconds. Safe in a signal handler, unlike [`look_up`], for
 /// which libc takes a lock.
-pub(super) fn ahead_s() -> i32 {
-    AHEAD_S.load(Ordering::Relaxed)
+pub(super) fn utc_offset_s() -> i32 {
+    UTC_OFFSET_S.load(Ordering::Relaxed)
 }

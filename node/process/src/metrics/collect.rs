@@ -1,6 +1,6 @@
 //! Collects metrics from the executor, in steps that each take well under a millisecond.
 
-use holdfast_control::migration::exec::MigrationFigures;
+use holdfast_control::migration::exec::MigrationStats;
 use holdfast_executor::commands::info_text;
 use holdfast_executor::executor::{Executor, Histogram, SlotTraffic};
 use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// Number of commands whose statistics are read per step.
-const COMMANDS_A_STEP: usize = 64;
+const COMMANDS_PER_STEP: usize = 64;
 /// Number of slots whose statistics are read per step.
-const SLOTS_A_STEP: u16 = 2048;
+const SLOTS_PER_STEP: u16 = 2048;
 /// Timeout for querying the file system. On expiry, the scrape omits the disk space.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOTS: u16 = 16384;
@@ -45,7 +45,7 @@ pub struct Notes {
     pub(super) errors: Vec<(String, u64)>,
     /// For each non-empty database: its number, key count and count of keys with a TTL.
     pub(super) databases: Vec<(u16, usize, usize)>,
-    pub(super) migrations: MigrationFigures,
+    pub(super) migrations: MigrationStats,
     /// Quorum commit latency of writes, if any were measured.
     pub(super) commits: Option<Durations>,
     pub(super) commands: Vec<CommandNote>,
@@ -135,7 +135,7 @@ pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
         .read_now(|ex| (head(ex), ex.core.table.entries().len()))
         .await?;
     notes.disk = DiskSpace::query(notes.dir.clone()).await;
-    for from in (0..commands).step_by(COMMANDS_A_STEP) {
+    for from in (0..commands).step_by(COMMANDS_PER_STEP) {
         let more = executor.read_now(move |ex| some_commands(ex, from)).await?;
         notes.commands.extend(more);
     }
@@ -143,7 +143,7 @@ pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
         .read_now(|ex| ex.core.observer.slots().is_some())
         .await?
     {
-        for from in (0..SLOTS).step_by(usize::from(SLOTS_A_STEP)) {
+        for from in (0..SLOTS).step_by(usize::from(SLOTS_PER_STEP)) {
             let more = executor.read_now(move |ex| some_slots(ex, from)).await?;
             notes.slots.extend(more);
         }
@@ -192,7 +192,7 @@ fn some_commands(ex: &Executor, from: usize) -> Vec<CommandNote> {
         .entries()
         .iter()
         .skip(from)
-        .take(COMMANDS_A_STEP);
+        .take(COMMANDS_PER_STEP);
     let noted = entries.filter_map(|e| {
         let s = ex.core.stats.of(e.id)?;
         (s.calls + s.rejected + s.failed > 0).then(|| CommandNote {
@@ -211,7 +211,7 @@ fn some_slots(ex: &Executor, from: u16) -> Vec<SlotNote> {
     let Some(traffic) = ex.core.observer.slots() else {
         return Vec::new();
     };
-    (from..from + SLOTS_A_STEP)
+    (from..from + SLOTS_PER_STEP)
         .map(|slot| SlotNote {
             slot,
             keys: ex.core.engine.slot_count(slot),

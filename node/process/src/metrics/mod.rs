@@ -26,7 +26,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// Maximum request size in bytes.
 const REQUEST_BYTES_MAX: usize = 8 * 1024;
 /// Timeout for each phase: reading the request, collecting the metrics and writing the response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `/readyz` waits for the executor before it reports the node as busy.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -100,10 +100,10 @@ async fn accept(listener: tokio::net::TcpListener, executor: ExecutorHandle, roo
 }
 
 async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<()> {
-    let request = tokio::time::timeout(PATIENCE, request(&mut stream)).await??;
+    let request = tokio::time::timeout(REQUEST_TIMEOUT, request(&mut stream)).await??;
     let (status, body) = match request.as_ref().map(|request| request.path.as_str()) {
         Some("/metrics") => {
-            match tokio::time::timeout(PATIENCE, collect::collect(&executor)).await {
+            match tokio::time::timeout(REQUEST_TIMEOUT, collect::collect(&executor)).await {
                 Ok(Ok(notes)) => (OK, text::render(&notes)),
                 Ok(Err(_)) | Err(_) => (UNAVAILABLE, "busy\n".to_string()),
             }
@@ -131,7 +131,7 @@ async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<(
         }
         stream.shutdown().await
     };
-    tokio::time::timeout(PATIENCE, write).await?
+    tokio::time::timeout(REQUEST_TIMEOUT, write).await?
 }
 
 /// Returns the status and body for `/readyz`.

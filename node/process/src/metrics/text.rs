@@ -71,7 +71,7 @@ const COUNTERS: &[&str] = &[
 ];
 
 /// `INFO` fields that are gauges even though their names start with `total_`.
-const TOTALS_NOW: &[&str] = &[
+const TOTAL_GAUGES: &[&str] = &[
     "total_blocking_keys",
     "total_blocking_keys_on_nokey",
     "total_system_memory",
@@ -79,14 +79,14 @@ const TOTALS_NOW: &[&str] = &[
 ];
 
 /// Returns whether an `INFO` field is a counter, reset only by a restart or `CONFIG RESETSTAT`.
-fn only_grows(name: &str) -> bool {
-    let total = name.starts_with("total_") && !TOTALS_NOW.contains(&name);
+fn is_counter(name: &str) -> bool {
+    let total = name.starts_with("total_") && !TOTAL_GAUGES.contains(&name);
     total || COUNTERS.contains(&name) || name.starts_with("used_active_time_io_thread_")
 }
 
 /// Textual `INFO` fields exported as boolean gauges, as `(field, value, metric)`. The metric is 1
 /// if the field has that value, and 0 otherwise.
-const WORDS: &[(&str, &str, &str)] = &[
+const BOOLEAN_FIELDS: &[(&str, &str, &str)] = &[
     ("durability_office", "leader", "durability_leading"),
     ("durability_leader", "-", "durability_without_leader"),
     ("durability_lease", "valid", "durability_lease_valid"),
@@ -251,10 +251,10 @@ fn info(out: &mut Text, text: &str) {
         if certificate.is_some_and(|it| field(text, &format!("{it}_serial")) == Some("none")) {
             continue;
         }
-        if let Some((_, word, metric)) = WORDS.iter().find(|(n, ..)| *n == name) {
+        if let Some((_, word, metric)) = BOOLEAN_FIELDS.iter().find(|(n, ..)| *n == name) {
             out.one(metric, "gauge", u8::from(value == *word));
         } else if value.parse::<f64>().is_ok_and(f64::is_finite) {
-            let kind = if only_grows(name) { "counter" } else { "gauge" };
+            let kind = if is_counter(name) { "counter" } else { "gauge" };
             out.one(name, kind, value);
         }
     }
@@ -342,7 +342,7 @@ mod tests {
 
     /// Otherwise a lag alert would fire on every healthy replica.
     #[test]
-    fn only_the_leader_says_how_far_members_are_behind() {
+    fn only_the_leader_exports_member_lag() {
         let of = |leadership| {
             rendered(&format!(
                 "durability_office:{leadership}\r\ndurability_log_appended:20000\r\n\
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_says_that_slots_have_no_owner() {
+    fn cluster_metrics_report_unassigned_slots() {
         let text = render(&Notes {
             cluster: Some((false, 16_000)),
             ..Notes::default()
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_leader_says_so() {
+    fn missing_leader_is_exported() {
         for (leader, figure) in [("-", 1), ("ab", 0)] {
             let text = rendered(&format!("durability_leader:{leader}\r\n"));
             let line = format!("holdfast_durability_without_leader {figure}\n");

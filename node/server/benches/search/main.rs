@@ -136,7 +136,7 @@ impl Server {
     }
 
     /// Returns the p99 latency of `GET` while `queries` run at 1,000 per second.
-    fn p99_beside(&self, clients: usize, queries: &[Command]) -> Duration {
+    fn p99_during_queries(&self, clients: usize, queries: &[Command]) -> Duration {
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -199,8 +199,8 @@ fn fill(servers: &[Server], create: &str, count: usize, document: &dyn Fn(usize)
 fn delays(servers: &[Server], queries: &[Vec<Command>]) {
     for (server, queries) in servers.iter().zip(queries) {
         for clients in [1, 50] {
-            let alone = server.p99_beside(clients, &[]);
-            let beside = server.p99_beside(clients, queries);
+            let alone = server.p99_during_queries(clients, &[]);
+            let beside = server.p99_during_queries(clients, queries);
             println!(
                 "  {}, p99 of GET, {clients} clients: {}; with 1,000 queries per second {} ({:.1} x)",
                 server.name,

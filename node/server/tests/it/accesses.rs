@@ -3,7 +3,7 @@
 use crate::harness::Cluster;
 
 #[test]
-fn a_restart_forgets_no_access() {
+fn access_metadata_survives_a_restart() {
     for (policy, note, asked, expect) in [
         (
             "allkeys-lru",

@@ -88,7 +88,7 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
 
 /// Commands after the base file may have changed a key's expiry.
 #[test]
-fn keys_live_as_long_as_the_last_command_says() {
+fn logged_commands_override_base_expiry() {
     let (mut cluster, node) = alone(&["save 3600 100000"]);
     let mut client = cluster.client(node);
     for name in ["persisted", "counted", "gone"] {
@@ -133,7 +133,7 @@ fn keys_live_as_long_as_the_last_command_says() {
 
 /// Wherever the file is truncated, all complete commands before that point are loaded.
 #[test]
-fn a_file_that_ends_anywhere_is_loaded_up_to_there() {
+fn truncated_file_loads_complete_commands() {
     let (mut cluster, node) = alone(&[]);
     let mut client = cluster.client(node);
     for n in 1..=40 {
@@ -171,7 +171,7 @@ fn a_file_that_ends_anywhere_is_loaded_up_to_there() {
 }
 
 #[test]
-fn a_damaged_file_is_refused_and_can_be_mended() {
+fn corrupt_file_is_refused_until_repaired() {
     let (mut cluster, node) = alone(&[]);
     cluster.client(node).ok("SET k v");
     cluster.kill(node);
@@ -196,7 +196,7 @@ fn a_damaged_file_is_refused_and_can_be_mended() {
 /// The partial RDB file may be what fills the disk. Every restart would then fail at its first
 /// write.
 #[test]
-fn who_ends_since_nothing_can_be_logged_leaves_no_part_of_another_file() {
+fn exit_on_write_error_removes_partial_rdb() {
     let (mut cluster, node) = alone(&["appendfsync always", "rdb-key-save-delay 1000000"]);
     let mut client = cluster.client(node);
     for n in 0..60 {
@@ -344,7 +344,7 @@ fn a_base_may_be_commands() {
 }
 
 #[test]
-fn it_is_switched_on_and_off_while_clients_write() {
+fn appendonly_can_be_toggled_under_load() {
     let (mut cluster, node) = alone(&["appendonly no"]);
     let port = cluster.port(node);
     let mut control = cluster.client(node);

@@ -165,7 +165,7 @@ fn through_kills(python: &Path, names: &[&str], kills: usize, holds_job: bool) {
 }
 
 /// Runs one application through two kills. `module` is the Python or Node.js library that it needs.
-fn go_on(name: &str, module: &str) {
+fn run_application(name: &str, module: &str) {
     let has_proxy = !name.ends_with(":haproxy") || tools::find("haproxy").is_some();
     let has_module = module != "bullmq" || tools::tools_dir().join("node_modules/bullmq").is_dir();
     let python = match module {
@@ -181,17 +181,17 @@ fn go_on(name: &str, module: &str) {
 
 #[test]
 fn celery_finds_the_primary_by_sentinels() {
-    go_on("celery:sentinel", "celery");
+    run_application("celery:sentinel", "celery");
 }
 
 #[test]
 fn rq_is_behind_a_load_balancer() {
-    go_on("rq:haproxy", "rq");
+    run_application("rq:haproxy", "rq");
 }
 
 #[test]
 fn bullmq_has_one_address() {
-    go_on("bullmq:witness", "bullmq");
+    run_application("bullmq:witness", "bullmq");
 }
 
 /// Runs all libraries over all connection methods. A job may be lost only if a worker loses its

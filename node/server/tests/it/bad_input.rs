@@ -101,7 +101,7 @@ fn malformed_requests_get_valkeys_errors() {
 }
 
 #[test]
-fn an_endless_line_is_cut_off() {
+fn oversized_inline_request_closes_the_connection() {
     let (cluster, node) = one_node();
     let (text, closed) = answer(&mut cluster.client(node), &vec![b'a'; 70 * 1024]);
     assert_eq!(
@@ -111,7 +111,7 @@ fn an_endless_line_is_cut_off() {
 }
 
 #[test]
-fn http_is_not_spoken() {
+fn http_requests_close_the_connection() {
     let (cluster, node) = one_node();
     for request in ["POST / HTTP/1.1\r\n\r\n", "Host: localhost\r\n\r\n"] {
         let (_, closed) = answer(&mut cluster.client(node), request.as_bytes());
@@ -151,7 +151,7 @@ fn noise_on_every_port_is_survived() {
     }
     assert_eq!(client.ask("GET k"), "v");
     client.ok("SET k w");
-    cluster.wait_well();
+    cluster.wait_healthy();
     for node in cluster.nodes() {
         assert!(
             !cluster.log(node).contains("panicked"),

@@ -50,7 +50,7 @@ fn calls(cluster: &Cluster, node: NodeRef, command: &str) -> u64 {
 }
 
 #[test]
-fn exactly_the_commands_that_were_asked_for() {
+fn runs_exactly_the_requested_commands() {
     let (cluster, node) = lone(&[]);
     let port = cluster.port(node);
     let value = figures(&format!(
@@ -100,7 +100,7 @@ fn every_named_command_is_accepted() {
 }
 
 #[test]
-fn a_stalled_server_counts_with_all_that_waited() {
+fn latency_includes_time_queued_during_a_stall() {
     let (cluster, node) = lone(&[]);
     let port = cluster.port(node);
     let child = bench(&format!(
@@ -127,7 +127,7 @@ fn a_stalled_server_counts_with_all_that_waited() {
 }
 
 #[test]
-fn keys_go_where_their_slots_are_also_when_those_move() {
+fn cluster_mode_follows_slot_moves() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
     let port = cluster.port(shards[0][0]);
     let slot = slot_of(b"key:000000000001");
@@ -183,7 +183,7 @@ fn output_text(args: &str) -> String {
 }
 
 #[test]
-fn two_servers_in_turns() {
+fn compares_two_servers() {
     let (mut cluster, first) = lone(&[]);
     let second = cluster.add_node(&["cluster-enabled no", "save \"\""]);
     cluster.start(second);
@@ -251,7 +251,7 @@ fn a_unix_socket_and_a_closed_port() {
 }
 
 #[test]
-fn connections_come_back_if_they_are_asked_to() {
+fn reconnects_only_if_requested() {
     let (mut cluster, node) = lone(&[]);
     let port = cluster.port(node);
     let start = |more: &str| {

@@ -228,7 +228,7 @@ fn agree(valkey: &Valkey, node: &BusNode, id: &NodeId) {
 }
 
 #[test]
-fn greeting_from_either_side() {
+fn meet_from_either_side() {
     run(async {
         for we_greet in [true, false] {
             let dir = tempfile::tempdir().expect("a folder");
@@ -306,7 +306,7 @@ fn messages_reach_subscribers_on_both_sides() {
 }
 
 #[test]
-fn a_dead_peer_is_noticed_and_a_restarted_node_finds_its_way_back() {
+fn restarted_node_rejoins_and_dead_peer_is_detected() {
     run(async {
         let dir = tempfile::tempdir().expect("a folder");
         let Some((valkey, mut node, id)) = two_nodes(dir.path(), true).await else {

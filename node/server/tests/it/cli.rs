@@ -44,7 +44,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
     create.extend(["--cluster-replicas", "0", "--cluster-yes"]);
     let output = valkey_cli(&cli, &create);
     assert!(output.contains("All 16384 slots covered"), "{output}");
-    cluster.wait_well();
+    cluster.wait_healthy();
     wait_checked(&mut cluster, &cli, nodes[0]);
     let output = valkey_cli(&cli, &["--cluster", "info", &addresses[0]]);
     assert!(
@@ -60,7 +60,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
     cluster.start(fourth);
     let new = address(&cluster, fourth);
     valkey_cli(&cli, &["--cluster", "add-node", &new, &addresses[0]]);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     wait_checked(&mut cluster, &cli, nodes[0]);
     let (from, to) = (cluster.id(nodes[0]), cluster.id(fourth));
     let reshard = [
@@ -174,7 +174,7 @@ fn a_half_moved_slot_is_fixed() {
 
 /// A node without a log deletes a slot's keys as soon as it learns that another node owns the slot.
 #[test]
-fn a_slot_that_has_half_left_a_node_without_a_log_is_fixed() {
+fn half_moved_slot_of_a_plain_node_is_fixed() {
     let Some(cli) = cli() else { return };
     let mut cluster = Cluster::new();
     let plain = cluster.add_node(&["durability async"]);
@@ -182,8 +182,8 @@ fn a_slot_that_has_half_left_a_node_without_a_log_is_fixed() {
     cluster.start_all();
     cluster.add_slots(plain, 0, 16383);
     cluster.meet(plain, durable);
-    cluster.wait_acquainted();
-    cluster.wait_well();
+    cluster.wait_all_connected();
+    cluster.wait_healthy();
     cluster.client(plain).ok("MSET {b}1 1 {b}2 2 {b}3 3");
     fix_half_moved(&mut cluster, &cli, plain, durable, 2);
 }
@@ -197,7 +197,7 @@ fn a_slot_that_was_moving_to_a_forgotten_node_is_fixed() {
     let lost = cluster.add_node(&["durability quorum"]);
     cluster.start(lost);
     cluster.meet(nodes[0], lost);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let id = cluster.id(lost);
     let mut source = cluster.client(nodes[0]);
     let open = format!("CLUSTER SETSLOT 3300 MIGRATING {id}");
@@ -363,7 +363,7 @@ fn form_gives_slots_to_new_nodes_only() {
 /// An earlier run was interrupted before the witness joined, and the first shard has since failed
 /// over.
 #[test]
-fn form_goes_on_after_a_failover() {
+fn form_resumes_after_a_failover() {
     let mut cluster = Cluster::new();
     let data = [(); 6].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.add_witness();

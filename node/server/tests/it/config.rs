@@ -73,7 +73,7 @@ fn only_modules_that_the_server_has_may_be_loaded() {
 }
 
 #[test]
-fn redisblooms_arguments_and_directives_decide_what_filters_are_like() {
+fn redisbloom_arguments_and_directives_configure_filters() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&[
         "cluster-enabled no",
@@ -161,7 +161,7 @@ fn an_unknown_host_is_named() {
 }
 
 #[test]
-fn to_listen_nowhere_is_refused() {
+fn config_without_listeners_is_refused() {
     for text in ["port 0\n", "port 7000\nbind \"\"\n"] {
         let said = refusal(text);
         assert!(
@@ -195,7 +195,7 @@ fn directives_on_the_command_line_win() {
 /// The container image uses this variable to disable protected mode unless it is configured
 /// explicitly.
 #[test]
-fn the_environment_says_how_protected_mode_begins() {
+fn environment_sets_protected_mode_default() {
     for (lines, value) in [(&[][..], "no"), (&["protected-mode yes"], "yes")] {
         let mut cluster = Cluster::new();
         let node = cluster.add_node(lines);
@@ -238,7 +238,7 @@ fn the_example_file_is_accepted() {
 /// A ten-second storage outage can make all nodes of a shard fail to start, so systemd must keep
 /// retrying.
 #[test]
-fn systemd_does_not_give_a_node_up() {
+fn systemd_unit_restarts_indefinitely() {
     let file = tools::workspace().join("deploy/holdfast.service");
     let unit = std::fs::read_to_string(file).expect("the unit");
     let (head, rest) = unit.split_once("\n[Service]\n").expect("two sections");
@@ -248,7 +248,7 @@ fn systemd_does_not_give_a_node_up() {
 
 /// The Debian package installs `holdfast` as a symlink to the server binary.
 #[test]
-fn a_link_named_holdfast_takes_its_commands() {
+fn symlink_named_holdfast_runs_the_cli() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let link = dir.path().join("holdfast");
     std::os::unix::fs::symlink(server_program(), &link).expect("a link");
@@ -319,7 +319,7 @@ fn the_title_of_the_process_says_where_it_listens() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_title_stays_if_that_is_wanted() {
+fn set_proc_title_no_keeps_the_title() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["set-proc-title no"]);
     cluster.start(node);
@@ -340,7 +340,7 @@ fn oom_score_of(pid: u32) -> i32 {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_kernel_ends_replicas_before_primaries() {
+fn oom_score_is_higher_for_replicas() {
     let own = oom_score_of(std::process::id());
     let raised = |by: i32| (own + by).min(1000);
     let mut cluster = Cluster::new();
@@ -363,7 +363,7 @@ fn the_kernel_ends_replicas_before_primaries() {
 /// needs.
 #[cfg(target_os = "linux")]
 #[test]
-fn with_more_clients_more_files_may_be_open() {
+fn maxclients_raises_the_open_file_limit() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["maxclients 100"]);
     let server = cluster.command(node);
@@ -544,7 +544,7 @@ fn a_server_in_the_background_listens_before_the_command_returns() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn threads_run_on_the_processors_of_their_lists() {
+fn threads_follow_their_cpu_lists() {
     use rustix::thread::{CpuSet, sched_getaffinity};
     let allowed = sched_getaffinity(None).expect("processors");
     let mut allowed = (0..CpuSet::MAX_CPU)

@@ -70,7 +70,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
     ]);
     cluster.start(node);
     cluster.add_slots(node, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.router().run("SET first 1");
 
     let load = Load::start(&cluster, "k", 2);
@@ -103,7 +103,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
     }
     cluster.kill(node);
     cluster.start(node);
-    cluster.wait_well();
+    cluster.wait_healthy();
     report.assert_nothing_lost(&mut cluster.router());
     assert!(cluster.router().run("SET after 1").is_ok());
 }

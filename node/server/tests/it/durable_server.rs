@@ -26,7 +26,7 @@ fn client(cluster: &mut Cluster) -> Client {
 }
 
 #[test]
-fn it_has_all_databases_and_commands_take_any_keys() {
+fn supports_all_databases_and_cross_slot_commands() {
     let (mut cluster, _) = Cluster::durable_server();
     let primary = cluster.primary();
     let mut c = cluster.client(primary);
@@ -83,7 +83,7 @@ fn the_primary_is_killed_under_load_and_nothing_is_lost() {
 
 /// The cursor stays valid because the new primary uses the same hash seed.
 #[test]
-fn a_scan_goes_on_after_a_failover() {
+fn scan_continues_after_a_failover() {
     let (mut cluster, _) = Cluster::durable_server();
     let mut c = client(&mut cluster);
     for first in (0..2000).step_by(100) {
@@ -120,7 +120,7 @@ fn a_scan_goes_on_after_a_failover() {
 
 /// `valkey-cli --replica` sends nothing but `SYNC`.
 #[test]
-fn after_a_plain_sync_the_primary_sends_what_is_written() {
+fn plain_sync_streams_later_writes() {
     let (mut cluster, _) = Cluster::durable_server();
     let primary = cluster.primary();
     let mut follower = TcpStream::connect(("127.0.0.1", cluster.port(primary))).expect("a server");
@@ -158,7 +158,7 @@ fn all_are_stopped_and_come_back_in_any_order() {
 }
 
 #[test]
-fn it_is_formed_once_all_nodes_are_there() {
+fn forms_once_all_nodes_are_up() {
     let mut cluster = Cluster::new();
     let [a, b, witness] = cluster.plan_durable_server();
     cluster.spawn(witness);
@@ -179,7 +179,7 @@ fn it_is_formed_once_all_nodes_are_there() {
 
 /// Operators may query any node for the status of all nodes.
 #[test]
-fn every_node_says_which_ones_are_there() {
+fn every_node_reports_member_status() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let primary = cluster.primary();
     let other = nodes.into_iter().find(|node| *node != primary);
@@ -209,7 +209,7 @@ fn every_node_says_which_ones_are_there() {
 
 /// `maxmemory` limits the dataset, so memory used by the log must not cause evictions.
 #[test]
-fn the_log_takes_no_room_of_the_data() {
+fn log_memory_does_not_count_towards_maxmemory() {
     const MIB: u64 = 1 << 20;
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&[
@@ -373,7 +373,7 @@ fn nodes_are_found_by_their_names() {
 
 /// Absorbing a node of another server or of a cluster would destroy its data.
 #[test]
-fn nothing_happens_if_a_list_names_a_node_of_a_cluster() {
+fn cluster_node_in_durable_nodes_is_left_alone() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum"]);
     cluster.start(node);

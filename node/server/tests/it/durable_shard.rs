@@ -25,11 +25,11 @@ fn survives_the_kill_of(pick: impl Fn(&mut Cluster, [NodeRef; 3]) -> NodeRef) {
     load.wait_for(500, PATIENCE);
     let report = load.finish();
     report.assert_nothing_lost(&mut cluster.router());
-    wait_until_level(&mut cluster, nodes);
+    wait_until_in_sync(&mut cluster, nodes);
 }
 
 /// Waits until both data nodes have the same data.
-fn wait_until_level(cluster: &mut Cluster, [a, b, _]: [NodeRef; 3]) {
+fn wait_until_in_sync(cluster: &mut Cluster, [a, b, _]: [NodeRef; 3]) {
     cluster.wait("equal digests on both data nodes", |cluster| {
         let digest = |node| cluster.client(node).ask("DEBUG DIGEST");
         digest(a) == digest(b)
@@ -66,7 +66,7 @@ fn one_primary_after_the_other_is_killed() {
     }
     load.wait_for(200, PATIENCE);
     load.finish().assert_nothing_lost(&mut cluster.router());
-    wait_until_level(&mut cluster, nodes);
+    wait_until_in_sync(&mut cluster, nodes);
 }
 
 #[test]
@@ -117,9 +117,9 @@ fn all_are_killed_at_once_and_come_back_with_the_data() {
     }
     let report = load.finish();
     cluster.start_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     report.assert_nothing_lost(&mut cluster.router());
-    wait_until_level(&mut cluster, nodes);
+    wait_until_in_sync(&mut cluster, nodes);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn all_are_stopped_and_come_back_with_the_data() {
         );
     }
     cluster.start_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     report.assert_nothing_lost(&mut cluster.router());
 }
 
@@ -156,7 +156,7 @@ fn a_node_starts_again_whose_log_has_hundreds_of_changes_of_slots() {
     }
     cluster.kill(node);
     cluster.start(node);
-    cluster.wait_well();
+    cluster.wait_healthy();
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn a_primary_that_was_paused_does_not_answer_stale_reads() {
 }
 
 #[test]
-fn two_processes_on_one_folder_refuse() {
+fn second_process_on_a_directory_fails() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum"]);
     cluster.start(node);
@@ -283,7 +283,7 @@ fn conf(cluster: &mut Cluster, node: NodeRef) -> Vec<std::ffi::OsString> {
 /// A replica's keys are changed by commands executed elsewhere. These must invalidate `WATCH`,
 /// because the replica may be the primary by the time of `EXEC`.
 #[test]
-fn a_replica_tells_those_who_watch_and_wait_what_has_changed() {
+fn replica_notifies_watching_and_blocked_clients() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
@@ -360,7 +360,7 @@ fn keys_of_slots_without_an_owner_are_there_after_a_restart() {
     cluster.configure(node, "cluster-enabled yes");
     cluster.start(node);
     cluster.add_slots(node, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 
     let slot = slot_of(b"k");
@@ -369,7 +369,7 @@ fn keys_of_slots_without_an_owner_are_there_after_a_restart() {
     cluster.stop(node);
     cluster.start(node);
     cluster.add_slots(node, slot.into(), slot.into());
-    cluster.wait_well();
+    cluster.wait_healthy();
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
@@ -420,7 +420,7 @@ fn a_node_that_has_just_started_knows_the_owners_of_other_slots() {
             assert!(!told.starts_with("CLUSTERDOWN "), "{told}");
             told.starts_with("MOVED ")
         });
-        cluster.wait_well();
+        cluster.wait_healthy();
     }
 }
 
@@ -432,20 +432,20 @@ fn a_node_that_has_just_started_is_not_reset_with_its_keys() {
     let node = cluster.add_node(&["durability quorum"]);
     cluster.start(node);
     cluster.add_slots(node, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.client(node).ok("SET k v");
     cluster.kill(node);
     cluster.start(node);
     let refusal = cluster.client(node).error("CLUSTER RESET");
     assert!(refusal.contains("key"), "{refusal}");
-    cluster.wait_well();
+    cluster.wait_healthy();
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
 /// As in Valkey, a blocked client is redirected once, and a `READONLY` client stays blocked on the
 /// demoted node.
 #[test]
-fn who_waits_for_a_key_follows_a_planned_failover() {
+fn blocked_clients_follow_a_planned_failover() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
@@ -478,7 +478,7 @@ fn who_waits_for_a_key_follows_a_planned_failover() {
 
 /// Monitoring tools compare these offsets.
 #[test]
-fn all_nodes_tell_how_far_each_copy_is() {
+fn all_nodes_report_replication_offsets() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
     cluster.router().run("SET k v");
     cluster.wait("both data nodes to be as far", |cluster| {
@@ -493,7 +493,7 @@ fn all_nodes_tell_how_far_each_copy_is() {
 }
 
 #[test]
-fn a_shard_says_that_it_has_lost_its_quorum_and_before_that_it_may() {
+fn shard_warns_before_and_after_losing_quorum() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };

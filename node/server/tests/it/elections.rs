@@ -40,7 +40,7 @@ pub(crate) fn three_shards(primaries: Option<PathBuf>) -> (Cluster, Vec<[NodeRef
     for [_, replica] in &shards {
         wait_linked(&mut cluster, *replica);
     }
-    cluster.wait_well();
+    cluster.wait_healthy();
     (cluster, shards)
 }
 
@@ -68,7 +68,7 @@ fn offset_and_digest(cluster: &Cluster, node: NodeRef) -> (Option<String>, Strin
 }
 
 #[test]
-fn planned_failovers_lose_nothing_and_a_dead_primary_is_followed() {
+fn planned_failovers_lose_nothing_and_a_dead_primary_is_replaced() {
     let (mut cluster, shards) = three_shards(None);
     let load = Load::start(&cluster, "key", 4);
     load.wait_for(500, Duration::from_secs(30));
@@ -87,7 +87,7 @@ fn planned_failovers_lose_nothing_and_a_dead_primary_is_followed() {
     cluster.wait("the replica to take over", |c| {
         c.client(replica).info("replication", "role").as_deref() == Some("master")
     });
-    cluster.wait_well();
+    cluster.wait_healthy();
     report.assert_nothing_lost(&mut cluster.router());
     cluster.start(primary);
     cluster.wait("the old primary to follow", |c| {
@@ -101,7 +101,7 @@ fn planned_failovers_lose_nothing_and_a_dead_primary_is_followed() {
 
 /// The replication offset is still 0, but the replicas are nevertheless up to date.
 #[test]
-fn primaries_that_nobody_has_written_to_are_followed_too() {
+fn failover_works_without_any_writes() {
     let (mut cluster, shards) = three_shards(None);
     let [primary, replica] = shards[0];
     fail_over(&mut cluster, replica, primary);
@@ -115,7 +115,7 @@ fn primaries_that_nobody_has_written_to_are_followed_too() {
 /// Containers often reuse each other's addresses, and the replica may hold the last copy of the
 /// data.
 #[test]
-fn a_replica_does_not_copy_a_stranger_that_has_its_primarys_address() {
+fn replica_ignores_an_unknown_node_at_its_primarys_address() {
     for is_in_a_cluster in ["yes", "no"] {
         let mut cluster = Cluster::new();
         let [primary, replica] = [0, 1].map(|_| cluster.add_node(&PLAIN));
@@ -124,7 +124,7 @@ fn a_replica_does_not_copy_a_stranger_that_has_its_primarys_address() {
         cluster.meet_all();
         cluster.replicate(replica, primary);
         wait_linked(&mut cluster, replica);
-        cluster.wait_well();
+        cluster.wait_healthy();
         cluster.client(primary).ok("SET k 1");
         cluster.wait("equal copies", |c| {
             offset_and_digest(c, primary) == offset_and_digest(c, replica)
@@ -144,7 +144,7 @@ fn a_replica_does_not_copy_a_stranger_that_has_its_primarys_address() {
 
 /// The bus runs on its own thread, which must not keep reporting a hung node as healthy.
 #[test]
-fn a_primary_that_answers_nobody_is_followed() {
+fn hung_primary_is_replaced() {
     let (mut cluster, shards) = three_shards(None);
     let takes_over = |cluster: &mut Cluster, replica| {
         cluster.wait("the replica to take over", |c| {
@@ -179,7 +179,7 @@ fn a_primary_that_answers_nobody_is_followed() {
 
 /// Migrates a running Valkey cluster to Holdfast shard by shard, under write load.
 #[test]
-fn a_cluster_of_valkeys_changes_hands_under_writes() {
+fn valkey_cluster_is_taken_over_under_load() {
     let valkey = tools::valkey_server();
     if tools::find("valkey-server").is_none() && !valkey.is_file() {
         return tools::skipped("a mixed cluster", "there is no valkey-server");

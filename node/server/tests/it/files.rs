@@ -78,7 +78,7 @@ fn two_files_with_different_data_stop_the_start() {
 }
 
 #[test]
-fn a_damaged_file_is_no_beginning() {
+fn corrupt_rdb_does_not_seed_the_append_only_file() {
     let (mut cluster, node) = alone(&["appendonly no"]);
     cluster.client(node).ok("SET a 1");
     cluster.stop(node);
@@ -98,7 +98,7 @@ fn a_damaged_file_is_no_beginning() {
 }
 
 #[test]
-fn files_are_for_their_owner_unless_they_were_open() {
+fn files_are_private_unless_already_shared() {
     let (mut cluster, node) = alone(&["appendonly yes", "logfile log", "pidfile pid"]);
     let dir = cluster.node_dir(node).to_owned();
     let file = |name: &str| dir.join(name);
@@ -136,7 +136,7 @@ fn files_are_for_their_owner_unless_they_were_open() {
 }
 
 #[test]
-fn what_killed_processes_have_left_is_removed() {
+fn leftover_temp_files_are_removed() {
     let (mut cluster, node) = alone(&["rdb-key-save-delay 1000000"]);
     let has_part = |cluster: &Cluster| {
         let files = fs::read_dir(cluster.node_dir(node)).expect("a folder");

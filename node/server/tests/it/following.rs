@@ -128,7 +128,7 @@ fn a_durable_shard_takes_over_from_a_plain_primary_though_it_loses_its_leader() 
 /// A partially loaded snapshot is never served to clients, and the new leader does not resume from
 /// it.
 #[test]
-fn a_file_that_breaks_off_with_the_leader_begins_anew() {
+fn full_sync_restarts_after_leader_loss() {
     let (mut cluster, nodes, plain) = shard_and_primary();
     let first = cluster.primary_of(0);
     let second = other(nodes, first);
@@ -164,7 +164,7 @@ fn a_long_value_of_a_primary_comes_in_parts() {
 
 /// An operator copying a server under heavy write load needs to know why the sync restarts.
 #[test]
-fn a_shard_says_that_it_keeps_no_more_behind_a_file() {
+fn shard_warns_when_its_sync_buffer_overflows() {
     let (mut cluster, _, plain) = shard_and_primary();
     let leader = cluster.primary_of(0);
     let mut client = cluster.client(leader);
@@ -183,7 +183,7 @@ fn a_shard_says_that_it_keeps_no_more_behind_a_file() {
 /// The operator has paused the old server and will next run the command that the error suggests.
 /// Writes accepted in between would be lost.
 #[test]
-fn a_server_in_no_cluster_stays_paused_though_somebody_asks_for_a_failover() {
+fn standalone_primary_stays_paused_after_a_refused_failover() {
     let (mut cluster, _, plain) = shard_and_primary();
     let leader = cluster.primary_of(0);
     follow(&cluster, leader, plain);
@@ -275,7 +275,7 @@ fn a_plain_server_follows_a_durable_shard() {
 
 /// `REPLICAOF` on a shard that is in use would destroy its data.
 #[test]
-fn a_shard_with_data_of_its_own_follows_nobody() {
+fn non_empty_shard_refuses_replicaof() {
     let (mut cluster, _, plain) = shard_and_primary();
     let leader = cluster.primary_of(0);
     cluster.client(leader).ok("SET own 1");

@@ -95,7 +95,7 @@ fn a_plain_cluster_node_in_a_minority_is_not_ready() {
         plain.cluster.add_slots(node, slots.0, slots.1);
     }
     plain.cluster.meet_all();
-    plain.cluster.wait_well();
+    plain.cluster.wait_healthy();
     plain.wait_readyz(nodes[0], "200 ok");
     plain.cluster.kill(nodes[1]);
     plain.cluster.kill(nodes[2]);
@@ -173,7 +173,7 @@ fn a_node_fails_its_checks_only_without_a_quorum() {
 }
 
 #[test]
-fn a_replica_that_cannot_apply_the_log_is_not_to_spare() {
+fn busy_replica_is_not_a_spare_voter() {
     let (mut server, [primary, replica, witness]) = Probed::server();
     let mut reader = server.cluster.client(replica);
     reader.ok("READONLY");
@@ -201,7 +201,7 @@ fn a_replica_that_cannot_apply_the_log_is_not_to_spare() {
 }
 
 #[test]
-fn a_node_that_builds_an_index_is_ready_but_not_to_spare() {
+fn indexing_node_is_ready_but_not_a_spare_voter() {
     let (mut server, [primary, replica, _]) = Probed::server();
     let mut client = server.cluster.client(primary);
     let fill = b"local r = math.random for i = 1, 500 do \

@@ -81,7 +81,7 @@ fn announced_arguments_take_no_memory_before_they_come() {
 /// A client that knew the hash function could choose colliding members and make inserts quadratic.
 /// The iteration order of a large set reflects the hash function.
 #[test]
-fn each_process_hashes_members_in_its_own_way() {
+fn member_hashes_differ_between_processes() {
     let members = (0..50_000).map(|n| format!("m{n}").into_bytes());
     let members: Vec<Vec<u8>> = members.collect();
     let order = || {
@@ -97,7 +97,7 @@ fn each_process_hashes_members_in_its_own_way() {
 }
 
 #[test]
-fn who_does_not_read_is_closed_at_its_limit() {
+fn non_reading_client_is_closed_at_its_limit() {
     let (cluster, node) = one_node(&["client-output-buffer-limit normal 4mb 0 0"]);
     let mut neighbour = cluster.client(node);
     neighbour.ok(&format!("SET k {}", "v".repeat(MIB as usize)));
@@ -182,7 +182,7 @@ fn all_clients_together_stay_below_their_limit() {
 /// Invalidation messages use memory too. If that triggered further evictions, all keys would be
 /// evicted.
 #[test]
-fn keys_stay_though_many_clients_hear_of_each_that_is_evicted() {
+fn invalidation_messages_do_not_cascade_evictions() {
     const KEYS: i64 = 1000;
     let (cluster, node) = one_node(&["maxmemory-policy allkeys-lru"]);
     let mut client = cluster.client(node);
@@ -210,7 +210,7 @@ fn keys_stay_though_many_clients_hear_of_each_that_is_evicted() {
 }
 
 #[test]
-fn who_has_hung_up_or_fallen_silent_is_forgotten() {
+fn half_closed_and_idle_clients_are_dropped() {
     let (cluster, node) = one_node(&["timeout 2"]);
     let mut neighbour = cluster.client(node);
     neighbour.ok(&format!("SET k {}", "v".repeat(MIB as usize)));
@@ -314,7 +314,7 @@ fn many_clients_with_slow_commands_are_served_in_several_turns() {
 
 /// The same applies to commands that resume together after a pause.
 #[test]
-fn many_slow_commands_that_go_on_together_are_executed_in_several_turns() {
+fn resumed_slow_commands_run_over_several_turns() {
     let (cluster, node) = one_node(&[]);
     let mut first = cluster.client(node);
     let mut clients: Vec<_> = (0..256).map(|_| cluster.client(node)).collect();

@@ -56,7 +56,7 @@ fn info_has_the_lines_of_cluster_info() {
 
 /// Announced ports are reported while they are set, and the real ports once they are cleared.
 #[test]
-fn what_is_announced_can_be_changed_and_taken_back() {
+fn announced_ports_can_be_set_and_cleared() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-announce-port 7000", "availability-zone here"]);
     cluster.start(node);
@@ -200,7 +200,7 @@ fn odd_arguments_are_answered_as_by_valkey() {
 }
 
 #[test]
-fn values_and_clients_are_described_to_those_who_debug() {
+fn debug_describes_values_and_clients() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no", "maxmemory-clients 100mb"]);
     cluster.start(node);
@@ -268,7 +268,7 @@ fn transactions_are_seen_in_the_list_of_clients() {
 }
 
 #[test]
-fn a_process_can_be_made_to_end_as_by_a_bug() {
+fn debug_can_crash_the_process() {
     let mut cluster = Cluster::new();
     for how in ["PANIC", "ASSERT", "SEGFAULT"] {
         let node = cluster.add_node(&[]);

@@ -165,7 +165,7 @@ fn large_arguments_arrive() {
 
 /// Commit notifications come from the control thread, and must not be starved by the I/O threads.
 #[test]
-fn writers_hear_of_commits_while_others_send_slow_commands() {
+fn commits_are_not_starved_by_slow_commands() {
     let (mut cluster, node) = node_with(2, &["durability quorum"]);
     cluster.wait("the node to take writes", |c| {
         c.client(node).run("SET n 0").is_ok()
@@ -226,7 +226,7 @@ pub fn assert_idle(cluster: &Cluster, node: NodeRef) {
 }
 
 #[test]
-fn what_is_closed_is_closed_for_all() {
+fn closing_connections_works_with_io_threads() {
     let (cluster, node) = node_with(2, &["client-output-buffer-limit normal 3mb 0 0"]);
     let mut admin = cluster.client(node);
     let mut other = cluster.client(node);
@@ -265,7 +265,7 @@ fn what_is_closed_is_closed_for_all() {
 }
 
 #[test]
-fn strangers_and_broken_requests_are_told_so() {
+fn unauthenticated_and_malformed_requests_get_errors() {
     let (cluster, node) = node_with(2, &[]);
     cluster.client(node).ok("CONFIG SET requirepass secret");
     let port = cluster.port(node);
@@ -295,7 +295,7 @@ fn strangers_and_broken_requests_are_told_so() {
 }
 
 #[test]
-fn what_a_thread_has_read_of_a_command_is_seen() {
+fn client_list_shows_partial_input_of_io_threads() {
     let (mut cluster, node) = node_with(2, &[]);
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.port(node))).expect("a connection");
     let mut begun = Vec::new();
@@ -320,7 +320,7 @@ fn what_a_thread_has_read_of_a_command_is_seen() {
 }
 
 #[test]
-fn memory_is_not_asked_for_ahead_when_that_is_off() {
+fn prefetching_can_be_disabled() {
     let (cluster, node) = node_with(2, &["prefetch-batch-max-size 0"]);
     let mut client = cluster.client(node);
     let mut asked_for = || {

@@ -27,7 +27,7 @@ fn patient(cluster: &mut Cluster) -> Client {
 }
 
 /// Waits until both data nodes have the same data.
-fn wait_until_level(cluster: &mut Cluster, [a, b, _]: [NodeRef; 3]) {
+fn wait_until_in_sync(cluster: &mut Cluster, [a, b, _]: [NodeRef; 3]) {
     cluster.wait("equal digests on both data nodes", |cluster| {
         let digest = |node| patient_with(cluster, node).ask("DEBUG DIGEST");
         digest(a) == digest(b)
@@ -35,7 +35,7 @@ fn wait_until_level(cluster: &mut Cluster, [a, b, _]: [NodeRef; 3]) {
 }
 
 #[test]
-fn large_writes_of_all_kinds_leave_the_shard_its_primary() {
+fn large_writes_cause_no_failover() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
     let load = Load::start(&cluster, "small", 2);
     let primary = cluster.primary_of(0);
@@ -89,7 +89,7 @@ fn large_writes_of_all_kinds_leave_the_shard_its_primary() {
     );
     let report = load.finish();
     report.assert_nothing_lost(&mut cluster.router());
-    wait_until_level(&mut cluster, nodes);
+    wait_until_in_sync(&mut cluster, nodes);
 
     // The logged writes survive a restart.
     let digest = client.ask("DEBUG DIGEST");
@@ -97,9 +97,9 @@ fn large_writes_of_all_kinds_leave_the_shard_its_primary() {
         cluster.kill(node);
     }
     cluster.start_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     assert_eq!(patient(&mut cluster).ask("DEBUG DIGEST"), digest);
-    wait_until_level(&mut cluster, nodes);
+    wait_until_in_sync(&mut cluster, nodes);
 }
 
 #[test]
@@ -128,8 +128,8 @@ fn a_primary_that_dies_amid_a_large_write_leaves_all_of_it_or_nothing() {
         if let Ok(Reply::Simple(_)) = answer {
             assert_eq!(lens, whole, "an acknowledged write is lost");
         }
-        cluster.wait_well();
-        wait_until_level(&mut cluster, nodes);
+        cluster.wait_healthy();
+        wait_until_in_sync(&mut cluster, nodes);
     }
 }
 
@@ -139,7 +139,7 @@ fn too_large_a_write_is_refused_before_it_is_executed() {
     let node = cluster.add_node(&["durability quorum", "durability-max-write-size 2mb"]);
     cluster.start(node);
     cluster.add_slots(node, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     let mut client = cluster.client(node);
     let reply = client.try_call(&[b"SET", b"k", &value(b'v', 2)]);
     let Ok(Reply::Error(text)) = reply else {
@@ -157,17 +157,17 @@ fn debug_populate_makes_keys_on_all_members() {
     let mut client = patient(&mut cluster);
     client.ok("DEBUG POPULATE 50 {t}key 100");
     client.ok("RENAME {t}key:7 {t}other");
-    wait_until_level(&mut cluster, nodes);
+    wait_until_in_sync(&mut cluster, nodes);
     assert_eq!(patient(&mut cluster).ask("DBSIZE"), "50");
 }
 
 #[test]
-fn an_entry_can_be_shown_and_left_out() {
+fn log_entry_can_be_shown_and_skipped() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum"]);
     cluster.start(node);
     cluster.add_slots(node, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     let mut client = cluster.client(node);
     client.ok("SET kept 1");
     client.ok("SET bad 2");
@@ -207,7 +207,7 @@ fn an_entry_can_be_shown_and_left_out() {
     let (success, output) = tool(&cluster, entry, &["--skip", "--accept-data-loss"]);
     assert!(success && output.contains("What this means"), "{output}");
     cluster.start(node);
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.wait("the node to serve", |cluster| {
         let reply = cluster.client(node).run("GET kept");
         reply.as_bytes() == Some(&b"3"[..])

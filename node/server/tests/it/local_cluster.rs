@@ -152,7 +152,7 @@ fn field(line: &str, name: &str) -> String {
 /// A standalone durable server survives the loss of its primary, including the primary's disk. The
 /// same command restarts it, although a directory named `local-server` now exists.
 #[test]
-fn a_local_server_goes_on_without_its_primary_and_comes_back() {
+fn local_server_survives_primary_loss_and_restarts() {
     let parent = tempfile::tempdir().expect("a temporary folder");
     let folder = parent.path().join("folder");
     std::fs::create_dir(&folder).expect("made");
@@ -378,7 +378,7 @@ fn forms_survives_a_kill_stops_and_comes_back() {
 /// The cluster must start, because an operator can replace the lost node only while the others are
 /// running.
 #[test]
-fn a_cluster_comes_back_although_a_node_has_lost_its_folder() {
+fn cluster_restarts_with_a_lost_node_directory() {
     let parent = tempfile::tempdir().expect("a temporary folder");
     let dir = parent.path().join("cluster");
     let port = base_port();
@@ -524,7 +524,7 @@ fn refusals_say_what_to_do() {
 }
 
 #[test]
-fn a_misspelt_command_is_named_and_so_is_what_was_meant() {
+fn misspelt_command_gets_a_suggestion() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
     let output = command.arg("local-clustr").output().expect("started");
     let said = String::from_utf8_lossy(&output.stderr);

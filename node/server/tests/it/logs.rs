@@ -39,7 +39,7 @@ fn the_log_names_the_signal_that_has_ended_the_process() {
 /// The default action of SIGALRM terminates the process. Valkey uses the signal to print stack
 /// traces.
 #[test]
-fn a_server_goes_on_after_sigalrm() {
+fn server_survives_sigalrm() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&[]);
     cluster.start(node);
@@ -51,7 +51,7 @@ fn a_server_goes_on_after_sigalrm() {
 }
 
 #[test]
-fn the_log_shows_what_clients_have_sent_only_if_it_may() {
+fn log_redacts_client_data_if_configured() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["loglevel verbose"]);
     cluster.start(node);

@@ -23,7 +23,7 @@ fn primaries_in(mut cluster: Cluster, count: u32) -> (Cluster, Vec<NodeRef>) {
         cluster.add_slots(*node, 16384 * i / count, 16384 * (i + 1) / count - 1);
     }
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.wait("all to know who has which slots", |cluster| {
         let knows = |node: &NodeRef| {
             let info = cluster.client(*node).ask("CLUSTER INFO");
@@ -40,7 +40,7 @@ fn add_replica(cluster: &mut Cluster, primary: NodeRef) -> NodeRef {
     let replica = cluster.add_node(&["durability quorum", "cluster-require-full-coverage no"]);
     cluster.start(replica);
     cluster.meet(primary, replica);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     cluster.replicate(replica, primary);
     cluster.wait_voters(&[primary], 2);
     replica
@@ -74,7 +74,7 @@ fn forget(cluster: &Cluster, node: NodeRef, id: &str) {
 }
 
 #[test]
-fn a_shard_that_returns_puts_aside_what_was_taken_from_it() {
+fn returning_shard_quarantines_reassigned_slots() {
     let (mut cluster, nodes) = primaries(3);
     let [lost, successor, other] = nodes[..] else {
         unreachable!("three nodes")
@@ -152,7 +152,7 @@ fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
     let successor = cluster.add_node(&["cluster-require-full-coverage no"]);
     cluster.start(successor);
     cluster.meet(other, successor);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     cluster.client(lost).ok("SET {b} old");
     let id = cluster.id(lost);
     cluster.kill(lost);
@@ -343,7 +343,7 @@ fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
 /// While the target is in doubt, the source is rebuilt from a node that lacks the end of the log.
 /// The slot may have been handed off, so the target's keys may be newer.
 #[test]
-fn a_target_keeps_the_keys_of_which_a_rebuilt_source_knows_too_little() {
+fn target_keeps_keys_if_the_rebuilt_source_is_stale() {
     let (mut cluster, [source, replica, target], _) = undecided_move();
     cluster.wait("the doubt to be shown", |c| held(c, target).is_some());
     for node in [source, replica] {
@@ -441,7 +441,7 @@ fn handed_off_move() -> (Cluster, [NodeRef; 3], [String; 3]) {
 
 /// The source has handed the slot off, and the target is paused before adopting it.
 #[test]
-fn nobody_waits_for_ever_for_a_slot_that_nobody_serves() {
+fn clients_do_not_hang_on_an_unserved_slot() {
     let (mut cluster, [source, replica, target], ids) = handed_off_move();
     // The replica has deleted the slot's keys, so it must redirect instead of reporting them as
     // missing.
@@ -510,7 +510,7 @@ fn slots_that_are_taken_one_by_one_are_one_claim() {
 }
 
 #[test]
-fn what_was_taken_stays_taken_when_all_nodes_start_again() {
+fn reassigned_slots_survive_a_full_restart() {
     let (mut cluster, nodes) = primaries(3);
     let [lost, successor, other] = nodes[..] else {
         unreachable!("three nodes")
@@ -636,7 +636,7 @@ fn keys_of_slots_that_a_shard_does_not_own_are_dropped_on_all_its_nodes() {
 
 /// The target of a manual move has lost its quorum when it should take over the slot.
 #[test]
-fn a_slot_that_cannot_be_taken_over_keeps_nobody_waiting() {
+fn setslot_without_a_quorum_times_out() {
     let (mut cluster, nodes) = primaries(2);
     let replica = add_replica(&mut cluster, nodes[1]);
     let target = cluster.id(nodes[1]);

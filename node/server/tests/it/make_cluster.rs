@@ -52,7 +52,7 @@ fn a_durable_server_becomes_a_cluster_and_grows_without_losing_a_write() {
     let new = cluster.add_node(&["durability quorum"]);
     cluster.start(new);
     cluster.meet(new, a);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let from = cluster.primary_of(0);
     let to = cluster.id(new);
     let moves = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 8191 NODE {to}");
@@ -99,7 +99,7 @@ fn other_nodes_are_met_when_all_of_the_server_are_in_the_cluster() {
 }
 
 #[test]
-fn what_clients_of_a_cluster_will_miss_is_told_first() {
+fn dry_run_lists_cluster_incompatibilities() {
     let (mut cluster, [a, ..]) = Cluster::durable_server();
     let primary = cluster.primary();
     let mut c = cluster.client(primary);
@@ -129,7 +129,7 @@ fn a_durable_server_without_others_becomes_a_cluster_as_well() {
     cluster.start(node);
     cluster.client(node).ok("MSET a 1 b 2");
     lead_over(&mut cluster, &[node]);
-    cluster.wait_well();
+    cluster.wait_healthy();
     assert_eq!(cluster.client(node).ask("GET a"), "1");
     assert_eq!(cluster.client(node).ask("GET b"), "2");
 }

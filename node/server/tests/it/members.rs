@@ -44,7 +44,7 @@ fn ask_to_join(cluster: &Cluster, node: NodeRef, primary: NodeRef) -> Client {
 }
 
 #[test]
-fn a_replica_that_dies_while_it_is_taken_in_comes_back_to_its_new_shard() {
+fn replica_killed_while_joining_returns_to_its_new_shard() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
     cluster.client(primary).ok("SET x 1");
     let _asking = ask_to_join(&cluster, replica, primary);
@@ -67,7 +67,7 @@ fn a_replica_that_dies_while_it_is_taken_in_comes_back_to_its_new_shard() {
 
 /// The shard resumes sending the log, so the command does not have to be repeated.
 #[test]
-fn a_replica_that_dies_before_it_has_the_log_goes_on_joining() {
+fn replica_killed_while_catching_up_resumes_joining() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
     let mut client = cluster.client(primary);
     let value = vec![b'x'; 2 << 20];
@@ -95,7 +95,7 @@ fn a_replica_that_dies_before_it_has_the_log_goes_on_joining() {
 /// `nodes.conf` is written only after the bus learns of a change and if the disk has space. By then
 /// the node may already be joining the next shard.
 #[test]
-fn a_replica_that_dies_on_its_way_to_a_third_shard_comes_back_to_the_second() {
+fn replica_killed_while_joining_a_third_shard_returns_to_the_second() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
     let dir = cluster.node_dir(replica).to_path_buf();
     let (conf, raft) = (dir.join("nodes.conf"), dir.join("raft"));
@@ -143,7 +143,7 @@ fn a_node_starts_whose_first_two_starts_were_cut_short() {
 
 /// A previous Valkey may have left an empty file, because it creates the file before writing to it.
 #[test]
-fn a_new_node_takes_an_empty_nodes_conf_for_none() {
+fn new_node_ignores_an_empty_nodes_conf() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum"]);
     let dir = cluster.node_dir(node);
@@ -256,7 +256,7 @@ fn a_witness_joins_no_shard_and_forgets_no_member_while_it_leaves_all() {
 }
 
 #[test]
-fn a_witness_starts_whatever_is_left_of_a_joining_that_was_cut_short() {
+fn witness_starts_after_an_interrupted_join() {
     let (mut cluster, [primary, witness, _]) = lone_primary(["witness", "data"]);
     cluster.replicate(witness, primary);
     cluster.kill(witness);
@@ -285,7 +285,7 @@ fn the_cluster_port_is_open_only_where_bind_says() {
 }
 
 #[test]
-fn strangers_on_the_cluster_port_keep_no_node_out() {
+fn unknown_peers_cannot_exhaust_the_cluster_port() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
     let port = cluster.cluster_port(primary);
     // The header of a 1 MiB bus message.
@@ -347,7 +347,7 @@ fn a_replica_with_the_wrong_password_stays_in_its_shard() {
 
 /// Forgetting a node at this point would not remove it from either shard.
 #[test]
-fn a_node_that_changes_its_shard_forgets_nobody() {
+fn forget_is_refused_during_a_shard_change() {
     let (mut cluster, [primary, joining, other]) = lone_primary(["data", "data"]);
     let forget = format!("CLUSTER FORGET {}", cluster.id(other));
     let id = cluster.id(primary);

@@ -140,7 +140,7 @@ fn durable_node() -> (Cluster, NodeRef, u16) {
 }
 
 #[test]
-fn every_metric_of_the_dashboard_is_there_and_tells_the_truth() {
+fn dashboard_metrics_exist_and_are_correct() {
     let (cluster, node, port) = durable_node();
     let mut client = cluster.client(node);
     client.ok("CONFIG RESETSTAT");
@@ -196,7 +196,7 @@ fn every_metric_of_the_dashboard_is_there_and_tells_the_truth() {
 
 /// Prometheus interprets any decrease of a counter as a reset.
 #[test]
-fn what_may_fall_is_no_counter() {
+fn decreasing_metrics_are_not_counters() {
     let mut cluster = Cluster::new();
     let port = free_port();
     let port_of_metrics = format!("metrics-port {port}");
@@ -267,7 +267,7 @@ fn histograms_fit_together_when_tracking_is_turned_off() {
 }
 
 #[test]
-fn other_requests_are_refused_and_silent_ones_harm_nobody() {
+fn bad_requests_are_refused_and_idle_connections_are_harmless() {
     let (cluster, node, port) = durable_node();
     let silent: Vec<TcpStream> = (0..6)
         .map(|_| TcpStream::connect(("127.0.0.1", port)).expect("a connection"))

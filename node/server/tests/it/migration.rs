@@ -23,7 +23,7 @@ fn start_move(cluster: &mut Cluster, slot: u16, target: NodeRef) {
 
 /// Waits until all migrations have ended, and returns the primary of `slot`.
 fn wait_settled(cluster: &mut Cluster, slot: u16) -> NodeRef {
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.wait("no migration to be in progress", |cluster| {
         cluster.data_ports().into_iter().all(|port| {
             let Ok(mut client) = Client::connect(port) else {
@@ -148,7 +148,7 @@ fn both_sides_warn_of_a_target_with_one_voter() {
         cluster.add_slots(node, n * 8192, n * 8192 + 8191);
     }
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     start_move(&mut cluster, 0, nodes[1]);
     cluster.wait("the slot to be on the target", |cluster| {
         cluster.primary_of(0) == nodes[1]
@@ -238,7 +238,7 @@ fn a_move_can_be_cancelled() {
 }
 
 #[test]
-fn a_move_to_a_stranger_is_refused() {
+fn move_to_an_invalid_target_is_refused() {
     let (mut cluster, _, witness) = Cluster::durable_shards(2);
     let source = cluster.primary_of(0);
     let mut client = cluster.client(source);
@@ -323,7 +323,7 @@ fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
         cluster.client(new).run("CLUSTER FAILOVER");
         cluster.client(new).info("replication", "role") == Some("master".into())
     });
-    cluster.wait_well();
+    cluster.wait_healthy();
     // Changes to other slots must not affect the redirect.
     source.ok(&format!("CLUSTER SETSLOT 5 MIGRATING {}", ids[2]));
     source.ok("CLUSTER SETSLOT 5 STABLE");
@@ -342,7 +342,7 @@ fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
     }
     let take = format!("CLUSTER SETSLOT 3300 NODE {}", ids[2]);
     cluster.client(new).ok(&take);
-    cluster.wait_well();
+    cluster.wait_healthy();
     let mut router = cluster.router();
     assert_eq!(text(&router.run("GET {b}2")).as_deref(), Some("2"));
 }
@@ -357,8 +357,8 @@ fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
     cluster.start_all();
     cluster.add_slots(plain, 0, 16383);
     cluster.meet(plain, durable);
-    cluster.wait_acquainted();
-    cluster.wait_well();
+    cluster.wait_all_connected();
+    cluster.wait_healthy();
     let ids = [plain, durable].map(|node| cluster.id(node));
     let port = cluster.port(durable);
     let (mut source, mut target) = (cluster.client(plain), cluster.client(durable));

@@ -329,7 +329,7 @@ fn the_old_server_follows_the_next_primary_of_a_durable_one() {
 
 /// One run would end the write pause that the other relies on, and writes would be lost.
 #[test]
-fn one_run_at_a_time_has_clients_switch() {
+fn concurrent_switchovers_are_refused() {
     let (cluster, both) = two(&[]);
     let mut other = cluster.client(both[0]);
     other.ok("CLIENT SETNAME holdfast-migrate-1");
@@ -366,7 +366,7 @@ fn copy(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
 }
 
 /// Waits until the second server has caught up with the first.
-fn wait_level(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
+fn wait_caught_up(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
     cluster.wait("the copy to be level", |c| {
         let end = c.client(old).info("replication", "master_repl_offset");
         end == c.client(new).info("replication", "slave_repl_offset")
@@ -374,7 +374,7 @@ fn wait_level(cluster: &mut Cluster, [old, new]: [NodeRef; 2]) {
 }
 
 #[test]
-fn an_interrupted_switch_goes_on() {
+fn interrupted_switchover_resumes() {
     let (mut cluster, both) = two(&["enable-debug-command no"]);
     let [old, new] = both;
     copy(&mut cluster, both);
@@ -401,7 +401,7 @@ fn a_copy_that_was_tried_out_does_not_replace_the_old_data() {
     let [old, new] = both;
     copy(&mut cluster, both);
     cluster.client(old).ok("SET a 2");
-    wait_level(&mut cluster, both);
+    wait_caught_up(&mut cluster, both);
     cluster.client(new).ok("REPLICAOF NO ONE");
     cluster.client(new).ok("SET tried 1");
     cluster.client(new).ok("FLUSHALL");
@@ -430,7 +430,7 @@ fn a_copy_that_differs_is_not_taken_for_a_switch() {
     let [old, new] = both;
     copy(&mut cluster, both);
     cluster.client(old).ok("SET a 2");
-    wait_level(&mut cluster, both);
+    wait_caught_up(&mut cluster, both);
     let mut client = cluster.client(new);
     client.ok("CONFIG SET replica-read-only no");
     client.ok("SET a 3");
@@ -493,7 +493,7 @@ fn nothing_is_deleted_unasked() {
 
 /// Another run may switch the clients while a prompt is waiting.
 #[test]
-fn a_late_answer_changes_nothing_that_was_not_asked() {
+fn stale_confirmation_changes_nothing() {
     let (cluster, both) = two(&[]);
     let [_, new] = both;
     cluster.client(new).ok("SET mine 1");
@@ -516,7 +516,7 @@ fn a_late_answer_changes_nothing_that_was_not_asked() {
 
 /// A user may press a key while the data is being copied.
 #[test]
-fn what_was_typed_before_a_question_is_no_answer() {
+fn input_before_a_prompt_is_discarded() {
     let (cluster, both) = two(&[]);
     let way = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let keyboard = openpt(way).expect("a terminal");
@@ -626,7 +626,7 @@ fn clients_do_not_move_while_sentinels_watch() {
 
 /// An operator who started the pause may rely on it for a manual switchover.
 #[test]
-fn a_switch_that_fails_ends_no_pause_of_somebody_else() {
+fn failed_switchover_keeps_an_existing_pause() {
     let (cluster, both) = two(&[]);
     let [old, new] = both;
     let user = "ACL SETUSER ann on >secret ~* &* +@all";
@@ -678,7 +678,7 @@ fn a_pause_that_an_earlier_run_has_left_is_ended() {
 /// After a crash, the new server would restart with stale data, and the old server would replicate
 /// that.
 #[test]
-fn a_server_without_an_append_only_file_takes_no_clients_of_one_with_it() {
+fn target_needs_appendonly_if_the_source_has_it() {
     let (mut cluster, both) = two(&[]);
     let [old, new] = both;
     cluster.client(old).ok("CONFIG SET appendonly yes");
@@ -699,7 +699,7 @@ fn a_server_without_an_append_only_file_takes_no_clients_of_one_with_it() {
 }
 
 #[test]
-fn the_user_hears_what_a_crash_means_without_an_append_only_file() {
+fn no_appendonly_option_prints_a_crash_warning() {
     let (cluster, both) = two(&[]);
     cluster.client(both[0]).ok("CONFIG SET appendonly yes");
     let output = migrated(&cluster, both, &["--no-appendonly", "--yes"]);
@@ -718,7 +718,7 @@ fn names_primary(config: &str) -> bool {
 /// Sentinel writes `replicaof` into a replica's configuration file. If the line stayed, the
 /// promoted server would become a replica again on restart.
 #[test]
-fn whoever_takes_writes_does_so_after_a_restart() {
+fn promoted_server_stays_primary_after_a_restart() {
     // A primary without a password would reject this `primaryauth`.
     let (cluster, both) = two(&["primaryauth secret"]);
     let [old, new] = both;
@@ -746,7 +746,7 @@ fn a_configuration_file_without_a_primary_is_left_alone() {
 
 /// The tool cannot change a command line, so it warns the user.
 #[test]
-fn the_user_hears_of_a_command_line_that_names_a_primary() {
+fn warns_about_replicaof_on_the_command_line() {
     let (mut cluster, both) = two(&[]);
     let [old, new] = both;
     cluster.stop(new);

@@ -210,7 +210,7 @@ fn offered() -> Offer {
 }
 
 #[test]
-fn nothing_that_users_hold_on_to_vanishes() {
+fn public_interface_is_never_removed() {
     let file = tools::workspace().join("node/server/tests/it/offered.txt");
     let (listed, offered) = (read(&file), offered());
     let vanished = lacking(&listed, &offered);

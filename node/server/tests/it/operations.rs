@@ -66,7 +66,7 @@ fn failover_force_campaigns_although_the_primary_does_not_answer() {
 
 /// A live primary cannot be overruled, but it can be asked to transfer leadership.
 #[test]
-fn failover_force_also_works_while_the_primary_is_well() {
+fn failover_force_works_with_a_healthy_primary() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let load = Load::start(&cluster, "k", 4);
     for _ in 0..4 {
@@ -136,7 +136,7 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     cluster.add_slots(a, 0, 16383);
     cluster.meet(a, b);
     cluster.meet(a, c);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     cluster.replicate(b, a);
     cluster.wait_voters(&[a], 2);
     cluster.client(a).ok("SET k 1");
@@ -150,7 +150,7 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     cluster.kill(c);
     cluster.start(c);
     cluster.start(b);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let primary = cluster.primary_of(0);
     cluster.replicate(c, primary);
     cluster.wait_voters(&[primary], 3);
@@ -162,7 +162,7 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
 /// The `REPLICATE` request goes unanswered for 30 s. The replica is the only node with the data, so
 /// it must announce its leadership without waiting for that.
 #[test]
-fn a_replica_that_is_told_again_whom_to_follow_takes_over() {
+fn replica_with_a_pending_replicate_takes_over() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
@@ -183,14 +183,14 @@ fn a_replica_that_is_told_again_whom_to_follow_takes_over() {
 
 /// Returns a node that became leader while its `CLUSTER REPLICATE` for the same shard is pending,
 /// and another node that could lead. The request stays unanswered for about 30 s.
-fn leader_that_joins_anew() -> (Cluster, [NodeRef; 2]) {
+fn rejoining_leader() -> (Cluster, [NodeRef; 2]) {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let c = cluster.add_node(&["durability quorum"]);
     let witness = cluster.add_witness();
     cluster.start_all();
     cluster.meet(a, c);
     cluster.meet(a, witness);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let primary = cluster.primary_of(0);
     cluster.replicate(c, primary);
     cluster.replicate(witness, primary);
@@ -215,8 +215,8 @@ fn leader_that_joins_anew() -> (Cluster, [NodeRef; 2]) {
 }
 
 #[test]
-fn a_leader_that_joins_anew_hands_over_when_it_is_asked_to() {
-    let (mut cluster, [_, other]) = leader_that_joins_anew();
+fn rejoining_leader_hands_over_on_request() {
+    let (mut cluster, [_, other]) = rejoining_leader();
     let since = Instant::now();
     cluster.wait("the other replica to lead", |cluster| {
         cluster.client(other).run("CLUSTER FAILOVER").is_ok()
@@ -226,8 +226,8 @@ fn a_leader_that_joins_anew_hands_over_when_it_is_asked_to() {
 }
 
 #[test]
-fn a_leader_that_joins_anew_hands_over_when_it_ends() {
-    let (mut cluster, [leader, _]) = leader_that_joins_anew();
+fn rejoining_leader_hands_over_on_shutdown() {
+    let (mut cluster, [leader, _]) = rejoining_leader();
     cluster.stop(leader);
     let log = cluster.log(leader);
     assert!(log.contains("Handed the shard over"), "{log}");
@@ -471,7 +471,7 @@ fn a_member_that_cannot_leave_stays() {
 
 /// Whichever member receives `CLUSTER FORGET`, an OK means that the shard has removed the node.
 #[test]
-fn a_follower_that_is_told_to_forget_has_the_member_removed() {
+fn forget_on_a_follower_removes_the_member() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
     cluster.router().run("SET k 1");
     let primary = cluster.primary_of(0);
@@ -533,7 +533,7 @@ fn the_log_names_a_new_voter_as_the_cluster_does() {
 
 /// A shard gets its members' addresses from the bus, so forgetting one there would cost it a voter.
 #[test]
-fn a_shard_keeps_a_member_that_other_nodes_are_told_to_forget() {
+fn shard_keeps_a_live_member_forgotten_elsewhere() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
@@ -542,7 +542,7 @@ fn a_shard_keeps_a_member_that_other_nodes_are_told_to_forget() {
         cluster.start(node);
         cluster.meet(node, primary);
     }
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let id = cluster.id(replica);
     let [told, other] = others;
     cluster.client(told).ok(&format!("CLUSTER FORGET {id}"));
@@ -561,7 +561,7 @@ fn a_shard_keeps_a_member_that_other_nodes_are_told_to_forget() {
 
 /// A lost witness votes in shards that the node receiving `FORGET` knows nothing about.
 #[test]
-fn one_node_is_told_to_forget_a_lost_one_and_all_shards_remove_it() {
+fn forgetting_a_failed_node_removes_it_from_all_shards() {
     for (is_witness, left) in [(false, ["3", "2"]), (true, ["2", "2"])] {
         let (mut cluster, shards, witness) = Cluster::durable_shards(2);
         let [[told, _], [primary, replica]] = shards[..] else {
@@ -587,7 +587,7 @@ fn one_node_is_told_to_forget_a_lost_one_and_all_shards_remove_it() {
 
 /// The member may just be restarting, and its data may be the only other copy.
 #[test]
-fn a_shard_keeps_a_member_that_is_away_when_another_one_is_told_to_forget_it() {
+fn other_shard_cannot_forget_a_member_that_has_not_failed() {
     let (mut cluster, shards, witness) = Cluster::durable_shards(2);
     let [[told, other], [primary, replica]] = shards[..] else {
         panic!("two shards");
@@ -849,7 +849,7 @@ fn a_long_command_does_not_silence_the_bus() {
     let stranger = cluster.add_node(&["durability quorum"]);
     cluster.start(stranger);
     cluster.meet(stranger, replica);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let (id, gone) = (cluster.id(replica), cluster.id(stranger));
     let mut forgetter = cluster.client(replica);
     let mut sleeper = cluster.client(replica);
@@ -883,7 +883,7 @@ fn a_shard_forms_by_ipv6() {
     cluster
         .client(primary)
         .ok(&format!("CLUSTER MEET ::1 {port}"));
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     cluster.replicate(replica, primary);
     cluster.wait_voters(&[primary], 2);
 }

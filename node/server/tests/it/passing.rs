@@ -291,7 +291,7 @@ fn every_node_of_a_cluster_serves_every_client() {
 /// Nodes without a log do not accept forwarded commands, nor do nodes without `cluster-pass-on`,
 /// such as those of earlier versions.
 #[test]
-fn clients_are_sent_to_nodes_that_take_no_commands_of_others() {
+fn clients_are_redirected_to_nodes_without_forwarding() {
     let mut cluster = Cluster::new().common("cluster-pass-on yes");
     let nodes = [
         cluster.add_node(&["durability quorum"]),
@@ -303,7 +303,7 @@ fn clients_are_sent_to_nodes_that_take_no_commands_of_others() {
         cluster.add_slots(node, n * 5461, n * 5461 + 5460 + n / 2);
     }
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     // Each key with its slot.
     let keys = [("b", 3300), ("k", 7629), ("a", 15495)];
     for (from, node) in nodes.into_iter().enumerate() {

@@ -27,7 +27,7 @@ fn fill(client: &mut Client) {
 }
 
 #[test]
-fn what_was_saved_is_there_after_a_kill() {
+fn saved_data_survives_a_kill() {
     let (mut cluster, node) = alone(&["save \"\""]);
     let mut client = cluster.client(node);
     fill(&mut client);
@@ -55,7 +55,7 @@ fn what_was_saved_is_there_after_a_kill() {
 }
 
 #[test]
-fn debug_restart_has_the_program_begin_anew_in_its_process() {
+fn debug_restart_keeps_the_process_id() {
     let (mut cluster, node) = alone(&["save 3600 1"]);
     let mut client = cluster.client(node);
     client.ok("SET k v");
@@ -70,7 +70,7 @@ fn debug_restart_has_the_program_begin_anew_in_its_process() {
 }
 
 #[test]
-fn with_save_points_the_end_saves() {
+fn shutdown_saves_if_save_points_are_set() {
     let (mut cluster, node) = alone(&["save 3600 1", "enable-protected-configs yes"]);
     cluster.client(node).ok("SET k v");
     assert!(cluster.stop(node).success());
@@ -102,7 +102,7 @@ fn with_save_points_the_end_saves() {
 
 /// A second interrupt must remove the temporary file, since nothing else would clean it up.
 #[test]
-fn who_insists_on_the_end_is_left_no_part_of_a_file() {
+fn forced_shutdown_removes_the_temporary_rdb_file() {
     let (mut cluster, node) = alone(&["save 3600 1", "rdb-key-save-delay 1000000"]);
     let mut client = cluster.client(node);
     for n in 0..60 {
@@ -143,7 +143,7 @@ fn with_save_points_flushall_writes_the_empty_file_at_once() {
 }
 
 #[test]
-fn a_damaged_file_ends_the_start_with_the_offset() {
+fn corrupt_rdb_file_aborts_startup_with_the_offset() {
     let (mut cluster, node) = alone(&[]);
     cluster.client(node).ok("SET k 0123456789");
     cluster.client(node).ok("SAVE");
@@ -192,7 +192,7 @@ impl Follower {
 }
 
 #[test]
-fn a_follower_gets_a_file_and_then_the_effects() {
+fn replica_receives_an_rdb_file_and_then_the_effects() {
     let (cluster, node) = alone(&["save \"\"", "repl-ping-replica-period 3600"]);
     let mut client = cluster.client(node);
     client.ok("SET before 1");
@@ -281,7 +281,7 @@ fn a_node_does_not_start_with_data_of_another_durability() {
 /// A durable node's RDB file is only a backup, and is older than the data on the other nodes of its
 /// shard.
 #[test]
-fn a_durable_node_that_has_a_backup_and_no_log_says_what_to_do() {
+fn durable_node_with_a_backup_but_no_log_explains_recovery() {
     let (mut cluster, node) = alone(&["durability quorum"]);
     cluster.wait("a backup", |c| {
         c.client(node).run("BGSAVE");

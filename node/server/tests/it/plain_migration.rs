@@ -77,7 +77,7 @@ fn a_slot_moves_to_a_node_that_has_just_started() {
     let [target, _] = *other.expect("three shards");
     cluster.kill(target);
     cluster.start(target);
-    cluster.wait_well();
+    cluster.wait_healthy();
     move_to(&mut cluster, target);
     load.wait_for(500, PATIENCE);
     load.finish().assert_nothing_lost(&mut cluster.router());
@@ -96,7 +96,7 @@ fn a_slot_moves_from_a_node_that_has_just_started() {
     // after two.
     let directive = "CONFIG SET cluster-node-timeout 15000";
     cluster.client(source).ok(directive);
-    cluster.wait_well();
+    cluster.wait_healthy();
     let source = cluster.primary_of(slot);
     cluster.client(source).ok(&format!("SET {TAG} v"));
     let other = shards.iter().find(|shard| !shard.contains(&source));
@@ -105,7 +105,7 @@ fn a_slot_moves_from_a_node_that_has_just_started() {
 }
 
 #[test]
-fn slots_move_between_valkeys_and_our_nodes() {
+fn slots_move_between_valkey_and_holdfast_nodes() {
     let valkey = tools::valkey_server();
     if tools::find("valkey-server").is_none() && !valkey.is_file() {
         return tools::skipped("migrations to and from Valkey", "there is no valkey-server");

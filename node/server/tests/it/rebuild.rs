@@ -51,12 +51,12 @@ fn shard_of_three() -> (Cluster, Vec<NodeRef>) {
         cluster.replicate(*other, nodes[0]);
     }
     cluster.wait_voters(&nodes[..1], 3);
-    cluster.wait_well();
+    cluster.wait_healthy();
     (cluster, nodes)
 }
 
 #[test]
-fn a_shard_is_rebuilt_from_the_one_voter_that_is_left() {
+fn shard_is_rebuilt_from_the_last_surviving_voter() {
     let (mut cluster, nodes) = shard_of_three();
     let mut router = cluster.router();
     for i in 0..KEYS {
@@ -102,7 +102,7 @@ fn a_shard_is_rebuilt_from_the_one_voter_that_is_left() {
     cluster.start(survivor);
     assert_eq!(cluster.primary_of(0), survivor);
     cluster.wait_voters(&[survivor], 1);
-    cluster.wait_well();
+    cluster.wait_healthy();
     assert_all_there(&cluster);
     cluster.router().run("SET after 1");
 
@@ -163,7 +163,7 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     let other = cluster.add_node(&["durability quorum"]);
     cluster.start(other);
     cluster.meet(survivor, other);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     for node in &nodes {
         cluster.kill(*node);
     }
@@ -173,7 +173,7 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     let successor = cluster.add_node(&["durability quorum"]);
     cluster.start(successor);
     cluster.meet(survivor, successor);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     cluster.replicate(successor, survivor);
     cluster.wait_voters(&[survivor], 2);
     cluster.wait("the successor to be given the shard", |cluster| {
@@ -218,7 +218,7 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
 
 /// The operator mistakes a second node for the only survivor and rebuilds the shard from it too.
 #[test]
-fn a_shard_that_is_rebuilt_from_two_nodes_goes_on_with_one() {
+fn second_rebuild_of_the_same_shard_stops_its_node() {
     let (mut cluster, nodes) = shard_of_three();
     let [first, second, _] = nodes[..] else {
         unreachable!("three nodes")
@@ -232,7 +232,7 @@ fn a_shard_that_is_rebuilt_from_two_nodes_goes_on_with_one() {
     }
     cluster.start(first);
     assert_eq!(cluster.primary_of(0), first);
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.client(first).ok("SET a 1");
     // The second node stops, and also refuses to restart, whichever nodes are reachable.
     for _ in 0..2 {
@@ -252,7 +252,7 @@ fn a_shard_that_is_rebuilt_from_two_nodes_goes_on_with_one() {
 }
 
 #[test]
-fn a_witness_is_not_what_a_shard_is_rebuilt_from() {
+fn shard_cannot_be_rebuilt_from_a_witness() {
     let (mut cluster, [_, _, witness]) = Cluster::one_durable_shard();
     cluster.kill(witness);
     let (success, output) = rebuild(&cluster, witness, &["--accept-data-loss"]);

@@ -82,7 +82,7 @@ fn shard_of(dirs: &[PathBuf; 3], lines: &[&str]) -> (Cluster, [NodeRef; 3]) {
     });
     install(&cluster, nodes, dirs, "nodes.conf", 15700);
     cluster.start_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     (cluster, nodes)
 }
 

@@ -248,7 +248,7 @@ fn clusters_with_different_names_do_not_meet() {
     assert_eq!(reply(&cluster, b, "CLUSTER NODES").lines().count(), 1);
     set(&mut cluster, b, "cluster-name", "shop");
     cluster.meet(b, a);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
 }
 
 #[track_caller]
@@ -266,7 +266,7 @@ fn slots_move_only_to_a_shard_with_enough_voters() {
     let [target, replica] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.start_all();
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     let (from, to) = (cluster.id(source), cluster.id(target));
     let migrate_slots = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 999 NODE {to}");
     let take_empty_slot = format!("CLUSTER SETSLOT 1 NODE {to}");

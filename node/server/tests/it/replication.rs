@@ -111,13 +111,13 @@ fn chain(programs: [PathBuf; 3]) {
 }
 
 #[test]
-fn copies_are_equal_through_breaks_and_a_promotion() {
+fn replicas_stay_consistent_across_disconnects_and_promotion() {
     let ours = crate::harness::cluster::server_program;
     chain([ours(), ours(), ours()]);
 }
 
 #[test]
-fn valkey_and_this_server_follow_each_other() {
+fn valkey_and_holdfast_replicate_from_each_other() {
     let ours = crate::harness::cluster::server_program;
     let theirs = tools::valkey_server();
     if tools::find("valkey-server").is_none() && !theirs.is_file() {
@@ -194,12 +194,12 @@ fn synchronize_on_two_connections(replica: PathBuf) {
 }
 
 #[test]
-fn the_file_comes_on_a_connection_of_its_own() {
+fn dual_channel_sync_sends_the_rdb_file_separately() {
     synchronize_on_two_connections(crate::harness::cluster::server_program());
 }
 
 #[test]
-fn valkey_and_this_server_synchronize_on_two_connections() {
+fn dual_channel_sync_interoperates_with_valkey() {
     let theirs = tools::valkey_server();
     if tools::find("valkey-server").is_none() && !theirs.is_file() {
         return tools::skipped("replication with Valkey", "there is no valkey-server");
@@ -222,7 +222,7 @@ fn valkey_and_this_server_synchronize_on_two_connections() {
 }
 
 #[test]
-fn a_file_may_be_longer_than_what_waits_for_a_replica() {
+fn rdb_file_may_exceed_the_replica_output_buffer_limit() {
     let mut cluster = Cluster::new();
     let short = [
         "rdbcompression no",
@@ -240,7 +240,7 @@ fn a_file_may_be_longer_than_what_waits_for_a_replica() {
 /// A replica that flushed its data for an RDB transfer that then failed cannot resynchronize
 /// partially.
 #[test]
-fn a_replica_without_its_data_begins_anew() {
+fn replica_that_flushed_its_data_does_a_full_resync() {
     let mut cluster = Cluster::new();
     let a = cluster.add_node(&ALONE);
     let b = cluster.add_node(&[&ALONE[..], &["repl-diskless-load flush-before-load"]].concat());
@@ -278,7 +278,7 @@ fn a_replica_without_its_data_begins_anew() {
 /// Otherwise a replica whose load time exceeds the lifetime of its connections would repeat the
 /// full synchronization forever.
 #[test]
-fn a_replica_that_loses_its_primary_while_it_loads_goes_on_behind_the_file() {
+fn replica_disconnected_while_loading_resyncs_partially() {
     let mut cluster = Cluster::new();
     let [a, b] = [(); 2].map(|()| cluster.add_node(&ALONE));
     cluster.start_all();
@@ -354,7 +354,7 @@ fn a_planned_failover_loses_no_write() {
 }
 
 /// Forwards bytes from `from` to `to` until `ends` returns true or either side closes.
-fn pass_on(mut from: TcpStream, mut to: TcpStream, ends: impl Fn(&[u8]) -> bool + Send + 'static) {
+fn forward(mut from: TcpStream, mut to: TcpStream, ends: impl Fn(&[u8]) -> bool + Send + 'static) {
     std::thread::spawn(move || {
         let mut piece = [0; 4096];
         while let Ok(bytes @ 1..) = from.read(&mut piece) {
@@ -379,12 +379,12 @@ fn lose_first_answer(server: u16) -> u16 {
             let [back, from] = [&client, &server].map(|end| end.try_clone().expect("a copy"));
             let is_asked = Arc::new(AtomicBool::new(false));
             let notes = Arc::clone(&is_asked);
-            pass_on(client, server, move |piece| {
+            forward(client, server, move |piece| {
                 let asks = String::from_utf8_lossy(piece).contains("FAILOVER");
                 notes.fetch_or(n == 0 && asks, Ordering::SeqCst);
                 false
             });
-            pass_on(from, back, move |_| is_asked.load(Ordering::SeqCst));
+            forward(from, back, move |_| is_asked.load(Ordering::SeqCst));
         }
     });
     port
@@ -392,7 +392,7 @@ fn lose_first_answer(server: u16) -> u16 {
 
 /// Otherwise both nodes would accept writes.
 #[test]
-fn a_primary_makes_way_though_it_does_not_hear_that_its_replica_has_taken_over() {
+fn primary_steps_down_even_if_the_failover_reply_is_lost() {
     let mut cluster = Cluster::new();
     let [a, b] = [(); 2].map(|()| cluster.add_node(&ALONE));
     let port = lose_first_answer(cluster.port(b));
@@ -409,7 +409,7 @@ fn a_primary_makes_way_though_it_does_not_hear_that_its_replica_has_taken_over()
 }
 
 #[test]
-fn a_scan_goes_on_at_a_replica_with_the_same_hash_seed() {
+fn scan_continues_on_a_replica_with_the_same_hash_seed() {
     let mut cluster = Cluster::new();
     let config = [&ALONE[..], &["hash-seed some-seed"]].concat();
     let [a, b] = [(); 2].map(|()| cluster.add_node(&config));
@@ -443,7 +443,7 @@ fn a_scan_goes_on_at_a_replica_with_the_same_hash_seed() {
 
 /// Automated deployments configure replicas this way.
 #[test]
-fn a_replica_comes_back_after_a_restart_by_its_configuration() {
+fn configured_replica_resyncs_partially_after_a_restart() {
     let mut cluster = Cluster::new();
     let [a, b] = [(); 2].map(|()| cluster.add_node(&ALONE));
     let port = cluster.port(a);

@@ -57,7 +57,7 @@ fn digest(cluster: &Cluster, node: NodeRef) -> String {
 }
 
 #[test]
-fn all_types_and_databases_come_into_a_server() {
+fn restores_all_types_and_databases() {
     let (mut cluster, [old, new]) = two();
     let mut client = cluster.client(old);
     for line in [
@@ -106,7 +106,7 @@ fn all_types_and_databases_come_into_a_server() {
 }
 
 #[test]
-fn a_damaged_file_is_named_before_anything_changes() {
+fn corrupt_file_is_reported_before_anything_changes() {
     let (cluster, [old, new]) = two();
     cluster.client(old).ok("DEBUG POPULATE 1000 key 100");
     let whole = saved(&cluster, old, "whole.rdb");

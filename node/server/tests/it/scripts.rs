@@ -24,7 +24,7 @@ server.register_function('count', function(keys, args)
 end)";
 
 #[test]
-fn functions_are_kept_in_the_file() {
+fn functions_are_persisted_in_the_rdb_file() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no"]);
     cluster.start(node);
@@ -39,7 +39,7 @@ fn functions_are_kept_in_the_file() {
 }
 
 #[test]
-fn functions_and_what_scripts_write_outlive_a_primary() {
+fn functions_and_script_writes_survive_a_failover() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let mut client = cluster.client(primary);
@@ -61,7 +61,7 @@ fn functions_and_what_scripts_write_outlive_a_primary() {
 
     // Functions are replicated through the log, so a node that joins or restarts gets them too.
     cluster.start(primary);
-    cluster.wait_well();
+    cluster.wait_healthy();
     let mut client = cluster.client(primary);
     client.ok("READONLY");
     cluster.wait("the functions to be there again", |_| {
@@ -85,7 +85,7 @@ fn functions_and_what_scripts_write_outlive_a_primary() {
 }
 
 #[test]
-fn a_script_that_never_ends_is_not_there_once_its_primary_is_gone() {
+fn writes_of_an_unfinished_script_do_not_survive_a_failover() {
     let (mut cluster, _) = Cluster::one_durable_shard();
     let primary = cluster.primary_of(0);
     let mut client = cluster.client(primary);
@@ -139,7 +139,7 @@ fn a_script_on_a_replica_does_not_keep_it_from_leading() {
 }
 
 #[test]
-fn a_node_ends_beside_a_script_that_does_not() {
+fn node_shuts_down_during_an_endless_script() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no", "busy-reply-threshold 50"]);
     let begin = |cluster: &mut Cluster, script: &str| {

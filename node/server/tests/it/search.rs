@@ -217,7 +217,7 @@ fn a_user_finds_and_deletes_only_permitted_keys() {
 }
 
 #[test]
-fn a_temporary_index_ends_whoever_has_asked_last() {
+fn temporary_index_expires_regardless_of_its_last_user() {
     let (mut cluster, [node]) = alone(&[]);
     let mut c = cluster.client(node);
     c.ok("FT.CREATE brief PREFIX 1 item: TEMPORARY 2 SCHEMA name TEXT");
@@ -233,7 +233,7 @@ fn a_cluster_searches_only_while_all_slots_are_served() {
     let node = cluster.add_node(&["cluster-enabled yes", "cluster-require-full-coverage no"]);
     cluster.start_all();
     cluster.add_slots(node, 0, 16383);
-    cluster.wait_well();
+    cluster.wait_healthy();
     let mut c = cluster.client(node);
     define(&mut c);
     assert_eq!(shoes(&mut c), BOTH);

@@ -43,7 +43,7 @@ fn two_shards_and_a_spare(durability: &str) -> (Cluster, [NodeRef; 3]) {
     cluster.add_slots(nodes[0], 0, 8191);
     cluster.add_slots(nodes[1], 8192, 16383);
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.client(nodes[1]).ok(CREATE);
     fill(&cluster);
     (cluster, nodes)
@@ -296,7 +296,7 @@ fn definitions_move_with_all_slots(durability: &str) {
         ));
         let info = first_info(&cluster, to, &format!("new{n}"));
         assert!(info.starts_with(&format!("1 index_name new{n}")), "{info}");
-        cluster.wait_well();
+        cluster.wait_healthy();
     }
     cluster.kill(spare);
     let mut c = cluster.client(b);
@@ -356,7 +356,7 @@ fn nodes_from_the_files_of_single_servers_keep_the_definitions_of_the_first_owne
     cluster.start_all();
     cluster.add_slots(owner, 0, 16383);
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
     cluster.wait("the index", |it| knows(it).starts_with("index_name ours"));
     move_at_once(&mut cluster, (0, 99), owner, other);
@@ -364,7 +364,7 @@ fn nodes_from_the_files_of_single_servers_keep_the_definitions_of_the_first_owne
 }
 
 #[test]
-fn the_replica_of_a_new_shard_indexes_the_keys_that_have_come() {
+fn replica_of_a_new_shard_indexes_migrated_keys() {
     let (mut cluster, [a, b, spare]) = two_shards_and_a_spare("durability async");
     let replica = cluster.add_node(&["durability async"]);
     cluster.start(replica);
@@ -417,7 +417,7 @@ fn restored_definitions_reach_all_shards_while_queries_run() {
 }
 
 #[test]
-fn an_error_names_what_is_missing() {
+fn error_names_the_unavailable_slots() {
     let (mut cluster, [a, b, _]) = two_shards_and_a_spare("durability quorum");
     let mut c = cluster.client(a);
     let (here, port) = (c.ask("DBSIZE"), cluster.port(b));

@@ -32,7 +32,7 @@ fn has_write(cluster: &Cluster, node: NodeRef) -> bool {
 }
 
 #[test]
-fn sentinel_replaces_a_dead_primary_and_takes_it_back() {
+fn sentinel_fails_over_and_demotes_the_returning_primary() {
     let named = Some(tools::valkey_server()).filter(|file| file.is_file());
     let Some(valkey) = named.or_else(|| tools::find("valkey-server")) else {
         return tools::skipped("Sentinel", "there is no valkey-server");

@@ -77,7 +77,7 @@ fn every_node_names_the_primary_and_publishes_its_successor() {
 }
 
 #[test]
-fn a_primary_that_starts_again_names_its_successor() {
+fn restarted_primary_reports_its_successor() {
     let (mut cluster, _) = server();
     let first = cluster.primary();
     cluster.kill(first);

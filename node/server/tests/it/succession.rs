@@ -43,7 +43,7 @@ fn mixed(program: PathBuf) -> Mixed {
         cluster.replicate(witness, shard[0]);
         cluster.wait_voters(&shard[..1], shard.len() + 1);
     }
-    cluster.wait_well();
+    cluster.wait_healthy();
     Mixed {
         cluster,
         plain: plain.into(),
@@ -105,7 +105,7 @@ fn moves_into_durable_shards(program: PathBuf) {
             cluster.client(node).run(&format!("CLUSTER FORGET {id}"));
         }
     }
-    cluster.wait_well();
+    cluster.wait_healthy();
     load.wait_for(100, PATIENCE);
     let report = load.finish();
     assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
@@ -120,7 +120,7 @@ fn a_plain_cluster_becomes_durable_under_writes() {
 }
 
 #[test]
-fn a_cluster_of_valkeys_becomes_durable_under_writes() {
+fn a_valkey_cluster_becomes_durable_under_writes() {
     if let Some(valkey) = tools::valkey("moving a Valkey cluster") {
         moves_into_durable_shards(valkey);
     }
@@ -139,7 +139,7 @@ fn moves_out_of_a_durable_shard(program: PathBuf) {
     let plain = cluster.add_program(program, &PLAIN, false);
     cluster.start(plain);
     cluster.meet(first, plain);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     let load = Load::start(&cluster, "key", 4);
     load.wait_for(500, PATIENCE);
     let leader = cluster.primary_of(0);
@@ -167,7 +167,7 @@ fn a_durable_shard_becomes_plain_under_writes() {
 }
 
 #[test]
-fn a_durable_shard_goes_back_to_a_valkey_under_writes() {
+fn a_durable_shard_moves_back_to_valkey_under_writes() {
     if let Some(valkey) = tools::valkey("moving back to Valkey") {
         moves_out_of_a_durable_shard(valkey);
     }
@@ -175,7 +175,7 @@ fn a_durable_shard_goes_back_to_a_valkey_under_writes() {
 
 /// The shard keeps every write that the old primary's promoted replica has.
 #[test]
-fn a_shard_follows_whoever_takes_its_primarys_place() {
+fn shard_follows_the_successor_of_its_primary() {
     let mut cluster = Cluster::new();
     let [old, next] = [(); 2].map(|()| cluster.add_node(&PLAIN));
     let durable = cluster.add_node(&["durability quorum"]);
@@ -192,7 +192,7 @@ fn a_shard_follows_whoever_takes_its_primarys_place() {
     let refused = cluster.client(durable).error("CLUSTER FAILOVER FORCE");
     assert!(refused.contains("REPLICAOF NO ONE"), "{refused}");
 
-    cluster.wait_well();
+    cluster.wait_healthy();
     cluster.client(old).ok("SET before 1");
     assert_eq!(cluster.client(old).ask("WAIT 2 10000"), "2");
     cluster.client(next).ok("CLUSTER FAILOVER TAKEOVER");
@@ -237,13 +237,13 @@ fn followed_primary() -> (Cluster, [NodeRef; 2]) {
     cluster.meet_all();
     cluster.replicate(durable, old);
     wait_linked(&mut cluster, durable, old);
-    cluster.wait_well();
+    cluster.wait_healthy();
     (cluster, [old, durable])
 }
 
 /// The operator who started the pause may rely on it for a manual switchover.
 #[test]
-fn a_failover_that_fails_ends_no_pause_of_somebody_else() {
+fn failed_failover_keeps_an_existing_client_pause() {
     let (mut cluster, [old, durable]) = followed_primary();
     // From here on the shard does not apply the replication stream, so it cannot catch up.
     cluster.client(durable).ok("CLIENT PAUSE 60000 WRITE");
@@ -305,7 +305,7 @@ fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
     wait_linked(&mut cluster, durable, foreign);
     let refused = cluster.client(durable).error("CLUSTER FAILOVER");
     assert!(refused.contains("another cluster"), "{refused}");
-    cluster.wait_well();
+    cluster.wait_healthy();
     for plain in [own, foreign] {
         cluster.client(plain).ok("SET key 1");
     }
@@ -314,7 +314,7 @@ fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
 /// A durable source shard can change leaders at any time, and the new leader's clients would not be
 /// paused.
 #[test]
-fn a_shard_does_not_take_the_place_of_a_durable_one() {
+fn shard_cannot_fail_over_from_another_durable_shard() {
     let mut cluster = Cluster::new();
     let [old, durable] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
     cluster.start_all();
@@ -322,7 +322,7 @@ fn a_shard_does_not_take_the_place_of_a_durable_one() {
     // A shard without slots would refuse `REPLICAOF`.
     cluster.add_slots(durable, 8192, 16383);
     cluster.meet_all();
-    cluster.wait_well();
+    cluster.wait_healthy();
     let line = format!("REPLICAOF 127.0.0.1 {}", cluster.port(old));
     cluster.wait("the shard to follow", |cluster| {
         cluster.client(durable).run(&line).is_ok()

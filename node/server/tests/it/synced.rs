@@ -19,7 +19,7 @@ fn pipe(path: &Path) -> File {
 }
 
 #[test]
-fn a_saved_file_takes_its_place_once_it_is_synced() {
+fn saved_file_is_synced_before_it_replaces_the_old_one() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no", "save \"\""]);
     cluster.start(node);

@@ -59,7 +59,7 @@ fn clients_speak_tls_with_io_threads() {
 
 /// A TLS session keeps its state when its connection moves between threads.
 #[test]
-fn io_threads_come_and_go_under_tls() {
+fn io_thread_count_can_change_under_tls() {
     let authority = Authority::new();
     let (cluster, node) = one_node(&authority, &["io-threads 2"]);
     let config = Arc::new(authority.client(true, &TLS13));
@@ -134,16 +134,16 @@ fn clients_speak_tls_with(directives: &[&str]) {
 }
 
 #[test]
-fn writes_can_be_held_up() {
-    writes_can_be_held_up_with("io-threads 1");
+fn tls_writes_resume_after_blocking() {
+    check_blocked_tls_writes("io-threads 1");
 }
 
 #[test]
-fn writes_of_io_threads_can_be_held_up() {
-    writes_can_be_held_up_with("io-threads 2");
+fn tls_writes_resume_after_blocking_with_io_threads() {
+    check_blocked_tls_writes("io-threads 2");
 }
 
-fn writes_can_be_held_up_with(threads: &str) {
+fn check_blocked_tls_writes(threads: &str) {
     let authority = Authority::new();
     let (mut cluster, node) = one_node(&authority, &[threads]);
     let config = Arc::new(authority.client(true, &TLS13));
@@ -191,7 +191,7 @@ fn writes_can_be_held_up_with(threads: &str) {
 }
 
 #[test]
-fn a_client_that_trickles_its_bytes_is_understood() {
+fn tls_input_may_arrive_one_byte_at_a_time() {
     let authority = Authority::new();
     let (cluster, node) = one_node(&authority, &[]);
     let config = Arc::new(authority.client(true, &TLS13));
@@ -230,7 +230,7 @@ fn wait_logged(cluster: &mut Cluster, node: NodeRef, words: &[&str]) {
 }
 
 #[test]
-fn who_speaks_no_tls_is_sent_away_and_named() {
+fn plaintext_client_is_rejected_and_logged() {
     let authority = Authority::new();
     let (mut cluster, node) = one_node(&authority, &[]);
     let port = cluster.tls_port(node);
@@ -263,7 +263,7 @@ fn who_speaks_no_tls_is_sent_away_and_named() {
 }
 
 #[test]
-fn half_a_handshake_is_given_up() {
+fn incomplete_handshake_times_out() {
     let authority = Authority::new();
     let (mut cluster, node) = one_node(&authority, &[]);
     let port = cluster.tls_port(node);
@@ -291,7 +291,7 @@ fn half_a_handshake_is_given_up() {
 }
 
 #[test]
-fn certificates_of_clients_are_asked_for_as_configured() {
+fn client_certificates_are_required_as_configured() {
     let authority = Authority::new();
     let stranger = Authority::new();
     let (cluster, node) = one_node(&authority, &[]);
@@ -341,7 +341,7 @@ fn certificates_of_clients_are_asked_for_as_configured() {
 }
 
 #[test]
-fn new_certificates_are_taken_at_run_time() {
+fn certificates_can_be_replaced_at_run_time() {
     let authority = Authority::new();
     let (cluster, node) = one_node(&authority, &["tls-auth-clients no"]);
     let port = cluster.tls_port(node);
@@ -408,7 +408,7 @@ fn the_log_names_a_certificate_that_has_expired() {
 }
 
 #[test]
-fn changed_files_are_taken_without_a_command() {
+fn changed_certificate_files_are_reloaded_automatically() {
     let authority = Authority::new();
     let (mut cluster, node) = one_node(&authority, &["tls-auth-clients no"]);
     let port = cluster.tls_port(node);
@@ -622,7 +622,7 @@ fn durable_shards_speak_tls_to_each_other() {
 /// Simulates certificates that were replaced before all nodes trusted the new CA, which can make a
 /// shard unavailable.
 #[test]
-fn nodes_that_do_not_trust_each_other_say_so() {
+fn untrusted_peer_certificate_is_logged() {
     let mut cluster = Cluster::new();
     let authorities = [Authority::new(), Authority::new()];
     let [first, second] = authorities.each_ref().map(|authority| {
@@ -661,7 +661,7 @@ fn redis_py_speaks_tls() {
 }
 
 #[test]
-fn certificates_name_users() {
+fn client_certificates_authenticate_users() {
     for threads in ["io-threads 1", "io-threads 2"] {
         let authority = Authority::new();
         let (cluster, node) = one_node(&authority, &[threads]);

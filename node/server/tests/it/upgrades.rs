@@ -75,7 +75,7 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
         let refused = patient(&cluster, primary).error("JSON.SET {t}document . 1");
         assert!(refused.contains("older version"), "{refused}");
         restart_with(&mut cluster, node, NEWEST);
-        cluster.wait_well();
+        cluster.wait_healthy();
     }
     wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
     assert!(set_large(&mut cluster, "{t}large").is_ok());
@@ -99,12 +99,12 @@ fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
 }
 
 #[test]
-fn a_node_of_an_older_version_stops_and_harms_nobody() {
+fn older_node_stops_without_affecting_the_shard() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let stranger = cluster.add_node(&["durability quorum", OLDER]);
     cluster.start(stranger);
     cluster.meet(a, stranger);
-    cluster.wait_acquainted();
+    cluster.wait_all_connected();
     wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
     let load = Load::start(&cluster, "k", 3);
 
@@ -157,8 +157,8 @@ fn slots_move_to_a_shard_of_an_older_version_unless_they_have_epochs() {
     cluster.add_slots(older, 10001, 16383);
     cluster.meet(new, old);
     cluster.meet(new, older);
-    cluster.wait_acquainted();
-    cluster.wait_well();
+    cluster.wait_all_connected();
+    cluster.wait_healthy();
     let mut end_of_move = |slot: u32, from: NodeRef, to: NodeRef| {
         let target = cluster.id(to);
         let mut client = patient(&cluster, from);

@@ -12,7 +12,7 @@ fn mode(file: &Path) -> u32 {
 }
 
 #[test]
-fn users_are_kept_in_their_file() {
+fn users_are_persisted_in_the_acl_file() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no", "aclfile users.acl"]);
     let file = cluster.node_dir(node).join("users.acl");
@@ -53,7 +53,7 @@ fn users_are_kept_in_their_file() {
 }
 
 #[test]
-fn users_are_kept_in_the_configuration() {
+fn users_are_persisted_in_the_configuration_file() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no", "user ann on nopass ~a* +@all"]);
     cluster.start(node);

@@ -86,7 +86,7 @@ impl Shard {
 
     fn wait_in_sync(&mut self) {
         let nodes = self.nodes;
-        self.cluster.wait_well();
+        self.cluster.wait_healthy();
         self.cluster
             .wait("both data nodes to be in sync", |cluster| {
                 let mut clients = nodes.map(|node| cluster.client(node));

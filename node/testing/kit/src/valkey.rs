@@ -87,7 +87,7 @@ impl Valkey {
     /// Returns `true` for versions before 9.1.2. Valkey 9.1.0 differs from both 9.1.2 and Holdfast
     /// in `BYPOLYGON` for some polygons, the key flags of a few commands, the databases that some
     /// commands require, and the user defaults that `ACL LIST` shows.
-    pub fn has_faults_of_9_1_0(&mut self) -> bool {
+    pub fn has_bugs_of_9_1_0(&mut self) -> bool {
         self.version() < [9, 1, 2]
     }
 

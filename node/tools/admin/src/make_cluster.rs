@@ -7,7 +7,7 @@
 //! the next.
 
 use crate::common::command_line::{NODE, environment, timeout_arg};
-use crate::common::peer::{Peer, Server, Trouble};
+use crate::common::peer::{Peer, PeerError, Server};
 use crate::common::screen::Screen;
 use crate::common::waits::Stall;
 use holdfast_args::{Command, flag};
@@ -65,7 +65,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         })
     });
     match options {
-        Ok(options) => holdfast_args::finish("make-cluster", lead_over(&options)),
+        Ok(options) => holdfast_args::finish("make-cluster", guide_conversion(&options)),
         Err(error) => holdfast_args::report(&error),
     }
 }
@@ -115,9 +115,9 @@ fn next(nodes: &[Option<Node>]) -> Step {
         .map_or(Step::Done, |(_, at)| Step::Restart(*at))
 }
 
-fn lead_over(options: &Options) -> Result<(), String> {
+fn guide_conversion(options: &Options) -> Result<(), String> {
     let mut first = Peer::new(options.node.clone());
-    let failed = |trouble: Trouble| format!("{}: {trouble}", options.node.place);
+    let failed = |trouble: PeerError| format!("{}: {trouble}", options.node.place);
     let info = first.info(&["INFO"]).map_err(failed)?;
     if info.get("durability_mode") != Some("quorum") {
         return Err(format!(
@@ -142,7 +142,7 @@ fn lead_over(options: &Options) -> Result<(), String> {
     let mut expected = Expected::default();
     let (mut said, mut stall) = (Step::Wait, Stall::new());
     loop {
-        let answers: Vec<Result<Info, Trouble>> = (peers.iter_mut())
+        let answers: Vec<Result<Info, PeerError>> = (peers.iter_mut())
             .map(|peer| peer.call(&["PING"]).and_then(|_| peer.info(&["INFO"])))
             .collect();
         let answered = || answers.iter().map(|answer| answer.as_ref().ok());
@@ -273,21 +273,21 @@ impl Expected {
 ///
 /// # Errors
 /// Fails if a node is unreachable or reports an incomplete cluster.
-fn serve_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
+fn serve_slots(peers: &mut [Peer]) -> Result<(), PeerError> {
     for peer in peers {
         let info = peer.info(&["CLUSTER", "INFO"])?;
         let state = info.get("cluster_state").unwrap_or_default();
         let slots = info.get("cluster_slots_assigned").unwrap_or_default();
         if state != "ok" || slots != SLOTS.to_string() {
             let text = format!("{} has the state {state} and {slots} slots", peer.place);
-            return Err(Trouble::Refused(text));
+            return Err(PeerError::Refused(text));
         }
     }
     Ok(())
 }
 
 /// Returns the addresses of all nodes.
-fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
+fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, PeerError> {
     let list = peer.directive("durable-nodes")?.unwrap_or_default();
     let listed = durable_nodes::read(&list).unwrap_or_default();
     if !listed.is_empty() {
@@ -299,7 +299,7 @@ fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
     }
     // The node runs alone, or was restarted without `durable-nodes`.
     let nodes = match peer.cluster_nodes() {
-        Err(Trouble::Refused(_)) => Vec::new(),
+        Err(PeerError::Refused(_)) => Vec::new(),
         nodes => nodes?,
     };
     let others = nodes.iter().filter(|node| !node.has("myself"));
@@ -309,7 +309,7 @@ fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
 }
 
 /// Returns warnings, with remedies, about what clients will lose in cluster mode.
-fn missed(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
+fn missed(peer: &mut Peer) -> Result<Vec<String>, PeerError> {
     let mut said = Vec::new();
     let keys = peer.facts()?.keys;
     let others = || keys.iter().filter(|(db, _)| **db != 0);
@@ -360,7 +360,7 @@ fn value<'a>(reply: &'a Reply, name: &str) -> Option<&'a Reply> {
 }
 
 /// Assigns all slots to a single-node server, which does not own any after its restart.
-fn own_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
+fn own_slots(peers: &mut [Peer]) -> Result<(), PeerError> {
     let [only] = peers else { return Ok(()) };
     let info = only.info(&["CLUSTER", "INFO"])?;
     let is_free = info.get("cluster_slots_assigned") == Some("0");

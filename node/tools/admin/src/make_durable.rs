@@ -10,7 +10,7 @@ mod in_use;
 mod old_files;
 
 use crate::common::facts::{Facts, Link, Role};
-use crate::common::peer::Trouble;
+use crate::common::peer::PeerError;
 use crate::common::process;
 use crate::common::screen::bytes;
 use crate::common::waits::{CopyWatch, STALL_TIMEOUT};
@@ -79,7 +79,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     if let Err(help) = holdfast_args::parse(command(), help, |_| Ok(())) {
         return holdfast_args::report(&help);
     }
-    holdfast_os::umask::keep_files_private();
+    holdfast_os::umask::restrict_new_files();
     // Override these, since the configuration file may already have been edited for the durable
     // server.
     let before = [
@@ -282,7 +282,7 @@ fn compare(old: &mut Helper, new: &mut Helper) -> Result<Option<u64>, String> {
         let digest = helper
             .peer
             .call_within(&["DEBUG", "DIGEST"], DIGEST_TIMEOUT);
-        digest.map_err(|error: Trouble| format!("comparing failed: {error}"))
+        digest.map_err(|error: PeerError| format!("comparing failed: {error}"))
     };
     for _ in 0..DIGESTS {
         let (from, to) = (old.facts()?, new.facts()?);

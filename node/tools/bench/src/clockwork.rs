@@ -12,7 +12,7 @@ use rustix::time::{
 use crate::random::Numbers;
 
 /// Tracks when the next command is due, in nanoseconds since the start of the run.
-pub(crate) struct Clockwork {
+pub(crate) struct Pacer {
     pub next: f64,
     gap: f64,
     random: bool,
@@ -22,7 +22,7 @@ pub(crate) struct Clockwork {
     armed: u64,
 }
 
-impl Clockwork {
+impl Pacer {
     /// Creates the schedule for one of `threads` threads that together send `rate` commands per
     /// second. `clients` is the number of clients on this thread.
     pub fn new(
@@ -31,8 +31,8 @@ impl Clockwork {
         thread: usize,
         threads: usize,
         clients: u32,
-    ) -> rustix::io::Result<Clockwork> {
-        Ok(Clockwork {
+    ) -> rustix::io::Result<Pacer> {
+        Ok(Pacer {
             // Stagger the threads so that their commands interleave.
             next: 1e9 / rate * thread as f64,
             gap: 1e9 / rate * threads as f64,
@@ -89,7 +89,7 @@ impl Clockwork {
         Ok(wait)
     }
 
-    pub fn rang(&mut self) {
+    pub fn on_timer(&mut self) {
         let _ = rustix::io::read(&self.timer, &mut [0_u8; 8]);
         self.armed = u64::MAX;
     }

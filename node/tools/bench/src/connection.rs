@@ -48,7 +48,7 @@ impl Connection {
     }
 
     /// Drops the stream and all buffered output. Returns the commands that were in flight.
-    pub fn break_off(&mut self) -> VecDeque<Waiting> {
+    pub fn disconnect(&mut self) -> VecDeque<Waiting> {
         let broken = Connection::new(self.client, self.node);
         std::mem::replace(self, broken).waiting
     }
@@ -62,13 +62,13 @@ impl Connection {
 
     /// Discards the output of answered commands, once that is the whole buffer or at least 64 KiB.
     pub fn drop_answered(&mut self) {
-        const MUCH: usize = 64 * 1024;
+        const DRAIN_THRESHOLD: usize = 64 * 1024;
         let answered = match self.waiting.front() {
             Some(first) => (first.at - self.dropped) as usize,
             None => self.out.len(),
         };
         let answered = answered.min(self.written);
-        if answered == self.out.len() || answered >= MUCH {
+        if answered == self.out.len() || answered >= DRAIN_THRESHOLD {
             self.out.drain(..answered);
             self.written -= answered;
             self.dropped += answered as u64;

@@ -148,7 +148,7 @@ mod tests {
     use crate::random::Numbers;
 
     #[test]
-    fn buckets_follow_each_other_without_a_gap() {
+    fn buckets_are_contiguous() {
         for i in 1..BUCKETS {
             assert_eq!(index(highest(i - 1) + 1), i);
             assert_eq!(index(highest(i)), i);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_told_to_half_a_percent() {
+    fn percentiles_are_accurate_to_half_a_percent() {
         let mut numbers = Numbers::new(3);
         let mut histogram = Histogram::default();
         let mut values: Vec<u64> = (0..20_000)
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_add_up_to_the_whole() {
+    fn merged_histograms_equal_the_whole() {
         let mut numbers = Numbers::new(4);
         let mut whole = Histogram::default();
         let mut parts = [Histogram::default(), Histogram::default()];
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_recorded_is_nothing_told() {
+    fn empty_histogram_reports_zero() {
         let histogram = Histogram::default();
         assert_eq!((histogram.percentile(99.0), histogram.max()), (0, 0));
         assert!(histogram.curve().is_empty());
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn too_long_is_counted_as_the_longest() {
+    fn oversized_values_are_clamped() {
         let mut histogram = Histogram::default();
         histogram.record(u64::MAX);
         assert_eq!(histogram.max(), VALUE_MAX);

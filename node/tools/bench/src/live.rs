@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_as_high_as_their_values() {
+    fn sparkline_scales_to_the_largest_value() {
         let values = VecDeque::from([0.0, 50.0, 100.0]);
         assert_eq!(sparkline(&values), "▁▅█");
         assert_eq!(sparkline(&VecDeque::from([0.0])), "▁");

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn preparations_are_written_out() {
+    fn preload_templates_are_expanded() {
         let line = |name: &str, cluster| {
             let named = Named::find(name).expect("a name");
             named

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_options_are_reported() {
         for (line, part) in [
             ("--nothing", "'--nothing'"),
             ("-p", "value is required for '--port"),

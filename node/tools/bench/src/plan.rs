@@ -8,7 +8,7 @@ use crate::named::{Named, Preparation};
 use crate::net::Target;
 use crate::random::Distribution;
 use crate::sizes::Sizes;
-use crate::template::{self, Meaning, Template};
+use crate::template::{self, PlaceholderParams, Template};
 
 /// How commands are paced.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -163,8 +163,8 @@ impl Work {
         Ok(())
     }
 
-    fn meaning(&self) -> Meaning {
-        Meaning {
+    fn meaning(&self) -> PlaceholderParams {
+        PlaceholderParams {
             data: self.data.clone(),
             ttl: self.ttl.clone().unwrap_or_else(|| Sizes::fixed(3600)),
             keys: self.keys,
@@ -232,7 +232,7 @@ pub(crate) struct Ready {
     pub templates: Vec<Template>,
     /// The cumulative weights of the templates.
     pub weights: Vec<u64>,
-    pub meaning: Meaning,
+    pub meaning: PlaceholderParams,
     pub pool: Arc<[u8]>,
 }
 
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_named_command_can_be_made() {
+    fn every_named_command_compiles() {
         for cluster in [false, true] {
             let mut work = Work {
                 ttl: Some(Sizes::fixed(5)),

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn zipf_of_zero_is_flat_and_one_key_is_the_only_one() {
+    fn zipf_handles_zero_theta_and_a_single_key() {
         for count in counts(Distribution::Zipf { theta: 0.0 }, 100, 1_000_000) {
             assert!((9_500..10_500).contains(&count), "{count}");
         }
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hot_set_gets_its_part() {
+    fn hot_set_receives_its_share() {
         let hot = Distribution::Hot {
             keys: 10.0,
             commands: 90.0,
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_share_a_sequence_out() {
+    fn threads_partition_the_sequence() {
         let mut numbers = Numbers::new(1);
         let mut seen = vec![0; 10];
         for thread in 0..3 {

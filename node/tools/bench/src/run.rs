@@ -16,7 +16,7 @@ use holdfast_client::cluster::Topology;
 const TICK: Duration = Duration::from_nanos(PUBLISH_NANOS);
 /// The delay between the time at which workers publish their statistics and the time they are
 /// collected.
-const LATER: Duration = Duration::from_millis(40);
+const COLLECT_DELAY: Duration = Duration::from_millis(40);
 
 /// A progress report of a running benchmark.
 #[derive(Debug)]
@@ -195,9 +195,9 @@ fn gather(
     let mut total = Tally::default();
     let mut series: Vec<Point> = Vec::new();
     // Workers publish their statistics at multiples of `TICK` after `begin`. After a further
-    // `LATER`, all of them have done so, and the collected data covers the time up to that
+    // `COLLECT_DELAY`, all of them have done so, and the collected data covers the time up to that
     // multiple.
-    let handed_over = |now: Instant| match now.checked_duration_since(begin + LATER) {
+    let handed_over = |now: Instant| match now.checked_duration_since(begin + COLLECT_DELAY) {
         Some(since) => begin + TICK * (since.as_millis() / TICK.as_millis()) as u32,
         None => start,
     };
@@ -219,7 +219,7 @@ fn gather(
             true => end.map_or(now, |end| end.min(now)).max(covered),
             false => handed_over(now),
         };
-        let warming_up = now < begin + LATER;
+        let warming_up = now < begin + COLLECT_DELAY;
         let took = until.saturating_duration_since(covered);
         if took > Duration::ZERO || done {
             covered = until;
@@ -271,7 +271,7 @@ fn gather(
         }
         // Do not sleep past the start or the end of the measurement.
         let mut next = now + TICK;
-        let handing_over = handed_over(now).max(begin) + TICK + LATER;
+        let handing_over = handed_over(now).max(begin) + TICK + COLLECT_DELAY;
         for moment in [Some(begin), end, Some(handing_over)].into_iter().flatten() {
             if moment > now {
                 next = next.min(moment);

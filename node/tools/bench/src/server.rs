@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_a_server_is() {
+    fn identity_is_parsed_from_info() {
         let info = "# Server\r\nredis_version:7.2.4\r\nvalkey_version:9.1.2\r\nprocess_id:4711\r\n";
         let identity = Identity::read(info);
         assert_eq!(
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_by_thread() {
+    fn cpu_time_by_thread() {
         let before = Cpu::of(std::process::id()).expect("this process");
         let busy = std::thread::Builder::new()
             .name("busy".to_owned())
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_parentheses_and_blanks() {
+    fn stat_handles_names_with_parentheses_and_spaces() {
         let text = "7 (a) b) R 1 1 1 0 -1 4 1 2 3 4 50 25 0 0 20";
         assert_eq!(stat(text), Some(Duration::from_millis(750)));
         assert_eq!(schedstat("1500 2 3"), Some(Duration::from_nanos(1500)));

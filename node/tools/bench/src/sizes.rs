@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_lie_in_their_ranges_by_their_weights() {
+    fn sizes_follow_ranges_and_weights() {
         let sizes = Sizes::parse("10:80,100..200:20").expect("sizes");
         let mut numbers = Numbers::new(1);
         let drawn: Vec<u64> = (0..10_000).map(|_| sizes.draw(&mut numbers)).collect();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_sizes_are_named() {
+    fn invalid_sizes_are_rejected() {
         for wrong in ["", "a", "5..1", "1:0", "1:x", "600MiB", "1,,2"] {
             assert!(Sizes::parse(wrong).is_err(), "{wrong}");
         }

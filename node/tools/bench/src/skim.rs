@@ -357,7 +357,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ends_are_where_the_parser_finds_them(
+        fn reply_boundaries_match_the_parser(
             all in proptest::collection::vec(made(), 0..6),
             cuts in proptest::collection::vec(any::<proptest::sample::Index>(), 0..8),
         ) {
@@ -376,7 +376,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let (mut skimmer, mut at) = (Skimmer::default(), 0);
             while let Ok(Some(_)) = skimmer.next(&bytes, &mut at) {}
         }
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_push_is_no_reply() {
+    fn push_is_distinguished_from_reply() {
         let bytes = b">2\r\n$10\r\ninvalidate\r\n*1\r\n+k\r\n+OK\r\n";
         let (mut skimmer, mut at) = (Skimmer::default(), 0);
         assert_eq!(skimmer.next(bytes, &mut at), Ok(Some(Outcome::Push)));

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_told_apart_by_their_first_word() {
+    fn errors_are_grouped_by_code() {
         let mut tally = Tally::new(1);
         for text in ["ERR a", "ERR b", "WRONGTYPE c"] {
             tally.add_error(text, 1);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn cleared_is_as_new() {
+    fn clear_resets_statistics() {
         let mut tally = Tally::new(2);
         tally.kinds[1].done = 3;
         tally.kinds[1].latency.record(5);

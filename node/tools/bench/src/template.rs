@@ -26,7 +26,7 @@ const POOL: usize = 64 * 1024;
 
 /// The parameters for placeholders in one run.
 #[derive(Clone, Debug)]
-pub struct Meaning {
+pub struct PlaceholderParams {
     /// The sizes for `__data__`.
     pub data: Sizes,
     /// The TTLs for `__ttl__`, in seconds.
@@ -116,7 +116,7 @@ impl Template {
     pub fn new(
         words: &[String],
         key: Option<usize>,
-        meaning: &Meaning,
+        meaning: &PlaceholderParams,
     ) -> Result<Template, String> {
         let mut steps = vec![Step::Put(Piece::Text(
             format!("*{}\r\n", words.len()).into_bytes(),
@@ -200,7 +200,7 @@ impl Template {
 }
 
 /// Splits an argument into literals and placeholders.
-fn pieces(word: &str, meaning: &Meaning) -> Result<Vec<Piece>, String> {
+fn pieces(word: &str, meaning: &PlaceholderParams) -> Result<Vec<Piece>, String> {
     let mut pieces = Vec::new();
     let mut text = Vec::new();
     let mut rest = word;
@@ -232,7 +232,7 @@ fn pieces(word: &str, meaning: &Meaning) -> Result<Vec<Piece>, String> {
 
 /// Parses a placeholder name. Returns `None` for an unknown name, which is then kept as literal
 /// text.
-fn placeholder(name: &str, meaning: &Meaning) -> Option<Result<Piece, String>> {
+fn placeholder(name: &str, meaning: &PlaceholderParams) -> Option<Result<Piece, String>> {
     if let Some(divisor) = name.strip_prefix("key/") {
         return Some(positive(divisor).map(|divisor| Piece::Key { divisor }));
     }
@@ -293,7 +293,7 @@ impl Maker {
     pub fn new(
         numbers: Numbers,
         keys: KeyNumbers,
-        meaning: &Meaning,
+        meaning: &PlaceholderParams,
         pool: Arc<[u8]>,
         thread: u64,
         threads: u64,
@@ -409,15 +409,15 @@ mod tests {
     use crate::random::Distribution;
     use holdfast_resp::reply::{self, Reply};
 
-    fn meaning(data: &str) -> Meaning {
-        Meaning {
+    fn meaning(data: &str) -> PlaceholderParams {
+        PlaceholderParams {
             data: Sizes::parse(data).expect("sizes"),
             ttl: Sizes::parse("60..70").expect("times"),
             keys: 1000,
         }
     }
 
-    fn maker(meaning: &Meaning) -> Maker {
+    fn maker(meaning: &PlaceholderParams) -> Maker {
         let keys = KeyNumbers::new(Distribution::Sequential, meaning.keys, 7, 10);
         let pool = pool(meaning.data.max().max(4096), 1);
         Maker::new(Numbers::new(5), keys, meaning, pool, 3, 4)
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_placeholder_stays() {
+    fn unknown_placeholders_stay_literal() {
         let (args, _) = made("ECHO __other__ a_b __ __key_ é__key__", "1", None);
         assert_eq!(
             args[1..],
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_placeholders_are_named() {
+    fn invalid_placeholders_are_reported() {
         for wrong in ["__key/0__", "__rand:x__", "__data:5..1__"] {
             let error = Template::new(&[wrong.to_owned()], None, &meaning("1"));
             assert!(error.is_err_and(|e| e.contains(wrong)), "{wrong}");

@@ -17,7 +17,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::time::Timespec;
 
 use crate::Failure;
-use crate::clockwork::Clockwork;
+use crate::clockwork::Pacer;
 use crate::connection::{Connection, Waiting};
 use crate::net::Address;
 use crate::plan::{Pace, Plan, Ready, Until};
@@ -43,7 +43,7 @@ const RETRIES_MAX: u32 = 300;
 const EVENTS: usize = 512;
 const READ_BYTES: usize = 256 * 1024;
 const TIMER: u64 = u64::MAX;
-const NOWHERE: u32 = u32::MAX;
+const NO_CONNECTION: u32 = u32::MAX;
 
 /// State shared between the worker threads and the coordinating thread.
 pub(crate) struct Shared {
@@ -59,7 +59,7 @@ pub(crate) struct Shared {
 }
 
 struct Client {
-    /// Connection indices by node index, or [`NOWHERE`] if the client has no connection to that
+    /// Connection indices by node index, or [`NO_CONNECTION`] if the client has no connection to that
     /// node yet.
     connections: Vec<u32>,
     /// The number of commands in flight.
@@ -84,13 +84,13 @@ pub(crate) struct Worker<'a> {
     nodes: Vec<Address>,
     slots: Vec<u16>,
     replicas: Vec<Address>,
-    clockwork: Option<Clockwork>,
+    clockwork: Option<Pacer>,
     broken: Vec<Broken>,
     maker: Maker,
     tally: Tally,
     /// The number of measured commands that remain to be sent.
     left: u64,
-    on_their_way: u64,
+    in_flight: u64,
     begin: u64,
     end: u64,
     /// Whether the measurement was in progress at the last check.
@@ -126,8 +126,8 @@ impl<'a> Worker<'a> {
         let clockwork = match load.pace {
             Pace::Closed => None,
             Pace::Open { rate, random } => {
-                let clockwork = Clockwork::new(rate, random, thread, threads, clients as u32)
-                    .map_err(system)?;
+                let clockwork =
+                    Pacer::new(rate, random, thread, threads, clients as u32).map_err(system)?;
                 let data = EventData::new_u64(TIMER);
                 epoll::add(&epoll, clockwork.timer(), data, EventFlags::IN).map_err(system)?;
                 Some(clockwork)
@@ -164,7 +164,7 @@ impl<'a> Worker<'a> {
             maker,
             tally: Tally::new(ready.templates.len()),
             left,
-            on_their_way: 0,
+            in_flight: 0,
             begin,
             end,
             measuring: false,
@@ -172,7 +172,7 @@ impl<'a> Worker<'a> {
         };
         for client in 0..clients as usize {
             worker.clients.push(Client {
-                connections: vec![NOWHERE; worker.nodes.len()],
+                connections: vec![NO_CONNECTION; worker.nodes.len()],
                 due: 0,
             });
             for node in 0..worker.nodes.len() {
@@ -187,7 +187,7 @@ impl<'a> Worker<'a> {
         self.connections.push(Connection::new(client as u32, node));
         let of_client = &mut self.clients[client].connections;
         if of_client.len() <= usize::from(node) {
-            of_client.resize(usize::from(node) + 1, NOWHERE);
+            of_client.resize(usize::from(node) + 1, NO_CONNECTION);
         }
         of_client[usize::from(node)] = number as u32;
         match self.open(number) {
@@ -212,7 +212,7 @@ impl<'a> Worker<'a> {
         let failed = |e: io::Error| Failure::new(format!("a connection: {e}"));
         stream.set_nonblocking().map_err(failed)?;
         if self.plan.load.clients > 1000 {
-            stream.forget_on_close();
+            stream.reset_on_close();
         }
         epoll::add(
             &self.epoll,
@@ -235,7 +235,7 @@ impl<'a> Worker<'a> {
             return Err(Failure::new(text));
         }
         let client = connection.client as usize;
-        let lost = connection.break_off();
+        let lost = connection.disconnect();
         self.broken.push(Broken {
             number,
             retry_at: 0,
@@ -253,7 +253,7 @@ impl<'a> Worker<'a> {
 
     /// Tries to reopen broken connections. In a cluster, commands queued for a node that is still
     /// unreachable are sent to another node, which redirects them to the slots' current owner.
-    fn mend(&mut self, time: u64) -> Result<(), Failure> {
+    fn reconnect_broken(&mut self, time: u64) -> Result<(), Failure> {
         let due: Vec<Broken> = self.broken.extract_if(.., |b| b.retry_at <= time).collect();
         if due.is_empty() {
             return Ok(());
@@ -347,19 +347,19 @@ impl<'a> Worker<'a> {
                 publish_at += (time - publish_at) / PUBLISH_NANOS * PUBLISH_NANOS + PUBLISH_NANOS;
             }
             if !self.broken.is_empty() {
-                self.mend(time)?;
+                self.reconnect_broken(time)?;
             }
             let over = self.is_over(time);
             if over {
                 self.give_up_unsent(time);
                 let enough = time >= self.end.saturating_add(DRAIN_NANOS);
-                if self.on_their_way == 0 || enough || self.shared.stop.load(Ordering::Relaxed) {
+                if self.in_flight == 0 || enough || self.shared.stop.load(Ordering::Relaxed) {
                     break;
                 }
             } else if self.clockwork.is_some() {
                 self.send_due(time)?;
             }
-            if time.saturating_sub(last_progress) > SILENCE_NANOS && self.on_their_way > 0 {
+            if time.saturating_sub(last_progress) > SILENCE_NANOS && self.in_flight > 0 {
                 return Err(Failure::new("no reply for 60 s"));
             }
 
@@ -383,7 +383,7 @@ impl<'a> Worker<'a> {
                 let number = event.data.u64();
                 if number == TIMER {
                     if let Some(clockwork) = &mut self.clockwork {
-                        clockwork.rang();
+                        clockwork.on_timer();
                     }
                     continue;
                 }
@@ -411,7 +411,7 @@ impl<'a> Worker<'a> {
         self.shared
             .last_reply
             .fetch_max(last_progress, Ordering::Relaxed);
-        self.tally.unanswered += self.on_their_way;
+        self.tally.unanswered += self.in_flight;
         self.publish();
         Ok(())
     }
@@ -521,7 +521,7 @@ impl<'a> Worker<'a> {
             asking: false,
         };
         self.clients[client].due += 1;
-        self.on_their_way += 1;
+        self.in_flight += 1;
         if self.slots.is_empty() {
             let number = self.clients[client].connections[0] as usize;
             let connection = &mut self.connections[number];
@@ -547,7 +547,7 @@ impl<'a> Worker<'a> {
 
     fn connection_to(&mut self, client: usize, node: u16) -> Result<usize, Failure> {
         match self.clients[client].connections.get(usize::from(node)) {
-            Some(&number) if number != NOWHERE => Ok(number as usize),
+            Some(&number) if number != NO_CONNECTION => Ok(number as usize),
             _ => self.connect(client, node),
         }
     }
@@ -555,7 +555,7 @@ impl<'a> Worker<'a> {
     fn flush_client(&mut self, client: usize) -> Result<(), Failure> {
         for node in 0..self.clients[client].connections.len() {
             let number = self.clients[client].connections[node];
-            if number != NOWHERE {
+            if number != NO_CONNECTION {
                 self.flush(number as usize)?;
             }
         }
@@ -707,7 +707,7 @@ impl<'a> Worker<'a> {
 
     /// Marks one of the client's commands as no longer in flight.
     fn settle(&mut self, client: usize) {
-        self.on_their_way -= 1;
+        self.in_flight -= 1;
         let due = &mut self.clients[client].due;
         *due -= 1;
         // A client whose pipeline was not full is already in the free list.

@@ -39,7 +39,7 @@ impl Connection {
     /// # Errors
     /// `timeout` is zero.
     pub fn set_timeout(&mut self, timeout: Duration) -> Result<(), ClientError> {
-        self.stream.set_patience(timeout)?;
+        self.stream.set_timeouts(timeout)?;
         self.timeout = timeout;
         Ok(())
     }
@@ -98,9 +98,9 @@ impl Connection {
             if std::mem::take(&mut is_first_read) {
                 self.read()?;
             } else {
-                self.stream.set_patience(left)?;
+                self.stream.set_timeouts(left)?;
                 let read = self.read();
-                self.stream.set_patience(self.timeout)?;
+                self.stream.set_timeouts(self.timeout)?;
                 read?;
             }
         }
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_each_kind() {
+    fn parses_each_reply_type() {
         assert_eq!(answer("+PONG\r\n"), Ok("PONG".into()));
         assert_eq!(answer("$5\r\na\r\nbc\r\n"), Ok("a\r\nbc".into()));
         let refused = ClientError::Refused("ERR no".into());
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_an_error() {
+    fn malformed_reply_is_an_error() {
         assert!(matches!(answer("hello\r\n"), Err(ClientError::Garbled(_))));
         assert!(matches!(answer(":1\r\n"), Err(ClientError::Garbled(_))));
         assert!(matches!(answer("$5\r\nab"), Err(ClientError::Io(_))));

@@ -19,7 +19,7 @@ impl Stream {
     ///
     /// # Errors
     /// Returns any error from the operating system.
-    pub(crate) fn set_patience(&self, patience: Duration) -> io::Result<()> {
+    pub(crate) fn set_timeouts(&self, patience: Duration) -> io::Result<()> {
         let tcp = match self {
             Stream::Tcp(stream) => stream,
             Stream::Tls(stream) => stream.socket(),
@@ -56,7 +56,7 @@ impl Stream {
 
     /// Makes closing reset the connection, so that thousands of closed connections do not hold
     /// their ports in `TIME_WAIT`.
-    pub fn forget_on_close(&self) {
+    pub fn reset_on_close(&self) {
         let stream = match self {
             Stream::Tcp(stream) => stream,
             Stream::Tls(stream) => stream.socket(),

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 /// Program names that invoke this command.
 const NAMES: [&str; 2] = ["valkey-check-aof", "redis-check-aof"];
 /// Chunk size for reading an argument.
-const PIECE_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 /// Maximum length of a RESP header line or annotation.
 const LINE_BYTES_MAX: u64 = 1024;
 
@@ -249,7 +249,7 @@ impl Check {
 }
 
 fn cannot_open(path: &Path, e: &io::Error) -> Fault {
-    let text = holdfast_os::errors::system_words(e);
+    let text = holdfast_os::errors::os_error_message(e);
     format!("Cannot open file {}: {text}, aborting...", path.display())
 }
 
@@ -284,7 +284,7 @@ fn is_rdb(head: &[u8]) -> bool {
 fn end_of_rdb(path: &Path) -> Option<u64> {
     let mut file = File::open(path).ok()?;
     let mut reader = RdbReader::with_options(ReadOptions::default());
-    let mut piece = vec![0; PIECE_BYTES as usize];
+    let mut piece = vec![0; CHUNK_BYTES as usize];
     while !reader.is_finished() {
         let n = file.read(&mut piece).ok().filter(|n| *n > 0)?;
         reader.feed(&piece[..n]);
@@ -374,7 +374,7 @@ impl<'f> Scan<'f> {
         let mut left = len.saturating_add(2);
         while left > 0 {
             let mut piece = Vec::new();
-            let wanted = left.min(PIECE_BYTES);
+            let wanted = left.min(CHUNK_BYTES);
             let read = Read::by_ref(&mut self.from)
                 .take(wanted)
                 .read_to_end(&mut piece);
@@ -387,7 +387,7 @@ impl<'f> Scan<'f> {
             if left == 0 && !piece.ends_with(b"\n") {
                 return Err(self.fault("Expected \\r\\n"));
             }
-            if len < PIECE_BYTES - 2 {
+            if len < CHUNK_BYTES - 2 {
                 piece.truncate(len as usize);
                 short = piece;
             }
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_whole_is_found_wherever_the_file_ends() {
+    fn finds_valid_prefix_at_every_truncation_point() {
         let one = b"*1\r\n$4\r\nPING\r\n";
         let unit = b"*1\r\n$5\r\nMULTI\r\n*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nEXEC\r\n";
         let all = [&one[..], b"#TS:12\r\n", unit].concat();
@@ -473,7 +473,7 @@ mod tests {
 
     /// With `aof-timestamp-enabled`, every command file starts with an annotation.
     #[test]
-    fn a_file_of_commands_may_begin_with_a_note() {
+    fn aof_may_start_with_an_annotation() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("aof");
         for (content, expected) in [

@@ -22,7 +22,7 @@ log. The last line of the node's output names the entry. The node must be stoppe
 /// Maximum number of commands shown per entry.
 const SHOWN_COMMANDS: usize = 20;
 /// Maximum number of arguments shown per command, and of bytes shown per argument.
-const SHOWN_WORDS: usize = 12;
+const SHOWN_ARGS: usize = 12;
 const SHOWN_BYTES: usize = 60;
 
 struct Options {
@@ -73,7 +73,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Ok(options) => options,
         Err(error) => return holdfast_args::report(&error),
     };
-    holdfast_os::umask::keep_files_private();
+    holdfast_os::umask::restrict_new_files();
     match work(&options, &options.dir, options.entry) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(3),
@@ -214,8 +214,8 @@ fn commands(effects: &[u8]) -> String {
         let Ok(Parse::Command { consumed }) = parser.parse(rest, &limits) else {
             break;
         };
-        let words: Vec<String> = parser.args(rest).take(SHOWN_WORDS).map(short).collect();
-        let more = match parser.argc().saturating_sub(SHOWN_WORDS) {
+        let words: Vec<String> = parser.args(rest).take(SHOWN_ARGS).map(short).collect();
+        let more = match parser.argc().saturating_sub(SHOWN_ARGS) {
             0 => String::new(),
             more => format!(" … ({more} arguments more)"),
         };
@@ -234,7 +234,7 @@ mod tests {
     use holdfast_ids::MemberId;
 
     #[test]
-    fn an_entry_is_shown_by_its_commands() {
+    fn describe_lists_the_commands_of_an_entry() {
         let mut effects = Vec::new();
         holdfast_resp::write::command(&mut effects, &[b"SELECT".as_slice(), b"3"]);
         holdfast_resp::write::command(&mut effects, &[b"SET".as_slice(), b"k\n", &[b'v'; 100]]);

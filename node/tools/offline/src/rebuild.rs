@@ -52,7 +52,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Ok(options) => options,
         Err(error) => return holdfast_args::report(&error),
     };
-    holdfast_os::umask::keep_files_private();
+    holdfast_os::umask::restrict_new_files();
     match work(&options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(3),
@@ -312,7 +312,7 @@ mod tests {
 
     /// The node may be a stale copy of a shard that is still healthy.
     #[test]
-    fn who_was_sent_away_is_told_so_before_it_rebuilds_its_shard() {
+    fn report_warns_if_the_node_was_expelled() {
         let found = Survivor {
             ended: Some("an old copy".into()),
             ..found()
@@ -324,7 +324,7 @@ mod tests {
     /// If both surviving logs end in the same term, the longer one may hold uncommitted entries in
     /// place of acknowledged writes. Only the leader id distinguishes them.
     #[test]
-    fn who_chooses_between_two_nodes_is_told_whose_entry_is_the_last_one() {
+    fn report_names_the_leader_of_the_last_entry() {
         let leader = MemberId([0xb7; 20]);
         let last = EntryId {
             term: 5,
@@ -342,7 +342,7 @@ mod tests {
 
     /// The actual members would yield to the rebuilt node.
     #[test]
-    fn who_is_no_member_is_told_so_before_it_rebuilds_the_shard() {
+    fn report_warns_if_the_node_is_not_a_member() {
         let text = describe(&found(), &BTreeMap::new());
         assert!(text.contains("This node is none of them"), "{text}");
     }
@@ -350,7 +350,7 @@ mod tests {
     /// Wiping the witness would also remove it from other shards, one of which may already be
     /// missing a data node.
     #[test]
-    fn who_rebuilds_a_shard_keeps_the_witness() {
+    fn report_advises_keeping_the_witness() {
         let text = describe(&found(), &BTreeMap::new());
         assert!(text.contains("A witness may go on"), "{text}");
     }

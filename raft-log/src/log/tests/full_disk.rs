@@ -37,7 +37,7 @@ fn a_failed_sync_is_final_and_a_full_disk_is_waited_for() {
 /// The log releases its preallocated space, because the task that would free more space may first
 /// need a little itself.
 #[test]
-fn a_log_that_waits_for_room_takes_none() {
+fn stalled_log_releases_preallocated_space() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -64,7 +64,7 @@ fn a_log_that_waits_for_room_takes_none() {
 
 /// The disk is filled by entries that were retained for an absent member, which has now caught up.
 #[test]
-fn a_log_that_waits_for_room_is_cut_before_it_goes_on() {
+fn stalled_log_purges_to_free_space() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -101,7 +101,7 @@ fn a_log_that_waits_for_room_is_cut_before_it_goes_on() {
 /// The disk fills up just as a segment ends, leaving no space for the next segment or for the
 /// identity file update. The power may fail at any point during the purge that follows.
 #[test]
-fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
+fn log_without_space_for_a_new_segment_purges_to_free_space() {
     async fn begin(disk: &MemDisk) -> LogStore {
         let (mut log, _) = open(disk).await.unwrap();
         for index in 0..40 {
@@ -172,7 +172,7 @@ fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
 /// The disk holds entries from a leader that was elected without an earlier leader's entries. A
 /// later leader has since committed those earlier entries.
 #[test]
-fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced() {
+fn stalled_log_does_not_purge_past_a_pending_truncation() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -214,7 +214,7 @@ fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced
 
 /// A node that leaves its shard must be able to free the space used by its log.
 #[test]
-fn a_log_that_waits_for_room_can_be_closed() {
+fn stalled_log_can_be_closed() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();

@@ -70,7 +70,7 @@ fn a_replaced_tail_is_not_read_before_the_truncation_is_durable() {
 }
 
 #[test]
-fn only_what_this_log_holds_is_taken_for_committed() {
+fn committed_id_is_limited_to_entries_in_this_log() {
     let state = |committed: (u64, u64), last: (u64, u64)| State {
         purged: Some(log_id(1, ME, 10)),
         committed: Some(log_id(committed.0, ME, committed.1)),
@@ -89,7 +89,7 @@ fn only_what_this_log_holds_is_taken_for_committed() {
 }
 
 #[test]
-fn a_log_has_no_gaps_and_shows_none() {
+fn gaps_are_neither_appended_nor_returned() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -107,7 +107,7 @@ fn a_log_has_no_gaps_and_shows_none() {
 }
 
 #[test]
-fn what_is_left_of_a_cut_range_is_not_sent() {
+fn partially_purged_range_is_not_replicated() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open_with(&disk, owner(), 0).await.unwrap();
@@ -160,7 +160,7 @@ fn many_appends_share_a_sync() {
 /// If a new leader sent no heartbeats until its election was persisted, other members would stand
 /// for election.
 #[test]
-fn a_vote_is_waited_for_and_not_that_its_node_was_elected() {
+fn save_vote_waits_for_a_new_vote_but_not_for_its_commit() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -194,7 +194,7 @@ fn a_vote_is_waited_for_and_not_that_its_node_was_elected() {
 /// Once the vote is saved, openraft acknowledges to the new leader the entries received from an
 /// earlier one, so they must be durable by then.
 #[test]
-fn no_vote_is_saved_before_the_entries_that_came_first() {
+fn save_vote_waits_for_earlier_appends() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -222,7 +222,7 @@ const _: fn() = || {
 };
 
 #[test]
-fn what_another_leader_replaces_is_not_said_to_be_held() {
+fn entries_being_replaced_are_not_reported_as_durable() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -248,11 +248,11 @@ fn what_another_leader_replaces_is_not_said_to_be_held() {
 }
 
 #[test]
-fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
+fn flush_notification_is_deferred_until_a_member_responds() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
-        log.tell_with_answers(true);
+        log.defer_flush_notifications(true);
         let (tx, mut first) = Types::oneshot();
         let done = IOFlushed::<Types>::signal(tx);
         log.append(vec![entry(1, 0)], done).await.unwrap();
@@ -275,7 +275,7 @@ fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
         log.append(vec![entry(1, 2)], done).await.unwrap();
         log.settle().await.unwrap();
         assert!(third.try_recv().is_err(), "nobody else has it");
-        log.tell_with_answers(false);
+        log.defer_flush_notifications(false);
         assert!(matches!(third.await, Ok(Ok(()))));
     });
 }
@@ -283,7 +283,7 @@ fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
 /// While the disk is stalled, one leader sends a large entry that is never committed, and a later
 /// leader replaces it.
 #[test]
-fn what_is_about_to_be_replaced_is_not_taken_for_committed() {
+fn entries_about_to_be_replaced_are_not_recovered_as_committed() {
     run(async {
         let long = Entry {
             id: log_id(3, ME, 2),
@@ -324,7 +324,7 @@ fn what_is_about_to_be_replaced_is_not_taken_for_committed() {
 
 /// A snapshot may be adopted based on `has_flushed`, and nothing on disk may conflict with it.
 #[test]
-fn entries_on_their_way_to_the_disk_are_not_said_to_be_there() {
+fn has_flushed_excludes_pending_appends_and_truncations() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -353,7 +353,7 @@ fn entries_on_their_way_to_the_disk_are_not_said_to_be_there() {
 /// A leader with a slow disk uses this value to hold proposals back. Otherwise its memory would
 /// fill up.
 #[test]
-fn what_others_have_committed_before_this_disk_has_it_is_counted() {
+fn overdue_bytes_counts_committed_unflushed_entries() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open(&disk).await.unwrap();
@@ -376,7 +376,7 @@ fn what_others_have_committed_before_this_disk_has_it_is_counted() {
 
 /// Otherwise memory usage would grow with every write.
 #[test]
-fn entries_leave_the_memory_once_they_are_on_the_disk() {
+fn durable_entries_are_evicted_from_the_cache() {
     run(async {
         let disk = MemDisk::new();
         let (mut log, _) = open_with(&disk, owner(), 300).await.unwrap();

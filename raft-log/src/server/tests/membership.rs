@@ -4,7 +4,7 @@ use super::*;
 
 /// A network failure has delayed the removal request until after the node rejoined.
 #[tokio::test]
-async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
+async fn late_removal_does_not_affect_a_rejoined_node() {
     use wire::member_reply::Outcome;
 
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -69,7 +69,7 @@ async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
 /// The others may have elected a new leader that this node cannot reach, and that has admitted the
 /// requester. A `Removed` reply would make the requester delete its log.
 #[tokio::test]
-async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
+async fn transferring_leader_never_replies_removed() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
@@ -96,7 +96,7 @@ async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
 /// The copy predates the other member's admission, and acts as leader until a real leader or a
 /// greeting reaches it.
 #[tokio::test]
-async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
+async fn stale_sole_voter_never_replies_removed() {
     use wire::member_reply::Outcome;
 
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -155,7 +155,7 @@ async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
 
 /// The node asks a member that others have reported, and that may just be offline.
 #[tokio::test]
-async fn who_gets_no_answer_does_not_count_as_removed() {
+async fn unanswered_membership_check_is_not_a_removal() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [me, other] = [2, 3].map(|n| MemberId([n; 20]));

@@ -6,7 +6,7 @@ use super::*;
 /// acknowledged yet. Witnesses discard what all data nodes have acknowledged, so a premature
 /// acknowledgement could lose the entries in a crash.
 #[tokio::test]
-async fn a_snapshot_is_confirmed_when_what_it_covers_is_on_the_disk() {
+async fn snapshot_is_acknowledged_only_once_its_entries_are_durable() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [leader, me] = [2, 3].map(|n| MemberId([n; 20]));
@@ -68,7 +68,7 @@ async fn a_snapshot_is_confirmed_when_what_it_covers_is_on_the_disk() {
 /// The power failed after a leader's snapshot was stored, but before the log was purged. The log
 /// ends with an uncommitted entry of a later term than the snapshot's last entry.
 #[tokio::test]
-async fn a_log_that_ends_before_the_snapshot_goes_on_behind_it() {
+async fn log_that_ends_before_the_snapshot_continues_after_it() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let voters = [2, 3, 4, 5].map(|n| MemberId([n; 20]));
@@ -121,7 +121,7 @@ async fn a_log_that_ends_before_the_snapshot_goes_on_behind_it() {
 /// The directory was copied while the node was running: first the snapshot, then the log, which by
 /// then had been compacted up to a later snapshot. The error must tell the operator what to do.
 #[tokio::test]
-async fn a_log_that_begins_behind_the_snapshot_is_not_gone_on_with() {
+async fn gap_between_snapshot_and_log_fails_startup() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let (disk, shard) = (MemDisk::new(), ShardId([1; 20]));
     let (name, me) = (NodeId([2; 20]), MemberId([3; 20]));
@@ -142,7 +142,7 @@ async fn a_log_that_begins_behind_the_snapshot_is_not_gone_on_with() {
 /// The `App` may be loading an earlier snapshot, for example, while the node falls far behind. If
 /// the leader dies, the others may need this node's vote.
 #[tokio::test]
-async fn a_voter_votes_although_a_snapshot_comes_while_its_app_is_busy() {
+async fn voter_votes_while_a_snapshot_waits_for_the_app() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let voters = [2, 3, 4].map(|n| MemberId([n; 20]));
@@ -207,7 +207,7 @@ async fn a_voter_votes_although_a_snapshot_comes_while_its_app_is_busy() {
 /// The `App` may be busy for minutes. openraft would then wait for space that the snapshot itself
 /// occupies, and neither vote nor accept entries.
 #[tokio::test]
-async fn a_snapshot_gives_way_where_the_disk_is_full_once_the_app_is_idle() {
+async fn waiting_snapshot_is_discarded_if_the_disk_has_filled_up() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [leader, me] = [2, 3].map(|n| MemberId([n; 20]));
@@ -258,7 +258,7 @@ async fn a_snapshot_gives_way_where_the_disk_is_full_once_the_app_is_idle() {
 
 /// The witness would compact its log up to that snapshot.
 #[tokio::test]
-async fn a_witness_keeps_no_snapshot_of_what_may_not_be_committed() {
+async fn witness_rejects_a_snapshot_of_entries_not_known_to_be_committed() {
     let server = RaftServer::new(Arc::new(Nowhere));
     let shard = ShardId([1; 20]);
     let [me, leader] = [2, 3].map(|n| MemberId([n; 20]));

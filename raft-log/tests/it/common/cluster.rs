@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::{Book, Door, List, ListApp, Node, config, id, name, until};
+use super::{AddressBook, List, ListApp, ListenerTask, Node, config, id, name, until};
 
 fn free_addr() -> SocketAddr {
     ([127, 0, 0, 1], ports::free_port(&[])).into()
@@ -51,7 +51,7 @@ const UNKNOWN: u8 = 255;
 
 pub struct Cluster {
     pub disk: MemDisk,
-    pub book: Book,
+    pub book: AddressBook,
     /// Nodes that start as an older version without connection encryption.
     pub older: Mutex<BTreeSet<u8>>,
     addrs: Vec<SocketAddr>,
@@ -61,7 +61,7 @@ pub struct Cluster {
 pub const LONG: Duration = Duration::from_secs(30);
 
 /// Settings for [`Cluster::new`] that make logs compact early.
-pub fn cut_early(config: &mut GroupConfig) {
+pub fn compact_early(config: &mut GroupConfig) {
     config.segment_bytes = 16 << 10;
     config.log_bytes_max = 64 << 10;
     config.log_bytes_keep = 16 << 10;
@@ -73,7 +73,7 @@ const NARROW: usize = 4 << 10;
 impl Cluster {
     pub fn new(tune: fn(&mut GroupConfig)) -> Cluster {
         let addrs: Vec<SocketAddr> = (0..6).map(|_| free_addr()).collect();
-        let book = Book::default();
+        let book = AddressBook::default();
         (0..).zip(&addrs).for_each(|(n, addr)| book.put(n, *addr));
         Cluster {
             disk: MemDisk::new(),
@@ -87,7 +87,7 @@ impl Cluster {
     /// Returns a view of the cluster with its own address book. A [`Cluster::relay`] on the view
     /// affects only the nodes started through it.
     pub fn apart(&self) -> Cluster {
-        let book = Book::default();
+        let book = AddressBook::default();
         (0..)
             .zip(&self.addrs)
             .for_each(|(n, addr)| book.put(n, *addr));
@@ -148,9 +148,9 @@ impl Cluster {
     }
 
     /// Listens on the node's address, and passes connections to its server.
-    pub async fn serve(&self, n: u8) -> (RaftServer, Door) {
+    pub async fn serve(&self, n: u8) -> (RaftServer, ListenerTask) {
         let is_older = self.is_older(n);
-        let server = RaftServer::new(Arc::new(Book {
+        let server = RaftServer::new(Arc::new(AddressBook {
             is_older,
             ..self.book.clone()
         }));
@@ -177,7 +177,7 @@ impl Cluster {
                 });
             }
         });
-        (server, Door(door))
+        (server, ListenerTask(door))
     }
 
     /// Routes new connections to node `n` through a proxy that limits each to `rate` bytes per

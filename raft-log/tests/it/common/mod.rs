@@ -107,7 +107,7 @@ pub fn config(n: u8, role: Role) -> GroupConfig {
 
 /// The address book of a test cluster.
 #[derive(Clone, Default)]
-pub struct Book {
+pub struct AddressBook {
     places: Arc<Mutex<BTreeMap<NodeId, Place>>>,
     /// Nodes that are listed as belonging to the shard.
     pub known: Arc<Mutex<Vec<NodeId>>>,
@@ -119,7 +119,7 @@ pub struct Book {
     pub distance: Option<Duration>,
 }
 
-impl Book {
+impl AddressBook {
     pub fn put(&self, n: u8, addr: SocketAddr) {
         let place = Place {
             host: addr.ip().to_string(),
@@ -129,7 +129,7 @@ impl Book {
     }
 }
 
-impl Links for Book {
+impl Links for AddressBook {
     fn places(&self, node: &NodeId) -> Vec<Place> {
         self.places
             .lock()
@@ -175,13 +175,13 @@ impl Links for Book {
 
 /// A node's listener task.
 #[cfg(not(madsim))]
-pub struct Door(pub tokio::task::JoinHandle<()>);
+pub struct ListenerTask(pub tokio::task::JoinHandle<()>);
 
 pub struct Node {
     pub group: Group,
     pub server: RaftServer,
     #[cfg(not(madsim))]
-    pub door: Door,
+    pub door: ListenerTask,
     pub list: Arc<Mutex<List>>,
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_raft_log::disk::{Disk, MemDisk};
-use holdfast_raft_log::{Amends, GroupConfig, Role, StartError, find_damage, rebuild, salvage};
+use holdfast_raft_log::{Amendments, GroupConfig, Role, StartError, find_damage, rebuild, salvage};
 
-use crate::common::cluster::{Cluster, LONG, cut_early, run};
+use crate::common::cluster::{Cluster, LONG, compact_early, run};
 use crate::common::{Node, id, until};
 
 fn files(disk: &MemDisk, node: u8, extension: &str) -> Vec<PathBuf> {
@@ -47,7 +47,7 @@ async fn until_repaired(node: &Node, items: &[String]) {
 }
 
 fn scrub_often(config: &mut GroupConfig) {
-    cut_early(config);
+    compact_early(config);
     config.scrub_pause = Duration::from_millis(50);
 }
 
@@ -103,7 +103,7 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
 fn a_damaged_snapshot_or_segment_is_repaired_while_the_witness_is_away() {
     for extension in ["snapshot", "log"] {
         run(async {
-            let cluster = Cluster::new(cut_early);
+            let cluster = Cluster::new(compact_early);
             let [a, b, witness] = cluster.three(Role::Witness).await;
             a.write_many(150, 1000).await;
             until("the log is compacted", LONG, || {
@@ -169,7 +169,7 @@ fn the_only_member_refuses_to_start_until_it_is_rebuilt() {
 
         assert!(find_damage(&disk, &dir).await.unwrap().is_some());
         salvage(&disk, &dir).await.unwrap();
-        rebuild(&disk, &dir, &Amends::default()).await.unwrap();
+        rebuild(&disk, &dir, &Amendments::default()).await.unwrap();
         let a = cluster.start(0, Role::Data).await;
         until("it leads", LONG, || a.leadership().is_some()).await;
         assert_eq!(a.items(), ["first"]);
@@ -191,7 +191,7 @@ fn a_survivor_with_a_damaged_watermark_is_rebuilt() {
 
         assert!(find_damage(&disk, dir).await.unwrap().is_some());
         salvage(&disk, dir).await.unwrap();
-        rebuild(&disk, dir, &Amends::default()).await.unwrap();
+        rebuild(&disk, dir, &Amendments::default()).await.unwrap();
         let a = cluster.start(0, Role::Data).await;
         until("it leads", LONG, || a.leadership().is_some()).await;
         assert_eq!(a.items(), ["first"]);

@@ -167,7 +167,7 @@ fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
 
 /// A node that spends minutes loading a snapshot still counts towards the majority.
 #[test]
-fn a_member_whose_state_is_busy_votes() {
+fn member_votes_while_its_app_is_busy() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Data).await;
@@ -190,7 +190,7 @@ fn a_member_whose_state_is_busy_votes() {
 #[test]
 fn a_member_that_loads_a_snapshot_votes_and_takes_entries() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, c] = cluster.three(Role::Data).await;
         let before = c.group.status().appended;
         c.stop().await;
@@ -219,7 +219,7 @@ fn a_member_that_loads_a_snapshot_votes_and_takes_entries() {
 }
 
 #[test]
-fn a_busy_member_that_is_elected_has_another_one_lead() {
+fn busy_elected_member_transfers_leadership() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Data).await;
@@ -241,7 +241,7 @@ fn a_busy_member_that_is_elected_has_another_one_lead() {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_has_another_one_lead() {
+fn leader_with_a_hung_disk_transfers_leadership() {
     run(async {
         let cluster = Cluster::new(|config| config.backlog_bytes_max = 64 << 10);
         let disk = MemDisk::new();
@@ -282,7 +282,7 @@ fn a_leader_whose_disk_hangs_has_another_one_lead() {
 
 /// A dead leader's connections close. A merely silent leader is given twice as long.
 #[test]
-fn nobody_waits_longer_than_promised_for_a_leader_that_has_died() {
+fn failover_after_leader_death_waits_only_for_promises() {
     run(async {
         let cluster = Cluster::new(|config| {
             config.election_min = Duration::from_millis(3900);
@@ -334,7 +334,7 @@ fn the_leader_dies_and_another_takes_over_with_everything() {
 }
 
 #[test]
-fn a_campaign_does_not_wait_for_a_timeout_but_for_the_promises_to_a_living_leader() {
+fn campaign_skips_the_timeout_but_honors_promises() {
     run(async {
         let cluster = Cluster::new(|config| {
             config.election_min = Duration::from_millis(3600);

@@ -65,7 +65,7 @@ fn a_lease_is_no_longer_than_what_the_members_promise() {
 
 /// The others may have elected a leader that these two nodes cannot reach.
 #[test]
-fn a_leader_without_its_quorum_tells_a_replica_nothing() {
+fn leader_without_a_quorum_sends_no_fresh_commit_count() {
     run(async {
         let cluster = Cluster::new(|_| ());
         let [a, b, c] = cluster.three(Role::Witness).await;

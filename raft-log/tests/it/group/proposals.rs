@@ -61,7 +61,7 @@ impl App for Rereader {
 }
 
 #[test]
-fn what_is_being_applied_can_be_read_and_what_cannot_be_applied_ends_the_group() {
+fn entries_are_readable_during_apply_and_apply_errors_stop_the_group() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let (server, door) = cluster.serve(0).await;
@@ -262,7 +262,7 @@ fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
 
 /// `WAITAOF` depends on the number of disks that have an entry.
 #[test]
-fn a_leader_knows_on_whose_disks_an_entry_is() {
+fn leader_counts_durable_copies_of_an_entry() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let disk = MemDisk::new();

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_raft_log::disk::Disk;
-use holdfast_raft_log::{Amends, ChangeError, Role};
+use holdfast_raft_log::{Amendments, ChangeError, Role};
 
 use crate::common::cluster::*;
 use crate::common::*;
 
 #[test]
-fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
+fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, c] = cluster.three(Role::Data).await;
         let leadership = a.leadership().unwrap();
         for i in 0..200 {
@@ -53,7 +53,7 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
         assert_eq!(found.node, id(1));
         assert_eq!(found.members.len(), 3);
         assert!(found.snapshot.is_some() && !found.lacks_committed());
-        holdfast_raft_log::rebuild(&disk, dir, &Amends::default())
+        holdfast_raft_log::rebuild(&disk, dir, &Amendments::default())
             .await
             .unwrap();
 
@@ -127,7 +127,7 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
 /// The excluded members' leader cannot reach the rebuilt shard, and would keep serving as long as
 /// its follower acknowledged it.
 #[test]
-fn who_was_given_up_follows_no_leader() {
+fn excluded_member_follows_no_leader() {
     run(async {
         let cluster = Cluster::new(|_| {});
         for node in cluster.three(Role::Data).await {
@@ -135,7 +135,7 @@ fn who_was_given_up_follows_no_leader() {
         }
         let disk: Arc<dyn Disk> = Arc::new(cluster.disk.clone());
         let rebuilt =
-            holdfast_raft_log::rebuild(&disk, Path::new("/node1"), &Amends::default()).await;
+            holdfast_raft_log::rebuild(&disk, Path::new("/node1"), &Amendments::default()).await;
         rebuilt.unwrap();
 
         let [ways_of_a, ways_of_c] = [cluster.apart(), cluster.apart()];

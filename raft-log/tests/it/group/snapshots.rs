@@ -11,10 +11,10 @@ use crate::common::cluster::*;
 use crate::common::*;
 
 #[test]
-fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
+fn log_is_compacted_and_a_new_member_gets_a_snapshot() {
     run(async {
         let cluster = Cluster::new(|config| {
-            cut_early(config);
+            compact_early(config);
             config.cache_bytes = 4 << 10;
         });
         let [a, b, c] = cluster.three(Role::Witness).await;
@@ -98,9 +98,9 @@ fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
 /// The snapshot is fully written, and then the log runs out of space. If each waited for the other,
 /// the node would deadlock.
 #[test]
-fn a_snapshot_gives_way_to_a_log_that_has_no_room() {
+fn snapshot_is_discarded_when_the_log_runs_out_of_space() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let a = cluster.one().await;
         assert!(a.write("first").await);
         let disk = &cluster.disk;
@@ -129,10 +129,10 @@ fn a_snapshot_gives_way_to_a_log_that_has_no_room() {
 }
 
 #[test]
-fn what_has_come_of_a_snapshot_is_removed_when_its_connection_ends() {
+fn partial_snapshot_is_removed_when_its_connection_closes() {
     run(async {
         let cluster = Cluster::new(|config| {
-            cut_early(config);
+            compact_early(config);
             config.cache_bytes = 4 << 10;
         });
         let a = cluster.one().await;
@@ -174,9 +174,9 @@ fn what_has_come_of_a_snapshot_is_removed_when_its_connection_ends() {
 
 /// Data damaged on one disk must not replace the intact data of other members.
 #[test]
-fn a_damaged_snapshot_is_written_anew_and_given_to_nobody() {
+fn damaged_snapshot_is_rewritten_and_never_installed() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, c] = cluster.three(Role::Witness).await;
         let leadership = a.leadership().unwrap();
         for i in 0..400 {
@@ -207,7 +207,7 @@ fn a_damaged_snapshot_is_written_anew_and_given_to_nobody() {
 #[test]
 fn the_witness_keeps_a_snapshot_for_a_data_node_that_stays_away() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, c] = cluster.three(Role::Witness).await;
         assert!(a.write("first").await);
         until("b follows", LONG, || b.items().len() == 1).await;
@@ -327,9 +327,9 @@ fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
 
 /// Sending a snapshot to another member may take hours.
 #[test]
-fn the_file_of_a_former_snapshot_goes_with_its_last_reader() {
+fn old_snapshot_file_is_removed_after_its_last_reader() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let a = cluster.one().await;
         assert!(a.write("first").await);
         a.group.request_snapshot();
@@ -352,9 +352,9 @@ fn the_file_of_a_former_snapshot_goes_with_its_last_reader() {
 
 /// The transfer can take hours on a slow network, and the log would keep growing during that time.
 #[test]
-fn a_leader_cuts_its_log_while_a_witness_gets_a_snapshot() {
+fn leader_compacts_its_log_while_a_witness_receives_a_snapshot() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, c] = cluster.three(Role::Witness).await;
         assert!(a.write(&"x".repeat(1 << 20)).await);
         until("b follows", LONG, || b.items().len() == 1).await;
@@ -381,9 +381,9 @@ fn a_leader_cuts_its_log_while_a_witness_gets_a_snapshot() {
 /// Continuing the transfer would waste the witness's disk space and the bandwidth of a slow
 /// network.
 #[test]
-fn a_witness_gets_no_more_of_a_snapshot_that_nobody_needs() {
+fn unneeded_snapshot_transfer_to_a_witness_is_aborted() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, c] = cluster.three(Role::Witness).await;
         for n in 0..8 {
             assert!(a.write(&format!("{n}:{}", "x".repeat(1 << 20))).await);
@@ -418,9 +418,9 @@ fn a_witness_gets_no_more_of_a_snapshot_that_nobody_needs() {
 /// Otherwise the fast witness could not compact its log during the slow transfer, and its disk
 /// would fill up.
 #[test]
-fn a_witness_gets_a_snapshot_though_another_one_is_behind_a_slow_network() {
+fn slow_witness_does_not_delay_snapshots_to_another() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let [a, b, slow] = cluster.three(Role::Witness).await;
         let quick = cluster.start(3, Role::Witness).await;
         quick.group.join(&[name(0)]).await.unwrap();
@@ -448,7 +448,7 @@ fn a_witness_gets_a_snapshot_though_another_one_is_behind_a_slow_network() {
 }
 
 #[test]
-fn a_witness_cuts_its_log_while_writes_go_on() {
+fn witness_compacts_its_log_under_continuous_writes() {
     run(async {
         let cluster = Cluster::new(|config| config.segment_bytes = 4 << 10);
         let [a, b, w] = cluster.three(Role::Witness).await;
@@ -474,7 +474,7 @@ fn a_witness_cuts_its_log_while_writes_go_on() {
 #[test]
 fn no_snapshot_is_taken_before_much_was_written() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let a = cluster.one().await;
         a.write_many(10, 1000).await;
         // The log size is checked five times per second.

@@ -13,7 +13,7 @@ use crate::common::cluster::*;
 use crate::common::*;
 
 #[test]
-fn one_node_alone_writes_restarts_and_goes_on() {
+fn single_node_writes_restarts_and_continues() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.start(0, Role::Data).await;
@@ -69,7 +69,7 @@ impl App for Unloadable {
 
 /// An immediate retry must not find the directory locked.
 #[test]
-fn a_start_that_fails_leaves_the_directory() {
+fn failed_start_releases_the_directory_lock() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
@@ -103,7 +103,7 @@ fn a_start_that_fails_leaves_the_directory() {
 
 /// The directory lock is also released when the failure is not caused by a snapshot.
 #[test]
-fn a_start_that_finds_a_damaged_file_leaves_the_directory() {
+fn start_with_a_damaged_file_releases_the_directory_lock() {
     run(async {
         let cluster = Cluster::new(|_| {});
         cluster.one().await.stop().await;

@@ -11,7 +11,7 @@ use crate::common::*;
 
 /// Witnesses need salted segments too, because their logs also contain client data.
 #[test]
-fn all_members_go_on_in_log_files_with_a_salt() {
+fn all_members_switch_to_salted_segments() {
     run(async {
         let cluster = Cluster::new(|config| config.level = 4);
         let [a, b, w] = cluster.three(Role::Witness).await;
@@ -35,7 +35,7 @@ fn all_members_go_on_in_log_files_with_a_salt() {
 /// Older versions do not encrypt their connections. Once all members do, an unencrypted peer may be
 /// an attacker posing as an older member.
 #[test]
-fn members_seal_their_connections_once_all_are_upgraded() {
+fn members_require_encryption_once_all_are_upgraded() {
     run(async {
         let cluster = Cluster::new(|config| config.level = 5);
         cluster.older.lock().unwrap().extend([0, 1, 2]);
@@ -65,7 +65,7 @@ fn members_seal_their_connections_once_all_are_upgraded() {
         // Give the older node an empty address book. It is simulated by this build, which would
         // encrypt its outgoing connections.
         let mut outdated = cluster.apart();
-        outdated.book = Book::default();
+        outdated.book = AddressBook::default();
         outdated.older.lock().unwrap().insert(0);
         let older = outdated.start(0, Role::Data).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -83,7 +83,7 @@ fn members_seal_their_connections_once_all_are_upgraded() {
 /// The others require encryption once it is removed, but it may ask about its membership only after
 /// that.
 #[test]
-fn the_last_member_of_an_earlier_version_hears_that_it_was_removed() {
+fn last_older_member_learns_of_its_removal() {
     run(async {
         let cluster = Cluster::new(|config| config.level = 5);
         cluster.older.lock().unwrap().insert(0);

@@ -28,7 +28,7 @@ async fn copy(from: &MemDisk, to: &MemDisk, dir: PathBuf) {
 }
 
 #[test]
-fn a_copy_of_a_member_stops_and_the_member_goes_on() {
+fn stale_copy_stops_and_the_member_continues() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Witness).await;
@@ -84,7 +84,7 @@ fn a_copy_of_a_member_stops_and_the_member_goes_on() {
 
 /// The copy has the member's entire log and incarnation history, so it looks like a normal restart.
 #[test]
-fn a_copy_of_a_member_that_runs_stops_however_young_it_is() {
+fn fresh_copy_of_a_running_member_stops() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Witness).await;
@@ -208,7 +208,7 @@ fn a_copy_that_was_taken_while_the_member_ran_stops() {
 
 /// A copy taken since the last report is indistinguishable from the member.
 #[test]
-fn members_say_every_moment_how_far_their_logs_reach_also_where_elections_take_long() {
+fn log_positions_are_reported_often_despite_long_election_timeouts() {
     run(async {
         let cluster = Cluster::new(|config| {
             config.election_min = Duration::from_secs(20);
@@ -233,7 +233,7 @@ fn members_say_every_moment_how_far_their_logs_reach_also_where_elections_take_l
 /// The copy was taken while the member was alone, so it contacts no peers and becomes leader before
 /// it learns of the others.
 #[test]
-fn a_copy_from_before_the_others_came_does_not_end_their_leader() {
+fn copy_of_a_former_sole_member_does_not_depose_the_leader() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let disk = MemDisk::new();

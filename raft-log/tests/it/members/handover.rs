@@ -55,7 +55,7 @@ async fn shard_with_a_slow_disk(cluster: &Cluster) -> ([Node; 3], MemDisk) {
 }
 
 #[test]
-fn a_leader_serves_again_whose_successor_failed_while_nobody_waited_for_it() {
+fn leader_resumes_after_an_abandoned_transfer_fails() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
@@ -101,7 +101,7 @@ fn a_second_transfer_waits_for_the_first_one() {
 /// Both transfers pass the initial check for a transfer in progress, because each first waits for a
 /// trial election.
 #[test]
-fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
+fn concurrent_transfers_are_serialized() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
@@ -162,7 +162,7 @@ fn a_leader_stays_until_its_successor_can_be_elected() {
 
 /// The other data node responds, but its outgoing connections fail, so it cannot be elected.
 #[test]
-fn a_leader_leaves_though_another_data_node_reaches_nobody() {
+fn leader_leaves_despite_a_data_node_without_outgoing_connections() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;

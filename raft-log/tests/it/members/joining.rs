@@ -47,7 +47,7 @@ fn a_node_that_lost_its_log_joins_as_a_new_member() {
 }
 
 #[test]
-fn a_node_that_starts_again_before_it_was_taken_in_can_still_join() {
+fn node_that_restarts_before_admission_can_still_join() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
@@ -69,7 +69,7 @@ fn a_node_that_starts_again_before_it_was_taken_in_can_still_join() {
 }
 
 #[test]
-fn whoever_leads_completes_the_joining_of_a_node_that_does_not_ask_any_more() {
+fn leader_completes_an_abandoned_join() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
@@ -91,9 +91,9 @@ fn whoever_leads_completes_the_joining_of_a_node_that_does_not_ask_any_more() {
 /// The node keeps retrying its join and has no log yet, so it is readmitted under the same member
 /// id.
 #[test]
-fn a_node_that_is_taken_in_anew_does_not_count_as_removed() {
+fn readmitted_node_does_not_count_as_removed() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let ([a, b, c], d, joining) = newcomer(&cluster, 200).await;
         a.group.remove_member(name(3)).await.unwrap();
         until("d is taken in anew", LONG, || ids(&a).contains(&id(3))).await;
@@ -114,7 +114,7 @@ fn a_node_that_is_taken_in_anew_does_not_count_as_removed() {
 #[test]
 fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let ([a, b, c], d, joining) = newcomer(&cluster, 200).await;
         let waits = || d.group.status().snapshot_waits;
         until("d knows that it waits", LONG, waits).await;
@@ -131,7 +131,7 @@ fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
 /// Only the node's own log lists it as a member. The leader that admitted it was lost before
 /// replicating that entry to the other voters.
 #[test]
-fn a_node_that_only_a_lost_leader_has_taken_in_learns_of_it() {
+fn node_admitted_only_by_a_lost_leader_learns_it_is_not_a_member() {
     run(async {
         let cluster = Cluster::new(|_| ());
         let [a, b, c] = cluster.three(Role::Data).await;
@@ -163,7 +163,7 @@ fn a_node_that_only_a_lost_leader_has_taken_in_learns_of_it() {
 #[test]
 fn a_node_that_loads_much_data_needs_no_second_snapshot() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let ([a, b, c], d, joining) = newcomer(&cluster, 1500).await;
         let covered = || a.group.latest_snapshot().map(|newest| newest.last.index);
         let loaded = covered();
@@ -218,7 +218,7 @@ fn many_entries_reach_a_member_behind_a_slow_network() {
 #[test]
 fn a_snapshot_reaches_a_member_behind_a_slow_network() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let a = cluster.one().await;
         a.write_many(200, 6000).await;
         a.group.request_snapshot();
@@ -240,9 +240,9 @@ fn a_snapshot_reaches_a_member_behind_a_slow_network() {
 
 /// Each attempt would fill the disk, which other writers share.
 #[test]
-fn a_snapshot_is_not_written_where_there_is_no_room_for_it() {
+fn snapshot_is_not_received_without_enough_disk_space() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let a = cluster.one().await;
         a.write_many(200, 6000).await;
         a.group.request_snapshot();

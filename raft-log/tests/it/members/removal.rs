@@ -38,7 +38,7 @@ fn a_member_that_was_removed_while_it_was_away_learns_of_it() {
 /// The first removal attempt gets no response. Before the retry, the node is removed by another
 /// request and rejoins.
 #[test]
-fn a_removal_that_takes_long_spares_a_member_that_has_joined_since() {
+fn slow_removal_spares_a_rejoined_node() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
@@ -75,7 +75,7 @@ fn a_removal_that_takes_long_spares_a_member_that_has_joined_since() {
 
 /// All members listed in its log have since left the shard.
 #[test]
-fn a_member_that_was_removed_learns_of_it_from_those_that_came_later() {
+fn removed_member_learns_of_it_from_newer_members() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Data).await;
@@ -146,9 +146,9 @@ fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
 
 /// Its log does not list it as a member yet, and it receives no further entries.
 #[test]
-fn a_node_that_was_removed_while_it_learned_the_log_learns_of_it() {
+fn node_removed_while_catching_up_learns_of_it() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let ([a, b, c], d, joining) = newcomer(&cluster, 200).await;
         joining.abort();
         // Wait for its last join request to complete.
@@ -175,9 +175,9 @@ fn a_node_that_was_removed_while_it_learned_the_log_learns_of_it() {
 /// The node has no disk space for its first snapshot. If these requests did nothing, it would stay
 /// a learner, and the operator would get OK for a removal that never happened.
 #[test]
-fn a_node_can_remove_others_and_leave_before_its_log_names_anybody() {
+fn node_with_an_empty_log_can_remove_others_and_leave() {
     run(async {
-        let cluster = Cluster::new(cut_early);
+        let cluster = Cluster::new(compact_early);
         let a = cluster.one().await;
         a.write_many(200, 6000).await;
         a.group.request_snapshot();
@@ -191,7 +191,7 @@ fn a_node_can_remove_others_and_leave_before_its_log_names_anybody() {
         let group = b.group.clone();
         let joining = tokio::spawn(async move { group.join(&[name(0)]).await });
         until("b knows that it is taken in", LONG, || {
-            b.group.is_being_taken_in()
+            b.group.is_being_admitted()
         })
         .await;
         joining.abort();

@@ -13,7 +13,7 @@ use crate::common::cluster::*;
 use crate::common::*;
 
 #[test]
-fn a_member_that_is_down_is_called_now_and_then() {
+fn reconnects_to_a_down_member_are_rate_limited() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Witness).await;
@@ -49,7 +49,7 @@ fn a_member_that_lost_the_secret_learns_it_again() {
 }
 
 #[test]
-fn a_member_votes_that_missed_a_change_and_of_whose_members_none_is_left() {
+fn member_votes_after_all_its_known_peers_are_gone() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Witness).await;
@@ -73,7 +73,7 @@ fn a_member_votes_that_missed_a_change_and_of_whose_members_none_is_left() {
 /// There is no leader, so the member checks its membership with a node that is not in its log. That
 /// node does not respond.
 #[test]
-fn a_member_greets_others_while_it_asks_whether_it_is_one() {
+fn membership_check_does_not_block_greetings() {
     run(async {
         let cluster = Cluster::new(|_| {});
         for node in cluster.three(Role::Witness).await {
@@ -97,7 +97,7 @@ fn a_member_greets_others_while_it_asks_whether_it_is_one() {
 /// A shard of three has lost a node. Its replacement is promoted and immediately fails. The
 /// remaining two would not be a majority of four.
 #[test]
-fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
+fn shard_survives_the_failure_of_a_replacement_node() {
     run(async {
         let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
         let [a, b, c] = cluster.three(Role::Data).await;
@@ -128,7 +128,7 @@ fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
 
 /// The member was demoted while offline, and all the members it knew have been replaced.
 #[test]
-fn a_member_without_a_vote_comes_back_to_nodes_that_it_has_never_met() {
+fn demoted_member_returns_to_an_entirely_new_membership() {
     run(async {
         let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
         let [a, b, c] = cluster.three(Role::Data).await;
@@ -164,7 +164,7 @@ fn a_member_without_a_vote_comes_back_to_nodes_that_it_has_never_met() {
 /// The absent member's vote went to another node, and a third node has since left. If one of the
 /// two remaining voters is lost, the shard must resume as soon as the absent member returns.
 #[test]
-fn a_member_that_is_away_has_a_vote_where_only_two_others_have_one() {
+fn absent_learner_is_promoted_when_only_two_voters_remain() {
     run(async {
         let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
         let [a, b, c] = cluster.three(Role::Witness).await;

@@ -9,7 +9,7 @@ use crate::common::cluster::*;
 use crate::common::*;
 
 /// Joins node 1 to the shard, and stops it before it learns of its promotion.
-async fn promote_unheard(cluster: &Cluster, a: &Node) {
+async fn promote_while_offline(cluster: &Cluster, a: &Node) {
     let voters = a.group.status().all_voters().count();
     let b = cluster.start(1, Role::Data).await;
     let group = b.group.clone();
@@ -34,7 +34,7 @@ fn a_node_that_missed_its_promotion_gets_from_the_witness_what_it_lacks() {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
         let w = cluster.join(2, Role::Witness).await;
-        promote_unheard(&cluster, &a).await;
+        promote_while_offline(&cluster, &a).await;
         assert!(a.write("x").await);
         a.stop().await;
         let b = cluster.start(1, Role::Data).await;
@@ -46,12 +46,12 @@ fn a_node_that_missed_its_promotion_gets_from_the_witness_what_it_lacks() {
 }
 
 #[test]
-fn a_node_votes_that_all_stopped_before_it_heard_of_its_vote() {
+fn node_that_missed_its_promotion_votes_after_a_full_restart() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
         assert!(a.write("x").await);
-        promote_unheard(&cluster, &a).await;
+        promote_while_offline(&cluster, &a).await;
         a.stop().await;
         let a = cluster.start(0, Role::Data).await;
         let b = cluster.start(1, Role::Data).await;
@@ -72,7 +72,7 @@ fn a_node_votes_that_all_stopped_before_it_heard_of_its_vote() {
 /// The voter responds but lags, as after a restart. If another voter were stopped now, nothing
 /// could be committed until it has caught up.
 #[test]
-fn a_voter_that_lacks_much_of_the_log_is_none_to_spare() {
+fn lagging_voter_is_not_a_spare_voter() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;
@@ -99,7 +99,7 @@ fn a_voter_that_lacks_much_of_the_log_is_none_to_spare() {
 
 /// The member responds and lacks only one entry, but could not accept a membership entry either.
 #[test]
-fn no_change_counts_on_a_member_whose_disk_is_full() {
+fn membership_change_does_not_rely_on_a_member_with_a_full_disk() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let a = cluster.one().await;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long slots must stay unowned before the operator adopts them, in µs.
-const NOBODYS_US: u64 = 10_000_000;
+const UNOWNED_US: u64 = 10_000_000;
 
 /// Returns the ID of the last log entry on a stopped node's disk, which `rebuild-shard` uses to
 /// rank the nodes.
@@ -133,7 +133,7 @@ impl Operator<'_> {
                             ("put-aside" | "rebuilt", false) => {
                                 is_nobodys = true;
                                 let since_us = *nobodys_since.get_or_insert(self.world.now_us());
-                                if self.world.now_us() < since_us + NOBODYS_US {
+                                if self.world.now_us() < since_us + UNOWNED_US {
                                     continue;
                                 }
                                 let words = ["CLUSTER", "ADOPTHELDSLOTS", &name];

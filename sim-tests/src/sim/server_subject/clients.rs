@@ -6,7 +6,7 @@
 use crate::check::model::{Op, Ret};
 use crate::record::Outcome;
 use crate::rng::Rng;
-use crate::sim::cluster_client::{Meaning, PATIENCE, PORT, meaning, number, ret, words};
+use crate::sim::cluster_client::{Meaning, PORT, REPLY_TIMEOUT, meaning, number, ret, words};
 use crate::sim::resp::{Conn, NoReply, argv, text};
 use crate::sim::workload::{FINISHER, Kind, Service};
 use crate::sim::world::World;
@@ -39,7 +39,7 @@ type Words = Vec<String>;
 
 /// How a client discovers the server.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Way {
+enum Discovery {
     One(usize),
     Any,
     Sentinel,
@@ -57,7 +57,7 @@ struct Client {
     world: World,
     number: usize,
     rng: Rng,
-    way: Way,
+    way: Discovery,
     conn: Option<Conn>,
     /// Counter for generating unique echo tokens.
     echoes: u64,
@@ -114,7 +114,7 @@ impl Clients {
             world: self.world.clone(),
             number,
             rng: self.root.derive("of a server", number as u64),
-            way: Way::Any,
+            way: Discovery::Any,
             conn: None,
             echoes: 0,
         })
@@ -144,7 +144,7 @@ impl Service for Clients {
         if number == FINISHER {
             // Spread the final operations over all nodes, since each must serve clients after
             // healing.
-            let way = Way::One(object as usize % self.world.plan.nodes());
+            let way = Discovery::One(object as usize % self.world.plan.nodes());
             if client.way != way {
                 (client.way, client.conn) = (way, None);
             }
@@ -164,17 +164,17 @@ impl Client {
         let nodes = self.world.plan.nodes();
         if self.number != FINISHER && self.rng.chance(0.3) {
             self.way = match self.rng.below(4) {
-                0 => Way::Any,
-                1 => Way::Sentinel,
-                _ => Way::One(self.rng.index(nodes)),
+                0 => Discovery::Any,
+                1 => Discovery::Sentinel,
+                _ => Discovery::One(self.rng.index(nodes)),
             };
         }
         let node = match self.way {
-            Way::One(node) => node,
+            Discovery::One(node) => node,
             _ => self.rng.index(nodes),
         };
         let mut addr = SocketAddr::new(self.world.machine(node).ip(), PORT);
-        if self.way != Way::Sentinel {
+        if self.way != Discovery::Sentinel {
             return Ok(addr);
         }
         addr.set_port(SENTINEL_PORT);
@@ -288,7 +288,7 @@ impl Client {
             }
             op => sent.extend(commands(object, op)),
         }
-        let reply = match self.call(&sent, PATIENCE).await {
+        let reply = match self.call(&sent, REPLY_TIMEOUT).await {
             Ok(mut replies) => replies.pop(),
             Err(NoReply::Sent) if !op.is_read() => return Outcome::Unknown,
             Err(_) => return Outcome::Refused,
@@ -296,7 +296,7 @@ impl Client {
         let reply = match (op, reply) {
             (_, None) => return Outcome::Unknown,
             // Drop the replies to the interleaved `SELECT` commands.
-            (Op::Txn(_), Some(Reply::Array(items))) if meaning_of_all(&items) => {
+            (Op::Txn(_), Some(Reply::Array(items))) if has_no_errors(&items) => {
                 Reply::Array(items.into_iter().skip(1).step_by(2).collect())
             }
             (_, Some(reply)) => reply,
@@ -326,7 +326,7 @@ impl Client {
             argv(&["WATCH", &name]),
             argv(&["GET", &name]),
         ];
-        let value = match self.call(&look, PATIENCE).await.as_deref() {
+        let value = match self.call(&look, REPLY_TIMEOUT).await.as_deref() {
             Ok([_, watched, Reply::Null]) if watched.is_ok() => Some(0),
             Ok([_, watched, value]) if watched.is_ok() => number(value),
             _ => None,
@@ -342,7 +342,7 @@ impl Client {
             argv(&["SET", &name, &next]),
             argv(&["EXEC"]),
         ];
-        match self.call(&change, PATIENCE).await.as_deref() {
+        match self.call(&change, REPLY_TIMEOUT).await.as_deref() {
             Ok([.., Reply::Null]) => Outcome::Refused,
             Ok([.., reply]) => {
                 let is_done =
@@ -356,6 +356,6 @@ impl Client {
 }
 
 /// Returns whether a transaction's replies contain no errors.
-fn meaning_of_all(items: &[Reply]) -> bool {
+fn has_no_errors(items: &[Reply]) -> bool {
     !items.iter().any(|item| matches!(item, Reply::Error(_)))
 }

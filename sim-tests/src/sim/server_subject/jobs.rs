@@ -7,7 +7,7 @@ use super::clients::Clients;
 use crate::check::model::Ret;
 use crate::record::Outcome;
 use crate::rng::Rng;
-use crate::sim::cluster_client::{Meaning, PATIENCE, meaning, number};
+use crate::sim::cluster_client::{Meaning, REPLY_TIMEOUT, meaning, number};
 use crate::sim::resp::{NoReply, argv, text};
 use crate::sim::world::World;
 use holdfast_resp::reply::Reply;
@@ -20,7 +20,7 @@ use std::time::Duration;
 /// The history ID of the first job client.
 const FIRST: usize = 60;
 /// Numbers of producers and consumers.
-const MAKERS: usize = 2;
+const PRODUCERS: usize = 2;
 const WORKERS: usize = 4;
 const POPPED: &str = "jobs:popped";
 const MOVED: &str = "jobs:moved";
@@ -71,12 +71,12 @@ impl Jobs {
     pub fn start(&self, root: &Rng) -> Vec<JoinHandle<()>> {
         let start = |n: usize| {
             let (it, rng) = (self.clone(), root.derive("jobs", n as u64));
-            match n < MAKERS {
+            match n < PRODUCERS {
                 true => spawn(it.make(FIRST + n, rng)),
                 false => spawn(it.work(FIRST + n, rng)),
             }
         };
-        (0..MAKERS + WORKERS).map(start).collect()
+        (0..PRODUCERS + WORKERS).map(start).collect()
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -94,7 +94,7 @@ impl Jobs {
             }
             let job = client as u64 * 1_000_000 + n;
             let push = argv(&["RPUSH", queue_of(job), &job.to_string()]);
-            let told = self.clients.call(client, &[push], PATIENCE).await;
+            let told = self.clients.call(client, &[push], REPLY_TIMEOUT).await;
             let outcome = match told.as_deref() {
                 Ok([reply]) => match meaning(reply) {
                     Meaning::Answer => {
@@ -135,7 +135,7 @@ impl Jobs {
             // Occasionally use a short timeout, so that the client disconnects while blocked.
             let patience = match rng.below(20) {
                 0 => Duration::from_millis(100),
-                _ => PATIENCE,
+                _ => REPLY_TIMEOUT,
             };
             let told = self.clients.call(client, &[words], patience).await;
             let is_open = match told.as_deref() {
@@ -179,7 +179,10 @@ impl Jobs {
         let lists = [POPPED, MOVED, TAKEN].map(|list| argv(&["LRANGE", list, "0", "-1"]));
         let deadline = self.world.now_us() + READ_US;
         let [popped, moved, taken] = loop {
-            let told = self.clients.call(FIRST + MAKERS, &lists, PATIENCE).await;
+            let told = self
+                .clients
+                .call(FIRST + PRODUCERS, &lists, REPLY_TIMEOUT)
+                .await;
             if let Ok(lists @ [Reply::Array(_), Reply::Array(_), Reply::Array(_)]) = told.as_deref()
             {
                 break [0, 1, 2].map(|at| numbers(&lists[at]));

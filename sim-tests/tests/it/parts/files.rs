@@ -31,7 +31,7 @@ fn simulate<F: Future<Output = ()>>(
 }
 
 #[test]
-fn what_a_log_has_synced_survives_a_crash() {
+fn synced_aof_data_survives_a_crash() {
     for seed in 0..20 {
         simulate(seed, |disk, files| async move {
             let path = Path::new("/data/log");
@@ -55,7 +55,7 @@ fn what_a_log_has_synced_survives_a_crash() {
 /// After a failed sync, reads return data that is not on disk and the next sync succeeds, so the
 /// data must be rewritten.
 #[test]
-fn what_is_written_back_survives_a_crash() {
+fn data_rewritten_after_failed_sync_survives_a_crash() {
     for seed in 0..20 {
         simulate(seed, |disk, files| async move {
             let path = Path::new("/data/log");
@@ -77,7 +77,7 @@ fn what_is_written_back_survives_a_crash() {
 }
 
 #[test]
-fn a_file_that_was_cut_off_replaces_nothing() {
+fn interrupted_transfer_keeps_the_old_file() {
     for is_whole in [false, true] {
         simulate(1, move |_, files| async move {
             let names = ["/data/dump.rdb", "/data/temp.rdb"].map(PathBuf::from);

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Mistake {
+enum InjectedBug {
     None,
     /// Occasionally drops an acknowledged write.
     Loses,
@@ -32,7 +32,7 @@ type Inner = (Rng, BTreeMap<u32, State>, BTreeMap<u32, State>);
 
 #[derive(Clone)]
 struct Store {
-    mistake: Mistake,
+    mistake: InjectedBug,
     inner: Arc<Mutex<Inner>>,
 }
 
@@ -53,15 +53,15 @@ impl Service for Store {
             let state = states.entry(object).or_default();
             let before = state.clone();
             let ret = match self.mistake {
-                Mistake::Stale if wrong && op.is_read() => {
+                InjectedBug::Stale if wrong && op.is_read() => {
                     old.get(&object).cloned().unwrap_or_default().run(op)
                 }
                 _ => state.run(op),
             };
             match self.mistake {
-                Mistake::Loses if wrong => *state = before,
-                Mistake::Twice if wrong => drop(state.run(op)),
-                Mistake::Dirty if wrong && op.is_read() => {
+                InjectedBug::Loses if wrong => *state = before,
+                InjectedBug::Twice if wrong => drop(state.run(op)),
+                InjectedBug::Dirty if wrong && op.is_read() => {
                     *state = old.get(&object).cloned().unwrap_or_default()
                 }
                 _ => {}
@@ -77,7 +77,7 @@ impl Service for Store {
     }
 }
 
-fn problems(seed: u64, mistake: Mistake) -> Vec<String> {
+fn problems(seed: u64, mistake: InjectedBug) -> Vec<String> {
     let record = Recorder::new();
     let recorder = record.clone();
     std::thread::spawn(move || {
@@ -118,10 +118,10 @@ fn problems(seed: u64, mistake: Mistake) -> Vec<String> {
 }
 
 #[test]
-fn a_right_store_passes() {
+fn a_correct_store_passes() {
     for seed in 0..12 {
         assert_eq!(
-            problems(seed, Mistake::None),
+            problems(seed, InjectedBug::None),
             Vec::<String>::new(),
             "seed {seed}"
         );
@@ -129,12 +129,12 @@ fn a_right_store_passes() {
 }
 
 #[test]
-fn wrong_stores_are_caught() {
+fn buggy_stores_are_caught() {
     for mistake in [
-        Mistake::Loses,
-        Mistake::Stale,
-        Mistake::Twice,
-        Mistake::Dirty,
+        InjectedBug::Loses,
+        InjectedBug::Stale,
+        InjectedBug::Twice,
+        InjectedBug::Dirty,
     ] {
         let caught = (0..4)
             .filter(|seed| !problems(*seed, mistake).is_empty())
@@ -146,7 +146,7 @@ fn wrong_stores_are_caught() {
 /// Runs the real executor, driver and commands in one process without a log. The clients' history
 /// must be linearizable.
 #[test]
-fn one_server_by_itself() {
+fn standalone_server_is_linearizable() {
     let run = |seed: u64| {
         let record = Recorder::new();
         let recorder = record.clone();

@@ -10,7 +10,7 @@ const JOB: JobId = JobId([0xca; 20]);
 const STEP_MS: u64 = 100;
 
 /// Parameters that determine how long a migration takes.
-struct Course {
+struct Scenario {
     keys: u64,
     /// Seconds between two snapshot keys.
     key_s: u64,
@@ -39,7 +39,7 @@ impl World {
     }
 
     /// Migrates slot 0 from shard 0 to shard 1. Returns the duration in seconds.
-    fn move_calmly(&mut self, course: &Course) -> Result<u64, String> {
+    fn migrate_without_faults(&mut self, course: &Scenario) -> Result<u64, String> {
         self.healing = true;
         for id in 1..=course.keys {
             self.execute(0, 0, id, true);
@@ -107,7 +107,7 @@ fn a_move_may_take_as_long_as_it_needs() {
         (3, 2, 1, 20),
         (20, silence_s / 4, 1, 2),
     ] {
-        let course = Course {
+        let course = Scenario {
             keys,
             key_s,
             held_s,
@@ -115,7 +115,7 @@ fn a_move_may_take_as_long_as_it_needs() {
         };
         let mut world = World::new(0, None);
         let what = format!("{keys} keys, one in {key_s} s, {writes} writes, held for {held_s} s");
-        let s = match world.move_calmly(&course) {
+        let s = match world.migrate_without_faults(&course) {
             Ok(s) => s,
             Err(error) => panic!("{what}: {error}"),
         };

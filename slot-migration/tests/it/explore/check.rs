@@ -28,7 +28,7 @@ pub fn always(world: &World) -> Result<(), String> {
         for (n, &one) in owners.iter().enumerate() {
             if owners[..n]
                 .iter()
-                .any(|&other| epoch(one).is_kin_of(epoch(other)))
+                .any(|&other| epoch(one).has_same_assignment(epoch(other)))
             {
                 return Err(format!(
                     "slot {slot} is owned by {owners:?}{}",
@@ -122,7 +122,7 @@ pub fn healed(world: &World) -> Result<(), String> {
         let mut owners = world.shards.iter().filter(|s| s.slots.owns(*slot));
         let epoch = owners.next().map(|s| s.slots.epoch(*slot));
         if committed().filter(|a| a.taken == taken).count() == 1
-            && epoch.is_none_or(|epoch| !epoch.is_kin_of(SlotEpoch::taken(taken, by)))
+            && epoch.is_none_or(|epoch| !epoch.has_same_assignment(SlotEpoch::taken(taken, by)))
         {
             return Err(format!(
                 "slot {slot} was last assigned to {by} under {taken}, and is owned under {epoch:?}{}",

@@ -8,7 +8,9 @@ use holdfast_slot_migration::{
     Request, RequestId, SlotEpochs, SlotRecord, SourceAction, TargetAction,
 };
 
-use super::world::{Asker, Back, Data, Entry, Item, Link, Mistake, Packet, World, limits, node_id};
+use super::world::{
+    Asker, Back, Data, Entry, InjectedBug, Item, Link, Packet, World, limits, node_id,
+};
 
 fn index(shard: ShardId) -> usize {
     usize::from(shard.0[0]) - 1
@@ -45,7 +47,7 @@ impl World {
                 .links
                 .iter()
                 .any(|l| l.job == job && l.from == shard && l.slots.contains(slot));
-            if tapped && self.mistake != Some(Mistake::NoTap) {
+            if tapped && self.mistake != Some(InjectedBug::NoTap) {
                 self.stream(shard, job, slot, id);
             }
         }
@@ -307,7 +309,7 @@ impl World {
         match item {
             Item::Establish => {
                 let epochs = match self.mistake {
-                    Some(Mistake::HandOffWithNewEpoch) => {
+                    Some(InjectedBug::HandOffWithNewEpoch) => {
                         self.cluster_epoch += 1;
                         let by = super::world::shard_id(to);
                         SlotEpochs::uniform(&slots, SlotEpoch::taken(self.cluster_epoch, by))
@@ -328,7 +330,8 @@ impl World {
             }
             Item::Data(slot, id) => {
                 let s = &self.shards[to];
-                let gated = s.gated.contains(&job) && self.mistake != Some(Mistake::DataAfterAbort);
+                let gated =
+                    s.gated.contains(&job) && self.mistake != Some(InjectedBug::DataAfterAbort);
                 if !gated && s.imports.contains_key(&job) {
                     self.append(
                         to,
@@ -432,7 +435,7 @@ impl World {
                     }
                     return;
                 }
-                if self.mistake == Some(Mistake::AnswerUncommitted)
+                if self.mistake == Some(InjectedBug::AnswerUncommitted)
                     && let Request::Outcome(job) = request
                     && self.shards[to].slots.outcome(job) == JobOutcome::Undecided
                 {
@@ -554,7 +557,8 @@ impl World {
                                 .get(&slot)
                                 .is_some_and(|k| !k.is_empty())
                         };
-                        if slots.iter().any(keys) && self.mistake != Some(Mistake::GiveWithKeys) {
+                        if slots.iter().any(keys) && self.mistake != Some(InjectedBug::GiveWithKeys)
+                        {
                             let now = self.now();
                             let m = &mut self.shards[shard].migrations;
                             m.on_grant(job, now, |it| it.on_refused("keys are left"));
@@ -570,7 +574,7 @@ impl World {
                 },
                 Action::Reply(id, answer) => {
                     if let Some((_, to, term, asker)) = self.asked.remove(&id) {
-                        self.judge_answer(shard, to, asker, &answer);
+                        self.check_answer(shard, to, asker, &answer);
                         self.net.push(Packet::Reply {
                             to,
                             term,
@@ -585,7 +589,7 @@ impl World {
 
     /// Checks that an answer reflects committed state. Otherwise the peer would discard state that
     /// it still needs.
-    fn judge_answer(
+    fn check_answer(
         &mut self,
         shard: usize,
         to: usize,
@@ -631,7 +635,7 @@ impl World {
                 let decides = matches!(record, SlotRecord::HandOff { .. });
                 if decides
                     && !self.shards[shard].paused.contains_key(&job)
-                    && self.mistake != Some(Mistake::NoPause)
+                    && self.mistake != Some(InjectedBug::NoPause)
                 {
                     self.broken = Some("a hand-off is proposed without a pause".into());
                 }
@@ -702,7 +706,7 @@ impl World {
                 let Some(slots) = s.migrations.source_job(job).map(|it| it.slots().clone()) else {
                     return;
                 };
-                if self.mistake != Some(Mistake::NoPause) {
+                if self.mistake != Some(InjectedBug::NoPause) {
                     s.paused.insert(job, slots);
                 }
                 let position = s.streamed.get(&job).copied().unwrap_or(0);
@@ -750,7 +754,7 @@ impl World {
                     link.back.push_back(Back::Message(message));
                 }
             }
-            TargetAction::CloseLink if self.mistake == Some(Mistake::DataAfterAbort) => {}
+            TargetAction::CloseLink if self.mistake == Some(InjectedBug::DataAfterAbort) => {}
             TargetAction::CloseLink => {
                 if let Some(link) = self.link(shard, job) {
                     link.to_open = false;
@@ -758,8 +762,8 @@ impl World {
             }
             TargetAction::Ask { source, .. } => {
                 let by_itself = match self.mistake {
-                    Some(Mistake::AdoptInDoubt) => Some(JobOutcome::HandedOff),
-                    Some(Mistake::AbortInDoubt) => Some(JobOutcome::Aborted),
+                    Some(InjectedBug::AdoptInDoubt) => Some(JobOutcome::HandedOff),
+                    Some(InjectedBug::AbortInDoubt) => Some(JobOutcome::Aborted),
                     _ => None,
                 };
                 match by_itself {

@@ -13,10 +13,10 @@ mod driver;
 mod operator;
 mod world;
 
-use world::{Mistake, World};
+use world::{InjectedBug, World};
 
 /// Runs one seed, and returns its statistics or the violated invariant.
-fn run(seed: u64, mistake: Option<Mistake>) -> Result<world::Figures, String> {
+fn run(seed: u64, mistake: Option<InjectedBug>) -> Result<world::Stats, String> {
     let mut world = World::new(seed, mistake);
     for _ in 0..1500 {
         world.step();
@@ -38,7 +38,7 @@ fn seeds() -> std::ops::Range<u64> {
 
 #[test]
 fn slots_end_on_one_side_with_every_acknowledged_write() {
-    let mut sum = world::Figures::default();
+    let mut sum = world::Stats::default();
     for seed in seeds() {
         match run(seed, None) {
             Ok(figures) => sum.add(&figures),
@@ -62,8 +62,8 @@ fn slots_end_on_one_side_with_every_acknowledged_write() {
 /// per 100 seeds: `AdoptInDoubt` 44, `AnswerUncommitted` 3, `NoPause` 38, `DataAfterAbort` 27,
 /// `AbortInDoubt` 15, `NoTap` 54, `GiveWithKeys` 26.
 #[test]
-fn planted_mistakes_are_caught() {
-    for mistake in Mistake::ALL {
+fn injected_bugs_are_caught() {
+    for mistake in InjectedBug::ALL {
         let caught = (0..300).find(|&seed| run(seed, Some(mistake)).is_err());
         println!("{mistake:?}: first caught by seed {caught:?}");
         assert!(caught.is_some(), "{mistake:?} was never caught");

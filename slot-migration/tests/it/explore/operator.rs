@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use holdfast_ids::{JobId, SETTLED, ShardId, SlotEpoch, SlotRanges};
 use holdfast_slot_migration::{Applied, Claimed, ShardSlots, SlotRecord};
 
-use super::world::{Assignment, Data, Entry, Mistake, SLOTS, World, shard_id};
+use super::world::{Assignment, Data, Entry, InjectedBug, SLOTS, World, shard_id};
 
 /// The claims that a shard knows of: for each slot, the greatest epoch and its owner.
 pub type Heard = BTreeMap<u16, (SlotEpoch, ShardId)>;
@@ -25,7 +25,8 @@ impl World {
     pub fn serves(&self, shard: usize, slot: u16) -> bool {
         let s = &self.shards[shard];
         let newer = || claimed(&s.heard).any(|it| it.slot == slot && s.slots.is_outranked_by(&it));
-        s.up && s.slots.owns(slot) && (self.mistake == Some(Mistake::ServeOutranked) || !newer())
+        s.up && s.slots.owns(slot)
+            && (self.mistake == Some(InjectedBug::ServeOutranked) || !newer())
     }
 
     /// Returns whether other shards can reach the shard's primary.
@@ -108,7 +109,7 @@ impl World {
     /// Proposes the records that give up slots to which another shard has a newer claim.
     fn put_aside(&mut self, shard: usize) {
         let s = &self.shards[shard];
-        if !s.up || self.mistake == Some(Mistake::KeepOutranked) {
+        if !s.up || self.mistake == Some(InjectedBug::KeepOutranked) {
             return;
         }
         let claimed: Vec<Claimed> = claimed(&s.heard).collect();
@@ -120,7 +121,7 @@ impl World {
 
     /// Returns an epoch above all that the cluster has seen.
     fn draw_epoch(&mut self) -> u64 {
-        if self.mistake != Some(Mistake::TakeWithoutRaising) {
+        if self.mistake != Some(InjectedBug::TakeWithoutRaising) {
             self.cluster_epoch += 1;
         }
         self.cluster_epoch
@@ -230,7 +231,7 @@ impl World {
             }
             (_, Applied::PutAside(_, aside)) => {
                 self.figures.put_aside += 1;
-                if self.mistake == Some(Mistake::DropOutranked) {
+                if self.mistake == Some(InjectedBug::DropOutranked) {
                     self.drop_keys(shard, &aside.slots);
                 }
                 return;

@@ -16,7 +16,7 @@ pub const SLOTS: u16 = 6;
 
 /// A bug injected into the driver, to verify that the checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mistake {
+pub enum InjectedBug {
     /// The target adopts an in-doubt job without querying the source.
     AdoptInDoubt,
     /// The source answers "aborted" about an undecided job without committing that first.
@@ -43,20 +43,20 @@ pub enum Mistake {
     HandOffWithNewEpoch,
 }
 
-impl Mistake {
-    pub const ALL: [Mistake; 12] = [
-        Mistake::AdoptInDoubt,
-        Mistake::AnswerUncommitted,
-        Mistake::NoPause,
-        Mistake::DataAfterAbort,
-        Mistake::AbortInDoubt,
-        Mistake::NoTap,
-        Mistake::GiveWithKeys,
-        Mistake::ServeOutranked,
-        Mistake::KeepOutranked,
-        Mistake::DropOutranked,
-        Mistake::TakeWithoutRaising,
-        Mistake::HandOffWithNewEpoch,
+impl InjectedBug {
+    pub const ALL: [InjectedBug; 12] = [
+        InjectedBug::AdoptInDoubt,
+        InjectedBug::AnswerUncommitted,
+        InjectedBug::NoPause,
+        InjectedBug::DataAfterAbort,
+        InjectedBug::AbortInDoubt,
+        InjectedBug::NoTap,
+        InjectedBug::GiveWithKeys,
+        InjectedBug::ServeOutranked,
+        InjectedBug::KeepOutranked,
+        InjectedBug::DropOutranked,
+        InjectedBug::TakeWithoutRaising,
+        InjectedBug::HandOffWithNewEpoch,
     ];
 }
 
@@ -155,7 +155,7 @@ pub struct Assignment {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct Stats {
     pub hand_offs: u64,
     pub adopted_after_failover: u64,
     pub aborted: u64,
@@ -166,8 +166,8 @@ pub struct Figures {
     pub put_aside: u64,
 }
 
-impl Figures {
-    pub fn add(&mut self, other: &Figures) {
+impl Stats {
+    pub fn add(&mut self, other: &Stats) {
         self.hand_offs += other.hand_offs;
         self.adopted_after_failover += other.adopted_after_failover;
         self.aborted += other.aborted;
@@ -181,7 +181,7 @@ impl Figures {
 
 pub struct World {
     rng: u64,
-    pub mistake: Option<Mistake>,
+    pub mistake: Option<InjectedBug>,
     pub now_ms: u64,
     pub shards: Vec<Shard>,
     pub links: Vec<Link>,
@@ -200,7 +200,7 @@ pub struct World {
     /// Whether shards can be lost. True for half of the seeds, so that the other half can run long
     /// handoffs.
     loses_shards: bool,
-    pub figures: Figures,
+    pub figures: Stats,
     /// Number of `ACK`s sent by sources and by targets.
     pub acks: [u64; 2],
     next_id: u64,
@@ -224,7 +224,7 @@ pub fn limits() -> Limits {
 }
 
 impl World {
-    pub fn new(seed: u64, mistake: Option<Mistake>) -> World {
+    pub fn new(seed: u64, mistake: Option<InjectedBug>) -> World {
         let mut world = World {
             rng: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678,
             mistake,
@@ -241,7 +241,7 @@ impl World {
             broken: None,
             healing: false,
             loses_shards: seed % 4 < 2,
-            figures: Figures::default(),
+            figures: Stats::default(),
             acks: [0; 2],
             next_id: 0,
         };

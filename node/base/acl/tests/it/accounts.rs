@@ -13,7 +13,7 @@ fn accepted(users: &Users) -> String {
 }
 
 #[test]
-fn each_rule_of_passwords_lets_in_and_keeps_out() {
+fn password_rules_control_authentication() {
     let table = Table::new();
     let hash = PasswordHash::of(b"a").to_hex();
     for (rules, expect) in [
@@ -59,7 +59,7 @@ fn each_rule_of_passwords_lets_in_and_keeps_out() {
 }
 
 #[test]
-fn the_password_of_the_configuration_is_the_default_users_only_one() {
+fn requirepass_replaces_default_user_passwords() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     let lets_in = |users: &Users, password: &str| {
@@ -79,7 +79,7 @@ fn the_password_of_the_configuration_is_the_default_users_only_one() {
 
 /// ACL files separate rules with spaces, so a name or pattern containing one would not round-trip.
 #[test]
-fn nothing_with_a_space_is_taken() {
+fn names_and_patterns_with_whitespace_are_rejected() {
     let table = Table::new();
     for space in [b' ', b'\t', b'\n', 0x0b, 0x0c, b'\r', 0] {
         let name = [b'a', space, b'b'];
@@ -97,7 +97,7 @@ fn nothing_with_a_space_is_taken() {
 }
 
 #[test]
-fn a_configured_user_is_judged_word_by_word() {
+fn user_directive_reports_offending_argument() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     let configure = |users: &mut Users, line: &str| {
@@ -129,7 +129,7 @@ fn a_configured_user_is_judged_word_by_word() {
 
 /// `acl-pubsub-default` applies only to users and selectors created afterwards, and to `reset`.
 #[test]
-fn new_users_have_the_channels_that_the_configuration_says() {
+fn new_users_follow_acl_pubsub_default() {
     let table = Table::new();
     let mut users = Users::new(&table, true);
     let channels = |users: &mut Users, rules: &str| {
@@ -146,7 +146,7 @@ fn new_users_have_the_channels_that_the_configuration_says() {
 }
 
 #[test]
-fn a_file_ends_the_connections_of_those_who_are_not_in_it() {
+fn load_reports_deleted_and_narrowed_users() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     for name in ["a", "b", "c"] {
@@ -176,7 +176,7 @@ fn a_file_ends_the_connections_of_those_who_are_not_in_it() {
 
 /// Permission checks are skipped only while all users are unrestricted.
 #[test]
-fn one_restricted_user_is_enough_to_check_everybody() {
+fn one_restricted_user_enables_checks() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     assert!(users.is_plain());
@@ -214,7 +214,7 @@ fn event(object: &str) -> Event {
 }
 
 #[test]
-fn the_log_has_what_is_alike_together_and_the_latest_first() {
+fn log_groups_matching_events_newest_first() {
     let mut log = Log::default();
     let shown = |log: &Log| {
         let entries = log.entries().map(|e| {

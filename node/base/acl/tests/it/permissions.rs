@@ -188,11 +188,11 @@ fn rules_permit_what_valkey_permits() {
 
 /// Verifies the table and the `ACL LIST` format against a real Valkey server.
 #[test]
-fn the_table_is_that_of_valkey() {
+fn permission_table_matches_valkey() {
     let Some(mut valkey) = Valkey::start(&[]) else {
         return;
     };
-    let has_faults = valkey.has_faults_of_9_1_0();
+    let has_faults = valkey.has_bugs_of_9_1_0();
     let table = Table::new();
     let mut db = 0;
     for (rules, expect) in rows() {
@@ -253,7 +253,7 @@ fn the_table_is_that_of_valkey() {
 /// A category covers exactly its own commands and their subcommands. Category names are
 /// case-insensitive.
 #[test]
-fn a_category_permits_and_takes_away_its_commands_only() {
+fn category_rules_affect_only_their_commands() {
     let table = Table::new();
     for (category, name) in Acl::known() {
         let mut given = Users::new(&table, false);
@@ -291,7 +291,7 @@ fn a_category_permits_and_takes_away_its_commands_only() {
 /// `SORT … BY` and patterns in scripts access keys that no argument names, so they need access to
 /// all keys.
 #[test]
-fn all_keys_are_for_who_may_use_them_in_one_selector() {
+fn all_keys_access_requires_a_single_selector() {
     let table = Table::new();
     for (rules, reads, writes) in [
         ("+@all ~*", true, true),

@@ -45,7 +45,7 @@ fn rules_are_shown_as_valkey_shows_them() {
 }
 
 #[test]
-fn wrong_rules_change_nothing_and_say_what_is_wrong() {
+fn invalid_rules_report_error_and_change_nothing() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     set(&mut users, &table, "on +get ~k").expect("rules");
@@ -162,7 +162,7 @@ fn a_command_must_satisfy_one_selector_in_full() {
 }
 
 #[test]
-fn who_logs_in() {
+fn authentication_follows_user_changes() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     assert_eq!(
@@ -190,7 +190,7 @@ fn who_logs_in() {
 }
 
 #[test]
-fn listeners_hear_of_it_when_they_may_listen_to_less() {
+fn reduced_channel_permissions_are_reported() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     let mut reach = |rules: &str| {
@@ -206,7 +206,7 @@ fn listeners_hear_of_it_when_they_may_listen_to_less() {
 }
 
 #[test]
-fn a_file_is_taken_whole_or_not_at_all() {
+fn acl_file_loads_atomically() {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     set(&mut users, &table, "on +get &x").expect("rules");
@@ -240,7 +240,7 @@ fn a_file_is_taken_whole_or_not_at_all() {
 
 /// Loading a file with errors would leave users partially configured or missing.
 #[test]
-fn no_file_with_a_mistake_is_taken() {
+fn acl_file_with_any_error_is_rejected() {
     let table = Table::new();
     for line in [
         "user b on nonsense",
@@ -297,7 +297,7 @@ fn rule() -> impl Strategy<Value = String> {
 }
 
 /// Asserts that a user built from `rules` round-trips through `describe` and `load`.
-fn assert_shown_as_meant(rules: &[impl AsRef<[u8]>]) {
+fn assert_round_trips(rules: &[impl AsRef<[u8]>]) {
     let table = Table::new();
     let mut users = Users::new(&table, false);
     for rule in rules {
@@ -314,14 +314,14 @@ fn assert_shown_as_meant(rules: &[impl AsRef<[u8]>]) {
 }
 
 #[test]
-fn a_command_may_be_taken_away_and_given_back() {
-    assert_shown_as_meant(&["+@all", "-get", "+get"]);
-    assert_shown_as_meant(&["+@all", "-@all", "+@all", "-config|get", "+config"]);
+fn revoked_and_regranted_command_round_trips() {
+    assert_round_trips(&["+@all", "-get", "+get"]);
+    assert_round_trips(&["+@all", "-@all", "+@all", "-config|get", "+config"]);
 }
 
 proptest! {
     #[test]
-    fn what_is_shown_is_what_is_meant(rules in proptest::collection::vec(rule(), 0..12)) {
-        assert_shown_as_meant(&rules);
+    fn described_user_round_trips(rules in proptest::collection::vec(rule(), 0..12)) {
+        assert_round_trips(&rules);
     }
 }

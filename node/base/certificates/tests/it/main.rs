@@ -151,7 +151,7 @@ fn refused(why: &str, result: Result<(), Error>) {
 }
 
 #[test]
-fn a_certificate_of_version_1_is_trusted_while_its_authority_vouches_for_it() {
+fn v1_certificate_is_trusted_if_valid_and_signed_by_ca() {
     let authority = make("authority", v3(vec![ca(None)]), None);
     let trusted = trusting(&[&authority]);
     let node = make("node", v1(), Some(&authority));
@@ -200,7 +200,7 @@ fn a_certificate_of_version_1_signs_no_others() {
 }
 
 #[test]
-fn certificates_between_it_and_the_authority_are_checked() {
+fn intermediates_are_checked() {
     let authority = make("authority", v3(vec![ca(Some(1))]), None);
     let trusted = trusting(&[&authority]);
     let through = |form: Form| {
@@ -231,7 +231,7 @@ fn certificates_between_it_and_the_authority_are_checked() {
 }
 
 #[test]
-fn a_configured_certificate_that_signed_itself_may_be_shown() {
+fn configured_self_signed_certificate_is_accepted() {
     for form in [v1(), v3(vec![ca(None)]), v3(vec![no_ca()])] {
         let shared = make("site", form, None);
         let trusted = trusting(&[&shared]);
@@ -257,7 +257,7 @@ fn a_configured_certificate_that_signed_itself_may_be_shown() {
 
 /// `openssl req -x509 -CA …` creates such certificates.
 #[test]
-fn a_leaf_that_calls_itself_an_authority_is_trusted_by_its_signature() {
+fn leaf_with_ca_flag_is_verified_by_signature() {
     let authority = make("authority", v3(vec![ca(None)]), None);
     let node = make("node", v3(vec![ca(None)]), Some(&authority));
     assert_eq!(verify(&trusting(&[&authority]), &[&node]), Ok(()));
@@ -266,7 +266,7 @@ fn a_leaf_that_calls_itself_an_authority_is_trusted_by_its_signature() {
 }
 
 #[test]
-fn only_authorities_that_are_valid_vouch_for_others() {
+fn only_valid_cas_can_sign() {
     for leaf in [v1, || v3(vec![no_ca()])] {
         let old = make("authority", on(19_000..19_999, v3(vec![ca(None)])), None);
         let node = make("node", leaf(), Some(&old));
@@ -285,7 +285,7 @@ fn only_authorities_that_are_valid_vouch_for_others() {
 type Side = (Arc<SingleCertAndKey>, Arc<Authorities>);
 
 /// Performs an in-memory handshake with mutual authentication.
-fn shake_hands(
+fn handshake(
     version: &'static SupportedProtocolVersion,
     (client_shows, client_trusts): Side,
     (server_shows, server_trusts): Side,
@@ -340,9 +340,9 @@ fn both_sides_must_have_the_keys_of_their_certificates() {
     let stolen = Arc::new(SingleCertAndKey::from(stolen));
     for version in [&TLS12, &TLS13] {
         let side = |shown: &Arc<SingleCertAndKey>| (shown.clone(), trusted.clone());
-        assert_eq!(shake_hands(version, side(&right), side(&right)), Ok(()));
+        assert_eq!(handshake(version, side(&right), side(&right)), Ok(()));
         for (client, server) in [(&stolen, &right), (&right, &stolen)] {
-            let result = shake_hands(version, side(client), side(server));
+            let result = handshake(version, side(client), side(server));
             refused("BadSignature", result);
         }
     }

@@ -1,7 +1,7 @@
 //! Loom models that explore all thread interleavings, within loom's bounds.
 #![cfg(loom)]
 
-use holdfast_queue::{Bell, ring};
+use holdfast_queue::{WakeFlag, ring};
 use loom::sync::atomic::{AtomicBool, Ordering};
 use loom::sync::{Arc, Condvar, Mutex};
 
@@ -57,10 +57,10 @@ fn all_arrive_in_order() {
 /// A consumer that sleeps whenever the queue is empty still receives every value. Loom would report
 /// a lost wake-up as a deadlock.
 #[test]
-fn nobody_sleeps_through_what_was_pushed() {
+fn no_wakeup_is_lost() {
     loom::model(|| {
         let (mut p, mut c) = ring(2);
-        let bell = Arc::new((Bell::default(), Eventfd::default()));
+        let bell = Arc::new((WakeFlag::default(), Eventfd::default()));
         let ringing = bell.clone();
         let sender = loom::thread::spawn(move || {
             for i in 0..2 {
@@ -91,10 +91,10 @@ fn nobody_sleeps_through_what_was_pushed() {
 /// Models the queue from the control thread to the executor, which polls it only after a wake-up.
 /// The executor therefore sets the flag before it drains the queue and never clears it itself.
 #[test]
-fn who_looks_only_when_woken_gets_everything() {
+fn wakeup_driven_consumer_receives_everything() {
     loom::model(|| {
         let (mut p, mut c) = ring(2);
-        let bell = Arc::new((Bell::default(), Eventfd::default()));
+        let bell = Arc::new((WakeFlag::default(), Eventfd::default()));
         bell.0.lie_down();
         let ringing = bell.clone();
         let sender = loom::thread::spawn(move || {
@@ -121,11 +121,11 @@ fn who_looks_only_when_woken_gets_everything() {
 /// Two producers with separate queues share one consumer and one wake flag. Three threads have too
 /// many interleavings to explore, so preemptions are limited to three.
 #[test]
-fn two_queues_one_bell() {
+fn two_queues_share_one_wake_flag() {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);
     model.check(|| {
-        let bell = Arc::new((Bell::default(), Eventfd::default()));
+        let bell = Arc::new((WakeFlag::default(), Eventfd::default()));
         let mut consumers = Vec::new();
         let mut senders = Vec::new();
         for i in 0..2 {
@@ -158,10 +158,10 @@ fn two_queues_one_bell() {
 /// Models how a full output buffer signals free space. The writer publishes its progress and then
 /// checks for a waiter, while the waiter announces itself and then checks the progress.
 #[test]
-fn one_of_both_sees_the_other() {
+fn waiter_or_writer_observes_the_other() {
     loom::model(|| {
         let done = Arc::new(AtomicBool::new(false));
-        let bell = Arc::new(Bell::default());
+        let bell = Arc::new(WakeFlag::default());
         let (d, b) = (done.clone(), bell.clone());
         let writer = loom::thread::spawn(move || {
             d.store(true, Ordering::Release);

@@ -236,7 +236,7 @@ fn malformed_requests_get_valkeys_errors() {
 }
 
 #[test]
-fn strangers_are_kept_short() {
+fn unauthenticated_clients_have_lower_limits() {
     let limits = Limits {
         authenticated: false,
         ..Limits::default()
@@ -254,7 +254,7 @@ fn strangers_are_kept_short() {
 }
 
 #[test]
-fn a_large_argument_is_announced() {
+fn pending_bulk_length_is_reported() {
     let mut parser = RequestParser::new();
     let head = b"*2\r\n$3\r\nSET\r\n$1000\r\n";
     assert_eq!(
@@ -323,7 +323,7 @@ fn noise_never_panics_and_splitting_changes_nothing() {
 }
 
 #[test]
-fn replies_come_back() {
+fn replies_are_parsed() {
     use holdfast_resp::reply::Reply;
     let one = |bytes: &[u8]| {
         for end in 0..bytes.len() {

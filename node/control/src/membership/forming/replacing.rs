@@ -72,7 +72,7 @@ impl Control {
     }
 
     /// On the leader, logs a warning if more members are running than `durable-nodes` lists.
-    pub(super) fn tell_spare(&self, forming: &mut Forming, now_ms: u64) {
+    pub(super) fn warn_of_surplus_members(&self, forming: &mut Forming, now_ms: u64) {
         let group = self.own_group().filter(|_| self.shard.leads);
         let members = group.map(|group| group.status().members);
         let running = members.iter().flatten().filter(|it| it.is_reachable());

@@ -1,8 +1,8 @@
 //! Handles the commands that start, list, cancel and query jobs: `CLUSTER MIGRATESLOTS` and related
 //! subcommands.
 
-use super::questions::draw_job;
-use super::{Asked, OLDER_MEMBER, Task};
+use super::questions::new_job_id;
+use super::{OLDER_MEMBER, PendingCommand, Task};
 use crate::migration::commands;
 use bytes::Bytes;
 use holdfast_executor::seam::DeferredToken;
@@ -14,11 +14,11 @@ use holdfast_slot_migration::{
 
 /// The error for a target without a log. The hand-off is irrevocable on the source, and such a
 /// target would drop the only copy of the keys if the link failed at that moment.
-const NO_LOG: &str = "ERR The target node is not under 'durability quorum'";
+const TARGET_NOT_DURABLE: &str = "ERR The target node is not under 'durability quorum'";
 
 /// The error for a source without a log. If the link failed after the last of the data, the job's
 /// outcome could not be determined.
-const NO_LOG_THERE: &str = "ERR The source node is not under 'durability quorum'. Move the slots with CLUSTER SETSLOT \
+const SOURCE_NOT_DURABLE: &str = "ERR The source node is not under 'durability quorum'. Move the slots with CLUSTER SETSLOT \
                             and MIGRATE";
 
 impl Task {
@@ -26,7 +26,7 @@ impl Task {
     ///
     /// That is unknown until the peer's first bus message since this node started. A running peer
     /// normally responds within milliseconds.
-    pub(super) async fn take_command(&mut self, it: Asked) {
+    pub(super) async fn take_command(&mut self, it: PendingCommand) {
         match self.unheard_peer(&it.argv) {
             None => self.on_command(it.token, &it.argv, it.proto).await,
             Some(node) if self.now().mono_ms >= it.until_ms => {
@@ -37,7 +37,7 @@ impl Task {
                 self.answer(it.token, Err(why)).await;
             }
             Some(_) => {
-                self.cx.directory.want_newer();
+                self.cx.directory.request_refresh();
                 self.unheard.push(it);
             }
         }
@@ -112,12 +112,12 @@ impl Task {
         let moves = commands::migrate_slots(args, self.cx.me, |slot| slots.owns(slot), &directory)?;
         let has_log = |m: &commands::Move| directory.has_log(m.target_node) == Some(true);
         if !moves.iter().all(has_log) {
-            return Err(NO_LOG.into());
+            return Err(TARGET_NOT_DURABLE.into());
         }
         // Validate every group first, so that either all jobs start or none.
         for m in &moves {
             let record = SlotRecord::Export {
-                job: draw_job(directory.line),
+                job: new_job_id(directory.line),
                 slots: m.slots.clone(),
                 target: m.target,
                 target_node: m.target_node,
@@ -127,7 +127,7 @@ impl Task {
                 .map_err(|error| format!("ERR {error}"))?;
         }
         for m in moves {
-            let job = draw_job(directory.line);
+            let job = new_job_id(directory.line);
             tracing::info!(
                 "Slot migration {job} of {} to {} started",
                 m.slots,
@@ -152,7 +152,7 @@ impl Task {
             let directory = self.cx.directory.get();
             let e = commands::establish(&args[1..], self.cx.me, &directory)?;
             if directory.has_log(e.source_node) != Some(true) {
-                return Err(NO_LOG_THERE.into());
+                return Err(SOURCE_NOT_DURABLE.into());
             }
             // If the source sends no epochs, treat the slots as newly assigned to this shard.
             let me = self.jobs.slots().map(|slots| slots.shard());
@@ -198,7 +198,7 @@ impl Task {
                 Request::HandedOff(_) | Request::Export { .. } | Request::HandOff(_) => None,
             };
             self.asking.insert(id, (token, job));
-            let fresh = draw_job(self.cx.directory.get().line);
+            let fresh = new_job_id(self.cx.directory.get().line);
             self.jobs.on_request(id, request, fresh, now);
             return Ok(());
         }

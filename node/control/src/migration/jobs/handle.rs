@@ -100,7 +100,7 @@ impl Migration {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Asked;
+    use super::super::PendingCommand;
     use super::*;
     use crate::migration::directory::SharedDirectory;
     use holdfast_executor::executor::ConnId;
@@ -136,13 +136,13 @@ mod tests {
 
     /// Every `CLUSTER RESET HARD` starts a new task.
     #[tokio::test]
-    async fn a_task_ends_when_another_one_has_taken_its_place() {
+    async fn task_exits_when_its_handles_are_dropped() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
         let (tx, rx) = mpsc::unbounded_channel();
         let mut task = Task::new(context(executor), &tx);
         let (index, serial, seq) = (0, 0, 0);
         let conn = ConnId { index, serial };
-        task.unheard.push(Asked {
+        task.unheard.push(PendingCommand {
             token: DeferredToken { conn, seq },
             argv: Vec::new(),
             proto: Proto::Resp2,

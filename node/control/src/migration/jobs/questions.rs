@@ -16,7 +16,7 @@ use holdfast_slot_migration::{Answer, JobOutcome, Request, SlotEpochs};
 const UNSURE: &str = "UNSURE";
 /// Number of leading bytes of a job id that are taken from the source log's lineage id
 /// ([`Group::lines`](holdfast_raft_log::Group::lines)).
-const LINE_LEN: usize = 7;
+const LINEAGE_PREFIX_LEN: usize = 7;
 
 impl Task {
     /// Sends a request to a shard's primary, using a new task and connection. `then` receives the
@@ -96,10 +96,10 @@ impl Task {
 
 /// Generates a random job id, prefixed with the log's lineage id if known. This lets a rebuilt
 /// shard recognize jobs that began before the rebuild.
-pub(super) fn draw_job(line: Option<u64>) -> JobId {
+pub(super) fn new_job_id(line: Option<u64>) -> JobId {
     let mut id = JobId(rand::random());
     if let Some(line) = line {
-        id.0[..LINE_LEN].copy_from_slice(&line.to_le_bytes()[..LINE_LEN]);
+        id.0[..LINEAGE_PREFIX_LEN].copy_from_slice(&line.to_le_bytes()[..LINEAGE_PREFIX_LEN]);
     }
     id
 }
@@ -107,7 +107,7 @@ pub(super) fn draw_job(line: Option<u64>) -> JobId {
 /// Returns whether the log may have lost the outcome of `job`. `lines` holds the log's lineage ids,
 /// current one first.
 fn may_be_lost(job: JobId, lines: &[u64]) -> bool {
-    let is_of = |line: &u64| job.0.starts_with(&line.to_le_bytes()[..LINE_LEN]);
+    let is_of = |line: &u64| job.0.starts_with(&line.to_le_bytes()[..LINEAGE_PREFIX_LEN]);
     match lines {
         [present, _, ..] => !is_of(present),
         // The shard was never rebuilt.
@@ -121,7 +121,7 @@ pub(super) fn is_unsure(reply: &Result<Reply, String>) -> bool {
     matches!(reply, Ok(Reply::Simple(text)) if text == UNSURE.as_bytes())
 }
 
-fn is_lost(outcome: &Reply) -> String {
+fn unexpected_reply(outcome: &Reply) -> String {
     format!("unexpected reply type: {outcome:?}")
 }
 
@@ -132,14 +132,14 @@ pub(super) fn outcome_of(reply: Result<Reply, String>) -> Result<JobOutcome, Str
         // Imports with staged keys check `is_unsure` first, so this case is reached only by claims,
         // whose keys are kept on abort.
         Reply::Simple(text) if text == UNSURE.as_bytes() => Ok(JobOutcome::Aborted),
-        other => Err(is_lost(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
 pub(super) fn done_of(reply: Result<Reply, String>) -> Result<(), String> {
     match reply? {
         reply if reply.is_ok() => Ok(()),
-        other => Err(is_lost(&other)),
+        other => Err(unexpected_reply(&other)),
     }
 }
 
@@ -150,7 +150,7 @@ pub(super) fn job_of(
 ) -> Result<(JobId, SlotEpochs), String> {
     let text = match reply? {
         Reply::Simple(text) => text,
-        other => return Err(is_lost(&other)),
+        other => return Err(unexpected_reply(&other)),
     };
     let mut words = text.split(|&byte| byte == b' ');
     let job = words.next().and_then(JobId::parse);
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_rebuilt_shard_is_unsure_of_jobs_that_began_before() {
         let (former, present) = (900, 700);
-        let [old, new] = [former, present].map(|line| draw_job(Some(line)));
+        let [old, new] = [former, present].map(|line| new_job_id(Some(line)));
         assert!(!may_be_lost(old, &[former]), "it was never rebuilt");
         let lines = [present, former];
         assert!(may_be_lost(old, &lines) && !may_be_lost(new, &lines));
@@ -177,7 +177,7 @@ mod tests {
 
     /// A target that mistakes a reply for an abort would drop the only copy of the keys.
     #[test]
-    fn nothing_but_a_clear_answer_is_an_outcome() {
+    fn only_explicit_replies_are_outcomes() {
         let outcome = |text: &str| outcome_of(Ok(Reply::Simple(text.into())));
         assert_eq!(outcome("HANDED-OFF"), Ok(JobOutcome::HandedOff));
         assert_eq!(outcome("ABORTED"), Ok(JobOutcome::Aborted));

@@ -137,7 +137,7 @@ impl Task {
 
     /// Starts exporting a job's keys over its link.
     async fn begin_snapshot(&mut self, job: JobId, now: Now) {
-        self.look_at_voters(job);
+        self.check_target_voters(job);
         let (Some(running), Some(it)) = (self.running.get(&job), self.jobs.source_job(job)) else {
             return;
         };
@@ -168,7 +168,7 @@ impl Task {
     }
 
     /// Checks in the background whether the target shard has only one voter, and warns if so.
-    fn look_at_voters(&self, job: JobId) {
+    fn check_target_voters(&self, job: JobId) {
         let node = self.jobs.source_job(job).map(|it| it.target_node());
         let directory = self.cx.directory.get();
         let Some(peer) = node.and_then(|node| directory.peer(node)).cloned() else {

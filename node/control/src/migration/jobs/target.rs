@@ -10,7 +10,7 @@ use holdfast_raft_log::planted::planted;
 use holdfast_slot_migration::{JobOutcome, LinkMessage, Request, SlotRecord, TargetAction};
 
 /// The reason why a job stays in doubt even though its source does not know it.
-const ONLY_KEYS: &str = "this shard was rebuilt, the source shard does not know the job, and no \
+const POSSIBLY_LAST_COPY: &str = "this shard was rebuilt, the source shard does not know the job, and no \
      other shard is known to have these keys: they may be the only copy. If this persists, see \
      CLUSTER GETHELDSLOTS";
 
@@ -122,12 +122,12 @@ impl Task {
     /// To do so, this shard takes the slots under the lowest epoch, which loses to the other claim,
     /// so no client is served here. The log then quarantines the keys, as for any slot on which
     /// another shard has a newer claim.
-    pub(super) async fn keep_aside(&self, job: JobId) {
+    pub(super) async fn quarantine_staged_keys(&self, job: JobId) {
         let directory = self.cx.directory.get();
         let is_elsewhere = |slot| directory.outranks_least(slot);
         let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
         if !staging.is_some_and(|it| it.slots.iter().all(is_elsewhere)) {
-            return self.cx.directory.want_newer();
+            return self.cx.directory.request_refresh();
         }
         tracing::warn!(
             "Slot migration {job}: the source shard was rebuilt and owns the slots. The keys \
@@ -158,7 +158,7 @@ impl Task {
     /// adopted the slots. If this shard has since been rebuilt, its log may lack that adoption. The
     /// answer is then accepted only once another shard is known to have the keys. Until then the
     /// request is repeated.
-    pub(super) fn believed(
+    pub(super) fn validate_outcome(
         &self,
         job: JobId,
         answer: Result<JobOutcome, String>,
@@ -179,8 +179,8 @@ impl Task {
         match staging.is_elsewhere(heard) {
             true => answer,
             false => {
-                self.cx.directory.want_newer();
-                Err(ONLY_KEYS.into())
+                self.cx.directory.request_refresh();
+                Err(POSSIBLY_LAST_COPY.into())
             }
         }
     }

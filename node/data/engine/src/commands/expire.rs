@@ -10,7 +10,7 @@ use holdfast_resp::format_i64;
 /// Returns whether a client-supplied expiry time has passed. Always false when expiry is ignored: a
 /// replica that applies effects waits for the primary's deletion.
 pub(crate) fn has_passed(call: &Call<'_>, ms: u64) -> bool {
-    ms <= call.now_ms && call.mode.heeds_time()
+    ms <= call.now_ms && call.mode.honors_expiry()
 }
 
 /// Deletes a key whose expiry was just set to a time in the past, and propagates the deletion
@@ -23,7 +23,7 @@ pub(super) fn delete_as_expired(
 ) {
     engine.remove(call.db, place, key);
     engine.stats.expired_keys += 1;
-    let verb = engine.verb_of_expiry();
+    let verb = engine.expiry_delete_command();
     call.rewrite(&[verb, key]);
     call.modified(key, 1);
     call.notify(EventClass::EXPIRED, "expired", key);

@@ -67,7 +67,7 @@ impl Engine {
         Some(freed)
     }
 
-    fn may_go(&self, how: &Eviction, candidate: &Candidate) -> bool {
+    fn is_evictable(&self, how: &Eviction, candidate: &Candidate) -> bool {
         // The candidate's slot may have been hidden since it was sampled.
         if self.is_hidden(candidate.slot) {
             return false;
@@ -104,7 +104,7 @@ impl Engine {
             }
             let mut best = None;
             while let Some(candidate) = pool.0.pop() {
-                if self.may_go(how, &candidate) {
+                if self.is_evictable(how, &candidate) {
                     best = Some(candidate);
                     break;
                 }

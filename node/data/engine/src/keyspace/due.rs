@@ -181,7 +181,7 @@ mod tests {
 
     /// Small trees matter because a cluster has 16,384 tables with a few groups each.
     #[test]
-    fn a_few_places_take_little() {
+    fn small_tree_uses_little_memory() {
         let mut tree = DueTree::default();
         tree.note(0, 7);
         assert!(tree.bytes() < 150, "{}", tree.bytes());

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_average_is_that_of_the_keys_that_are_left() {
+    fn average_tracks_remaining_keys() {
         let mut expiries = Expiries::default();
         assert_eq!(expiries.average_ms(), None);
         for at in [100, 200, NEVER, 600] {

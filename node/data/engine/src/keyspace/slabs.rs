@@ -442,7 +442,7 @@ impl Slabs {
     /// Returns whether an allocation is worth moving: its page is less than 7/8 full, and is not
     /// the page that [`alloc`](Self::alloc) currently uses for that size.
     #[inline]
-    pub fn is_lonely(&mut self, piece: Ref) -> bool {
+    pub fn is_in_sparse_page(&mut self, piece: Ref) -> bool {
         let number = piece.page();
         let Page { class, live, .. } = *self.page(number);
         let class = usize::from(class);

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_and_positions_are_those_of_plain_bits() {
+    fn counts_and_positions_match_the_model() {
         let mut rng = Rng::new(1);
         for round in 0..3000 {
             let bytes = random(&mut rng, if round % 10 == 0 { 2000 } else { 40 });
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_those_of_plain_bits() {
+    fn bit_operations_match_the_model() {
         let mut rng = Rng::new(2);
         for round in 0..300 {
             let max = if round % 10 == 0 { 3 * STRIPE } else { 50 };
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_those_of_plain_bits() {
+    fn fields_match_the_model() {
         let mut rng = Rng::new(3);
         for _ in 0..5000 {
             let mut bytes = random(&mut rng, 20);

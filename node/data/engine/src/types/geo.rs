@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn scores_keep_places() {
+    fn scores_round_trip() {
         let mut rng = Rng::new(1);
         for _ in 0..2000 {
             let place = point(&mut rng);
@@ -514,7 +514,7 @@ mod tests {
     /// Shapes that reach a pole or the 180th meridian are not tested: there the cells miss some
     /// points, as in Valkey.
     #[test]
-    fn cells_miss_nothing() {
+    fn cell_scan_matches_brute_force() {
         let mut rng = Rng::new(2);
         for round in 0..400 {
             let centre = Point {

@@ -310,14 +310,19 @@ pub const COMMANDS: &[Command] = &[
 /// Returns the time to pass to [`HashValue`] methods: [`ALL_FIELDS`] when applying effects, which
 /// must not depend on the clock.
 pub(crate) fn fields_now(call: &Call<'_>) -> u64 {
-    match call.mode.heeds_time() {
+    match call.mode.honors_expiry() {
         true => call.now_ms,
         false => ALL_FIELDS,
     }
 }
 
 /// If `wanted`, indexes the hash in the keyspace by its earliest field expiry.
-pub(super) fn note_if(engine: &mut Engine, call: &Call<'_>, key: &[u8], wanted: bool) {
+pub(super) fn update_expiry_index_if(
+    engine: &mut Engine,
+    call: &Call<'_>,
+    key: &[u8],
+    wanted: bool,
+) {
     if wanted {
         engine.note_fields(call, key);
     }
@@ -363,8 +368,8 @@ fn set_pairs(engine: &mut Engine, call: &mut Call<'_>, name: &str) -> Result<usi
         created += usize::from(set != FieldSet::Replaced);
         expired += usize::from(set == FieldSet::ReplacedExpired);
     }
-    let wanted = hash.wants_note();
-    note_if(engine, call, key, wanted);
+    let wanted = hash.needs_expiry_index_update();
+    update_expiry_index_if(engine, call, key, wanted);
     call.modified(key, pairs.len() as u64 / 2);
     report_overwritten(engine, call, key, expired);
     call.notify(EventClass::HASH, "hset", key);
@@ -381,8 +386,8 @@ fn hsetnx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let hash = engine.write_or_create(call, key, HashValue::new)?;
         let expires = hash.expiring_len() > 0;
         let set = hash.put(field, value, FieldTtl::Clear, now, &limits);
-        let wanted = hash.wants_note();
-        note_if(engine, call, key, wanted);
+        let wanted = hash.needs_expiry_index_update();
+        update_expiry_index_if(engine, call, key, wanted);
         call.modified(key, 1);
         report_overwritten(
             engine,
@@ -538,8 +543,8 @@ fn hdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         .copied()
         .filter(|field| hash.remove(field, now))
         .collect();
-    let (is_empty, wanted) = (hash.is_empty(), hash.wants_note());
-    note_if(engine, call, key, wanted);
+    let (is_empty, wanted) = (hash.is_empty(), hash.needs_expiry_index_update());
+    update_expiry_index_if(engine, call, key, wanted);
     report_removed(engine, call, key, &removed, is_empty, exactly);
     call.reply_len(removed.len());
     DONE
@@ -558,8 +563,10 @@ fn hgetdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             removed.push(field);
         }
     }
-    let (is_empty, wanted) = hash.map_or((false, false), |h| (h.is_empty(), h.wants_note()));
-    note_if(engine, call, key, wanted);
+    let (is_empty, wanted) = hash.map_or((false, false), |h| {
+        (h.is_empty(), h.needs_expiry_index_update())
+    });
+    update_expiry_index_if(engine, call, key, wanted);
     report_removed(engine, call, key, &removed, is_empty, true);
     DONE
 }
@@ -625,8 +632,8 @@ fn write_new(
     };
     let hash = engine.write_or_create(call, key, HashValue::new)?;
     let set = hash.put(field, new, ttl, now, &limits);
-    let wanted = hash.wants_note();
-    note_if(engine, call, key, wanted);
+    let wanted = hash.needs_expiry_index_update();
+    update_expiry_index_if(engine, call, key, wanted);
     call.modified(key, 1);
     report_overwritten(
         engine,

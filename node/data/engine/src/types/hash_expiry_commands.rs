@@ -1,7 +1,7 @@
 //! Hash field expiry commands: the `HEXPIRE` and `HTTL` families, and `HPERSIST`.
 
 use super::HashValue;
-use super::hash_commands::{WRONG_NUMFIELDS, fields_at, fields_now, note_if};
+use super::hash_commands::{WRONG_NUMFIELDS, fields_at, fields_now, update_expiry_index_if};
 use super::hash_value::NO_EXPIRY;
 use crate::commands::expire::{ExpireIf, expire_options, has_passed, time_left};
 use crate::events::EventClass;
@@ -239,8 +239,8 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
         }
         call.reply_int(answer);
     }
-    let (is_empty, noted) = (hash.is_empty(), hash.wants_note());
-    note_if(engine, call, key, noted);
+    let (is_empty, noted) = (hash.is_empty(), hash.needs_expiry_index_update());
+    update_expiry_index_if(engine, call, key, noted);
     if changed.is_empty() {
         return DONE;
     }
@@ -370,8 +370,8 @@ fn hpersist(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         call.reply_int(answer);
     }
-    let noted = hash.is_some_and(|hash| hash.wants_note());
-    note_if(engine, call, key, noted);
+    let noted = hash.is_some_and(|hash| hash.needs_expiry_index_update());
+    update_expiry_index_if(engine, call, key, noted);
     if !changed.is_empty() {
         propagate_fields(call, &[b"HPERSIST", key], &changed);
         call.notify(EventClass::HASH, "hpersist", key);

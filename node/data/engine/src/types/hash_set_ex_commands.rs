@@ -2,7 +2,7 @@
 
 use super::HashValue;
 use super::hash_commands::{
-    WRONG_NUMFIELDS, fields_at, fields_now, note_if, reply_field, report_overwritten,
+    WRONG_NUMFIELDS, fields_at, fields_now, reply_field, report_overwritten, update_expiry_index_if,
 };
 use super::hash_expiry_commands::{
     find_fields, instant, persist_field, propagate_fields, report_deleted,
@@ -58,7 +58,7 @@ pub const COMMANDS: &[Command] = &[
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expiry {
     /// No expiry option was given.
-    Unsaid,
+    Unspecified,
     Keep,
     Persist,
     /// `EX`, `PX`, `EXAT` or `PXAT`, with the time in argument `index`.
@@ -87,7 +87,7 @@ fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdErr
         xx: false,
         fnx: false,
         fxx: false,
-        expiry: Expiry::Unsaid,
+        expiry: Expiry::Unspecified,
     };
     let mut i = 2;
     while i < end {
@@ -125,7 +125,7 @@ fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdErr
         };
         if let Some(new) = expiry {
             let fits = match (o.expiry, new) {
-                (Expiry::Unsaid, _) => true,
+                (Expiry::Unspecified, _) => true,
                 (
                     Expiry::Given {
                         seconds: s0,
@@ -170,7 +170,7 @@ fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let word = find_fields(call, 2).ok_or(WRONG_NUMFIELDS)?;
     let options = options(call, word, false)?;
     let fields = fields_at(call, word)?;
-    if options.expiry == Expiry::Unsaid {
+    if options.expiry == Expiry::Unspecified {
         let hash = engine.read::<HashValue>(call, key)?;
         call.reply_array(fields.len());
         for field in fields {
@@ -209,8 +209,8 @@ fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             changed.push(field);
         }
     }
-    let (is_empty, noted) = (hash.is_empty(), hash.wants_note());
-    note_if(engine, call, key, noted);
+    let (is_empty, noted) = (hash.is_empty(), hash.needs_expiry_index_update());
+    update_expiry_index_if(engine, call, key, noted);
     if changed.is_empty() {
         return DONE;
     }
@@ -278,8 +278,8 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             expired.push(pair[0]);
         }
     }
-    let noted = hash.wants_note();
-    note_if(engine, call, key, noted);
+    let noted = hash.needs_expiry_index_update();
+    update_expiry_index_if(engine, call, key, noted);
     report_overwritten(engine, call, key, expired.len());
     propagate_set(call, word, at, options, &expired);
     call.modified(key, pairs.len() as u64 / 2);
@@ -334,8 +334,8 @@ fn delete_in_place(
     if let Some(hash) = engine.write::<HashValue>(call, key)? {
         removed.extend(names.filter(|field| hash.remove(field, ALL_FIELDS)));
         is_empty = hash.is_empty();
-        let noted = hash.wants_note();
-        note_if(engine, call, key, noted);
+        let noted = hash.needs_expiry_index_update();
+        update_expiry_index_if(engine, call, key, noted);
     } else {
         // Notify as if the key had been created and then deleted.
         call.notify(EventClass::NEW, "new", key);

@@ -343,7 +343,7 @@ impl HashValue {
     /// Returns `true` if the keyspace's field expiry index needs an update: the hash has expiring
     /// fields but is not registered, no longer has any, or is due earlier than registered.
     #[inline]
-    pub(crate) fn wants_note(&self) -> bool {
+    pub(crate) fn needs_expiry_index_update(&self) -> bool {
         match self {
             HashValue::Pack(_) => false,
             HashValue::Table(t) => {
@@ -451,7 +451,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn behaves_as_a_map_in_both_forms() {
+    fn behaves_as_a_map_in_both_encodings() {
         let limits = TypeLimits {
             hash_entries: 20,
             ..TypeLimits::default()
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn the_form_follows_the_limits() {
+    fn encoding_follows_limits() {
         let limits = TypeLimits::default();
         let mut h = HashValue::new();
         h.set(b"f", &[b'x'; 64], &limits);

@@ -73,18 +73,18 @@ pub fn empty() -> Vec<u8> {
 }
 
 /// Returns the cached estimate, unless it is stale.
-pub fn kept_estimate(bytes: &[u8]) -> Option<u64> {
+pub fn cached_estimate(bytes: &[u8]) -> Option<u64> {
     let kept: [u8; 8] = bytes.get(8..16)?.try_into().ok()?;
     (kept[7] & STALE == 0).then(|| u64::from_le_bytes(kept))
 }
 
 /// Caches an estimate in the header.
-pub fn keep_estimate(bytes: &mut [u8], estimate: u64) {
+pub fn cache_estimate(bytes: &mut [u8], estimate: u64) {
     bytes[8..16].copy_from_slice(&estimate.to_le_bytes());
 }
 
 /// Marks the cached estimate as stale.
-pub fn forget_estimate(bytes: &mut [u8]) {
+pub fn invalidate_estimate(bytes: &mut [u8]) {
     bytes[15] |= STALE;
 }
 
@@ -262,13 +262,13 @@ pub fn sparse_raise(
     if value > SPARSE_VALUE_MAX || (new_len > bytes.len() && new_len > bytes_max) {
         let mut dense = to_dense(bytes)?;
         dense_set(&mut dense, index, value);
-        forget_estimate(&mut dense);
+        invalidate_estimate(&mut dense);
         *bytes = dense;
         return Ok(true);
     }
     bytes.splice(at..run.next, parts);
     join_runs(bytes, previous.unwrap_or(HEADER_BYTES));
-    forget_estimate(bytes);
+    invalidate_estimate(bytes);
     Ok(true)
 }
 
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_hold_what_plain_registers_hold() {
+    fn both_encodings_match_unpacked_registers() {
         let mut rng = Rng::new(1);
         for round in 0..8 {
             let mut sparse = empty();
@@ -474,7 +474,7 @@ mod tests {
 
     /// Golden test: the encoded bytes and the estimate of a small HyperLogLog match Valkey's.
     #[test]
-    fn bytes_are_those_of_valkey() {
+    fn encoding_matches_valkey() {
         let mut bytes = empty();
         for element in [&b"a"[..], b"b", b"hello world"] {
             let (index, value) = register_of(element);
@@ -488,7 +488,7 @@ mod tests {
         r"HYLL\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x80d\xb6\x8cL\xee\x84K\xfb\x80BZ";
 
     #[test]
-    fn any_bytes_are_survived() {
+    fn corrupt_bytes_do_not_panic() {
         let mut rng = Rng::new(9);
         for _ in 0..3000 {
             let mut bytes = empty();

@@ -99,7 +99,7 @@ fn pfadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                 change(engine, call, key, |bytes| {
                     // Two elements may map to the same register.
                     raised.retain(|(i, value)| hll::dense_raise(bytes, *i, *value));
-                    hll::forget_estimate(bytes);
+                    hll::invalidate_estimate(bytes);
                     updated = raised.len();
                 });
             }
@@ -125,7 +125,7 @@ fn pfadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                     updated += usize::from(raised);
                 }
                 if updated > 0 {
-                    hll::forget_estimate(&mut bytes);
+                    hll::invalidate_estimate(&mut bytes);
                 }
                 Ok((bytes, updated))
             })?;
@@ -172,7 +172,7 @@ fn pfcount(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(0);
         return DONE;
     };
-    let estimate = match hll::kept_estimate(&text) {
+    let estimate = match hll::cached_estimate(&text) {
         Some(kept) => kept,
         None => {
             let estimate = hll::estimate(&text, form)?;
@@ -181,7 +181,7 @@ fn pfcount(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             // the members of a durable shard identical.
             if call.mode != Mode::Replica || !call.fx.enabled() {
                 change(engine, call, key, |bytes| {
-                    hll::keep_estimate(bytes, estimate)
+                    hll::cache_estimate(bytes, estimate)
                 });
                 call.modified(key, 1);
             }
@@ -213,7 +213,7 @@ fn pfmerge(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             }
             hll::sparse_raise(&mut bytes, i, *value, bytes_max)?;
         }
-        hll::forget_estimate(&mut bytes);
+        hll::invalidate_estimate(&mut bytes);
         Ok((bytes, ()))
     })?;
     store(engine, call, key, &bytes);

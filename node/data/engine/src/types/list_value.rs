@@ -517,7 +517,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn behaves_as_a_deque_in_both_forms() {
+    fn behaves_as_a_deque_in_both_encodings() {
         let mut seed = 9u64;
         let mut rnd = move |n: usize| {
             seed = seed

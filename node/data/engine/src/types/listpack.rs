@@ -765,7 +765,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_bytes_never_panic() {
+    fn corrupt_bytes_never_panic() {
         let mut lp = Listpack::new();
         for s in ["a", "5", "-700", "123456789", "hello world"] {
             lp.push_back(s.as_bytes());

@@ -72,7 +72,7 @@ impl PackedBytes {
     ///
     /// # Safety
     /// May be called at most once, and `self` must not be used or dropped afterwards.
-    unsafe fn to_vec_again(&self) -> Vec<u8> {
+    unsafe fn rebuild_vec(&self) -> Vec<u8> {
         let (at, len, cap) = (self.at, self.len, self.cap);
         // SAFETY: the raw parts come from the `Vec` passed to `new`.
         unsafe { Vec::from_raw_parts(at.as_ptr(), len as usize, cap as usize) }
@@ -81,7 +81,7 @@ impl PackedBytes {
     fn into_vec(self) -> Vec<u8> {
         let this = ManuallyDrop::new(self);
         // SAFETY: `this` is neither used again nor dropped.
-        unsafe { this.to_vec_again() }
+        unsafe { this.rebuild_vec() }
     }
 
     /// Runs `change` on the buffer as a `Vec`.
@@ -154,7 +154,7 @@ impl Default for PackedBytes {
 impl Drop for PackedBytes {
     fn drop(&mut self) {
         // SAFETY: `self` is not used after `drop`.
-        drop(unsafe { self.to_vec_again() });
+        drop(unsafe { self.rebuild_vec() });
     }
 }
 

@@ -443,7 +443,7 @@ impl Segment {
     }
 
     /// Marks a record as removed.
-    fn bury(&mut self, at: usize) {
+    fn mark_removed(&mut self, at: usize) {
         let l = self.layout(at);
         if l.flags & LARGE != 0 {
             let index = self.large_index(&l);
@@ -474,7 +474,7 @@ impl Segment {
             return;
         }
         let key = self.record_of(&l).key.to_vec();
-        self.bury(at);
+        self.mark_removed(at);
         if self.wasteful() {
             // Unlink first, so that the slot does not point to data that compaction removes.
             let hash = record_hash(&key);
@@ -523,7 +523,7 @@ impl Segment {
     pub fn remove(&mut self, slot: usize) {
         let at = self.slots[slot] as usize;
         self.unlink(slot);
-        self.bury(at);
+        self.mark_removed(at);
         self.count -= 1;
         let sparse = self.tags.len() > SLOTS_MIN && (self.count as usize) * 8 < self.tags.len();
         if sparse {
@@ -684,7 +684,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn only_who_knows_the_factors_can_make_keys_of_one_hash() {
+    fn secret_factors_prevent_crafted_collisions() {
         // A word equal to the factor XORs to zero, which cancels the rest of the input in the
         // multiplication.
         let key = |n: u64| [n.to_le_bytes(), PUBLIC[1].to_le_bytes()].concat();

@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_sees_all_that_stays_exactly_once() {
+    fn scan_reports_stable_records_exactly_once() {
         for (before, after) in [(10u32, 60_000u32), (60_000, 10), (9_000, 9_000)] {
             let mut table = RecordTable::default();
             let key = |n: u32| n.to_be_bytes();
@@ -696,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_takes_less_than_in_valkey() {
+    fn memory_per_field_is_below_valkey() {
         for n in [600u32, 1_000, 1_700, 2_000, 3_500, 20_000, 100_000] {
             let mut table = RecordTable::default();
             for i in 0..n {
@@ -725,7 +725,7 @@ mod tests {
     /// Insertion in another table's order happens when a set is copied, loaded, or read with
     /// `SSCAN` and written back.
     #[test]
-    fn records_may_come_in_the_order_of_another_table() {
+    fn insertion_in_hash_order_stays_efficient() {
         let mut from = RecordTable::default();
         for n in 0..60_000u32 {
             from.put(&n.to_be_bytes(), b"", NEVER);

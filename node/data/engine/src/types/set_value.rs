@@ -358,7 +358,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn behaves_as_a_set_in_all_forms() {
+    fn behaves_as_a_set_in_all_encodings() {
         let limits = TypeLimits {
             set_entries: 30,
             set_intset_entries: 40,

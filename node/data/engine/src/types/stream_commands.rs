@@ -394,7 +394,7 @@ fn range(engine: &mut Engine, call: &mut Call<'_>, back: bool) -> CmdResult {
                 && let Some(entry) = range.next()
             {
                 let read = reply::entry(out, &entry);
-                range.resume_behind(read);
+                range.resume_after(read);
                 n += 1;
             }
         }

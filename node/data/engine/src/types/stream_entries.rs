@@ -387,7 +387,7 @@ impl<'a> Range<'a> {
     /// Records how far the caller has read the fields of the last returned entry, so that they are
     /// not parsed again.
     #[inline]
-    pub fn resume_behind(&mut self, fields: Fields<'a>) {
+    pub fn resume_after(&mut self, fields: Fields<'a>) {
         self.open = Some(fields);
     }
 }
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_id_can_be_set_back() {
+    fn last_id_can_be_lowered() {
         let id = |n| StreamId::new(n, 0);
         let limits = TypeLimits::default();
         let mut entries = StreamEntries::default();

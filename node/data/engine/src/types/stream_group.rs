@@ -11,7 +11,7 @@ pub const UNKNOWN_READ: i64 = -1;
 pub type ConsumerId = u32;
 
 /// Placeholder owner of a pending entry while a group is being loaded.
-const NOBODY: ConsumerId = ConsumerId::MAX;
+const NO_CONSUMER: ConsumerId = ConsumerId::MAX;
 
 /// An entry that was delivered but not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,7 +200,7 @@ impl StreamGroup {
         let pending = Pending {
             delivered_ms,
             deliveries,
-            consumer: NOBODY,
+            consumer: NO_CONSUMER,
         };
         if self.pending.contains(id) {
             return Err("stream group with a duplicate pending entry");
@@ -231,7 +231,7 @@ impl StreamGroup {
         let pending = self.pending.get_mut(id);
         let pending =
             pending.ok_or("stream consumer with a pending entry that its group does not have")?;
-        if pending.consumer != NOBODY {
+        if pending.consumer != NO_CONSUMER {
             return Err("Duplicated consumer PEL entry");
         }
         pending.consumer = consumer;
@@ -255,7 +255,7 @@ impl StreamGroup {
         if !self.by_name.is_sorted_by(|a, b| name(a) < name(b)) {
             return Err("Duplicate stream consumer detected");
         }
-        match self.pending.iter().all(|(_, p)| p.consumer != NOBODY) {
+        match self.pending.iter().all(|(_, p)| p.consumer != NO_CONSUMER) {
             true => Ok(()),
             false => Err("stream group with a pending entry that has no consumer"),
         }
@@ -314,7 +314,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn who_has_what_is_told_alike_from_both_sides() {
+    fn group_and_consumer_pending_lists_agree() {
         let mut rng = Rng::new(11);
         let mut group = StreamGroup::new(StreamId::MIN, 0);
         let mut model: BTreeMap<StreamId, Vec<u8>> = BTreeMap::new();

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_back() {
+    fn ids_round_trip() {
         for id in [
             StreamId::MIN,
             StreamId::new(1_526_919_030_474, 55),

@@ -255,7 +255,7 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                     && let Some(entry) = range.next()
                 {
                     let read = reply::entry(out, &entry);
-                    range.resume_behind(read);
+                    range.resume_after(read);
                     n += 1;
                 }
                 n
@@ -435,7 +435,7 @@ fn deliver(
         }
         group.last_id = id;
         let fields = reply::entry(call.reply, &entry);
-        range.resume_behind(fields);
+        range.resume_after(fields);
         delivered += 1;
         if read.no_ack {
             continue;

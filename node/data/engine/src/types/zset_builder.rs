@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn members_may_come_in_any_order() {
+    fn accepts_members_in_any_order() {
         for n in [0, 1, 31, 32, 33, 1_000, 30_000] {
             let shuffled = members(n);
             let mut sorted = shuffled.clone();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn no_member_may_come_twice() {
+    fn rejects_duplicate_members() {
         for again in [0, 30, 31, 32, 98, 99] {
             let mut members = members(100);
             members.push((1_000.0, members[again].1.clone()));

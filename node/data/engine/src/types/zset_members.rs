@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_sees_all_that_stays() {
+    fn scan_reports_all_stable_members() {
         for (before, after) in [(10u32, 4000u32), (4000, 10), (1000, 1000)] {
             let mut members = Members::default();
             for n in 0..before.max(10) {

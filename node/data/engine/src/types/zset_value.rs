@@ -91,14 +91,14 @@ impl Ordered {
     fn add(&mut self, member: &[u8], score: f64) {
         let id = self.members.add(member, score);
         self.link(id);
-        self.tidy();
+        self.compact_step();
     }
 
     fn update(&mut self, id: u32, score: f64) {
         self.by_score.remove(self.rank(id));
         self.members.set_score(id, score);
         self.link(id);
-        self.tidy();
+        self.compact_step();
     }
 
     fn remove(&mut self, member: &[u8]) -> bool {
@@ -115,11 +115,11 @@ impl Ordered {
         if self.by_score.is_empty() {
             *self = Ordered::default();
         }
-        self.tidy();
+        self.compact_step();
     }
 
     /// Advances compaction of the member arena, if it is in progress.
-    fn tidy(&mut self) {
+    fn compact_step(&mut self) {
         for _ in 0..STEP_MOVES {
             let Some((old, new)) = self.members.next_move() else {
                 return;
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn behaves_as_a_sorted_vector_in_both_forms() {
+    fn behaves_as_a_sorted_vector_in_both_encodings() {
         let limits = TypeLimits {
             zset_entries: 30,
             ..TypeLimits::default()
@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_takes_less_than_in_valkey() {
+    fn memory_per_member_is_below_valkey() {
         let limits = TypeLimits::default();
         for n in [200u32, 1_000, 10_000, 70_000] {
             let mut zset = ZsetValue::new();
@@ -617,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_follows_members_that_move() {
+    fn order_survives_compaction() {
         let limits = TypeLimits::default();
         let (mut zset, mut model) = (ZsetValue::new(), BTreeMap::new());
         for i in 0..9_000u32 {
@@ -661,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_listpacks_are_checked() {
+    fn untrusted_listpacks_are_validated() {
         let of = |items: &[&str]| {
             let mut lp = Listpack::new();
             items.iter().for_each(|s| lp.push_back(s.as_bytes()));

@@ -365,13 +365,13 @@ fn check(policy: &str, old: AccessNote, no_touch: bool) {
 }
 
 #[test]
-fn a_command_uses_the_keys_that_it_names() {
+fn commands_touch_their_keys() {
     check("allkeys-lru", AccessNote::IdleSeconds(1000), false);
     check("allkeys-lfu", AccessNote::Frequency(3), false);
 }
 
 #[test]
-fn clients_can_leave_no_trace() {
+fn no_touch_mode_skips_access_updates() {
     check("allkeys-lru", AccessNote::IdleSeconds(1000), true);
     check("allkeys-lfu", AccessNote::Frequency(3), true);
 }

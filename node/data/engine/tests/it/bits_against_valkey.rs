@@ -286,7 +286,7 @@ fn compare(command: fn(&mut Rng) -> String, seeds: u64, steps: u32) {
     let Some(mut valkey) = Valkey::start(&[]) else {
         return;
     };
-    let has_faults = valkey.has_faults_of_9_1_0();
+    let has_faults = valkey.has_bugs_of_9_1_0();
     for seed in 0..seeds {
         let mut rng = Rng::new(seed);
         let mut node = Node::new(false, seed);
@@ -328,6 +328,6 @@ fn hyperloglogs_as_in_valkey() {
 }
 
 #[test]
-fn places_as_in_valkey() {
+fn geo_as_in_valkey() {
     compare(geo_command, 20, 1500);
 }

@@ -100,7 +100,7 @@ const CAUSES: [Cause; 13] = [
 ];
 
 #[test]
-fn the_feed_names_the_key_whatever_has_changed_it() {
+fn feed_reports_key_for_every_cause() {
     for (name, is_wide, cause) in CAUSES {
         let mut node = listening();
         cause(&mut node);
@@ -113,7 +113,7 @@ fn the_feed_names_the_key_whatever_has_changed_it() {
 }
 
 #[test]
-fn only_what_somebody_listens_to_is_listed() {
+fn feed_reports_only_subscribed_changes() {
     for (name, is_wide, cause) in CAUSES {
         let mut node = listening();
         node.engine.listen(Listening::Spans);
@@ -131,7 +131,7 @@ fn only_what_somebody_listens_to_is_listed() {
 
 /// A command that changes nothing must not invalidate a `WATCH`.
 #[test]
-fn what_stays_as_it_is_is_not_listed() {
+fn unchanged_keys_are_not_reported() {
     let mut node = Node::new(false, 1);
     node.run("SADD s a");
     node.run("SET k text");

@@ -30,7 +30,7 @@ fn filled(seed: u64) -> (Node, BTreeSet<String>) {
 }
 
 #[test]
-fn each_key_is_found_and_each_run_of_slots_is_begun() {
+fn finds_all_keys_and_visits_each_slot_range() {
     let (mut node, keys) = filled(1);
     assert_eq!(scan(&mut node, " COUNT 7").0, keys);
     let (found, steps) = scan(&mut node, " COUNT 100000");
@@ -63,7 +63,7 @@ fn one_slot_can_be_scanned_alone() {
 
 /// A slot may move to another process, where the cursor's table position is meaningless.
 #[test]
-fn another_process_begins_the_slot_anew() {
+fn another_process_restarts_the_slot() {
     let ([mut one, mut other], all) = {
         let [(one, all), (other, _)] = [1, 2].map(filled);
         ([one, other], all)

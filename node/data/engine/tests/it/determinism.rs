@@ -104,7 +104,7 @@ fn command(rng: &mut Rng) -> String {
 }
 
 #[test]
-fn same_input_same_everything_and_effects_are_enough() {
+fn execution_is_deterministic_and_effects_replicate_it() {
     for seed in 0..12 {
         let cluster = seed % 2 == 0;
         let mut rng = Rng::new(seed);
@@ -165,7 +165,7 @@ fn same_input_same_everything_and_effects_are_enough() {
 
 /// The iteration order of a set's members differs between replicas.
 #[test]
-fn what_is_stored_does_not_depend_on_the_order_of_members() {
+fn stored_results_do_not_depend_on_member_order() {
     for count in [20, 400, 2_000] {
         let (mut one, mut copy) = (Node::new(false, 1), Node::new(false, 2));
         for n in 0..count {

@@ -22,7 +22,7 @@ fn evict(node: &mut Node, count: usize) -> usize {
 }
 
 #[test]
-fn an_eviction_says_how_much_memory_it_has_freed() {
+fn eviction_reports_freed_memory() {
     for policy in ["allkeys-lru", "allkeys-random"] {
         let mut node = node(policy);
         let key = "k".repeat(1000);
@@ -47,7 +47,7 @@ fn left(node: &mut Node) -> BTreeSet<usize> {
 }
 
 #[test]
-fn lru_takes_what_was_not_used_for_long() {
+fn lru_evicts_least_recently_used_keys() {
     const ROUNDS: usize = 10;
     let (mut old_gone, mut fresh_gone) = (0, 0);
     for seed in 0..ROUNDS as u64 {
@@ -76,7 +76,7 @@ fn lru_takes_what_was_not_used_for_long() {
 }
 
 #[test]
-fn lfu_keeps_what_is_used_often() {
+fn lfu_keeps_frequently_used_keys() {
     let mut node = node("allkeys-lfu");
     for n in 0..1000 {
         node.run(&format!("SET k{n} value"));
@@ -98,7 +98,7 @@ fn lfu_keeps_what_is_used_often() {
 }
 
 #[test]
-fn volatile_policies_take_nothing_else() {
+fn volatile_policies_evict_only_keys_with_a_ttl() {
     for policy in [
         "volatile-lru",
         "volatile-lfu",
@@ -128,7 +128,7 @@ fn volatile_policies_take_nothing_else() {
 
 /// The keys are already in the candidate pool, which persists between evictions.
 #[test]
-fn keys_that_no_longer_expire_stay() {
+fn persisted_keys_are_not_evicted() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-ttl"] {
         let mut node = node(policy);
         for n in 0..20 {
@@ -144,7 +144,7 @@ fn keys_that_no_longer_expire_stay() {
 }
 
 #[test]
-fn every_key_of_every_database_may_go_and_goes_as_an_effect() {
+fn allkeys_policies_evict_from_all_databases_and_replicate() {
     for policy in ["allkeys-random", "allkeys-lru", "allkeys-lfu"] {
         let mut node = node(policy);
         for db in [0, 3, 7] {
@@ -162,7 +162,7 @@ fn every_key_of_every_database_may_go_and_goes_as_an_effect() {
 
 /// Keys being imported by a slot migration are never sampled or evicted, however many there are.
 #[test]
-fn keys_of_hidden_slots_stay() {
+fn keys_in_hidden_slots_are_not_evicted() {
     // These tags hash to the first and the last slot.
     for [hidden, shown] in [["{06S}", "{6ZJ}"], ["{6ZJ}", "{06S}"]] {
         for policy in ["allkeys-lru", "volatile-random", "volatile-ttl"] {
@@ -187,7 +187,7 @@ fn keys_of_hidden_slots_stay() {
 /// The candidate pool persists between evictions, so a candidate's slot may have been hidden since
 /// it was sampled.
 #[test]
-fn keys_that_were_about_to_go_stay_once_their_slot_is_hidden() {
+fn candidates_in_newly_hidden_slots_are_not_evicted() {
     let (hidden, shown) = ("{06S}", "{6ZJ}");
     let mut node = Node::new(true, 3);
     node.engine.config_mut().eviction = Eviction::named("allkeys-lru").expect("a policy");

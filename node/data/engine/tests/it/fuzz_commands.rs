@@ -17,7 +17,7 @@ const STEPS: usize = 12_000;
 const SHOWN: usize = 15;
 
 #[test]
-fn no_words_make_a_command_panic() {
+fn random_arguments_never_panic() {
     report([1, 3, 5].map(|seed| {
         let node = Node::new(false, seed);
         check_effects(seed, node, Node::new(false, seed + 50), 1)
@@ -26,7 +26,7 @@ fn no_words_make_a_command_panic() {
 
 /// A separate test, so that it can run in parallel with the standalone one.
 #[test]
-fn no_words_make_a_command_panic_in_a_cluster() {
+fn random_arguments_never_panic_in_a_cluster() {
     report([0, 2, 4].map(|seed| {
         let node = Node::new(true, seed);
         check_effects(seed, node, Node::new(false, seed + 50), 1)
@@ -36,7 +36,7 @@ fn no_words_make_a_command_panic_in_a_cluster() {
 /// Effects allowed by the primary's configuration are in the shared log, so no replica's
 /// configuration may reject them.
 #[test]
-fn effects_apply_whatever_the_configuration_of_the_copy_is() {
+fn effects_apply_regardless_of_replica_configuration() {
     report([0, 1, 2].map(|seed| {
         let mut node = Node::with(EngineConfig {
             databases: 12,
@@ -70,7 +70,7 @@ fn effects_apply_whatever_the_configuration_of_the_copy_is() {
 /// Cases that the fuzzer rarely generates: values that look like options, repeated options, and
 /// counter overflow.
 #[test]
-fn a_copy_takes_the_effects_of_odd_commands() {
+fn replica_applies_effects_of_unusual_commands() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(true, 2));
     for line in [
         "SET k get",
@@ -104,7 +104,7 @@ fn a_copy_takes_the_effects_of_odd_commands() {
 
 /// In Valkey the delivery count overflows to a negative number, and its replicas then diverge.
 #[test]
-fn copies_count_deliveries_alike() {
+fn delivery_counts_match_on_replicas() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(false, 2));
     for line in [
         "XADD s 1-1 f v",
@@ -125,7 +125,7 @@ fn copies_count_deliveries_alike() {
 /// Effects from another node can create databases that local clients cannot select. Clients must
 /// not be able to move keys there.
 #[test]
-fn databases_beyond_those_of_a_node_are_out_of_reach() {
+fn databases_beyond_the_limit_are_inaccessible() {
     let mut node = Node::with(EngineConfig {
         databases: 2,
         ..EngineConfig::default()
@@ -314,7 +314,7 @@ fn effects_can_be_checked_without_being_executed() {
 }
 
 #[test]
-fn no_bytes_make_apply_panic() {
+fn apply_never_panics_on_random_bytes() {
     let mut rng = Rng::new(9);
     let calls = Calls::new();
     let mut node = Node::new(false, 1);

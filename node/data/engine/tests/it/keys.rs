@@ -5,7 +5,7 @@ use holdfast_engine::spec::Key;
 
 /// ACL checks rely on these flags. For these commands they depend on the options.
 #[test]
-fn options_say_what_is_done_to_which_keys() {
+fn options_determine_keys_and_flags() {
     let read = "k:RO,access";
     let (write, both) = ("k:OW,update", "k:RW,access,update");
     let store = "k:RO,access d:OW,update";
@@ -42,7 +42,7 @@ fn options_say_what_is_done_to_which_keys() {
 
 /// Otherwise callers would index past the end of the arguments.
 #[test]
-fn no_more_keys_are_found_than_there_are() {
+fn numkeys_beyond_the_arguments_is_an_error() {
     for line in ["zunion 2 a", "zunionstore d 3 a b", "sintercard 9 a"] {
         let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let command = Engine::command(argv[0]).expect("a command");
@@ -53,7 +53,7 @@ fn no_more_keys_are_found_than_there_are() {
 
 /// ACLs can deny a user access to some databases.
 #[test]
-fn all_databases_are_found_that_a_command_names() {
+fn finds_all_database_arguments() {
     for (line, expect) in [
         ("copy a b", Some(&[][..])),
         ("copy a b db 3 replace db 4", Some(&[3, 4])),

@@ -46,7 +46,7 @@ fn value(rng: &mut Rng) -> Value {
 }
 
 #[test]
-fn batches_and_single_keys_come_to_the_same() {
+fn batch_and_single_loads_are_equivalent() {
     for (seed, cluster) in (0..8).flat_map(|s| [(s, false), (s, true)]) {
         let mut rng = Rng::new(seed);
         let (mut many, mut one) = (engine(cluster), engine(cluster));
@@ -102,7 +102,7 @@ fn batches_and_single_keys_come_to_the_same() {
 /// Expired keys and databases beyond the local limit are reported too, because the primary decides
 /// both.
 #[test]
-fn what_others_are_to_have_is_shown_whole() {
+fn load_callback_sees_every_key() {
     let mut engine = engine(true);
     let mut batch = LoadBatch::new(engine.placer());
     for (db, key, expire_at_ms) in [(0, b"a", None), (40, b"b", Some(NOW_MS - 1))] {
@@ -133,7 +133,7 @@ fn what_others_are_to_have_is_shown_whole() {
 }
 
 #[test]
-fn what_is_there_already_is_an_error_or_replaced() {
+fn duplicate_keys_fail_unless_merging() {
     let mut engine = engine(false);
     let mut batch = LoadBatch::new(engine.placer());
     let head = |key| LoadHead {
@@ -180,7 +180,7 @@ fn what_is_there_already_is_an_error_or_replaced() {
 /// Replicas that resume from this node's offset still have the expired data and must be sent
 /// deletions for it.
 #[test]
-fn what_has_expired_is_named_and_left_out() {
+fn expired_data_is_reported_and_skipped() {
     let mut engine = engine(true);
     let mut batch = LoadBatch::new(engine.placer());
     let limits = Default::default();
@@ -245,7 +245,7 @@ impl ValueCodec for NamesCodec {
 
 /// The source node of a slot decides which keys exist and when they expire.
 #[test]
-fn keys_of_another_node_are_put_in_if_all_are_of_slots_that_come() {
+fn chunk_loads_only_if_all_slots_are_importing() {
     let config = EngineConfig {
         cluster: true,
         ..EngineConfig::default()

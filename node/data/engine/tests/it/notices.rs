@@ -44,7 +44,7 @@ fn notices(node: &mut Node, command: &str) -> String {
 }
 
 #[test]
-fn commands_count_and_tell_as_in_valkey() {
+fn stats_and_events_match_valkey() {
     let mut states: BTreeMap<&str, Vec<&str>> = BTreeMap::from([("none", Vec::new())]);
     let mut wrong = Vec::new();
     let mut checked = 0;

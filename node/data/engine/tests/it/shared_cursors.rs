@@ -48,7 +48,7 @@ fn all_found(found: &BTreeSet<Vec<u8>>, count: usize) -> bool {
 }
 
 #[test]
-fn a_scan_of_all_keys_goes_on_at_another_node() {
+fn keyspace_scan_continues_on_another_node() {
     for cluster in [false, true] {
         let mut nodes = [node(cluster), node(cluster)];
         // Give one node a different history and additional keys.
@@ -73,7 +73,7 @@ fn a_scan_of_all_keys_goes_on_at_another_node() {
 /// With 10 members, the value has the compact encoding on one node and the large encoding on the
 /// other.
 #[test]
-fn a_scan_of_one_key_goes_on_at_another_node() {
+fn collection_scan_continues_on_another_node() {
     for (add, remove, name) in [
         ("SADD k {}", "SREM k {}", "SSCAN"),
         ("HSET k {} v", "HDEL k {}", "HSCAN"),

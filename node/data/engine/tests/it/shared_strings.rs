@@ -65,7 +65,7 @@ fn command(rng: &mut Rng) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn nothing_else_is_different() {
+fn sharing_does_not_change_behaviour() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let mut nodes = [Node::new(false, 1), Node::new(false, 1)];
@@ -97,7 +97,7 @@ fn nothing_else_is_different() {
 /// Every command that stores a string keeps the offered buffer itself, and the engine holds no
 /// other reference to it.
 #[test]
-fn what_is_offered_is_not_copied() {
+fn offered_buffers_are_not_copied() {
     let mut node = Node::new(false, 1);
     let word = |text: &str| Arc::new(text.as_bytes().to_vec());
     let commands: [(&[&str], usize); 9] = [
@@ -144,7 +144,7 @@ fn what_is_offered_is_not_copied() {
 
 /// `GETDEL` moves the buffer from the key into the reply.
 #[test]
-fn what_is_got_and_deleted_is_not_copied() {
+fn getdel_does_not_copy() {
     let mut node = Node::new(false, 1);
     let text = vec![b'x'; 100_000];
     node.raw(&[b"SET", b"k", &text]);

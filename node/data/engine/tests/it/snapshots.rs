@@ -168,7 +168,7 @@ fn command(rng: &mut Rng, keys: u64) -> String {
 }
 
 #[test]
-fn a_snapshot_is_of_one_instant() {
+fn snapshot_is_point_in_time() {
     let mut finished = 0;
     for seed in 0..24 {
         let cluster = seed % 2 == 1;
@@ -262,7 +262,7 @@ fn ended_id(node: &mut Node) -> SnapshotId {
 
 /// The owner of a snapshot ID may not know yet that the shard's engine was replaced.
 #[test]
-fn no_snapshot_is_taken_for_that_of_another_engine() {
+fn snapshot_ids_of_another_engine_are_unknown() {
     let [mut before, mut after] = [1, 2].map(|seed| Node::new(false, seed));
     let old = before.engine.snapshot_begin(SlotFilter::All, gather(false));
     let new = after.engine.snapshot_begin(SlotFilter::All, gather(false));
@@ -275,7 +275,7 @@ fn no_snapshot_is_taken_for_that_of_another_engine() {
 
 /// Serializing a huge value in one step would block all clients.
 #[test]
-fn a_huge_value_can_be_given_before_it_changes() {
+fn huge_value_can_be_emitted_before_a_write() {
     let mut node = Node::new(false, 1);
     node.run("SETRANGE huge 17000000 x");
     node.run("SET k v");
@@ -364,7 +364,7 @@ fn finish_lists(node: &mut Node, id: SnapshotId) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// The remaining chunks must come from the value as it was when the snapshot started.
 #[test]
-fn a_large_value_that_changes_half_way_comes_as_it_was() {
+fn partly_emitted_value_is_unaffected_by_writes() {
     for change in [
         "GET other",
         "RPUSH l x",
@@ -401,7 +401,7 @@ fn a_large_value_that_was_flushed_is_in_no_later_snapshot() {
 /// Each step emits keys to all snapshots. Bytes that wait for the rest of a key must not cause
 /// backpressure, because only further steps can complete that key.
 #[test]
-fn the_snapshot_with_most_to_take_away_is_waited_for() {
+fn backpressure_follows_the_fullest_snapshot() {
     let mut node = Node::new(false, 1);
     for (pending, is_among_effects) in [((100, 90), false), ((50, 0), false), ((70, 0), true)] {
         let sink = Box::new(Gather {
@@ -417,7 +417,7 @@ fn the_snapshot_with_most_to_take_away_is_waited_for() {
 
 /// The receiver of the snapshot re-executes `SUNIONSTORE`, so it must already have the source sets.
 #[test]
-fn what_a_command_reads_comes_before_its_effects() {
+fn source_keys_are_emitted_before_effects() {
     let mut node = Node::new(false, 1);
     for key in ["a", "b", "c"] {
         node.run(&format!("SADD {key} {key}"));
@@ -457,7 +457,7 @@ fn steps_are_small_also_over_empty_slots() {
 /// Entries store only 16 bits of the snapshot version. After the counter wraps, they must not be
 /// mistaken for already emitted.
 #[test]
-fn versions_survive_more_snapshots_than_they_count() {
+fn snapshot_versions_survive_wraparound() {
     for maintained in [false, true] {
         let mut node = Node::new(false, 1);
         for n in 0..300 {
@@ -485,7 +485,7 @@ fn versions_survive_more_snapshots_than_they_count() {
 
 /// A snapshot uses the database numbers from the time that it started.
 #[test]
-fn databases_may_be_swapped_meanwhile() {
+fn swapdb_during_a_snapshot() {
     let mut node = Node::new(false, 1);
     node.run("SET first 0");
     node.run("SWAPDB 0 1");

@@ -195,7 +195,7 @@ fn command_info_is_valkeys() {
     let Some(mut valkey) = Valkey::start(&[]) else {
         return;
     };
-    let has_faults = valkey.has_faults_of_9_1_0();
+    let has_faults = valkey.has_bugs_of_9_1_0();
     let parsed = |ours: &[u8]| reply::parse(ours).expect("a reply").expect("whole").0;
     for command in holdfast_engine::Engine::commands() {
         let name = command.spec.name;

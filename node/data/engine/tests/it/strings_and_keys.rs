@@ -236,7 +236,7 @@ fn expiry() {
 }
 
 #[test]
-fn times_of_fields() {
+fn field_expiry_times() {
     check(
         r#"
         HSET h a 1 b 2 c 3 => 3
@@ -300,7 +300,7 @@ fn a_replica_hides_expired_keys_and_keeps_them() {
 
 /// Without the cached estimate, every `PFCOUNT` on a replica would scan all registers.
 #[test]
-fn a_replica_keeps_an_estimate_only_if_nobody_is_told() {
+fn replica_caches_estimate_only_without_effects() {
     for tells in [false, true] {
         let mut node = Node::new(false, 1);
         node.run("PFADD k a b c");
@@ -353,7 +353,7 @@ fn expire_all(node: &mut Node) {
 
 /// Hidden slots are being imported, and the source node may still extend the TTL of their keys.
 #[test]
-fn what_is_in_hidden_slots_does_not_expire_by_itself() {
+fn active_expiry_skips_hidden_slots() {
     let mut node = Node::new(true, 3);
     // These tags hash to the first and the last slot.
     for tag in ["{06S}", "{6ZJ}"] {
@@ -383,7 +383,7 @@ fn what_is_in_hidden_slots_does_not_expire_by_itself() {
 
 /// Active expiry does not run before the reported time.
 #[test]
-fn it_is_known_when_the_next_key_or_field_expires() {
+fn next_expiry_covers_keys_and_fields() {
     for cluster in [false, true] {
         let mut node = Node::new(cluster, 3);
         let left = |node: &Node| Some(node.engine.next_expiry_ms()? - node.now_ms);
@@ -406,7 +406,7 @@ fn it_is_known_when_the_next_key_or_field_expires() {
 }
 
 #[test]
-fn fields_expire_wherever_their_hash_is_by_then() {
+fn fields_expire_after_their_hash_moves() {
     for (command, count) in [
         ("RENAME h i", 1),
         ("COPY h i", 2),
@@ -426,7 +426,7 @@ fn fields_expire_wherever_their_hash_is_by_then() {
 
 /// The flushed slot contained the field that was due first.
 #[test]
-fn fields_expire_although_another_slot_has_gone() {
+fn fields_expire_after_another_slot_is_flushed() {
     let mut node = Node::new(true, 1);
     for (key, ms) in [("{a}", 100), ("{b}", 200)] {
         node.run(&format!("HSET {key} f 1 g 2"));
@@ -442,7 +442,7 @@ fn fields_expire_although_another_slot_has_gone() {
 /// Once a client has seen a field as expired, it must be deleted: the next node to serve the client
 /// may have a slower clock.
 #[test]
-fn fields_can_be_deleted_as_soon_as_their_time_has_passed() {
+fn expired_fields_can_be_deleted_immediately() {
     let mut node = Node::new(false, 1);
     node.run("HSET h a 1 b 2 c 3 d 4");
     node.run("HPEXPIRE h 100 FIELDS 2 a b");
@@ -576,7 +576,7 @@ fn effects_are_what_valkey_replicates() {
 
 /// Options are resolved before replication. Valkey replicates some of them unchanged.
 #[test]
-fn effects_say_what_came_of_options() {
+fn effects_have_options_resolved() {
     effects(&["SET k a"], "SET k v get XX", &["SET k v"]);
     effects(&["SET k get"], "SET k v IFEQ get GET", &["SET k v"]);
     effects(&[], "SET k v NX keepttl", &["SET k v KEEPTTL"]);
@@ -620,7 +620,7 @@ fn effects_say_what_came_of_options() {
 
 /// The result is replicated because Valkey before 8.0 rejects `SORT` patterns in cluster mode.
 #[test]
-fn copies_get_what_was_sorted() {
+fn sort_store_replicates_its_result() {
     let setup = ["RPUSH l 1 2", "SET w_1 7", "SET w_2 3", "SET d x"];
     let sorted = ["MULTI", "DEL d", "RPUSH d 2 1", "EXEC"];
     effects(&setup, "SORT l BY w_* STORE d", &sorted);
@@ -632,7 +632,7 @@ fn copies_get_what_was_sorted() {
 /// Valkey rejects floats that underflow to zero, even as a replica. Earlier Holdfast versions
 /// logged them, so they must still apply.
 #[test]
-fn clients_give_no_number_that_vanishes() {
+fn underflowing_floats_are_rejected_from_clients() {
     let mut node = Node::new(false, 5);
     node.script(
         "ZADD z 1e-400 m => (error) ERR value is not a valid float
@@ -746,7 +746,7 @@ fn the_average_time_to_live_is_known() {
 
 /// Outside cluster mode, all slots share one table.
 #[test]
-fn without_a_cluster_only_the_keys_of_a_slot_go_with_it() {
+fn standalone_slot_flush_keeps_other_slots() {
     let mut node = Node::new(false, 1);
     // These tags hash to slots 3300 and 0.
     node.run("SET {b}1 v");
@@ -798,7 +798,7 @@ fn large_values_are_freed_in_steps() {
 }
 
 #[test]
-fn draws_do_not_fill_the_memory() {
+fn huge_replies_hit_the_output_limit() {
     let mut node = Node::new(false, 1);
     node.engine.config_mut().reply_bytes_max = 10_000;
     node.script(
@@ -853,7 +853,7 @@ fn a_key_above_4_gib_is_refused() {
 /// The size limit keeps the member arena from overflowing. Replicas accept whatever their primary
 /// accepted.
 #[test]
-fn sorted_sets_have_a_largest_size() {
+fn sorted_sets_have_a_size_limit() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(false, 2));
     // Capacity for 200 members of 5 bytes, at 20 bytes each.
     node.engine.config_mut().zset_bytes_max = 4000;
@@ -904,7 +904,7 @@ fn sorted_sets_have_a_largest_size() {
 /// Prefetching has no effect on keys of any type, missing keys, or nonexistent databases. Also run
 /// this with `cargo +nightly asan`.
 #[test]
-fn fetching_keys_ahead_changes_nothing() {
+fn prefetching_changes_nothing() {
     for cluster in [false, true] {
         let mut node = Node::new(cluster, 5);
         let long = "x".repeat(5000);
@@ -959,7 +959,7 @@ fn fetching_keys_ahead_changes_nothing() {
 /// Covers mainly stream commands and errors, which the random differential tests do not compare
 /// with Valkey.
 #[test]
-fn replies_are_those_of_a_valkey() {
+fn replies_match_recorded_valkey_replies() {
     for keys in include_str!("../data/replies.txt").split("\n\n") {
         Node::new(false, 5).script(keys);
     }

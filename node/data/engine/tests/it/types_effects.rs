@@ -146,7 +146,7 @@ fn what_is_replicated() {
 
 /// A replica could compute distances that differ in the last digits.
 #[test]
-fn a_search_for_places_is_not_repeated_by_copies() {
+fn geosearchstore_replicates_its_result() {
     let near = "GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 m STOREDIST";
     let wanted = ["MULTI", "UNLINK d", "ZADD d 0 a", "EXEC"];
     check(&["GEOADD g 10 50 a 20 50 b"], near, &wanted);
@@ -249,7 +249,7 @@ fn pushing_reports_readiness() {
 /// A scan reports every element that is present throughout, while other elements are added and
 /// removed.
 #[test]
-fn scans_miss_nothing_that_stays() {
+fn scans_report_all_stable_elements() {
     for (add, remove, scan) in [
         ("SADD k {}", "SREM k {}", "SSCAN k {} COUNT 7"),
         ("HSET k {} v", "HDEL k {}", "HSCAN k {} COUNT 7"),
@@ -328,7 +328,7 @@ fn random_picks_are_even() {
 /// Behaviour that Valkey leaves unspecified must still be identical on all replicas, whatever their
 /// encodings.
 #[test]
-fn forms_do_not_show_in_the_data() {
+fn results_do_not_depend_on_encoding() {
     let mut large = Node::new();
     let mut small = Node::new();
     for i in 0..200 {
@@ -360,7 +360,7 @@ fn forms_do_not_show_in_the_data() {
 }
 
 #[test]
-fn ranges_by_member_among_several_scores_follow_the_order_of_the_members() {
+fn lex_ranges_work_with_mixed_scores() {
     let mut node = Node::new();
     node.run("ZADD z 1 a 2 b 3 c 4 d");
     let members = |reply: Reply| match reply {

@@ -11,19 +11,19 @@ const NOW_MS: u64 = 1_700_000_000_000;
 
 /// The attributes that can precede a key, in their on-disk representation.
 #[derive(Clone, Copy, Default)]
-struct Said {
+struct KeyAttributes {
     expire_s: Option<u32>,
     expire_ms: Option<u64>,
     idle_s: Option<u8>,
     frequency: Option<u8>,
 }
 
-impl Said {
+impl KeyAttributes {
     /// Returns the combination of attributes selected by the bits of `number`, with values derived
     /// from `number`.
-    fn nth(number: u8) -> Said {
+    fn nth(number: u8) -> KeyAttributes {
         let far = NOW_MS + u64::from(number) * 1000;
-        Said {
+        KeyAttributes {
             expire_s: (number & 1 != 0).then_some((far / 1000) as u32),
             expire_ms: (number & 2 != 0).then_some(far + 7),
             idle_s: (number & 4 != 0).then_some(number),
@@ -70,7 +70,7 @@ const VALUES: &[&[u8]] = &[
 struct Written {
     db: u32,
     key: String,
-    said: Said,
+    said: KeyAttributes,
 }
 
 /// Builds a file with every combination of attributes and with other record types between the keys.
@@ -82,7 +82,7 @@ fn file() -> (Vec<u8>, Vec<Written>) {
         // `SELECTDB` and `RESIZEDB`.
         file.extend_from_slice(&[254, db, 251, 20, 7]);
         for round in 0..16 {
-            let said = Said::nth(round);
+            let said = KeyAttributes::nth(round);
             said.write(&mut file);
             let key = match round % 3 {
                 // Keys can be integer-encoded too.
@@ -116,12 +116,12 @@ fn file() -> (Vec<u8>, Vec<Written>) {
             match round {
                 // An empty collection, which must be skipped together with its attributes.
                 3 => {
-                    Said::nth(15).write(&mut file);
+                    KeyAttributes::nth(15).write(&mut file);
                     file.extend_from_slice(b"\x02\x05empty\x00");
                 }
                 // A value of an unknown module, which is skipped.
                 7 => {
-                    Said::nth(15).write(&mut file);
+                    KeyAttributes::nth(15).write(&mut file);
                     file.extend_from_slice(
                         b"\x07\x06module\x81\0\0\0\0\0\0\x04\0\x02\x05\x05\x01x\x00",
                     );
@@ -225,7 +225,7 @@ fn check(engine: &mut Engine, keys: &[Written], counts: bool, how: &str) {
 }
 
 #[test]
-fn each_key_has_what_was_said_of_it() {
+fn each_key_keeps_its_attributes() {
     let (file, keys) = file();
     let found = one_by_one(std::iter::once(&file[..]));
     assert_eq!(found.len(), keys.len());
@@ -245,7 +245,7 @@ fn each_key_has_what_was_said_of_it() {
 }
 
 #[test]
-fn a_file_may_be_cut_anywhere() {
+fn chunk_boundaries_do_not_matter() {
     let (file, keys) = file();
     let whole = one_by_one(std::iter::once(&file[..]));
     let digest = |engine: &Engine| engine.digest();
@@ -281,7 +281,7 @@ fn a_file_may_be_cut_anywhere() {
 
 /// Redis Stack writes its number of search dictionaries to every file, even if that number is zero.
 #[test]
-fn a_module_that_has_written_nothing_beside_the_keys_is_not_missed() {
+fn empty_module_aux_data_is_ignored() {
     let read = |dictionaries: u8, skip_modules: bool| {
         let mut file = b"REDIS0011\xf7\x81\xb1\xc7\x6d\xca\x97\xb4\xd0\x01\x02\x01\x02".to_vec();
         file.extend([dictionaries, 0, 255]);

@@ -90,7 +90,7 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 }
 
 /// Runs every stream command against the key `s`.
-fn use_it(node: &mut Node, rng: &mut Rng) {
+fn exercise_stream(node: &mut Node, rng: &mut Rng) {
     let id = format!("{}-{}", rng.below(32), rng.below(3));
     for line in [
         "XINFO STREAM s FULL COUNT 0".to_string(),
@@ -141,7 +141,7 @@ fn damaged_payloads_are_errors_or_streams() {
         let body = &whole[..whole.len() - 10];
         let mut node = Node::new();
         assert!(node.restore(&whole));
-        use_it(&mut node, &mut rng);
+        exercise_stream(&mut node, &mut rng);
         for _ in 0..100 {
             let mut bad = body.to_vec();
             for _ in 0..1 + rng.index(3) {
@@ -161,7 +161,7 @@ fn damaged_payloads_are_errors_or_streams() {
             match node.restore(&sealed(&bad)) {
                 true => {
                     accepted += 1;
-                    use_it(&mut node, &mut rng);
+                    exercise_stream(&mut node, &mut rng);
                 }
                 false => refused += 1,
             }
@@ -178,7 +178,7 @@ fn damaged_payloads_are_errors_or_streams() {
 /// `XSETID` can move the last id below deleted entries. A later entry must not be stored after
 /// those, or no shard member could load the snapshot.
 #[test]
-fn a_stream_that_was_set_back_can_be_read() {
+fn stream_with_rewound_last_id_round_trips() {
     let mut node = Node::new();
     for line in [
         "XADD s 1-0 f 1",

@@ -138,7 +138,7 @@ fn sorted_pairs(texts: Vec<Vec<u8>>) -> Vec<Vec<Vec<u8>>> {
 }
 
 #[test]
-fn ziplists_hold_what_was_put_in() {
+fn ziplists_decode_correctly() {
     let texts = texts();
     let one = framed(&ziplist(&texts));
     assert_eq!(elements(&load(&payload(10, &one, 6))), texts, "a list");
@@ -174,7 +174,7 @@ fn ziplists_hold_what_was_put_in() {
 }
 
 #[test]
-fn plain_collections_hold_what_was_put_in() {
+fn plain_collections_decode_correctly() {
     let texts = texts();
     let all: Vec<u8> = texts.iter().flat_map(|text| framed(text)).collect();
     let listed = [&[texts.len() as u8], &all[..]].concat();
@@ -240,7 +240,7 @@ fn strings_are_numbers_or_compressed() {
 /// A client's payload is validated strictly. A payload that another node has accepted, possibly
 /// under different settings, must not be rejected, or the key would be lost in transit.
 #[test]
-fn payloads_that_others_have_taken_are_not_refused() {
+fn payloads_accepted_by_another_node_load_leniently() {
     let value = Value::Str(StrValue::new(b"text"));
     let codec = DumpCodec::default();
     let good = codec.encode(value.as_ref());

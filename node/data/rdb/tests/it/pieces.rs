@@ -98,7 +98,7 @@ fn digest_of(file: &[u8]) -> [u8; 20] {
 }
 
 #[test]
-fn huge_collections_come_in_pieces_and_as_they_were() {
+fn huge_collections_snapshot_consistently_in_chunks() {
     for seed in 0..6 {
         let mut node = Node {
             engine: engine(),
@@ -172,7 +172,7 @@ fn huge_collections_come_in_pieces_and_as_they_were() {
 
 /// Clients wait while a step copies strings, so its output must be bounded.
 #[test]
-fn no_step_gives_many_long_strings() {
+fn step_output_is_bounded_for_long_strings() {
     let mut node = Node {
         engine: engine(),
         fx: Effects::new(),
@@ -195,7 +195,7 @@ fn no_step_gives_many_long_strings() {
 
 /// The same bound applies to long elements of a collection.
 #[test]
-fn no_step_gives_many_long_elements() {
+fn step_output_is_bounded_for_long_elements() {
     let mut node = Node {
         engine: engine(),
         fx: Effects::new(),
@@ -228,7 +228,7 @@ fn no_step_gives_many_long_elements() {
 /// The data buffered while a huge key is being written can be large, so it must be moved instead of
 /// copied.
 #[test]
-fn what_was_written_beside_a_huge_key_is_not_copied_behind_it() {
+fn keys_buffered_during_a_huge_key_are_not_copied() {
     let value = |bytes| Value::Str(StrValue::new(&vec![b'v'; bytes]));
     let (huge, other) = (value(3 << 20), value(2 << 20));
     let written = || {
@@ -258,7 +258,7 @@ fn what_was_written_beside_a_huge_key_is_not_copied_behind_it() {
 /// Under an LRU or LFU policy the file includes access data, even for a key written in the middle
 /// of another.
 #[test]
-fn what_is_noted_of_accesses_is_written() {
+fn lru_and_lfu_data_is_written() {
     let (idle, often) = (AccessNote::IdleSeconds(7), AccessNote::Frequency(9));
     for (policy, note, told) in [
         ("allkeys-lru", idle, (Some(7), None)),

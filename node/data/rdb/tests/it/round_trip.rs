@@ -215,7 +215,7 @@ proptest! {
     }
 
     #[test]
-    fn batches_hold_what_single_keys_do(
+    fn batched_load_matches_single_key_load(
         keys in keys(), chunk in 1usize..5000, compress in any::<bool>(), size in 1usize..20, damage in prop::option::of(any::<prop::sample::Index>())
     ) {
         let mut w = RdbWriter::with_compression(RdbVersion::V80, compress);
@@ -299,7 +299,7 @@ proptest! {
 
     /// Corrupts the value but recomputes the checksum, so that the decoder sees the damage.
     #[test]
-    fn damaged_payloads_with_a_right_footer(value in value(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
+    fn damaged_payloads_with_a_valid_footer(value in value(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
         let codec = DumpCodec::default();
         let mut payload = codec.encode(value.as_ref());
         payload.truncate(payload.len() - 8);
@@ -399,7 +399,7 @@ fn errors_name_offset_and_reason() {
 }
 
 #[test]
-fn bytes_behind_the_end_are_kept() {
+fn trailing_bytes_are_kept() {
     let mut bytes = file(&Vec::new(), RdbVersion::V11, 0);
     bytes.extend_from_slice(b"*1\r\n");
     let mut r = RdbReader::default();
@@ -411,7 +411,7 @@ fn bytes_behind_the_end_are_kept() {
 
 /// `rdbchecksum no` stores a zero checksum, and an operator can disable verification.
 #[test]
-fn a_checksum_counts_if_there_is_one_and_it_is_wanted() {
+fn checksum_is_verified_if_present_and_enabled() {
     let whole = file(&Vec::new(), RdbVersion::V11, 0);
     let (content, right) = whole.split_at(whole.len() - 8);
     let right = u64::from_le_bytes(right.try_into().unwrap());
@@ -435,7 +435,7 @@ fn a_checksum_counts_if_there_is_one_and_it_is_wanted() {
 }
 
 #[test]
-fn a_version_without_a_form_for_a_key_says_which_it_was() {
+fn writer_reports_key_unsupported_by_version() {
     let limits = TypeLimits::default();
     let mut hash = HashValue::new();
     hash.put(b"f", b"v", FieldTtl::At(1 << 44), ALL_FIELDS, &limits);
@@ -458,7 +458,7 @@ fn a_version_without_a_form_for_a_key_says_which_it_was() {
 }
 
 #[test]
-fn a_slot_import_is_read_back_from_files_that_can_have_it() {
+fn slot_import_round_trips_in_version_80_only() {
     let name = "0123456789abcdef0123456789abcdef01234567";
     let slots = vec![(0, 5), (16383, 16383)];
     let written = Some((name.as_bytes().to_vec(), slots.clone()));
@@ -481,7 +481,7 @@ fn a_slot_import_is_read_back_from_files_that_can_have_it() {
 /// Auxiliary fields hold a shard's slots and the replication offset, and functions are user data,
 /// so all must round-trip.
 #[test]
-fn what_stands_beside_keys_is_read_back() {
+fn non_key_records_round_trip() {
     let job = "0".repeat(40);
     let mut w = RdbWriter::new(RdbVersion::V80);
     w.aux("name", b"value");

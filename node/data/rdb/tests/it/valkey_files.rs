@@ -65,7 +65,7 @@ fn reads_a_file_of_valkey_8() {
 }
 
 #[test]
-fn each_damaged_byte_of_it_is_an_error() {
+fn corruption_of_a_valkey_file_is_detected() {
     let whole = |file: &[u8]| {
         let mut reader = RdbReader::default();
         reader.feed(file);
@@ -223,7 +223,7 @@ fn payloads_of_valkey_8_are_restored() {
 /// `RESTORE` payloads are replicated verbatim, and an older server rejects any whose version is
 /// newer than its own.
 #[test]
-fn payloads_name_the_oldest_version_that_holds_them() {
+fn payloads_use_the_oldest_sufficient_version() {
     let mut pair = crate::common::Pair::new(1, TypeLimits::default());
     for (write, version) in [
         ("SET k v", 10),

@@ -189,7 +189,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn the_next_script_finds_everything_as_it_was(parts in prop::collection::vec(part(), 1..40)) {
+    fn random_scripts_leave_the_environment_unchanged(parts in prop::collection::vec(part(), 1..40)) {
         thread_local!(static LUA: std::cell::RefCell<(Interpreter, Vec<String>)> = std::cell::RefCell::new({
             let mut lua = interpreter();
             let before = found(&mut lua);
@@ -205,7 +205,7 @@ proptest! {
 
 /// Random scripts rarely get this far, so try every kind of write on every shared table explicitly.
 #[test]
-fn whatever_a_script_tries_to_leave_behind_is_gone() {
+fn writes_to_shared_tables_do_not_persist() {
     const TABLES: &[&str] = &[
         "_G",
         "server",

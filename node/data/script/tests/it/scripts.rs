@@ -172,7 +172,7 @@ fn values_become_replies_and_back() {
 }
 
 #[test]
-fn errors_say_where_they_come_from() {
+fn errors_include_their_location() {
     let mut t = Test::new();
     for (code, reply) in [
         (
@@ -298,7 +298,7 @@ fn nothing_can_be_changed_for_other_scripts() {
 }
 
 #[test]
-fn known_holes_are_closed() {
+fn known_vulnerabilities_are_fixed() {
     let mut t = Test::new();
     // CVE-2025-49844: collect garbage while only the parser references the chunk name.
     let code = "
@@ -360,7 +360,7 @@ fn known_holes_are_closed() {
 /// Interning many equal-length strings that differ in only a few bytes must not take quadratic
 /// time.
 #[test]
-fn alike_strings_are_told_apart_at_once() {
+fn similar_strings_are_interned_quickly() {
     let mut t = Test::new();
     let code = "
         local x, y, all = ('x'):rep(500), ('y'):rep(500), {}
@@ -371,7 +371,7 @@ fn alike_strings_are_told_apart_at_once() {
 
 /// Garbage left by one script must not make the next one run out of memory.
 #[test]
-fn garbage_of_others_is_collected_in_time() {
+fn garbage_is_collected_between_scripts() {
     let mut t = Test::new();
     let code = "
         local s, keep = ('x'):rep(1e7), {}
@@ -387,7 +387,7 @@ fn garbage_of_others_is_collected_in_time() {
 /// With `lua-enable-insecure-api`, the collector can call script finalizers even while no script is
 /// running.
 #[test]
-fn finalisers_that_fail_harm_nobody() {
+fn failing_finalizers_are_harmless() {
     let mut t = Test::new();
     t.lua = Interpreter::new(&Options {
         allows_insecure: true,
@@ -406,7 +406,7 @@ fn finalisers_that_fail_harm_nobody() {
 
 /// A script made of few but expensive instructions must still be suspendable and killable.
 #[test]
-fn heavy_functions_are_steps() {
+fn expensive_native_calls_trigger_interrupt_checks() {
     let mut t = Test::new();
     t.server.interrupts = vec![Interrupt::Kill];
     for call in ["server.sha1hex(s)", "cjson.encode(s)", "cmsgpack.pack(s)"] {
@@ -536,7 +536,7 @@ fn a_search_can_be_interrupted() {
 
 /// Many references to one long string could otherwise exhaust the process's memory.
 #[test]
-fn what_has_no_room_is_not_packed() {
+fn oversized_pack_output_is_rejected() {
     let mut t = Test::new();
     for call in ["cmsgpack.pack(t)", "struct.pack(('s'):rep(80), unpack(t))"] {
         let long = "local s, t = ('x'):rep(1e4):rep(800), {} for i = 1, 80 do t[i] = s end";
@@ -547,7 +547,7 @@ fn what_has_no_room_is_not_packed() {
 
 /// Unsent replies of a slow, pipelining client must not count towards the reply size limit.
 #[test]
-fn what_a_client_has_yet_to_read_leaves_room_for_a_reply() {
+fn unsent_output_does_not_count_towards_reply_limit() {
     let mut t = Test::new();
     let script = t.lua.compile(b"return {1, {2}}").expect("it is well");
     assert_eq!(
@@ -574,7 +574,7 @@ fn sorting_can_be_interrupted() {
 
 /// Each of these long native calls must give the same result after being suspended and resumed.
 #[test]
-fn what_takes_long_goes_on_where_it_was() {
+fn long_native_calls_resume_correctly() {
     let mut t = Test::new();
     for (code, reply) in [
         ("return {s:find('a-b')}", "*2|:3002|:3004|"),
@@ -607,7 +607,7 @@ fn what_takes_long_goes_on_where_it_was() {
 
 /// A suspended call keeps its memory in Lua, so abandoning it causes no leak or double free.
 #[test]
-fn what_is_suspended_for_ever_leaves_nothing() {
+fn abandoned_suspended_script_does_not_leak() {
     for code in [
         "return s:gsub('a', function(a) if n > 5000 then s:find(('a*'):rep(9) .. 'b') end n = n + 1 return a .. a end)",
         "local t = {} for i = 1, 99 do t[i] = s end table.sort(t, function(a, b) return s:find(('a*'):rep(9) .. 'b') end)",
@@ -628,7 +628,7 @@ fn what_is_suspended_for_ever_leaves_nothing() {
 
 /// Libraries are loaded on the calling thread's stack, not on the larger script stack.
 #[test]
-fn a_pattern_may_be_deep_where_the_stack_is_small() {
+fn deep_patterns_fit_on_the_loading_stack() {
     let mut lua = Interpreter::new(&options(true));
     let code = b"
         local s = ('a'):rep(4990)
@@ -642,7 +642,7 @@ fn a_pattern_may_be_deep_where_the_stack_is_small() {
 
 /// The debugger runs inside the line hook, where Lua does not call other hooks.
 #[test]
-fn what_a_debugger_runs_can_be_interrupted() {
+fn debugger_code_can_be_interrupted() {
     const SEARCH: &str = "return (('a'):rep(200)):find(('a-'):rep(20) .. 'b')";
     let mut t = Test::new();
     for (code, command) in [
@@ -667,7 +667,7 @@ fn what_a_debugger_runs_can_be_interrupted() {
 
 /// Finalizers also run when the state is closed, at which point they must not call the server.
 #[test]
-fn a_search_of_a_finaliser_asks_nobody() {
+fn finalizer_on_close_does_not_call_the_server() {
     let mut lua = Interpreter::new(&Options {
         allows_insecure: true,
         ..options(false)
@@ -690,7 +690,7 @@ fn a_search_of_a_finaliser_asks_nobody() {
 }
 
 #[test]
-fn libraries_of_valkey_are_there() {
+fn valkey_libraries_are_available() {
     let mut t = Test::new();
     for (code, text) in [
         (

@@ -18,7 +18,7 @@ use crate::journal::JournalPos;
 const SLOW_US: u64 = 1_000_000;
 /// Minimum backlog ahead of a slow write for its latency to indicate the quorum's throughput. With
 /// less, the cause may be a brief disk stall.
-const TELLING_BYTES: u64 = 1 << 20;
+const SAMPLE_BACKLOG_BYTES_MIN: u64 = 1 << 20;
 /// In-flight bytes above which writes are throttled, regardless of throughput. Above twice this,
 /// writes are rejected.
 const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
@@ -26,7 +26,7 @@ const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
 /// at least as much in flight. Corresponds to about 100,000 keys.
 const EXPIRED_BYTES_MAX: u64 = 4 << 20;
 /// Maximum interval between checks for commit progress, unless this node is busy.
-const LOOK_MS_MAX: u64 = 1000;
+const CHECK_INTERVAL_MS_MAX: u64 = 1000;
 
 /// The sampled write whose commit is being timed.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Commits {
     pub(crate) fn learn(&mut self, behind: u64, took_us: u64, limit_us: u64) {
         if took_us < limit_us / 4 {
             self.in_flight_max = None;
-        } else if behind >= TELLING_BYTES {
+        } else if behind >= SAMPLE_BACKLOG_BYTES_MIN {
             let bytes = u128::from(behind) * u128::from(limit_us / 2) / u128::from(took_us.max(1));
             self.in_flight_max = Some(u64::try_from(bytes).unwrap_or(u64::MAX));
         }
@@ -96,7 +96,9 @@ impl Commits {
     /// check. The step is capped: after a long gap this node was busy, and may not have processed
     /// commit notifications yet.
     pub(crate) fn stand_still(&mut self, now_ms: u64) {
-        self.still_ms += now_ms.saturating_sub(self.looked_ms).min(LOOK_MS_MAX);
+        self.still_ms += now_ms
+            .saturating_sub(self.looked_ms)
+            .min(CHECK_INTERVAL_MS_MAX);
         self.looked_ms = now_ms;
     }
 
@@ -130,7 +132,7 @@ mod tests {
     /// Writes that exceed the timeout fail. Without throttling, all writes would fail for as long
     /// as the load continues.
     #[test]
-    fn writes_wait_for_less_than_the_time_out_however_short_that_is() {
+    fn throttling_keeps_commit_latency_below_a_short_timeout() {
         let mut t = Test::new(true);
         let (a, b) = (t.connect(), t.connect());
         // Simulate a backlog ahead of the write.
@@ -146,7 +148,7 @@ mod tests {
 
     /// Otherwise script clients could keep the quorum lagging and starve all other writers.
     #[test]
-    fn scripts_that_may_write_wait_as_other_writes_do() {
+    fn writing_scripts_are_throttled() {
         let mut t = leader_of_slow_shard();
         let id = t.connect();
         t.send(id, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 n\n");
@@ -160,7 +162,7 @@ mod tests {
     /// Otherwise each abandoned attempt would be executed ahead of clients that are still waiting,
     /// and would occupy a connection until none are left.
     #[test]
-    fn who_hangs_up_while_the_quorum_is_behind_has_given_up() {
+    fn throttled_write_is_dropped_on_disconnect() {
         let mut t = leader_of_slow_shard();
         let (a, b) = (t.connect(), t.connect());
         t.send(a, "INCR n\n");
@@ -180,7 +182,7 @@ mod tests {
 
     /// An incoming slot migration can keep the log full for hours.
     #[test]
-    fn writes_go_on_although_something_else_fills_the_log() {
+    fn writes_resume_despite_non_client_backlog() {
         let mut t = leader_of_slow_shard();
         let id = t.connect();
         t.send(id, "SET late 1\n");
@@ -199,7 +201,7 @@ mod tests {
 
     /// Releasing one write at a time would make many clients wait for minutes.
     #[test]
-    fn all_who_have_waited_go_on_together_although_something_else_fills_the_log() {
+    fn throttled_writes_resume_together_despite_non_client_backlog() {
         let mut t = leader_of_slow_shard();
         for key in ["a", "b", "c"] {
             let id = t.connect();
@@ -221,7 +223,7 @@ mod tests {
     /// If the writes were executed, they and all later writes would time out before being
     /// committed.
     #[test]
-    fn writes_wait_as_long_as_the_quorum_takes_for_what_clients_have_written() {
+    fn writes_are_throttled_until_client_backlog_commits() {
         let mut t = leader_of_slow_shard();
         let id = t.connect();
         t.send(id, "SET late 1\n");
@@ -237,7 +239,7 @@ mod tests {
 
     /// With many clients and large values, copying on each retry would dominate CPU time.
     #[test]
-    fn what_waits_on_is_not_copied_again() {
+    fn parked_command_is_not_copied_on_retry() {
         let mut t = leader_of_slow_shard();
         let id = t.connect();
         t.send(id, "SET late 1\n");
@@ -253,7 +255,7 @@ mod tests {
 
     /// Otherwise each queued command would be throttled separately.
     #[test]
-    fn a_transaction_waits_once() {
+    fn a_transaction_is_throttled_only_at_exec() {
         let mut t = leader_of_slow_shard();
         let id = t.connect();
         t.send(id, "MULTI\nINCR n\nINCR n\n");
@@ -269,7 +271,7 @@ mod tests {
     /// The followers answer heartbeats, but their disks hang. An async client must not be throttled
     /// for the whole stall.
     #[test]
-    fn who_waits_for_no_commit_writes_on_when_there_is_none() {
+    fn async_client_keeps_writing_while_commits_stall() {
         let mut t = leader_of_slow_shard();
         t.journal().position.0 += 200 << 20;
         let id = t.connect();
@@ -327,7 +329,7 @@ mod tests {
 
     /// Otherwise expired keys would fill memory for as long as clients keep writing.
     #[test]
-    fn keys_expire_although_clients_write_more_than_the_quorum_takes() {
+    fn keys_expire_despite_client_backlog() {
         let mut t = Test::new(true);
         let id = t.connect();
         t.send(id, "SET k v PX 50\n");
@@ -339,7 +341,7 @@ mod tests {
 
     /// Expiry must also keep up when keys expire as fast as clients write them.
     #[test]
-    fn as_many_keys_expire_as_clients_write() {
+    fn expiry_keeps_up_with_client_writes() {
         let mut t = leader_with_expiring_keys();
         t.journal().position.0 += 100 << 20;
         t.pass(200);

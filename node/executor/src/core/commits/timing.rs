@@ -116,7 +116,7 @@ impl Core {
 
     /// Returns whether a client's write must wait before execution. Throttled writes are retried
     /// automatically.
-    pub(crate) fn holds_writes_back(&mut self) -> bool {
+    pub(crate) fn throttles_writes(&mut self) -> bool {
         let is_behind = self.is_quorum_behind();
         self.shard.commits.holds_back |= is_behind;
         is_behind
@@ -124,7 +124,7 @@ impl Core {
 
     /// Updates the stall timer and retries throttled writes once throttling ends. If the quorum has
     /// stopped, the retry rejects them.
-    pub(crate) fn let_writes_go_on(&mut self) {
+    pub(crate) fn resume_throttled_writes(&mut self) {
         let now_ms = self.now.mono_ms();
         match self.shard.journal.in_flight_bytes() {
             0 => self.shard.commits.rest(now_ms),

@@ -132,7 +132,7 @@ mod tests {
     const BUCKETS: usize = LINEAR as usize + (VALUE_BITS - LINEAR_BITS) as usize * HALF;
 
     #[test]
-    fn every_value_is_in_a_bucket_that_ends_at_most_a_hundredth_above_it() {
+    fn bucket_error_is_at_most_one_percent() {
         for shift in 0..VALUE_BITS {
             for value in [1u64 << shift, (1 << shift) + 1, VALUE_MAX >> shift] {
                 let index = bucket(value);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_what_was_counted_only() {
+    fn only_the_recorded_range_is_allocated() {
         let mut h = Histogram::default();
         assert_eq!(h.counts.len(), 0);
         for ns in [1000, 1023, 1000] {

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_each_second_the_worst_is_kept() {
+    fn worst_sample_per_second_is_kept() {
         let mut m = LatencyMonitor::default();
         for (at_s, ms) in [(10, 5), (10, 9), (10, 7), (12, 3)] {
             m.add("command", at_s, ms);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_forgotten_by_name() {
+    fn events_are_reset_by_name() {
         let mut m = LatencyMonitor::default();
         for event in ["command", "expire-cycle"] {
             m.add(event, 1, 1);

@@ -321,7 +321,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     /// Returns an executor whose clock advances on each reading, and the clock's counter.
-    fn looked_at() -> (Test, &'static AtomicU64) {
+    fn with_counting_clock() -> (Test, &'static AtomicU64) {
         let looks: &'static AtomicU64 = Box::leak(Box::default());
         let mut t = Test::new(false);
         t.ex.core.observer.ticks = Ticks::Looks(looks);
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn small_commands_of_a_pipeline_are_measured_together() {
-        let (mut t, looks) = looked_at();
+        let (mut t, looks) = with_counting_clock();
         let id = t.connect();
         let begin = looks.load(Ordering::Relaxed);
         t.ex.on_bytes(id, &wire(&["GET k"; 16]));
@@ -401,8 +401,8 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_io_threads_are_measured_alike() {
-        let (mut t, looks) = looked_at();
+    fn commands_from_io_threads_are_timed_the_same_way() {
+        let (mut t, looks) = with_counting_clock();
         let id = t.connect();
         let send = |t: &mut Test, lines: &[&str]| {
             // Idle time, which must not be charged to any command.
@@ -427,8 +427,8 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_waits_is_counted_and_logged_when_it_has_its_answer() {
-        let (mut t, _) = looked_at();
+    fn blocked_command_is_counted_and_logged_on_completion() {
+        let (mut t, _) = with_counting_clock();
         let (a, b) = (t.connect(), t.connect());
         t.send(a, "CONFIG SET slowlog-log-slower-than 0\n");
         t.ex.on_bytes(b, &wire(&["BLPOP l 0"]));
@@ -449,7 +449,7 @@ mod tests {
 
     #[test]
     fn monitors_see_every_command_once_and_no_password() {
-        let (mut t, _) = looked_at();
+        let (mut t, _) = with_counting_clock();
         let (a, m) = (t.connect(), t.connect());
         t.send(m, "MONITOR\n");
         t.send(
@@ -481,7 +481,7 @@ mod tests {
     /// Commands nested in a transaction or script are included in its cost and not charged again.
     #[test]
     fn slots_are_charged_once() {
-        let (mut t, _) = looked_at();
+        let (mut t, _) = with_counting_clock();
         t.ex.core.observer.slots = Some(vec![SlotTraffic::default(); SLOTS].into());
         t.ex.core.observer.update();
         let id = t.connect();
@@ -538,7 +538,7 @@ mod tests {
     /// A replica reports the same request bytes as its primary.
     #[test]
     fn a_replica_charges_slots_for_its_primarys_stream() {
-        let (mut t, _) = looked_at();
+        let (mut t, _) = with_counting_clock();
         t.ex.core.observer.slots = Some(vec![SlotTraffic::default(); SLOTS].into());
         let charged = |t: &mut Test| -> Vec<(usize, SlotTraffic)> {
             let all = t.ex.core.observer.slots().into_iter().flatten().copied();
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_command() {
+    fn wire_size_of_a_command() {
         let wire = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$10\r\n0123456789\r\n";
         assert_eq!(bytes_on_wire(&[b"SET", b"k", b"0123456789"]), wire.len());
         assert_eq!(bytes_on_wire(&[b""]), b"*1\r\n$0\r\n\r\n".len());

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_printed_is_escaped() {
+    fn unprintable_bytes_are_escaped() {
         let mut out = String::new();
         repr(b"a\\\"\n\r\t\x07\x08\x7f\xff z", &mut out);
         assert_eq!(out, r#""a\\\"\n\r\t\a\b\x7f\xff z""#);

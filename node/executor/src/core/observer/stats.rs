@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_that_are_made_up_are_counted_together_when_there_are_many() {
+    fn excess_custom_error_codes_share_one_counter() {
         let mut stats = Stats::new(1);
         for code in 0..1100 {
             stats.count_custom_error(&code.to_string());
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_those_since_the_last_sample() {
+    fn rates_cover_the_last_sampling_interval() {
         let mut stats = Stats::new(1);
         stats.sample(1000);
         for _ in 0..50 {

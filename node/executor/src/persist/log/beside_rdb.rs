@@ -36,7 +36,7 @@ impl AppendOnly {
         if let Some(last) = self.manifest.incr.last()
             && let Ok((bytes, _)) = core.host.file_head(&log_path(core, &last.name))
         {
-            self.has_led |= end == end_of(&last.name, bytes);
+            self.includes_log |= end == end_of(&last.name, bytes);
         }
     }
 
@@ -51,7 +51,7 @@ impl AppendOnly {
             return;
         }
         let mut manifest = manifest.clone();
-        manifest.saved = match self.has_led {
+        manifest.saved = match self.includes_log {
             true => Saved::Since,
             false => Saved::Apart,
         };

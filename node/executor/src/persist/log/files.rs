@@ -17,7 +17,8 @@ impl AppendOnly {
         let (path, text) = (manifest_path(core), manifest.text());
         let known = &self.manifest;
         for part in manifest.parts().filter(|part| !known.names(&part.name)) {
-            core.host.permit_as(&log_path(core, &part.name), &path);
+            core.host
+                .copy_permissions(&log_path(core, &part.name), &path);
         }
         let written = core.host.replace_file(&path, &text);
         // If only the directory sync failed, the new manifest is in place anyway.
@@ -113,7 +114,7 @@ impl AppendOnly {
     /// Records that logging has started, appending to a last file of `bytes` bytes.
     pub(crate) fn note_opened(&mut self, core: &Core, bytes: u64) {
         self.out_bytes += bytes;
-        (self.state, self.has_led) = (LogState::On, true);
+        (self.state, self.includes_log) = (LogState::On, true);
         // A crash may have left old files.
         self.drop_old_logs(core);
     }
@@ -187,7 +188,7 @@ impl AppendOnly {
 
     /// Records that logging has started on top of the adopted base.
     pub(crate) fn note_adopted(&mut self, core: &Core, base: &[u8]) {
-        (self.state, self.has_led) = (LogState::On, true);
+        (self.state, self.includes_log) = (LogState::On, true);
         self.measure_log(core);
         self.drop_old_logs(core);
         tracing::info!(

@@ -243,7 +243,7 @@ impl AppendOnly {
             return Ok(None);
         };
         // After a suspended script, continue with the data that is already buffered.
-        let goes_on = reading.stream.take_going_on();
+        let goes_on = reading.stream.take_resumable();
         let next = match goes_on {
             true => Some(Some(Ok(Vec::new()))),
             false => reading.input.as_mut().map(|input| input.poll()),
@@ -419,7 +419,7 @@ fn cut_commands(core: &Core, reading: &Reading, is_last: bool) -> Result<(), Fai
     }
     tracing::warn!("!!! Warning: short read while loading the AOF file {name}!!!");
     tracing::warn!("!!! Truncating the AOF {name} at offset {valid} !!!");
-    let cut = core.host.cut_file(path, valid);
+    let cut = core.host.truncate_file(path, valid);
     cut.map_err(|e| format!("Error truncating the AOF file {name}: {e}"))?;
     tracing::warn!("AOF {name} loaded anyway because aof-load-truncated is enabled");
     Ok(())

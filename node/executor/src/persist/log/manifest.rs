@@ -242,7 +242,7 @@ mod tests {
     const FILE: &str = "appendonly.aof";
 
     #[test]
-    fn goes_on_as_valkey_does() {
+    fn rewrites_match_valkey_manifest() {
         let mut m = Manifest::default();
         m.new_base(FILE, true);
         m.new_incr(FILE);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_has_no_old_ones_name() {
+    fn new_file_does_not_reuse_history_name() {
         let text = b"file appendonly.aof.2.base.rdb seq 2 type b\n\
                      file appendonly.aof.3.incr.aof seq 3 type h\n";
         let mut m = Manifest::parse(text).unwrap();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn names_may_be_anything() {
+    fn unusual_names_are_quoted() {
         let mut m = Manifest::default();
         m.new_base(" file seq \n\n.aof ", true);
         let text = m.text();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn parse_errors_name_the_cause() {
         let reason = |text: &str| Manifest::parse(text.as_bytes()).unwrap_err().reason;
         assert_eq!(reason(""), "Found an empty AOF manifest");
         for bad in [

@@ -30,7 +30,7 @@ use crate::core::Core;
 use crate::core::files::{LogOut, SyncPolicy};
 use crate::following::Following;
 use crate::journal::JournalPos;
-use crate::sinks::{Around, Piece, Sink};
+use crate::sinks::{Piece, Sink, SinkContext};
 use files::temporary_incr;
 use holdfast_raft_log::planted::planted;
 use std::collections::VecDeque;
@@ -82,7 +82,7 @@ pub struct AppendOnly {
     out_bytes: u64,
     /// Whether the data in memory includes the content of these files, because it was loaded from
     /// or logged to them.
-    has_led: bool,
+    includes_log: bool,
     /// The RDB file that is being loaded as the first base.
     first_base: Option<PathBuf>,
     /// When the current delay of a sync for batching began.
@@ -378,7 +378,7 @@ impl AppendOnly {
 
     /// Triggers the once-per-second sync and checks for write errors. Also called while a script
     /// runs, because writes made just before it still need syncing.
-    pub(crate) fn look_at_log(&mut self, core: &Core, persist: &mut Persistence) {
+    pub(crate) fn poll_log(&mut self, core: &Core, persist: &mut Persistence) {
         self.note_synced();
         let now_ms = core.now.mono_ms();
         let Some(out) = &mut self.out else { return };
@@ -419,10 +419,10 @@ impl AppendOnly {
 
 impl Sink for AppendOnly {
     /// A durable shard is restored from its log, never from this file.
-    fn on_break(&mut self, _: &mut Around<'_>) {}
+    fn on_break(&mut self, _: &mut SinkContext<'_>) {}
 
     /// `piece.file` may be empty, because not everything sent to replicas is logged.
-    fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
+    fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>) {
         let (log, bytes, end) = (self, piece.file, piece.end);
         let Some(out) = &mut log.out else { return };
         let now_s = around.now.unix_us / 1_000_000;

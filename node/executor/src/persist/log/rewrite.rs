@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 /// Number of consecutive failed rewrites after which further attempts back off.
-const FAILURES_AT_ONCE: u64 = 3;
+const FAILURES_BEFORE_BACKOFF: u64 = 3;
 
 /// Maximum backoff between rewrite attempts.
 const DELAY_MINUTES_MAX: u64 = 60;
@@ -219,7 +219,7 @@ impl AppendOnly {
         manifest.settle(usize::from(self.state != LogState::Off));
         self.put_files(core, &files, manifest)?;
         if self.state == LogState::Waiting {
-            (self.state, self.has_led) = (LogState::On, true);
+            (self.state, self.includes_log) = (LogState::On, true);
             core.retry_parked_later();
         }
         self.measure_log(core);
@@ -297,7 +297,7 @@ impl AppendOnly {
     fn is_rewrite_limited(&mut self, core: &Core) -> bool {
         let now_s = core.now.unix_us / 1_000_000;
         let (at_s, minutes) = self.not_before;
-        if self.failures < FAILURES_AT_ONCE {
+        if self.failures < FAILURES_BEFORE_BACKOFF {
             self.not_before = (0, 0);
             return false;
         }

@@ -57,7 +57,7 @@ fn writes_wait_for_a_base_that_has_the_primarys_data() {
 
 /// The disk may stay full for a long time, and waiting clients would never learn why.
 #[test]
-fn writes_are_refused_once_such_a_base_has_failed() {
+fn writes_are_refused_once_a_required_base_has_failed() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     t.ex.stop_log();
@@ -109,7 +109,7 @@ fn a_replica_without_a_base_counts_for_elections() {
 
 /// Writes made before the base is started are not tracked, so `WAITAOF` must wait for the base.
 #[test]
-fn nothing_is_on_the_disk_without_a_base() {
+fn waitaof_waits_for_the_first_base() {
     let (mut t, files, _) = node(&[]);
     t.ex.persist.enable();
     let [client, other] = [(); 2].map(|()| t.connect());
@@ -139,7 +139,7 @@ fn a_first_base_does_not_wait_for_saves_that_fail() {
 
 /// Otherwise a crash would leave this node with the slots but without their keys.
 #[test]
-fn keys_of_slots_that_come_wait_for_such_a_base() {
+fn imported_keys_wait_for_a_required_base() {
     let (mut t, files, _) = node(&[
         ("cluster-enabled", "yes"),
         ("appendonly", "yes"),
@@ -162,7 +162,7 @@ fn keys_of_slots_that_come_wait_for_such_a_base() {
 
 /// A slow replica would delay the base, and with it all client writes.
 #[test]
-fn followers_get_no_file_before_such_a_base_is_there() {
+fn full_sync_waits_for_a_required_base() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     t.ex.stop_log();
@@ -178,7 +178,7 @@ fn followers_get_no_file_before_such_a_base_is_there() {
 
 /// Writing it may take minutes, and no durability was promised before `appendonly` was enabled.
 #[test]
-fn nobody_waits_for_a_first_base() {
+fn writes_do_not_wait_for_the_first_base() {
     let (mut t, ..) = node(&[("appendfsync", "always")]);
     t.ex.persist.enable();
     let id = t.connect();

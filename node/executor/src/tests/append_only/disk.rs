@@ -17,7 +17,7 @@ pub(crate) type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Differences between the durable state and what reads return. A power failure exposes them.
 #[derive(Default)]
-pub(crate) struct Doubts {
+pub(crate) struct UnsyncedState {
     /// The old content of files whose directory has not been synced since they were replaced.
     pub(crate) names: Contents,
     /// Byte ranges that the kernel treats as written although their sync failed.
@@ -27,7 +27,7 @@ pub(crate) struct Doubts {
 #[derive(Clone, Default)]
 pub(crate) struct Files {
     pub(crate) contents: Arc<Mutex<Contents>>,
-    doubts: Arc<Mutex<Doubts>>,
+    doubts: Arc<Mutex<UnsyncedState>>,
     /// If set, nothing is synced, and no further file can be saved or opened for appending.
     pub(crate) is_stuck: Arc<AtomicBool>,
     /// If set, all writes except RDB saves fail as on a full disk.
@@ -61,7 +61,7 @@ impl Files {
         self.lock().insert(path.into(), content.into());
     }
 
-    pub(crate) fn doubts(&self) -> MutexGuard<'_, Doubts> {
+    pub(crate) fn doubts(&self) -> MutexGuard<'_, UnsyncedState> {
         self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -129,7 +129,7 @@ impl Host for Files {
         Ok((file.len() as u64, file.into_iter().take(8).collect()))
     }
 
-    fn cut_file(&self, path: &Path, len: u64) -> io::Result<()> {
+    fn truncate_file(&self, path: &Path, len: u64) -> io::Result<()> {
         let mut file = self.get(path)?;
         file.truncate(len as usize);
         self.put(path, &file);

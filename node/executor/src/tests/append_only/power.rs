@@ -39,7 +39,7 @@ fn check_what_is_left(files: &Files) {
 
 /// After a failed sync, the next one reports success, which would leave a hole in the file.
 #[test]
-fn what_a_sync_has_left_out_is_written_again() {
+fn data_of_a_failed_sync_is_written_again() {
     let alone = "file a seq 1 type i\n";
     // A rewrite created the next file but could not open it.
     let followed = "file a seq 1 type i\nfile b seq 2 type i\n";

@@ -4,7 +4,7 @@ use super::*;
 
 /// In each round, more is appended before the sync thread reports what it has started to sync.
 #[test]
-fn what_is_on_the_disk_is_known_however_much_comes() {
+fn synced_position_advances_under_continuous_writes() {
     let (mut t, disk) = node_on_slow_disk();
     for given in 1..=10 {
         append(&mut t, b"x", 100 * given);
@@ -27,7 +27,7 @@ fn client_with_many_replies(t: &mut Test) -> ConnId {
 }
 
 #[test]
-fn a_client_that_goes_on_is_not_answered_before_the_disk_has_its_write() {
+fn resumed_client_is_answered_only_after_its_write_is_synced() {
     let (mut t, disk) = node_on_slow_disk();
     let id = client_with_many_replies(&mut t);
     t.send(id, "SET k v\n");
@@ -45,7 +45,7 @@ fn a_client_that_goes_on_is_not_answered_before_the_disk_has_its_write() {
 
 /// Otherwise part of the later output would be released by the sync of an earlier write.
 #[test]
-fn a_message_behind_a_reply_does_not_let_it_leave_before_its_sync() {
+fn push_message_does_not_release_a_reply_before_its_sync() {
     let (mut t, disk) = node_on_slow_disk();
     let id = t.connect();
     t.send(id, "HELLO 3\nCLIENT TRACKING ON BCAST\n");
@@ -62,7 +62,7 @@ fn a_message_behind_a_reply_does_not_let_it_leave_before_its_sync() {
 
 /// A client that pipes in commands half-closes its connection after the last one.
 #[test]
-fn a_client_that_sends_nothing_more_goes_on_all_the_same() {
+fn half_closed_client_is_still_served() {
     let (mut t, disk) = node_on_slow_disk();
     let id = client_with_many_replies(&mut t);
     t.send(id, "SET k v\n");
@@ -131,7 +131,7 @@ fn a_sync_waits_for_further_clients_only_for_a_moment() {
 
 /// Nothing else limits the data waiting to be written to disk.
 #[test]
-fn a_replica_takes_no_more_than_its_disk() {
+fn slow_disk_applies_backpressure_to_the_stream() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
     t.ex.replica_of("primary".into(), 6379);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
@@ -153,7 +153,7 @@ fn long_write() -> String {
 
 /// Data that a full disk cannot accept stays in memory.
 #[test]
-fn a_replica_takes_no_more_than_its_disk_has_room_for() {
+fn full_disk_applies_backpressure_to_the_stream() {
     let (mut t, ..) = node(&[]);
     t.ex.replica_of("primary".into(), 6379);
     let link = t.ex.following.last_link();
@@ -181,7 +181,7 @@ fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
     t.ex.aof.set_state(LogState::On);
     let id = t.connect();
     t.send(id, "SET k v\n");
-    t.ex.pour(Piece::of_file(&vec![b'x'; 8 << 20]));
+    t.ex.write_to_sinks(Piece::of_file(&vec![b'x'; 8 << 20]));
     files.used_memory.store(8 << 20, Ordering::Relaxed);
     t.send(
         id,
@@ -217,7 +217,7 @@ fn nothing_is_saved_until_a_primarys_file_is_loaded() {
 
 /// Otherwise the kernel would buffer for half a minute what the operator wants synced every second.
 #[test]
-fn a_running_node_syncs_as_it_is_told() {
+fn appendfsync_can_be_changed_at_runtime() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let id = t.connect();

@@ -48,7 +48,7 @@ fn what_a_start_has_read_of_the_append_only_file_is_saved() {
 
 /// The primary is lost during a full sync. The existing RDB file may be the last copy of the data.
 #[test]
-fn nobody_saves_that_there_are_no_data_any_more() {
+fn empty_data_after_a_failed_sync_is_not_saved() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
     t.ex.persist.enable();
     let id = t.connect();
@@ -112,7 +112,7 @@ fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
 
 /// The file would hold partial data, and replace a good one.
 #[test]
-fn a_shard_saves_nothing_while_a_primarys_data_come() {
+fn shard_does_not_save_during_a_full_sync() {
     let mut t = leader(Level::NEWEST);
     t.ex.core.host = Box::new(Files::default());
     let id = t.connect();

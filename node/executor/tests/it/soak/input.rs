@@ -5,7 +5,7 @@ use holdfast_executor::commands::{Entry, Table};
 use std::sync::OnceLock;
 
 /// Commands that are excluded because they would stop the server or make it wait for another one.
-const LEFT_OUT: &[&str] = &[
+const EXCLUDED: &[&str] = &[
     "shutdown", "debug", "failover", "migrate", "psync", "sync", "replconf",
 ];
 
@@ -22,7 +22,7 @@ fn words() -> &'static Words {
         let entries: Vec<&Entry> = table
             .entries()
             .iter()
-            .filter(|e| !LEFT_OUT.iter().any(|name| e.full_name.starts_with(name)))
+            .filter(|e| !EXCLUDED.iter().any(|name| e.full_name.starts_with(name)))
             .collect();
         let is_option = |w: &&str| w.len() > 1 && w.bytes().all(|b| b.is_ascii_uppercase());
         let split = |e: &&'static Entry| e.spec.args.split(|c: char| !c.is_ascii_alphanumeric());

@@ -36,12 +36,12 @@ impl Host for NoHost {
 }
 
 #[derive(Default)]
-struct SomeJournal {
+struct FakeJournal {
     position: JournalPos,
     durable: JournalPos,
 }
 
-impl Journal for SomeJournal {
+impl Journal for FakeJournal {
     fn append(&mut self, effects: &[u8]) -> JournalPos {
         self.position.0 += effects.len() as u64;
         self.position
@@ -87,7 +87,7 @@ struct Client {
     /// Received bytes that do not form a complete reply yet.
     received: Vec<u8>,
     /// Remaining number of turns during which the client does not read.
-    deaf: u64,
+    stalled_turns: u64,
 }
 
 pub struct World {
@@ -139,7 +139,7 @@ impl World {
         .unwrap();
         let gated = rng.below(3) == 0;
         if gated {
-            ex.set_journal(Box::new(SomeJournal::default()));
+            ex.set_journal(Box::new(FakeJournal::default()));
             ex.on_role(ShardRole::Primary, 1);
         }
         World {
@@ -181,7 +181,7 @@ impl World {
                     .expect("few clients"),
                 sending: VecDeque::new(),
                 received: Vec::new(),
-                deaf: 0,
+                stalled_turns: 0,
             };
             self.clients.push(client);
         }
@@ -271,12 +271,12 @@ impl World {
         }
         for i in 0..self.clients.len() {
             let client = &mut self.clients[i];
-            if client.deaf > 0 {
-                client.deaf -= 1;
+            if client.stalled_turns > 0 {
+                client.stalled_turns -= 1;
                 continue;
             }
             if self.rng.below(200) == 0 {
-                client.deaf = self.rng.below(50);
+                client.stalled_turns = self.rng.below(50);
             }
             let some = self.rng.below(4) == 0;
             let Some(c) = self.ex.core.conns.get_mut(client.conn) else {

@@ -42,7 +42,7 @@ fn commands_on_keys() {
 
 /// Replicas receive the computed results, addressed by concrete paths that need no search.
 #[test]
-fn effects_are_results() {
+fn effects_carry_computed_results() {
     let mut node = node();
     node.script(
         r#"JSON.SET d . '[1,{"x":5}]' => OK
@@ -61,7 +61,7 @@ fn effects_are_results() {
 
 /// A client of another server may happen to capitalize command names the way effects do.
 #[test]
-fn commands_of_others_are_no_effects() {
+fn foreign_commands_are_not_treated_as_effects() {
     let mut node = node();
     node.mode = Mode::Apply;
     node.script(
@@ -77,7 +77,7 @@ fn commands_of_others_are_no_effects() {
 
 /// valkey-json treats a replaced document as a new key, whereas RedisJSON keeps the TTL.
 #[test]
-fn a_new_document_has_no_time_to_live() {
+fn replacing_a_document_clears_its_ttl() {
     let mut node = node();
     node.script(
         "JSON.SET d . 1 => OK
@@ -121,7 +121,7 @@ fn arguments_are_read_before_the_key() {
 
 /// Limits are not enforced on commands that another node has already accepted.
 #[test]
-fn the_configuration_has_limits_and_the_choice_between_the_modules() {
+fn config_controls_limits_and_dialect() {
     let mut node = node();
     let config = node.engine.config_mut();
     (config.json_depth_max, config.json_bytes_max) = (1, 100);

@@ -243,7 +243,7 @@ impl<'d, 'a> Editor<'d, 'a> {
         // An edited value may be removed, so the rebuilt value must be a proper ancestor.
         above = above.min(first.len().saturating_sub(1));
         let above = &first[..above];
-        let mut making = Making {
+        let mut making = BulkEdit {
             places,
             plan,
             results: Vec::with_capacity(order.len()),
@@ -265,14 +265,14 @@ fn in_order<T>(mut results: Vec<(usize, T)>) -> Vec<T> {
 }
 
 /// Rebuilds a value while applying edits at many locations.
-struct Making<'p, F, T> {
+struct BulkEdit<'p, F, T> {
     places: &'p [Vec<u32>],
     plan: F,
     results: Vec<(usize, T)>,
     changed: bool,
 }
 
-impl<'a, F, T> Making<'_, F, T>
+impl<'a, F, T> BulkEdit<'_, F, T>
 where
     F: FnMut(usize, Node<'_>) -> (Option<Edit<'a>>, T),
 {

@@ -92,13 +92,13 @@ fn write_name(path: &mut Vec<u8>, name: &[u8]) -> bool {
         path.push(byte);
     }
     path.extend(b"']");
-    is_read_alike(name)
+    is_portable_name(name)
 }
 
 /// Returns whether both JSON modules parse a quoted name correctly. In valkey-json, a NUL byte ends
 /// the path, and a quote after a backslash never ends a name. RedisJSON skips leading spaces in a
 /// name.
-fn is_read_alike(name: &[u8]) -> bool {
+fn is_portable_name(name: &[u8]) -> bool {
     !name.contains(&0) && !name.ends_with(b"\\") && !name.starts_with(b" ")
 }
 
@@ -172,7 +172,7 @@ fn write_new_name(path: &mut Vec<u8>, object: Node<'_>, name: &[u8], dialect: Di
     let Value::Object(members) = object.value() else {
         return false;
     };
-    is_read_alike(name) && members.member(&escaped).is_none()
+    is_portable_name(name) && members.member(&escaped).is_none()
 }
 
 /// Builds the effect of an edit. Must be called before the edit is applied.

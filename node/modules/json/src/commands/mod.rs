@@ -172,16 +172,16 @@ pub enum Reply {
 }
 
 /// The remaining memory budget, in bytes, of a reply with many values.
-struct Room(Cell<usize>);
+struct ReplyBudget(Cell<usize>);
 
-impl Room {
-    fn new(context: &Context) -> Room {
-        Room(Cell::new(context.max_answer))
+impl ReplyBudget {
+    fn new(context: &Context) -> ReplyBudget {
+        ReplyBudget(Cell::new(context.max_answer))
     }
 
     /// An unlimited budget, for replies that contain each value of a document at most once.
-    fn endless() -> Room {
-        Room(Cell::new(usize::MAX))
+    fn endless() -> ReplyBudget {
+        ReplyBudget(Cell::new(usize::MAX))
     }
 
     fn take(&self, bytes: usize) -> Result<(), Fault> {
@@ -422,7 +422,7 @@ fn type_name(value: Value<'_>) -> &'static str {
     }
 }
 
-fn names(node: Node<'_>, room: &Room) -> Result<Option<Reply>, Fault> {
+fn names(node: Node<'_>, room: &ReplyBudget) -> Result<Option<Reply>, Fault> {
     let Value::Object(members) = node.value() else {
         return Ok(None);
     };

@@ -9,8 +9,8 @@ use values::{Expand, expand, reply_format, resp};
 
 use super::merge::merge;
 use super::{
-    Change, Command, Context, Edit, Editor, Given, Outcome, Reply, Room, Targets, int_or_null,
-    json, len, names, parse_int, string_len, text, type_name,
+    Change, Command, Context, Edit, Editor, Given, Outcome, Reply, ReplyBudget, Targets,
+    int_or_null, json, len, names, parse_int, string_len, text, type_name,
 };
 use crate::bson::first_value;
 use crate::number::{Number as Written, shortest};
@@ -217,7 +217,7 @@ fn inspect<'a>(
             let Some(present) = document else {
                 return missing(name);
             };
-            let room = Room::new(context);
+            let room = ReplyBudget::new(context);
             let one = |node| {
                 let names = names(node, &room)?;
                 names.ok_or_else(|| no_path_or(&fixed(name), "not an object"))
@@ -244,7 +244,7 @@ fn inspect<'a>(
         Resp => match document {
             None => Ok(Reply::Null.into()),
             Some(present) => {
-                let room = Room::new(context);
+                let room = ReplyBudget::new(context);
                 let resp = |node| resp(node, &room);
                 read(present, name, resp, resp)
             }
@@ -834,7 +834,7 @@ fn get<'a>(
         paths.push(b".");
     }
     if how != Expand::No {
-        let (mut all, room) = (Vec::with_capacity(paths.len()), Room::new(context));
+        let (mut all, room) = (Vec::with_capacity(paths.len()), ReplyBudget::new(context));
         for name in paths {
             let found = match Path::parse(name, Dialect::Redis) {
                 Ok(path) => search(document, &path, Purpose::Read)?,
@@ -950,7 +950,7 @@ fn pop<'a>(
     }
     let show = |element: Node<'_>| match how {
         Expand::No => json(element),
-        _ => expand(element, how, &Format::default(), &Room::endless())
+        _ => expand(element, how, &Format::default(), &ReplyBudget::endless())
             .expect("there is room for all"),
     };
     arrays(document, name, false)?.change(context, document, |node| {

@@ -17,7 +17,7 @@ pub struct Targets {
 
 /// Translates a location in `from` to the location in `to` that has the same names and indexes, if
 /// it exists.
-fn same_way(from: Node<'_>, place: &[u32], to: Node<'_>) -> Option<Vec<u32>> {
+fn translate_location(from: Node<'_>, place: &[u32], to: Node<'_>) -> Option<Vec<u32>> {
     let (mut from, mut to, mut there) = (from, to, Vec::with_capacity(place.len()));
     for (level, &item) in place.iter().enumerate() {
         // Fast path: most lookups end here, without searching for a member.
@@ -73,7 +73,7 @@ fn outermost(mut places: Vec<Vec<u32>>) -> (Vec<Vec<u32>>, Vec<Vec<Vec<u32>>>) {
 fn renewed<'a>(old: Node<'_>, ways: &[Vec<u32>], value: &Given<'a>) -> Given<'a> {
     let mut new = value.clone();
     for way in ways {
-        if let Some(there) = same_way(old, way, new.value.root()) {
+        if let Some(there) = translate_location(old, way, new.value.root()) {
             let mut changed = new.value;
             changed.set(&there, &value.value);
             new = changed.into();

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use super::merge::merge;
 use super::{
-    Change, Command, Context, Edit, Editor, Outcome, Reply, Room, Targets, get_args, int_or_null,
-    json, len, names, parse_int, string_len, text, type_name,
+    Change, Command, Context, Edit, Editor, Outcome, Reply, ReplyBudget, Targets, get_args,
+    int_or_null, json, len, names, parse_int, string_len, text, type_name,
 };
 use crate::number::{precise, short};
 use crate::path::{Dialect, Fault, Found, Path, Purpose, select, unique};
@@ -151,7 +151,7 @@ pub fn run<'a>(
             }),
         },
         Resp => {
-            let room = Room::new(context);
+            let room = ReplyBudget::new(context);
             one_or_all(&path, self::read(present, &path)?, |node| resp(node, &room))
         }
         Get | Set => unreachable!("handled above"),
@@ -556,7 +556,7 @@ fn obj_keys<'a>(context: &Context, document: &Document, path: &Path) -> Result<O
         Err(Fault::Path | Fault::NoPath) => return Ok(Reply::Null.into()),
         found => found?,
     };
-    let room = Room::new(context);
+    let room = ReplyBudget::new(context);
     let all = found.iter().map(|found| names(found.node, &room));
     let all = all.collect::<Result<Vec<_>, _>>()?;
     let empty = Reply::Array(Vec::new());
@@ -720,7 +720,7 @@ fn arr_index<'a>(
     Ok(results(path, all).into())
 }
 
-fn resp(node: Node<'_>, room: &Room) -> Result<Reply, Fault> {
+fn resp(node: Node<'_>, room: &ReplyBudget) -> Result<Reply, Fault> {
     room.value()?;
     Ok(match node.value() {
         Value::Null => Reply::Null,

@@ -56,7 +56,7 @@ struct Reader<'a> {
     descents: usize,
     /// Whether the previous token was an unbracketed `*`. A filter that follows replaces the `*`
     /// and requires an array.
-    behind_star: bool,
+    after_star: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -66,7 +66,7 @@ impl<'a> Reader<'a> {
             at: 0,
             nested,
             descents: 0,
-            behind_star: false,
+            after_star: false,
         }
     }
 
@@ -147,8 +147,8 @@ impl<'a> Reader<'a> {
             self.take(b".");
         }
         // A filter already iterates over all items.
-        self.behind_star = self.rest().starts_with(b"[?");
-        if !self.behind_star {
+        self.after_star = self.rest().starts_with(b"[?");
+        if !self.after_star {
             steps.push(Step::All);
         }
         Ok(())
@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
                 let test = self.any()?;
                 self.expect(b")")?;
                 self.expect(b"]")?;
-                let in_array = std::mem::take(&mut self.behind_star);
+                let in_array = std::mem::take(&mut self.after_star);
                 steps.push(Step::Filter { test, in_array });
                 Ok(())
             }

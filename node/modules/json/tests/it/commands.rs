@@ -356,7 +356,7 @@ fn redis_json_writes() {
 
 /// Equal values may share memory, but must still be treated as distinct.
 #[test]
-fn equal_values_are_several() {
+fn equal_values_remain_distinct() {
     let long = format!("[\"{}\"]", "x".repeat(5000));
     let dialect = Dialect::Valkey;
     script(
@@ -373,7 +373,7 @@ fn equal_values_are_several() {
 }
 
 #[test]
-fn names_are_kept_whatever_is_in_them() {
+fn special_member_names_are_preserved() {
     script(
         Dialect::Valkey,
         r#"
@@ -429,7 +429,7 @@ fn the_whole_document_is_a_dollar_or_a_dot() {
 
 /// After an outer value is replaced, nested targets are resolved by name, not by their old index.
 #[test]
-fn values_inside_each_other_are_set_by_name() {
+fn nested_targets_are_set_by_name() {
     for dialect in [Dialect::Valkey, Dialect::Redis] {
         script(
             dialect,
@@ -452,7 +452,7 @@ fn values_inside_each_other_are_set_by_name() {
 
 /// RedisJSON modifies a value once for each time the path selects it.
 #[test]
-fn a_value_that_is_named_twice_changes_twice() {
+fn value_selected_twice_changes_twice() {
     script(
         Dialect::Redis,
         r#"
@@ -467,7 +467,7 @@ fn a_value_that_is_named_twice_changes_twice() {
 }
 
 #[test]
-fn valkey_json_answers_to_rare_questions() {
+fn valkey_json_edge_cases() {
     script(
         Dialect::Valkey,
         r#"
@@ -495,7 +495,7 @@ fn valkey_json_answers_to_rare_questions() {
 
 /// Inserting into an array at the depth limit must fail.
 #[test]
-fn elements_count_the_levels_around_them() {
+fn inserted_elements_respect_the_depth_limit() {
     let nested = |depth: usize| ["[".repeat(depth), "]".repeat(depth)].concat();
     let inner = |depth: usize| ["$".to_owned(), "[0]".repeat(depth - 1)].concat();
     let valkey = context(Dialect::Valkey);
@@ -548,7 +548,7 @@ fn noted(document: &mut Option<Document>, command: Command, args: &[&str]) -> us
 /// Other servers cannot parse a name with a leading space in a path, so the effect carries the
 /// whole parent object. That must not be repeated for every member.
 #[test]
-fn notes_are_no_longer_than_a_few_documents() {
+fn effects_are_bounded_by_document_size() {
     let long = "x".repeat(1000);
     let members = |first: usize, value: &str| {
         let members: Vec<_> = (first..first + 90)
@@ -599,7 +599,7 @@ fn impossible_effects_are_refused() {
 }
 
 #[test]
-fn effects_are_told_from_what_clients_have_sent() {
+fn effects_are_distinguished_from_client_commands() {
     for (name, args, expected) in [
         ("Json.SET", &["$['a'][0][\"b~1\"]", "1"][..], true),
         ("JSON.SET", &["$['a']", "1"], false),
@@ -625,7 +625,7 @@ fn effects_are_told_from_what_clients_have_sent() {
 
 /// Without limits, each of these commands would take minutes, exhaust memory or overflow the stack.
 #[test]
-fn small_commands_end_soon() {
+fn adversarial_commands_are_bounded() {
     let valkey = context(Dialect::Valkey);
     let redis = context(Dialect::Redis);
     let run = |context, document: &mut Option<Document>, command, args: &[&str]| {
@@ -734,7 +734,7 @@ fn small_commands_end_soon() {
 /// A value often needs more memory in a reply than in the document, and a path can select it many
 /// times.
 #[test]
-fn answers_of_many_values_have_a_limit() {
+fn replies_with_many_values_are_limited() {
     let members: Vec<_> = (0..1000).map(|at| format!("\"{at}\":0")).collect();
     let text = format!("[{{{}}}]", members.join(","));
     let often = format!("$[{}]", vec!["0"; 100].join(","));
@@ -762,7 +762,7 @@ fn answers_of_many_values_have_a_limit() {
 }
 
 #[test]
-fn large_patches_change_what_they_name() {
+fn large_patches_apply_correctly() {
     let valkey = context(Dialect::Valkey);
     let object = |members: &mut dyn Iterator<Item = String>| {
         format!("{{{}}}", members.collect::<Vec<_>>().join(","))
@@ -784,7 +784,7 @@ fn large_patches_change_what_they_name() {
 }
 
 #[test]
-fn patches_grow_no_document_past_its_limit() {
+fn patches_respect_the_size_limit() {
     let redis = Context {
         max_size: 1000,
         ..context(Dialect::Redis)

@@ -198,7 +198,7 @@ fn check_document(document: &Document, model: &Model) {
 }
 
 #[test]
-fn texts_come_back() {
+fn text_round_trips() {
     for seed in 0..100 {
         let mut random = Random::new(seed);
         let model = model(&mut random, 3);
@@ -214,7 +214,7 @@ fn texts_come_back() {
 
 /// Also checks that earlier clones are unaffected.
 #[test]
-fn splices_change_what_they_should() {
+fn splices_agree_with_the_model() {
     for seed in 0..60 {
         let mut random = Random::new(seed);
         let mut model = model(&mut random, 3);
@@ -266,7 +266,7 @@ fn splices_change_what_they_should() {
 }
 
 #[test]
-fn no_text_breaks_the_parser() {
+fn parser_handles_arbitrary_input() {
     let mut random = Random::new(1);
     for _ in 0..50_000 {
         let parts = [
@@ -310,7 +310,7 @@ fn no_text_breaks_the_parser() {
 }
 
 #[test]
-fn bad_texts_are_refused_where_they_are_bad() {
+fn parse_errors_report_kind_and_offset() {
     use ParseErrorKind::{Depth, End, Number, Syntax, Utf8};
     for (text, kind, at) in [
         (&b""[..], End, 0),
@@ -467,7 +467,7 @@ fn the_deepest_documents_fit_the_stack() {
 }
 
 #[test]
-fn digits_behind_a_leading_zero_are_refused() {
+fn leading_zeros_are_rejected() {
     for source in [Source::Valkey, Source::Redis, Source::Copy] {
         for text in ["0150", "-012.5", "00", "[1,01]"] {
             let error = parse(text.as_bytes(), Rules { source, ..RULES }).expect_err(text);

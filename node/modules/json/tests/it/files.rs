@@ -57,7 +57,7 @@ fn all_versions_are_read() {
 
 /// valkey-json validates neither UTF-8 nor the magnitude of numbers.
 #[test]
-fn files_may_have_what_clients_may_not_set() {
+fn files_may_contain_values_that_clients_cannot_set() {
     let json = b"[\"\xff\",1.5e309,-1e999,0e999,{\"\xfe\":1}]";
     let document = load(3, &mut Items(vec![text(json)].into_iter())).unwrap();
     assert_eq!(document.to_text(), json);
@@ -65,7 +65,7 @@ fn files_may_have_what_clients_may_not_set() {
 }
 
 #[test]
-fn broken_ones_are_refused() {
+fn corrupt_values_are_rejected() {
     use FileItem::{Double, Integer};
     for (version, items) in [
         (3, vec![]),

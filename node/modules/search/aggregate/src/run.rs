@@ -131,7 +131,7 @@ pub struct Run {
     /// The stages before this index need no more rows, because a `LIMIT` has been reached.
     satisfied: usize,
     /// Index of the first stage that buffers rows (grouping or sorting).
-    first_holding: usize,
+    first_buffering: usize,
     budget: Budget,
     output: Output,
 }
@@ -142,7 +142,7 @@ impl Run {
         Run {
             counts_only: plan.counts_only,
             satisfied: 0,
-            first_holding: (plan.stages.iter().position(is_holding)).unwrap_or(plan.stages.len()),
+            first_buffering: (plan.stages.iter().position(is_holding)).unwrap_or(plan.stages.len()),
             budget,
             output: Output {
                 rows: Default::default(),
@@ -157,7 +157,7 @@ impl Run {
 
     /// Returns whether more documents could change the output.
     pub fn wants_more(&self) -> bool {
-        self.satisfied == 0 || self.satisfied > self.first_holding
+        self.satisfied == 0 || self.satisfied > self.first_buffering
     }
 
     pub fn add(&mut self, document: usize, documents: &mut dyn Documents) -> Result<()> {

@@ -8,7 +8,7 @@ use crate::words::shown;
 use crate::{Error, Index, Language, Query, Search};
 
 /// Maximum size of the output, in bytes.
-const LONGEST: usize = 16 << 20;
+const EXPLAIN_BYTES_MAX: usize = 16 << 20;
 
 impl Index {
     /// Returns the output of `FT.EXPLAIN`. Each line ends with a line feed.
@@ -38,7 +38,7 @@ impl Index {
             }
             None => filter(&mut writer),
         }
-        if writer.text.len() > LONGEST {
+        if writer.text.len() > EXPLAIN_BYTES_MAX {
             return Err(Error::new("The explanation is too long"));
         }
         Ok(writer.text)
@@ -54,7 +54,7 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     fn put(&mut self, parts: &[&[u8]]) {
-        if self.text.len() <= LONGEST {
+        if self.text.len() <= EXPLAIN_BYTES_MAX {
             parts
                 .iter()
                 .for_each(|part| self.text.extend_from_slice(part));

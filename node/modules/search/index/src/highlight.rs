@@ -14,7 +14,7 @@ use crate::{Error, Index, Kind, Language, Query, Schema, Scratch, Search};
 const WORD: usize = 6;
 
 /// Maximum distance in words between consecutive matches of one fragment.
-const FARTHEST: usize = 8;
+const MATCH_GAP_MAX: usize = 8;
 
 /// The options of `SUMMARIZE`.
 #[derive(Clone, Copy, Debug)]
@@ -193,7 +193,7 @@ fn beginning(text: &[u8], summary: &Summary<'_>) -> Vec<u8> {
 /// Selects the fragments with the most and rarest terms, and joins them in text order.
 fn summarize(text: &[u8], matches: &[Match<'_>], tags: Tags<'_>, summary: &Summary<'_>) -> Vec<u8> {
     let mut fragments: Vec<_> = matches
-        .chunk_by(|a, b| b.position - a.position <= FARTHEST)
+        .chunk_by(|a, b| b.position - a.position <= MATCH_GAP_MAX)
         .collect();
     fragments.sort_by_cached_key(|fragment| {
         let terms: BTreeMap<_, _> = fragment

@@ -8,7 +8,7 @@ use crate::words::shown;
 use crate::{Error, Index, Query, Scratch, Search};
 
 /// Maximum number of nodes in a profile. Further operands are counted but not profiled.
-const MOST_PARTS: usize = 256;
+const PARTS_MAX: usize = 256;
 
 /// A node of the query profile: an operator or an operand.
 #[derive(Clone, Debug, Default)]
@@ -54,7 +54,7 @@ impl Index {
             scratch,
             clock,
             is_limited,
-            left: MOST_PARTS,
+            left: PARTS_MAX,
         };
         let filter = query
             .filter

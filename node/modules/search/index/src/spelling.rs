@@ -10,10 +10,10 @@ use crate::words::lower;
 use crate::{Error, Index, Query};
 
 /// Maximum number of unknown words in a query. Each may be compared with the entire dictionary.
-const MOST_CHECKED: usize = 256;
+const UNKNOWN_WORDS_MAX: usize = 256;
 
 /// Maximum total number of suggestions for a query.
-const MOST_SUGGESTED: usize = 100_000;
+const SUGGESTIONS_MAX: usize = 100_000;
 
 /// A query word that occurs in no document.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,9 +46,9 @@ impl Index {
                 && self.text.words.find(word).is_none()
                 && exclude.binary_search(word).is_err()
             {
-                if misspelled.len() == MOST_CHECKED {
+                if misspelled.len() == UNKNOWN_WORDS_MAX {
                     return Err(Error(format!(
-                        "The query has more than {MOST_CHECKED} unknown words"
+                        "The query has more than {UNKNOWN_WORDS_MAX} unknown words"
                     )));
                 }
                 let is_short = word.len() <= LONGEST;
@@ -58,9 +58,9 @@ impl Index {
                     Vec::new()
                 };
                 suggested += suggestions.len();
-                if suggested > MOST_SUGGESTED {
+                if suggested > SUGGESTIONS_MAX {
                     return Err(Error(format!(
-                        "There are more than {MOST_SUGGESTED} suggestions"
+                        "There are more than {SUGGESTIONS_MAX} suggestions"
                     )));
                 } else if timed_out() {
                     return Err(Error::new("Timeout limit was reached"));

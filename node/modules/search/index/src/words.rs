@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 /// Maximum number of bytes of an argument to quote in an error message.
-const MOST_SHOWN: usize = 256;
+const SHOWN_BYTES_MAX: usize = 256;
 
 /// Returns whether a byte ends a word when it is not escaped with a backslash.
 #[inline]
@@ -105,7 +105,7 @@ pub(crate) fn number(text: &[u8]) -> Option<f64> {
 
 /// Formats an argument for an error message: truncated, with line breaks replaced by spaces.
 pub(crate) fn shown(text: &[u8]) -> Cow<'_, str> {
-    let shown = String::from_utf8_lossy(&text[..text.len().min(MOST_SHOWN)]);
+    let shown = String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES_MAX)]);
     if shown.contains(['\r', '\n']) {
         shown.replace(['\r', '\n'], " ").into()
     } else {

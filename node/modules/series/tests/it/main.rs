@@ -56,7 +56,7 @@ const PLAIN: &str = "07814d20c1f9360f10080505504c41494e0200024040020102050400000
 const END: usize = 10;
 
 #[test]
-fn payloads_go_both_ways() {
+fn payloads_round_trip() {
     let mut node = node();
     for (key, payload) in [(&b"PACKED"[..], bytes(PACKED)), (b"PLAIN", bytes(PLAIN))] {
         assert_eq!(node.raw(&[b"RESTORE", key, b"0", &payload]), b"+OK\r\n");
@@ -77,7 +77,7 @@ fn payloads_go_both_ways() {
 }
 
 #[test]
-fn payloads_that_lie_are_refused() {
+fn corrupted_payloads_are_rejected_or_usable() {
     let payload = bytes(PACKED);
     let mut refused = 0;
     for at in 0..payload.len() - END {
@@ -172,7 +172,7 @@ fn aggregations() {
 /// RedisTimeSeries 1.12 differs here: it returns 72 and 44 for the middle buckets, because it
 /// interpolates through the filtered-out sample.
 #[test]
-fn filters_also_count_for_empty_buckets() {
+fn filters_apply_to_empty_bucket_interpolation() {
     node().script(
         "TS.CREATE line => OK
         TS.MADD line 0 0 line 5 100 line 30 30 => [0 5 30]
@@ -334,7 +334,7 @@ fn rules() {
 }
 
 #[test]
-fn a_target_takes_the_place_of_another() {
+fn renaming_over_a_linked_series_drops_its_rules() {
     node().script(
         "TS.CREATE a => OK
         TS.CREATE b => OK
@@ -359,7 +359,7 @@ fn a_target_takes_the_place_of_another() {
 
 /// Cross-slot rules can arrive with data from a standalone server.
 #[test]
-fn rules_between_slots_are_dead() {
+fn cross_slot_rules_are_inactive() {
     Node::new(true, 1).script(
         "TS.CREATE {a} => OK
         TS.CREATE {a}:max => OK
@@ -374,7 +374,7 @@ fn rules_between_slots_are_dead() {
 
 /// A label may have the same name as an option.
 #[test]
-fn copies_tell_labels_from_options() {
+fn replicas_distinguish_labels_from_options() {
     let (mut node, mut copy) = (node(), node());
     node.engine.config_mut().series.compactions = "max:1M:1h".into();
     node.script(
@@ -433,7 +433,7 @@ fn effects() {
 
 /// A replica accepts whatever its primary accepted, regardless of the settings of either.
 #[test]
-fn nothing_is_refused_twice() {
+fn replicated_samples_are_never_rejected() {
     let mut node = node();
     node.script("TS.ADD a 100000 1 RETENTION 10 => 100000");
     node.mode = Mode::Apply;

@@ -278,7 +278,7 @@ mod tests {
     use super::short;
 
     #[test]
-    fn numbers_are_short() {
+    fn short_format_matches_c() {
         for (number, text) in [
             (0.005, "0.005"),
             (0.000125, "0.000125"),

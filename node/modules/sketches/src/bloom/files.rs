@@ -89,7 +89,7 @@ fn begin_layer(filter: &Filter, layer: &Layer, is_last: bool, out: &mut dyn Save
         Form::Redis { .. } => {
             out.double(layer.error);
             out.integer(layer.hashes.into());
-            out.double(layer.extra.bits_an_item);
+            out.double(layer.extra.bits_per_item);
             out.integer(bits_in_redis(layer));
             out.integer(layer.extra.used_log2.into());
             out.begin_string(layer.bytes.len());
@@ -192,14 +192,14 @@ pub fn load_redis(version: u16, items: &mut dyn LoadItems) -> Result<Filter, Str
     let mut layers = Vec::new();
     for _ in 0..layers_len {
         let (capacity, error) = (items.integer()?, items.double()?);
-        let (hashes, bits_an_item) = (narrow(items.integer()?)?, items.double()?);
+        let (hashes, bits_per_item) = (narrow(items.integer()?)?, items.double()?);
         let (bits, used_log2) = match version {
-            0 => ((capacity as f64 * bits_an_item) as u64, 0),
+            0 => ((capacity as f64 * bits_per_item) as u64, 0),
             _ => (items.integer()?, items.integer()?),
         };
         let bytes = Chunks::of(&items.string()?);
         let numbers = (capacity, items.integer()?);
-        let how = (error, hashes, bits_an_item);
+        let how = (error, hashes, bits_per_item);
         let layer = redis_layer(numbers, how, (bits, used_log2), bytes);
         layers.push(layer.ok_or("a malformed layer of a Bloom filter")?);
     }
@@ -214,7 +214,7 @@ fn redis_form(options: u32, growth: u32, layers: u64) -> Option<Form> {
 
 fn redis_layer(
     (capacity, items): (u64, u64),
-    (error, hashes, bits_an_item): (f64, u32, f64),
+    (error, hashes, bits_per_item): (f64, u32, f64),
     (bits, used_log2): (u64, u64),
     bytes: Chunks,
 ) -> Option<Layer> {
@@ -228,7 +228,7 @@ fn redis_layer(
         1 << used_log2.min(63)
     };
     let extra = Extra {
-        bits_an_item,
+        bits_per_item,
         used_log2: used_log2 as u8,
     };
     let layer = Layer::of((capacity, items), (error, hashes, extra), used, bytes);
@@ -336,7 +336,7 @@ fn redis_head(filter: &Filter, options: u32, growth: u32) -> Vec<u8> {
             head.extend_from_slice(&number.to_le_bytes());
         }
         head.extend_from_slice(&layer.error.to_le_bytes());
-        head.extend_from_slice(&layer.extra.bits_an_item.to_le_bytes());
+        head.extend_from_slice(&layer.extra.bits_per_item.to_le_bytes());
         head.extend_from_slice(&layer.hashes.to_le_bytes());
         head.extend_from_slice(&layer.capacity.to_le_bytes());
         head.push(layer.extra.used_log2);
@@ -352,17 +352,17 @@ fn of_redis_head(head: &[u8]) -> Option<Filter> {
     let (mut layers, mut sum, mut room) = (Vec::new(), 0_u64, BYTES_MAX);
     for _ in 0..layers_len {
         let (bytes, bits, has) = (head.u64()?, head.u64()?, head.u64()?);
-        let (error, bits_an_item, hashes) = (head.f64()?, head.f64()?, head.u32()?);
+        let (error, bits_per_item, hashes) = (head.f64()?, head.f64()?, head.u32()?);
         let (capacity, [used_log2]) = (head.u64()?, head.array()?);
         let bytes = usize::try_from(bytes).ok()?;
         room = room.checked_sub(bytes)?;
         sum = sum.checked_add(has)?;
-        if bits != bytes as u64 * 8 || hashes != redis_hashes(bits_an_item) {
+        if bits != bytes as u64 * 8 || hashes != redis_hashes(bits_per_item) {
             return None;
         }
         layers.push(redis_layer(
             (capacity, has),
-            (error, hashes, bits_an_item),
+            (error, hashes, bits_per_item),
             (bits, used_log2.into()),
             Chunks::zeros(bytes),
         )?);
@@ -419,7 +419,7 @@ mod tests {
 
     /// Corrupted input must either be rejected or yield a usable filter.
     #[test]
-    fn heads_and_dumps_that_lie() {
+    fn corrupted_headers_and_dumps() {
         let mut filter = Filter::redis(20, 0.01, Some(2)).expect("a small filter");
         for n in 0..100_u8 {
             filter.add(&[n], usize::MAX).expect("room");

@@ -74,7 +74,7 @@ pub struct Layer {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Extra {
     /// Bits per item.
-    pub bits_an_item: f64,
+    pub bits_per_item: f64,
     /// The base-2 logarithm of the number of bits in use, or 0 if all bits are used.
     pub used_log2: u8,
 }
@@ -92,14 +92,14 @@ pub fn valkey_bytes(capacity: u64, error: f64) -> usize {
 
 /// Returns the bits per item and the size in bytes of a RedisBloom layer.
 fn redis_size(capacity: u64, error: f64) -> (f64, usize) {
-    let bits_an_item = (libm::log(error) / REDIS_LN_2_SQUARED).abs();
-    let bits = (capacity as f64 * bits_an_item) as u64;
+    let bits_per_item = (libm::log(error) / REDIS_LN_2_SQUARED).abs();
+    let bits = (capacity as f64 * bits_per_item) as u64;
     let bytes = bits.max(1).div_ceil(64).saturating_mul(8);
-    (bits_an_item, bytes as usize)
+    (bits_per_item, bytes as usize)
 }
 
-pub fn redis_hashes(bits_an_item: f64) -> u32 {
-    (REDIS_LN_2 * bits_an_item).ceil() as u32
+pub fn redis_hashes(bits_per_item: f64) -> u32 {
+    (REDIS_LN_2 * bits_per_item).ceil() as u32
 }
 
 impl Layer {
@@ -125,7 +125,7 @@ impl Layer {
         if error <= 0.0 {
             return None;
         }
-        let (bits_an_item, bytes) = redis_size(capacity, error);
+        let (bits_per_item, bytes) = redis_size(capacity, error);
         if bytes > bytes_max {
             return None;
         }
@@ -133,9 +133,9 @@ impl Layer {
             capacity,
             items: 0,
             error,
-            hashes: redis_hashes(bits_an_item),
+            hashes: redis_hashes(bits_per_item),
             extra: Extra {
-                bits_an_item,
+                bits_per_item,
                 used_log2: 0,
             },
             modulus: Modulus::new(bytes as u64 * 8),
@@ -239,7 +239,7 @@ mod tests {
 
     /// The expected values come from RedisBloom's `BF.DEBUG` and valkey-bloom's `BF.INFO`.
     #[test]
-    fn sizes_are_those_of_the_modules() {
+    fn sizes_match_the_modules() {
         for (capacity, error, bytes, hashes) in [
             (100, 0.0005, 200, 11),
             (3200, 1.5625e-05, 9216, 16),

@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn items_are_found_in_all_layers_and_others_are_rare() {
+    fn no_false_negatives_and_few_false_positives() {
         let of_valkey = Filter::valkey(valkey(0.01, 0.5, 2), 100, 128 << 20);
         let of_redis = Filter::redis(100, 0.01, Some(2));
         for filter in [of_valkey, of_redis] {
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_does_not_grow_is_full_at_last() {
+    fn non_scaling_filter_fills_up() {
         let of_valkey = Filter::valkey(valkey(0.01, 0.5, 0), 3, 1 << 20);
         for filter in [of_valkey, Filter::redis(3, 0.01, None)] {
             let mut filter = filter.expect("a small filter");

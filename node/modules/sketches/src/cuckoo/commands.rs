@@ -4,7 +4,7 @@ use holdfast_engine::{Call, CmdError, CmdResult, Command, CuckooConfig, DONE, En
 use holdfast_resp::Proto;
 
 use super::value::HEAD;
-use super::{Cuckoo, ITERATIONS_MAX, LAYERS_BROUGHT_MAX, Place};
+use super::{CLIENT_LAYERS_MAX, Cuckoo, ITERATIONS_MAX, Place};
 use crate::rows::{ADD, READ, REMOVE, SLOW_ADD, SLOW_READ, int, is_applied, reply_flag, row};
 use crate::scan;
 
@@ -25,7 +25,7 @@ fn defaults(engine: &Engine, call: &Call<'_>) -> CuckooConfig {
         },
         false => CuckooConfig {
             iterations: with.iterations.min(ITERATIONS_MAX),
-            layers_max: with.layers_max.min(LAYERS_BROUGHT_MAX),
+            layers_max: with.layers_max.min(CLIENT_LAYERS_MAX),
             ..with
         },
     }
@@ -125,7 +125,7 @@ fn reserve(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 /// Options for adding items.
 #[derive(Clone, Copy)]
-struct How {
+struct InsertOptions {
     /// The parameters for creating the filter if it does not exist.
     with: CuckooConfig,
     may_create: bool,
@@ -142,7 +142,12 @@ enum Added {
     NoRoom,
 }
 
-fn insert(engine: &mut Engine, call: &mut Call<'_>, how: How, items: &[&[u8]]) -> CmdResult {
+fn insert(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    how: InsertOptions,
+    items: &[&[u8]],
+) -> CmdResult {
     let key = call.arg(1);
     let layers_max = how.with.layers_max;
     let mut is_made = false;
@@ -209,7 +214,7 @@ fn insert(engine: &mut Engine, call: &mut Call<'_>, how: How, items: &[&[u8]]) -
 }
 
 fn add_one(engine: &mut Engine, call: &mut Call<'_>, unique: bool) -> CmdResult {
-    let how = How {
+    let how = InsertOptions {
         with: defaults(engine, call),
         may_create: true,
         unique,
@@ -233,7 +238,7 @@ fn insert_several(engine: &mut Engine, call: &mut Call<'_>, unique: bool) -> Cmd
             false => "cf.insert",
         })
     };
-    let mut how = How {
+    let mut how = InsertOptions {
         with: defaults(engine, call),
         may_create: true,
         unique,
@@ -406,8 +411,8 @@ fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             let head = <&[u8; HEAD]>::try_from(bytes);
             let head = head.map_err(|_| CmdError::Static("Invalid header"))?;
             let filter = Cuckoo::of_head(head).filter(|filter| {
-                let is_quick = filter.iterations <= ITERATIONS_MAX
-                    && filter.layers.len() <= LAYERS_BROUGHT_MAX;
+                let is_quick =
+                    filter.iterations <= ITERATIONS_MAX && filter.layers.len() <= CLIENT_LAYERS_MAX;
                 is_quick || is_applied(call)
             });
             let filter = filter.ok_or(CmdError::Static("Couldn't create filter!"))?;

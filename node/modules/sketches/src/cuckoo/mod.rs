@@ -15,7 +15,7 @@ pub use commands::COMMANDS;
 /// Maximum size of a layer in bytes, so that it can still be loaded from a file.
 const BYTES_MAX: u64 = holdfast_engine::STR_BYTES_MAX as u64;
 /// Maximum number of layers that clients can configure or load. Every lookup checks all layers.
-const LAYERS_BROUGHT_MAX: usize = 512;
+const CLIENT_LAYERS_MAX: usize = 512;
 /// Maximum `MAXITERATIONS` that clients can request. An insertion into a full filter uses all
 /// iterations.
 const ITERATIONS_MAX: u16 = 5000;
@@ -90,7 +90,7 @@ impl Layer {
 
     /// Inserts by relocating other fingerprints. If `iterations` relocations are not enough, undoes
     /// them and returns `false`.
-    fn put_with_force(&mut self, place: Place, size: u16, iterations: u16) -> bool {
+    fn put_with_relocation(&mut self, place: Place, size: u16, iterations: u16) -> bool {
         let (mut fingerprint, mut hash) = (place.fingerprint, place.hashes[0] % self.buckets);
         let mut moved = Vec::new();
         for step in 0..usize::from(iterations) {
@@ -175,7 +175,7 @@ impl Cuckoo {
             .rev()
             .any(|layer| layer.put(place, size));
         if !there && let Some(last) = self.layers.last_mut() {
-            there = last.put_with_force(place, size, self.iterations);
+            there = last.put_with_relocation(place, size, self.iterations);
         }
         if !there && self.growth > 0 && self.layers.len() < layers_max && self.grow() {
             there = self
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_leaves_no_trace() {
+    fn failed_insert_changes_nothing() {
         let mut filter = Cuckoo::new(64, 2, 20, 0).expect("small");
         let mut refused = 0;
         for n in 0..200 {

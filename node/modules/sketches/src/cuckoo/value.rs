@@ -189,7 +189,7 @@ mod tests {
     use holdfast_engine::Rng;
 
     #[test]
-    fn heads_that_lie() {
+    fn corrupted_headers() {
         let mut filter = Cuckoo::new(64, 2, 20, 2).expect("small");
         for n in 0..=255 {
             filter.add(Place::of(&[n]), 32);

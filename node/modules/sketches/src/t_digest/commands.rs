@@ -175,7 +175,7 @@ fn quantile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn cdf(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let digest = read(engine, call)?;
     let values = numbers(call, "ERR T-Digest: error parsing cdf")?;
-    reply_doubles(call, values.iter().map(|value| digest.share_up_to(*value)))
+    reply_doubles(call, values.iter().map(|value| digest.cdf_at(*value)))
 }
 
 /// Rounds to the nearest integer, with halves rounded down.
@@ -190,7 +190,7 @@ fn ranks(engine: &mut Engine, call: &mut Call<'_>, from_top: bool) -> CmdResult 
     call.reply_array(values.len());
     let size = digest.size;
     for value in values {
-        let below = digest.share_up_to(value) * size as f64;
+        let below = digest.cdf_at(value) * size as f64;
         call.reply_int(match from_top {
             _ if size == 0 => -2,
             false if value < digest.min => -1,

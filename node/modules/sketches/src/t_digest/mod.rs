@@ -135,7 +135,7 @@ impl Digest {
     }
 
     /// Returns the estimated fraction of samples up to `value` (the CDF).
-    fn share_up_to(&self, value: f64) -> f64 {
+    fn cdf_at(&self, value: f64) -> f64 {
         let (Some(first), Some(last)) = (self.nodes.first(), self.nodes.last()) else {
             return f64::NAN;
         };
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_and_shares_are_near_the_truth() {
+    fn quantiles_and_cdf_are_accurate() {
         let mut rng = Rng::new(1);
         let mut values: Vec<f64> = (0..50_000).map(|_| rng.unit() * rng.unit()).collect();
         let digest = of(&values, 200.0);
@@ -382,9 +382,9 @@ mod tests {
         values.sort_by(f64::total_cmp);
         for at in [0, 5, 500, 20_000, 25_000, 49_000, 49_990, 49_999] {
             let share = at as f64 / 50_000.0;
-            let found = digest.share_up_to(digest.quantile(share));
+            let found = digest.cdf_at(digest.quantile(share));
             assert!((found - share).abs() < 0.004, "{share} {found}");
-            let found = digest.share_up_to(values[at]);
+            let found = digest.cdf_at(values[at]);
             assert!((found - share).abs() < 0.004, "{share} {found}");
         }
         let mean = values[5000..45_000].iter().sum::<f64>() / 40_000.0;
@@ -394,7 +394,7 @@ mod tests {
     #[test]
     fn few_samples_are_exact() {
         let digest = of(&[4., 2., 2., 3., 1., 3., 4., 4., 4., 3.], 1000.0);
-        let shares = [0.9, 1.0, 2.0, 2.5, 3.0, 4.0, 4.1].map(|value| digest.share_up_to(value));
+        let shares = [0.9, 1.0, 2.0, 2.5, 3.0, 4.0, 4.1].map(|value| digest.cdf_at(value));
         assert_eq!(shares, [0.0, 0.05, 0.2, 0.3, 0.45, 0.8, 1.0]);
         assert_eq!(digest.quantile(0.0), 1.0);
         assert_eq!(digest.quantile(0.5), 3.0);

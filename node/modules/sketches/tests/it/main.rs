@@ -33,7 +33,7 @@ fn dump(node: &mut Node, key: &str) -> Vec<u8> {
 }
 
 #[test]
-fn bloom_filters_as_valkey_has_them() {
+fn bloom_filters_match_valkey_bloom() {
     node().script(
         "SET s v => OK
         BF.ADD b a => 1
@@ -82,7 +82,7 @@ fn bloom_filters_as_valkey_has_them() {
 }
 
 #[test]
-fn bloom_filters_as_redis_has_them() {
+fn bloom_filters_match_redisbloom() {
     let mut node = redis();
     node.script(
         "SET s v => OK
@@ -110,7 +110,7 @@ fn bloom_filters_as_redis_has_them() {
 /// Effects must not depend on the replica's settings: they specify the format and the seed, and
 /// omit rejected items.
 #[test]
-fn effects_say_what_filters_are_made_with() {
+fn effects_specify_filter_parameters() {
     let mut node = node();
     node.engine.config_mut().bloom.random_seed = false;
     node.script(
@@ -202,7 +202,7 @@ fn cuckoo_filters() {
 }
 
 #[test]
-fn settings_decide_what_cuckoo_filters_are_like_and_effects_name_it() {
+fn cuckoo_settings_apply_and_appear_in_effects() {
     let mut node = node();
     node.engine.config_mut().cuckoo = CuckooConfig {
         capacity: 64,
@@ -363,7 +363,7 @@ fn limits_are_for_clients() {
 
 /// A configuration file that loads one of these module libraries resolves to the built-in module.
 #[test]
-fn the_module_has_other_names_in_files() {
+fn module_library_names_resolve_to_the_builtin_module() {
     for file in ["libvalkey_bloom.so", "redisbloom.so", "bf.so"] {
         let module = module_in(&format!("/opt/lib/{file}")).expect(file);
         assert_eq!(module.names[0].0, "bf");
@@ -397,7 +397,7 @@ fn fill(node: &mut Node) -> Vec<String> {
 
 /// A restored key must behave exactly like the original under further commands.
 #[test]
-fn what_was_loaded_stays_equal() {
+fn restored_values_behave_identically() {
     for mut node in [node(), redis()] {
         for key in fill(&mut node) {
             let payload = dump(&mut node, &key);
@@ -424,7 +424,7 @@ fn what_was_loaded_stays_equal() {
 
 /// A corrupted payload must either be rejected or yield a usable value.
 #[test]
-fn payloads_that_lie() {
+fn corrupted_payloads() {
     let mut rng = Rng::new(1);
     for mut node in [node(), redis()] {
         for key in fill(&mut node) {
@@ -492,7 +492,7 @@ fn large_filters_take_no_memory_before_they_are_used_and_are_freed_in_steps() {
 
 /// Copies filters with `SCANDUMP` and `LOADCHUNK`, as clients do.
 #[test]
-fn filters_in_parts() {
+fn scandump_and_loadchunk_copy_filters() {
     let mut node = redis();
     fill(&mut node);
     node.engine.config_mut().names_redis = false;

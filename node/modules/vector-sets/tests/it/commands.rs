@@ -10,7 +10,7 @@ use holdfast_fixtures::Node;
 
 /// The expected values come from Redis 8.8.
 #[test]
-fn answers_as_redis_gives_them() {
+fn replies_match_redis() {
     let mut node = node(1);
     node.script(
         r#"VADD k VALUES 2 1 2 a SETATTR x => 1
@@ -56,7 +56,7 @@ fn answers_as_redis_gives_them() {
 }
 
 #[test]
-fn a_query_is_projected_also_if_its_length_stays_the_same() {
+fn query_is_projected_even_if_dimensions_are_equal() {
     node(1).script(
         r#"VADD p REDUCE 4 VALUES 4 1 0 0 0 a => 1
         VADD p REDUCE 4 VALUES 4 1 1 1 1 b => 1
@@ -66,7 +66,7 @@ fn a_query_is_projected_also_if_its_length_stays_the_same() {
 }
 
 #[test]
-fn what_is_refused_changes_nothing() {
+fn rejected_commands_change_nothing() {
     let mut node = node(1);
     node.script(
         "VADD k VALUES 2 1 2 a => 1
@@ -176,7 +176,7 @@ fn effects_and_events() {
 
 /// The replica draws different random levels, so its graph differs.
 #[test]
-fn copies_are_equal_whatever_their_graphs() {
+fn replicas_are_equal_despite_different_graphs() {
     for options in ["Q8", "NOQUANT M 4", "BIN M 4096"] {
         let (mut node, mut copy, mut rng) = (node(1), node(2), Rng::new(3));
         for step in 0..1500 {
@@ -196,7 +196,7 @@ fn copies_are_equal_whatever_their_graphs() {
 }
 
 #[test]
-fn the_digest_has_all_that_users_have_set() {
+fn digest_covers_all_user_visible_state() {
     let digest = |arguments: &str| {
         let mut node = node(1);
         assert_eq!(node.run(&format!("VADD k {arguments}")), "1");

@@ -64,7 +64,7 @@ fn restore(node: &mut Node, payload: &[u8]) -> bool {
 }
 
 #[test]
-fn sets_of_redis_are_those_that_the_same_commands_make_here() {
+fn redis_payloads_equal_locally_built_sets() {
     for (reduce, quantization, payload) in PAYLOADS {
         let (mut ours, mut theirs) = (node(1), node(2));
         add(&mut ours, reduce, quantization);
@@ -83,7 +83,7 @@ fn sets_of_redis_are_those_that_the_same_commands_make_here() {
 }
 
 /// Builds a set of 700 elements that has free node ids and one-way links.
-fn worn() -> Node {
+fn set_after_removals() -> Node {
     let (mut node, mut rng) = (node(1), Rng::new(2));
     fill(&mut node, &mut rng, (1000, 24), "M 4 EF 30");
     for n in 0..300 {
@@ -93,8 +93,8 @@ fn worn() -> Node {
 }
 
 #[test]
-fn a_set_comes_back_with_all_its_links() {
-    let (mut before, mut after) = (worn(), node(5));
+fn dump_and_restore_preserve_all_links() {
+    let (mut before, mut after) = (set_after_removals(), node(5));
     assert!(restore(&mut after, &dump(&mut before, "k")));
     assert!(before.engine.digest() == after.engine.digest());
     for n in 0..1000 {
@@ -110,7 +110,7 @@ fn a_set_comes_back_with_all_its_links() {
 }
 
 #[test]
-fn a_large_projection_comes_back() {
+fn large_projection_round_trips() {
     let (mut before, mut after) = (node(1), node(2));
     let line = format!("VADD k REDUCE 70 {} a", vector(&mut Rng::new(1), 300));
     assert_eq!(before.run(&line), "1");
@@ -135,9 +135,9 @@ impl SaveItems for Integers {
 
 /// Redis rejects one-way links, or crashes when it removes their elements.
 #[test]
-fn the_links_that_redis_reads_lead_both_ways() {
+fn links_read_by_redis_are_bidirectional() {
     let value = DumpCodec::default()
-        .decode(&dump(&mut worn(), "k"))
+        .decode(&dump(&mut set_after_removals(), "k"))
         .expect("a set");
     let ValueRef::Boxed(set) = value.as_ref() else {
         panic!("another type");

@@ -62,7 +62,7 @@ fn expressions() {
 }
 
 #[test]
-fn errors_say_where_and_sizes_are_limited() {
+fn errors_show_location_and_sizes_are_limited() {
     let mut node = node(1);
     let mut error = |filter: &str| matches(&mut node, b"{}", filter.as_bytes()).unwrap_err();
     for (filter, near) in [
@@ -92,7 +92,7 @@ fn errors_say_where_and_sizes_are_limited() {
 }
 
 #[test]
-fn damaged_expressions_and_attributes_get_an_answer() {
+fn corrupted_expressions_and_attributes_are_handled() {
     let filter = br#"not (.year - 1e3) ** 2 < 5 and ("\u00f6" in .title || 3 in .tags or .code in ['a', -1])"#;
     let (mut node, mut rng, mut matched) = (node(1), Rng::new(1), 0);
     for _ in 0..20_000 {

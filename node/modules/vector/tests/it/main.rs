@@ -111,7 +111,7 @@ fn all_metrics_find_the_nearest() {
 }
 
 #[test]
-fn short_formats_find_nearly_as_much() {
+fn quantized_formats_keep_high_recall() {
     check(Format::Float16, Metric::L2, 0.95);
     check(Format::Int8, Metric::L2, 0.95);
     check(Format::Int8, Metric::Cosine, 0.95);
@@ -120,7 +120,7 @@ fn short_formats_find_nearly_as_much() {
 }
 
 #[test]
-fn recall_stays_while_all_vectors_are_replaced() {
+fn recall_survives_replacing_all_vectors() {
     let mut index = Index::new(Options::new(64, Metric::L2, Format::Int8), 4000);
     let before = index.recall(|_| true);
     for _ in 0..2 {
@@ -134,7 +134,7 @@ fn recall_stays_while_all_vectors_are_replaced() {
 }
 
 #[test]
-fn recall_stays_while_most_vectors_leave() {
+fn recall_survives_removing_most_vectors() {
     let mut index = Index::new(Options::new(64, Metric::Cosine, Format::Int8), 9000);
     for place in 0..9000 {
         if place % 3 != 0 {
@@ -147,7 +147,7 @@ fn recall_stays_while_most_vectors_leave() {
 }
 
 #[test]
-fn filters_are_applied_on_the_way() {
+fn filters_are_applied_during_traversal() {
     let mut index = Index::new(Options::new(64, Metric::Cosine, Format::Int8), 4000);
     for part in [2, 10, 100] {
         let recall = index.recall(|place| place % part == 0);
@@ -156,7 +156,7 @@ fn filters_are_applied_on_the_way() {
 }
 
 #[test]
-fn a_search_follows_the_links_of_so_many_nodes() {
+fn search_respects_the_expansion_limit() {
     let mut index = Index::new(Options::new(16, Metric::L2, Format::Float32), 4000);
     let query = Query {
         most: 20,
@@ -238,7 +238,7 @@ fn the_same_calls_build_the_same_graph() {
 }
 
 #[test]
-fn a_graph_comes_back_from_its_nodes() {
+fn graph_can_be_restored_from_its_nodes() {
     let mut index = Index::new(Options::new(32, Metric::L2, Format::Int8), 4000);
     (0..500).for_each(|place| index.remove(place * 3));
     let graph = &index.graph;
@@ -277,7 +277,7 @@ fn a_graph_comes_back_from_its_nodes() {
 }
 
 #[test]
-fn vectors_without_a_direction_are_kept() {
+fn zero_and_tiny_vectors_are_accepted() {
     for metric in [Metric::L2, Metric::InnerProduct, Metric::Cosine] {
         for format in [
             Format::Float32,
@@ -338,7 +338,7 @@ fn cosines_do_not_depend_on_lengths() {
 }
 
 #[test]
-fn near_vectors_far_from_the_origin_are_told_apart() {
+fn near_vectors_far_from_the_origin_are_distinguished() {
     let mut scratch = Scratch::default();
     let mut graph = Graph::new(Options::new(2, Metric::L2, Format::Float32));
     let point = |at: u32| [48.8566 + at as f32 * 1e-4, 2.3522];
@@ -357,7 +357,7 @@ fn near_vectors_far_from_the_origin_are_told_apart() {
 }
 
 #[test]
-fn bytes_tell_small_angles_apart() {
+fn int8_distinguishes_small_angles() {
     for metric in [Metric::Cosine, Metric::InnerProduct] {
         let mut graph = Graph::new(Options::new(384, metric, Format::Int8));
         let (mut random, mut scratch) = (Random(1), Scratch::default());
@@ -382,7 +382,7 @@ fn bytes_tell_small_angles_apart() {
 }
 
 #[test]
-fn distances_are_those_of_the_shortened_vectors() {
+fn distances_match_the_quantized_vectors() {
     for format in [Format::Float16, Format::Int8, Format::Int4, Format::Bits] {
         let (mut random, mut scratch) = (Random(3), Scratch::default());
         let mut graph = Graph::new(Options::new(64, Metric::L2, format));
@@ -437,7 +437,7 @@ fn graphs_have_limits() {
 }
 
 #[test]
-fn coded_vectors_stay_as_they_are_and_are_found() {
+fn encoded_vectors_are_preserved_and_found() {
     for format in [Format::Float32, Format::Int8, Format::Int4, Format::Bits] {
         let options = Options::new(96, Metric::Cosine, format);
         let (from, mut scratch) = (Index::new(options, 300).graph, Scratch::default());

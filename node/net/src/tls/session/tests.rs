@@ -158,7 +158,7 @@ const VERSIONS: [&rustls::SupportedProtocolVersion; 2] =
     [&rustls::version::TLS13, &rustls::version::TLS12];
 
 #[test]
-fn bytes_arrive_whatever_the_sizes_of_pieces_and_buffers() {
+fn data_arrives_for_all_read_and_buffer_sizes() {
     for version in VERSIONS {
         let configs = Configs::new(version);
         let sent: Vec<u8> = (0..100_000u32).map(|n| (n % 251) as u8).collect();
@@ -191,7 +191,7 @@ fn bytes_arrive_whatever_the_sizes_of_pieces_and_buffers() {
 }
 
 #[test]
-fn what_the_socket_does_not_take_is_kept_and_goes_first() {
+fn unsent_ciphertext_is_buffered_in_order() {
     for version in VERSIONS {
         let mut pair = Configs::new(version).pair(1 << 20, usize::MAX);
         pair.shake_hands(1 << 16);
@@ -204,7 +204,7 @@ fn what_the_socket_does_not_take_is_kept_and_goes_first() {
                 Err(e) => assert_eq!(e.kind(), ErrorKind::WouldBlock),
             }
             // The buffered ciphertext is bounded.
-            assert!(pair.server.outgoing.len() <= SEAL_BYTES + OVERHEAD_BYTES);
+            assert!(pair.server.outgoing.len() <= ENCRYPT_BYTES + OVERHEAD_BYTES);
             assert!(at == sent.len() || pair.server.wants_write());
             let plain = pair.client_reads();
             got.extend(plain);
@@ -231,7 +231,7 @@ fn a_write_before_the_handshakes_end_waits_for_it() {
 }
 
 #[test]
-fn what_is_held_up_is_written_later() {
+fn blocked_writes_resume_later() {
     let mut pair = Configs::new(&rustls::version::TLS13).pair(1 << 20, usize::MAX);
     let held = pair.server.held.clone();
     held.store(true, Ordering::Relaxed);
@@ -256,7 +256,7 @@ fn what_is_held_up_is_written_later() {
 }
 
 #[test]
-fn new_keys_are_taken_and_answered() {
+fn key_updates_are_handled() {
     let mut pair = Configs::new(&rustls::version::TLS13).pair(1 << 20, usize::MAX);
     pair.shake_hands(1 << 16);
     for _ in 0..3 {
@@ -271,7 +271,7 @@ fn new_keys_are_taken_and_answered() {
 }
 
 #[test]
-fn the_ends_notice_each_other_closing() {
+fn server_detects_client_close() {
     let mut pair = Configs::new(&rustls::version::TLS13).pair(1 << 20, usize::MAX);
     pair.shake_hands(1 << 16);
     pair.client.writer().write_all(b"last").unwrap();
@@ -290,7 +290,7 @@ fn the_ends_notice_each_other_closing() {
 /// Corrupt input, however it is fragmented, may cause an error but never a panic, which would abort
 /// the process.
 #[test]
-fn spoilt_bytes_are_errors() {
+fn corrupt_input_is_an_error() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut random = move |below: usize| {
         state ^= state << 13;

@@ -49,7 +49,7 @@ fn serve_each_other(ca: &Path, certificate: &Path, key: &Path, more: &[&str]) {
 /// Uses the output of Redis's `utils/gen-test-certs.sh`: a CA with an RSA key, an X.509 version 1
 /// certificate, and DH parameters, which Holdfast does not use.
 #[test]
-fn certificates_of_redis_own_script_serve_all_links() {
+fn certificates_from_the_redis_script_work_on_all_links() {
     let made: PathBuf = tools::workspace().join("node/server/tests/it/tls/redis");
     let dh = format!("tls-dh-params-file \"{}\"", made.join("redis.dh").display());
     serve_each_other(
@@ -62,7 +62,7 @@ fn certificates_of_redis_own_script_serve_all_links() {
 
 /// As produced by `openssl req -x509`: one certificate is both the CA and the leaf.
 #[test]
-fn one_certificate_that_has_signed_itself_serves_all_links() {
+fn self_signed_certificate_works_on_all_links() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

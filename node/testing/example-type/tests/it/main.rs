@@ -43,7 +43,7 @@ fn commands_on_keys_of_any_type() {
 /// Effects carry the resolved time and value, so replicas neither read a clock nor repeat the
 /// addition.
 #[test]
-fn effects_are_results() {
+fn effects_carry_computed_results() {
     let mut node = node();
     node.fx.set_wanted_events(EventClass::ALL);
     node.script(

@@ -139,7 +139,7 @@ impl Cluster {
             &data.iter().map(|[primary, _]| *primary).collect::<Vec<_>>(),
             3,
         );
-        self.wait_well();
+        self.wait_healthy();
         (data, witness)
     }
 
@@ -467,7 +467,7 @@ impl Cluster {
         // On a busy machine, threads keep running until one of them receives the signal.
         let id = child.id();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while paused && !stands_still(id) {
+        while paused && !is_stopped(id) {
             assert!(Instant::now() < deadline, "process {id} does not stop");
             sleep(Duration::from_millis(1));
         }
@@ -518,7 +518,7 @@ impl Cluster {
                 self.meet(*node, *other);
             }
         }
-        self.wait_acquainted();
+        self.wait_all_connected();
     }
 
     /// Runs `CLUSTER ADDSLOTSRANGE`, retrying while the node's shard has no leader.
@@ -552,7 +552,7 @@ impl Cluster {
 
     /// Waits until all running nodes see each other as connected and healthy.
     #[track_caller]
-    pub fn wait_acquainted(&mut self) {
+    pub fn wait_all_connected(&mut self) {
         let running = self.running();
         self.wait("all nodes to know each other", |cluster| {
             running.iter().all(|node| {
@@ -578,7 +578,7 @@ impl Cluster {
 
     /// Waits until every running data node reports `cluster_state:ok`.
     #[track_caller]
-    pub fn wait_well(&mut self) {
+    pub fn wait_healthy(&mut self) {
         let running: Vec<NodeRef> = self
             .running()
             .into_iter()
@@ -670,7 +670,7 @@ pub fn free_port() -> u16 {
 }
 
 /// Returns `true` if all threads of a process are stopped.
-fn stands_still(id: u32) -> bool {
+fn is_stopped(id: u32) -> bool {
     let threads = fs::read_dir(format!("/proc/{id}/task")).expect("the process runs");
     threads.flatten().all(|thread| {
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();

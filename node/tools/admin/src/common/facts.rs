@@ -45,7 +45,7 @@ pub enum Role {
 
 /// The point at which a server's history diverged from its former primary's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parted {
+pub struct Divergence {
     /// The replication id that both shared.
     pub stream: String,
     /// The last shared offset.
@@ -86,7 +86,7 @@ pub struct Facts {
     pub stream: String,
     /// The replication offset. On a replica, the offset executed so far.
     pub offset: u64,
-    pub parted: Option<Parted>,
+    pub parted: Option<Divergence>,
     /// The key count of each non-empty database.
     pub keys: BTreeMap<u32, u64>,
     /// The configured number of databases, if it can be queried.
@@ -159,7 +159,7 @@ impl Facts {
         // `second_repl_offset` is the first offset that is not shared, or -1 if there is no
         // previous history.
         let parted = number("second_repl_offset").and_then(|next| {
-            Some(Parted {
+            Some(Divergence {
                 stream: field("master_replid2")?.to_owned(),
                 offset: next.checked_sub(1)?,
             })
@@ -235,18 +235,18 @@ impl Facts {
     /// Returns whether the server can safely become a replica of its former primary again: it can
     /// load a full synchronization, and has executed no writes since it was detached.
     pub fn may_copy_again(&self) -> bool {
-        self.reads_copies() && self.parted.is_some() && !self.has_gone_on()
+        self.reads_copies() && self.parted.is_some() && !self.has_diverged()
     }
 
     /// Returns whether the server has executed writes since it was detached from its former
     /// primary.
-    pub fn has_gone_on(&self) -> bool {
+    pub fn has_diverged(&self) -> bool {
         let parted = self.parted.as_ref();
         parted.is_some_and(|parted| self.has_changed_since(parted))
     }
 
     /// Returns whether the replication offset has advanced past the divergence point `parted`.
-    pub fn has_changed_since(&self, parted: &Parted) -> bool {
+    pub fn has_changed_since(&self, parted: &Divergence) -> bool {
         self.offset > parted.offset
     }
 
@@ -298,7 +298,7 @@ mod tests {
                 role: Role::Primary,
                 stream: "aa".to_owned(),
                 offset: 50,
-                parted: Some(Parted {
+                parted: Some(Divergence {
                     stream: "bb".to_owned(),
                     offset: 40
                 }),
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_server() {
+    fn incomplete_info_is_rejected() {
         assert!(Facts::read(place(1), &"role:master".into(), None).is_err());
         assert!(Facts::read(place(1), &"redis_version:7.0.0".into(), None).is_err());
     }

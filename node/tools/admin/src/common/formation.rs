@@ -56,7 +56,7 @@ impl Part {
 }
 
 /// Returns the slot range of `shard`, using the same even split as `valkey-cli --cluster create`.
-pub fn shared_out(shard: u16, shards: u16) -> RangeInclusive<u16> {
+pub fn slot_range(shard: u16, shards: u16) -> RangeInclusive<u16> {
     let shards = u32::from(shards);
     let at = |i: u32| ((2 * i * u32::from(SLOTS) + shards) / (2 * shards)) as u16;
     at(shard.into())..=at(u32::from(shard) + 1) - 1
@@ -157,7 +157,7 @@ fn wait(
 }
 
 /// Retries a command that may fail transiently until it succeeds.
-fn insist(watch: &mut dyn Watch, node: &mut Node, words: &[&str]) -> Result<(), Failure> {
+fn call_with_retry(watch: &mut dyn Watch, node: &mut Node, words: &[&str]) -> Result<(), Failure> {
     wait(watch, &words.join(" "), || {
         let answer = node.peer.call_within(words, STEP_MAX);
         Ok(answer
@@ -169,7 +169,7 @@ fn insist(watch: &mut dyn Watch, node: &mut Node, words: &[&str]) -> Result<(), 
 /// Waits until every node answers `PING`. A node replies `LOADING` until it has loaded its data.
 pub fn await_all(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Failure> {
     for node in nodes {
-        insist(watch, node, &["PING"])?;
+        call_with_retry(watch, node, &["PING"])?;
     }
     watch.step("all nodes answer");
     Ok(())
@@ -208,7 +208,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
         let address = address.ok_or_else(|| format!("cannot resolve the name {}", place.host));
         let (ip, port) = (said(address)?.ip().to_string(), place.port.to_string());
         let bus_port = known[index].1.bus_port.to_string();
-        insist(
+        call_with_retry(
             watch,
             &mut nodes[0],
             &["CLUSTER", "MEET", &ip, &port, &bus_port],
@@ -300,7 +300,7 @@ fn assign_slots(
             }
             continue;
         };
-        let slots = shared_out(shard, shards);
+        let slots = slot_range(shard, shards);
         if let Some(why) = node.is_taken(own, &[(*slots.start(), *slots.end())]) {
             return Err(Failure::Said(why));
         }
@@ -310,7 +310,7 @@ fn assign_slots(
             let _ = node.peer.call(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
             // A freshly started node may not be the leader of its single-member shard yet.
             let (first, last) = (slots.start().to_string(), slots.end().to_string());
-            insist(watch, node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
+            call_with_retry(watch, node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
         }
     }
     Ok(())
@@ -342,7 +342,7 @@ mod tests {
         for shards in [1, 2, 3, 5, 7, 100, 256] {
             let mut next = 0u32;
             for shard in 0..shards {
-                let slots = shared_out(shard, shards);
+                let slots = slot_range(shard, shards);
                 assert_eq!(u32::from(*slots.start()), next);
                 next = u32::from(*slots.end()) + 1;
             }

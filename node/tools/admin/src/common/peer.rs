@@ -3,7 +3,7 @@
 //! Every call has a timeout. A broken connection is reopened for the next command, so that the
 //! server's state can be queried after any failure.
 
-use super::facts::{Facts, Parted, Role, Software};
+use super::facts::{Divergence, Facts, Role, Software};
 use holdfast_client::{Address, ClientError, Connection, Info, NodeLine, Place, Reply, Target};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ impl Server {
 
 /// The reason why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Trouble {
+pub enum PeerError {
     /// The server replied with an error. The command had no effect.
     #[error("{0}")]
     Refused(String),
@@ -48,7 +48,7 @@ pub enum Trouble {
 /// `INFO` does not report it.
 #[derive(Debug)]
 struct Left {
-    parted: Parted,
+    parted: Divergence,
     /// The durable server's own offset at that point.
     offset: u64,
 }
@@ -87,18 +87,18 @@ impl Peer {
     /// Sends a command and waits up to `patience` for its reply.
     ///
     /// # Errors
-    /// Any [`Trouble`].
+    /// Any [`PeerError`].
     pub fn call_within<A: AsRef<[u8]>>(
         &mut self,
         args: &[A],
         patience: Duration,
-    ) -> Result<Reply, Trouble> {
+    ) -> Result<Reply, PeerError> {
         match self.exchange(args, Instant::now() + patience) {
-            Ok(Reply::Error(text)) => Err(Trouble::Refused(lossy(&text))),
+            Ok(Reply::Error(text)) => Err(PeerError::Refused(lossy(&text))),
             Ok(reply) => Ok(reply),
             Err(reason) => {
                 self.connection = None;
-                Err(Trouble::Silent(reason.to_string()))
+                Err(PeerError::Silent(reason.to_string()))
             }
         }
     }
@@ -106,34 +106,34 @@ impl Peer {
     /// Like [`Peer::call_within`], with the default timeout for fast commands.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, Trouble> {
+    /// Any [`PeerError`].
+    pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, PeerError> {
         self.call_within(args, PATIENCE)
     }
 
     /// Like [`Peer::call`], for commands that reply with a string.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn text(&mut self, args: &[&str]) -> Result<String, Trouble> {
+    /// Any [`PeerError`].
+    pub fn text(&mut self, args: &[&str]) -> Result<String, PeerError> {
         let reply = self.call(args)?;
         let text = reply.as_bytes().map(lossy);
-        text.ok_or_else(|| Trouble::Silent(format!("unexpected reply to {}", args[0])))
+        text.ok_or_else(|| PeerError::Silent(format!("unexpected reply to {}", args[0])))
     }
 
     /// Like [`Peer::call`], for `INFO` and `CLUSTER INFO`.
     ///
     /// # Errors
-    /// Either [`Trouble`].
-    pub fn info(&mut self, args: &[&str]) -> Result<Info, Trouble> {
+    /// Either [`PeerError`].
+    pub fn info(&mut self, args: &[&str]) -> Result<Info, PeerError> {
         self.text(args).map(Info::from)
     }
 
     /// `CLUSTER NODES`
     ///
     /// # Errors
-    /// Either [`Trouble`].
-    pub fn cluster_nodes(&mut self) -> Result<Vec<NodeLine>, Trouble> {
+    /// Either [`PeerError`].
+    pub fn cluster_nodes(&mut self) -> Result<Vec<NodeLine>, PeerError> {
         Ok(NodeLine::parse_all(&self.text(&["CLUSTER", "NODES"])?))
     }
 
@@ -159,15 +159,15 @@ impl Peer {
         // Reset the connection on close. Otherwise the kernel would retransmit for minutes, even
         // after this tool has exited, and a late `REPLICAOF` could demote a server that is
         // accepting writes again.
-        connection.stream().forget_on_close();
+        connection.stream().reset_on_close();
         Ok(connection)
     }
 
     /// Returns a directive's value, or `None` if it is unknown or `CONFIG GET` is refused.
     ///
     /// # Errors
-    /// [`Trouble::Silent`]
-    pub fn directive(&mut self, name: &str) -> Result<Option<String>, Trouble> {
+    /// [`PeerError::Silent`]
+    pub fn directive(&mut self, name: &str) -> Result<Option<String>, PeerError> {
         let pairs = self.directives(name)?;
         Ok(pairs.into_iter().next().map(|(_, value)| value))
     }
@@ -175,10 +175,10 @@ impl Peer {
     /// Returns the names and values of the directives that match `pattern`.
     ///
     /// # Errors
-    /// [`Trouble::Silent`]
-    pub fn directives(&mut self, pattern: &str) -> Result<Vec<(String, String)>, Trouble> {
+    /// [`PeerError::Silent`]
+    pub fn directives(&mut self, pattern: &str) -> Result<Vec<(String, String)>, PeerError> {
         let words = match self.words(&["CONFIG", "GET", pattern]) {
-            Err(Trouble::Refused(_)) => Vec::new(),
+            Err(PeerError::Refused(_)) => Vec::new(),
             words => words?,
         };
         let pairs = words.chunks_exact(2);
@@ -188,8 +188,8 @@ impl Peer {
     /// Like [`Peer::call`], for commands that reply with an array of strings.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn words(&mut self, args: &[&str]) -> Result<Vec<String>, Trouble> {
+    /// Any [`PeerError`].
+    pub fn words(&mut self, args: &[&str]) -> Result<Vec<String>, PeerError> {
         let items = match self.call(args)? {
             Reply::Array(items) | Reply::Set(items) => items,
             _ => Vec::new(),
@@ -202,8 +202,8 @@ impl Peer {
     /// channel.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn is_watched(&mut self) -> Result<bool, Trouble> {
+    /// Any [`PeerError`].
+    pub fn is_watched(&mut self) -> Result<bool, PeerError> {
         match self.call(&["PUBSUB", "NUMSUB", "__sentinel__:hello"])? {
             // The channel name and its subscriber count.
             Reply::Array(pair) => Ok(matches!(pair[..], [_, Reply::Int(1..)])),
@@ -214,8 +214,8 @@ impl Peer {
     /// Sets the connection's name, now and after each reconnect.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn be_called(&mut self, name: &str) -> Result<(), Trouble> {
+    /// Any [`PeerError`].
+    pub fn set_client_name(&mut self, name: &str) -> Result<(), PeerError> {
         self.name = name.to_owned();
         self.call(&["CLIENT", "SETNAME", name]).map(drop)
     }
@@ -233,8 +233,8 @@ impl Peer {
     /// its primary.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn facts(&mut self) -> Result<Facts, Trouble> {
+    /// Any [`PeerError`].
+    pub fn facts(&mut self) -> Result<Facts, PeerError> {
         let mut facts = self.ask_facts()?;
         if let Some(leader) = facts.leader.take() {
             self.target.address = Address::Tcp(leader.host.clone(), leader.port);
@@ -255,8 +255,8 @@ impl Peer {
     /// standalone server.
     ///
     /// # Errors
-    /// [`Trouble::Silent`]
-    pub fn nodes(&mut self) -> Result<Vec<Place>, Trouble> {
+    /// [`PeerError::Silent`]
+    pub fn nodes(&mut self) -> Result<Vec<Place>, PeerError> {
         let listed = self.directive("durable-nodes")?.unwrap_or_default();
         // Strip the optional `@bus-port` suffix.
         let place = |node: &str| Place::parse(node.split('@').next()?);
@@ -264,7 +264,7 @@ impl Peer {
         match self.cluster_nodes() {
             Ok(lines) => nodes.extend(lines.iter().filter_map(NodeLine::place)),
             // The server is not in cluster mode.
-            Err(Trouble::Refused(_)) => {}
+            Err(PeerError::Refused(_)) => {}
             Err(silent) => return Err(silent),
         }
         Ok(nodes)
@@ -273,8 +273,8 @@ impl Peer {
     /// The state of another node, queried with this one's credentials. `None` for a witness.
     ///
     /// # Errors
-    /// Either [`Trouble`].
-    pub fn data_node_facts(&self, place: Place) -> Result<Option<Facts>, Trouble> {
+    /// Either [`PeerError`].
+    pub fn data_node_facts(&self, place: Place) -> Result<Option<Facts>, PeerError> {
         let mut node = Peer::new(Server::at(place, &self.target));
         match node.directive("witness")?.as_deref() {
             Some("yes") => Ok(None),
@@ -292,8 +292,8 @@ impl Peer {
 
     /// Records that a durable server replicated `primary` up to that server's current offset, and
     /// has been a primary since its own offset `position`.
-    pub fn note_parting(&mut self, primary: &Facts, position: Option<u64>) {
-        let parted = Parted {
+    pub fn record_divergence(&mut self, primary: &Facts, position: Option<u64>) {
+        let parted = Divergence {
             stream: primary.stream.clone(),
             offset: primary.offset,
         };
@@ -301,12 +301,12 @@ impl Peer {
         self.left = left.filter(|_| self.has_quorum);
     }
 
-    fn ask_facts(&mut self) -> Result<Facts, Trouble> {
+    fn ask_facts(&mut self) -> Result<Facts, PeerError> {
         let mut info = self.info(&["INFO"])?;
         let is_clustered = info.number("cluster_enabled") == Some(1);
         if is_clustered {
             match self.info(&["CLUSTER", "INFO"]) {
-                Err(Trouble::Refused(_)) => {}
+                Err(PeerError::Refused(_)) => {}
                 told => info.extend(&told?),
             }
         }
@@ -320,18 +320,18 @@ impl Peer {
                 *self.databases.insert(value.and_then(|v| v.parse().ok()))
             }
         };
-        Facts::read(self.place.clone(), &info, databases).map_err(Trouble::Refused)
+        Facts::read(self.place.clone(), &info, databases).map_err(PeerError::Refused)
     }
 
     /// Like [`Peer::facts`], but retries for up to `patience` while the server does not respond.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn facts_within(&mut self, patience: Duration) -> Result<Facts, Trouble> {
+    /// Any [`PeerError`].
+    pub fn facts_within(&mut self, patience: Duration) -> Result<Facts, PeerError> {
         let deadline = Instant::now() + patience;
         loop {
             match self.facts() {
-                Err(Trouble::Silent(_)) if Instant::now() < deadline => sleep(TICK),
+                Err(PeerError::Silent(_)) if Instant::now() < deadline => sleep(TICK),
                 other => return other,
             }
         }
@@ -341,14 +341,14 @@ impl Peer {
     /// `primary`.
     ///
     /// # Errors
-    /// Any [`Trouble`]. Some directives may already have been changed.
-    pub fn prepare_to_follow(&mut self, primary: &Peer) -> Result<(), Trouble> {
+    /// Any [`PeerError`]. Some directives may already have been changed.
+    pub fn prepare_to_follow(&mut self, primary: &Peer) -> Result<(), PeerError> {
         self.prepare_all_for(&primary.target, primary.has_foreign_files)
     }
 
     /// Configures the server and, if it is durable, its other nodes, since any of them may become
     /// leader and take over the replication.
-    fn prepare_all_for(&mut self, primary: &Target, foreign: bool) -> Result<(), Trouble> {
+    fn prepare_all_for(&mut self, primary: &Target, foreign: bool) -> Result<(), PeerError> {
         self.prepare_for(primary, foreign)?;
         if !self.has_quorum {
             return Ok(());
@@ -361,7 +361,7 @@ impl Peer {
     }
 
     /// Configures one node. `foreign` means that the primary's RDB version is rejected by default.
-    fn prepare_for(&mut self, primary: &Target, foreign: bool) -> Result<(), Trouble> {
+    fn prepare_for(&mut self, primary: &Target, foreign: bool) -> Result<(), PeerError> {
         let shown = [&primary.user, &primary.password];
         let [user, password] = shown.map(|word| word.as_deref().unwrap_or_default());
         // All versions accept these directive names. Also clear a stale password, since a server
@@ -398,7 +398,7 @@ impl Peer {
         let period = self.directive(PING_PERIOD).ok()??;
         let held = self.call(&["CONFIG", "SET", PING_PERIOD, PINGS_HELD]);
         // If the reply was lost, the setting may still have been applied.
-        if let Err(Trouble::Refused(_)) = held {
+        if let Err(PeerError::Refused(_)) = held {
             return None;
         }
         // An interrupted earlier run may have left pings suppressed. Restore the default in that
@@ -416,8 +416,8 @@ impl Peer {
     /// Sends `REPLICAOF`.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn follow(&mut self, primary: &Place) -> Result<(), Trouble> {
+    /// Any [`PeerError`].
+    pub fn follow(&mut self, primary: &Place) -> Result<(), PeerError> {
         self.left = None;
         let port = primary.port.to_string();
         self.call(&["REPLICAOF", primary.host.as_str(), port.as_str()])
@@ -428,8 +428,8 @@ impl Peer {
     /// first, because it refuses `REPLICAOF` while it has keys.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn follow_without_keys(&mut self, primary: &Place) -> Result<(), Trouble> {
+    /// Any [`PeerError`].
+    pub fn follow_without_keys(&mut self, primary: &Place) -> Result<(), PeerError> {
         if self.has_quorum {
             // A server that is already a replica rejects this, but discards its keys in the sync
             // anyway.
@@ -441,16 +441,16 @@ impl Peer {
     /// Sends `REPLICAOF NO ONE`, which is a no-op on a primary.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn lead(&mut self) -> Result<(), Trouble> {
+    /// Any [`PeerError`].
+    pub fn lead(&mut self) -> Result<(), PeerError> {
         self.call(&["REPLICAOF", "NO", "ONE"]).map(drop)
     }
 
     /// Stops replicating, even if the synchronization is incomplete.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn abandon_copy(&mut self) -> Result<(), Trouble> {
+    /// Any [`PeerError`].
+    pub fn abandon_copy(&mut self) -> Result<(), PeerError> {
         match self.has_quorum {
             true => self.call(&["REPLICAOF", "NO-ONE", "FORCE"]).map(drop),
             false => self.lead(),
@@ -467,15 +467,15 @@ impl Peer {
     /// of its current replicas.
     ///
     /// # Errors
-    /// Any [`Trouble`].
-    pub fn keep_leading(&mut self) -> Result<bool, Trouble> {
+    /// Any [`PeerError`].
+    pub fn keep_leading(&mut self) -> Result<bool, PeerError> {
         let own = self.target.clone();
         self.prepare_all_for(&own, false)?;
         let mut place = self.starts_as_replica()?;
         if !matches!(place.as_deref(), Some("no" | "command-line")) {
             match self.call(&["CONFIG", "REWRITE"]) {
                 // Without a configuration file, there is nothing to correct.
-                Err(Trouble::Refused(reason))
+                Err(PeerError::Refused(reason))
                     if place.is_none() && reason.contains("without a config file") => {}
                 answer => drop(answer?),
             }
@@ -487,7 +487,7 @@ impl Peer {
 
     /// Returns where the server's startup `replicaof` comes from (`starts_as_replica` in `INFO`).
     /// Redis and Valkey do not report this.
-    fn starts_as_replica(&mut self) -> Result<Option<String>, Trouble> {
+    fn starts_as_replica(&mut self) -> Result<Option<String>, PeerError> {
         let info = self.info(&["INFO", "server"])?;
         Ok(info.get("starts_as_replica").map(str::to_owned))
     }
@@ -506,7 +506,7 @@ mod tests {
 
     /// A late `REPLICAOF` could demote a server that has accepted client writes in the meantime.
     #[test]
-    fn a_command_that_was_given_up_is_not_sent_again() {
+    fn timed_out_command_is_not_retransmitted() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let end = spawn(move || {
@@ -518,7 +518,7 @@ mod tests {
         let target = Target::plain(Address::Tcp(place.host.clone(), port));
         let mut peer = Peer::new(Server { place, target });
         let silent = peer.call_within(&["PING"], TICK);
-        assert!(matches!(silent, Err(Trouble::Silent(_))), "{silent:?}");
+        assert!(matches!(silent, Err(PeerError::Silent(_))), "{silent:?}");
         let end = end.join().expect("no panic");
         let error = end.expect_err("the connection was reset");
         assert_eq!(error.kind(), ErrorKind::ConnectionReset);

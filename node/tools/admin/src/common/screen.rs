@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_for_people() {
+    fn byte_counts_are_human_readable() {
         let texts = [0, 999, 1_500, 2_000_000, 3_210_000_000].map(bytes);
         assert_eq!(
             texts,

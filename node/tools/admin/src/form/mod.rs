@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_nodes_are_shared_out_evenly() {
+    fn data_nodes_must_divide_evenly_into_shards() {
         assert_eq!(shards(6, 1), Ok(3));
         assert_eq!(shards(3, 2), Ok(1));
         assert_eq!(shards(1, 0), Ok(1));

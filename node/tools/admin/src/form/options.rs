@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_problem() {
         for (line, part) in [
             ("", "which nodes"),
             ("x", "`x`"),

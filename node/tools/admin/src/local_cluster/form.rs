@@ -20,7 +20,7 @@ pub const STEP_MAX: Duration = Duration::from_secs(60);
 
 /// How long to wait for an existing cluster to become healthy again. The nodes keep running after a
 /// timeout.
-const BACK_MAX: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between polls of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ pub fn form(cluster: &mut LocalCluster) -> Result<(), Failure> {
         Failure::Said(why) => Failure::Said(format!("{why}; {}", cluster.where_logs_are())),
         other => other,
     })?;
-    wait_until_well(cluster, &mut clients, STEP_MAX)
+    wait_until_healthy(cluster, &mut clients, STEP_MAX)
 }
 
 fn node_of(plan: &NodePlan) -> formation::Node {
@@ -70,7 +70,7 @@ pub fn come_back(cluster: &mut LocalCluster) -> Result<(), Failure> {
     };
     match lacking {
         Some(lack) => Err(Failure::Ended(lack)),
-        None => wait_until_well(cluster, &mut clients, BACK_MAX),
+        None => wait_until_healthy(cluster, &mut clients, RECOVERY_TIMEOUT),
     }
 }
 
@@ -99,7 +99,7 @@ fn connect_all(cluster: &mut LocalCluster) -> Result<Clients, Failure> {
     Ok(clients)
 }
 
-fn wait_until_well(
+fn wait_until_healthy(
     cluster: &mut LocalCluster,
     clients: &mut Clients,
     limit: Duration,
@@ -116,10 +116,10 @@ fn wait_until_well(
             if *is_witness {
                 continue;
             }
-            match data_node_is_well(client, quorum) {
-                Ok(Health::Well(primaries)) => believed.push((*port, primaries)),
+            match data_node_health(client, quorum) {
+                Ok(Health::Healthy(primaries)) => believed.push((*port, primaries)),
                 Ok(Health::Alone) => {}
-                Ok(Health::Ill(why)) => return Ok(Some(format!("port {port}: {why}"))),
+                Ok(Health::Unhealthy(why)) => return Ok(Some(format!("port {port}: {why}"))),
                 Err(error) => return Ok(Some(format!("port {port}: {error}"))),
             }
         }
@@ -136,16 +136,16 @@ fn wait_until_well(
 enum Health {
     /// Healthy. Holds the ids of the slot-owning primaries that the node knows, possibly including
     /// itself.
-    Well(BTreeSet<String>),
+    Healthy(BTreeSet<String>),
     /// The node is empty and not in a cluster: it was removed, or has lost its directory.
     Alone,
-    Ill(String),
+    Unhealthy(String),
 }
 
-fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, ClientError> {
+fn data_node_health(client: &mut Connection, quorum: bool) -> Result<Health, ClientError> {
     let nodes = client.cluster_nodes()?;
     let Some(own) = nodes.iter().find(|node| node.has("myself")) else {
-        return Ok(Health::Ill(
+        return Ok(Health::Unhealthy(
             "CLUSTER NODES does not list the node itself".into(),
         ));
     };
@@ -160,14 +160,14 @@ fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, Cl
         .collect();
     if !silent.is_empty() {
         let why = format!("no answer from {}", silent.join(", "));
-        return Ok(Health::Ill(why));
+        return Ok(Health::Unhealthy(why));
     }
     let info = client.cluster_info()?;
     let field = |name| info.get(name).unwrap_or("missing");
     let (state, assigned) = (field("cluster_state"), field("cluster_slots_assigned"));
     if state != "ok" {
         let why = format!("cluster_state {state}, {assigned} of 16384 slots have an owner");
-        return Ok(Health::Ill(why));
+        return Ok(Health::Unhealthy(why));
     }
     let primaries = with_slots.map(|node| node.id.clone()).collect();
     let serves = own.slots.first().filter(|_| own.has("master"));
@@ -177,11 +177,11 @@ fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, Cl
         // Only a leader that holds a lease serves keys.
         match client.query(&["EXISTS", &key_in(*slot)]) {
             Ok(_) => {}
-            Err(ClientError::Refused(text)) => return Ok(Health::Ill(text)),
+            Err(ClientError::Refused(text)) => return Ok(Health::Unhealthy(text)),
             Err(error) => return Err(error),
         }
     }
-    Ok(Health::Well(primaries))
+    Ok(Health::Healthy(primaries))
 }
 
 /// Returns a key that hashes to `slot`.

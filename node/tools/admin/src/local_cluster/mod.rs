@@ -35,7 +35,7 @@ use plan::{NodePlan, Shape};
 use primary::PrimaryWatch;
 
 /// Grace period between `SIGTERM` and `SIGKILL`.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before restarting a node that exited. Long enough for a user or test to kill a node and
 /// then wipe its directory.
@@ -45,7 +45,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(3);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Uptime after which a node's failure count is reset.
-const STEADY: Duration = Duration::from_secs(30);
+const STABLE_UPTIME: Duration = Duration::from_secs(30);
 
 /// Polling interval for child exits and signals.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -79,7 +79,7 @@ fn run_kind(kind: Kind, args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(options) => options,
         Err(error) => return holdfast_args::report(&error),
     };
-    holdfast_os::umask::keep_files_private();
+    holdfast_os::umask::restrict_new_files();
     match LocalCluster::prepare(options).and_then(LocalCluster::run) {
         Ok(()) | Err(Failure::Interrupted) => ExitCode::SUCCESS,
         Err(Failure::Said(reason) | Failure::Ended(reason)) => {
@@ -119,7 +119,7 @@ struct Place {
     plan: NodePlan,
     process: Option<Process>,
     started: Instant,
-    /// Number of consecutive exits before reaching [`STEADY`] uptime.
+    /// Number of consecutive exits before reaching [`STABLE_UPTIME`] uptime.
     failures: u32,
     restart_at: Option<Instant>,
     /// Whether [`LocalCluster::check_all_running`] has reported the node's exit.
@@ -235,12 +235,12 @@ impl LocalCluster {
             .collect();
         if !running.is_empty() {
             self.progress.step("stopping all nodes");
-            let killed = process::stop_all(running.into_iter(), STOP_PATIENCE);
+            let killed = process::stop_all(running.into_iter(), STOP_TIMEOUT);
             self.progress.step(&match killed {
                 0 => "all nodes have stopped".to_owned(),
                 n => format!(
                     "{n} nodes did not stop in {} s and were killed",
-                    STOP_PATIENCE.as_secs()
+                    STOP_TIMEOUT.as_secs()
                 ),
             });
         }
@@ -265,7 +265,7 @@ impl LocalCluster {
         for index in 0..self.places.len() {
             match self.start(index) {
                 // Keep going, since the other nodes hold data.
-                Err(error) if self.formed => self.try_later(index, &error.to_string()),
+                Err(error) if self.formed => self.schedule_restart(index, &error.to_string()),
                 other => other?,
             }
         }
@@ -288,7 +288,7 @@ impl LocalCluster {
         };
         loop {
             self.check_interrupted()?;
-            self.look_after_nodes()?;
+            self.supervise_nodes()?;
             if let Some((port, pid)) = watch.as_mut().and_then(|it| it.poll(&self.places)) {
                 self.progress.step(&format!(
                     "the node on port {port} is now the primary; kill -9 {pid} terminates it"
@@ -397,7 +397,7 @@ impl LocalCluster {
                     "the node on port {} {how}; its last output (full log in {}):\n{}",
                     place.plan.port,
                     place.plan.log_file().display(),
-                    node::last_words(&place.plan)
+                    node::log_tail(&place.plan)
                 )));
             }
         }
@@ -405,7 +405,7 @@ impl LocalCluster {
     }
 
     /// Reports nodes that have exited and restarts those that are due.
-    fn look_after_nodes(&mut self) -> Result<(), Failure> {
+    fn supervise_nodes(&mut self) -> Result<(), Failure> {
         for index in 0..self.places.len() {
             let place = &mut self.places[index];
             let port = place.plan.port;
@@ -424,14 +424,14 @@ impl LocalCluster {
                 let mut what = format!("the node on port {port} {how}");
                 if !killed && !place.told {
                     what.push_str("; it said last:\n");
-                    what.push_str(&node::last_words(&place.plan));
+                    what.push_str(&node::log_tail(&place.plan));
                     what.push_str("           full log in ");
                     what.push_str(&place.plan.log_file().to_string_lossy());
                 }
-                self.try_later(index, &what);
+                self.schedule_restart(index, &what);
             } else if place.restart_at.is_some_and(|at| Instant::now() >= at) {
                 if let Err(error) = self.start(index) {
-                    self.try_later(index, &error.to_string());
+                    self.schedule_restart(index, &error.to_string());
                     continue;
                 }
                 let lost = match self.shape.durability {
@@ -451,9 +451,9 @@ impl LocalCluster {
 
     /// Reports a node's failure and schedules its restart with backoff, unless `--no-restart` is
     /// set.
-    fn try_later(&mut self, index: usize, what: &str) {
+    fn schedule_restart(&mut self, index: usize, what: &str) {
         let place = &mut self.places[index];
-        if place.started.elapsed() > STEADY {
+        if place.started.elapsed() > STABLE_UPTIME {
             place.failures = 0;
         }
         let pause = RESTART_DELAY * 2_u32.pow(place.failures.min(16));

@@ -41,7 +41,7 @@ pub fn start(shape: &Shape, node: &NodePlan) -> Result<Process, StartError> {
 }
 
 /// Returns the last lines of a node's log, for use in a failure message.
-pub fn last_words(node: &NodePlan) -> String {
+pub fn log_tail(node: &NodePlan) -> String {
     tail(&node.log_file())
 }
 

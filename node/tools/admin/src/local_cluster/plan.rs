@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_follow_each_other() {
+    fn ports_are_consecutive() {
         let shape = Shape::from_options(&Options::default()).expect("defaults go together");
         let nodes = shape.nodes(Path::new("/x"));
         let ports: Vec<u16> = nodes.iter().map(|n| n.port).collect();
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_is_replaced_by_its_part() {
+    fn replacement_commands_depend_on_the_role() {
         let mut shape = Shape::from_options(&Options::default()).expect("defaults go together");
         let nodes = shape.nodes(Path::new("/x"));
         let forget = "valkey-cli -p 7000 cluster forget <id of the lost node>";
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_has_lost_more_than_a_node_needs_another_recipe() {
+    fn losing_several_nodes_points_to_the_recovery_guide() {
         let mut shape = Shape::from_options(&Options::default()).expect("defaults go together");
         for (lost, section) in [
             (&[7000][..], None),
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn the_password_is_that_of_the_nodes_own_file() {
+    fn password_is_read_from_the_node_config() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let shape = Shape::from_options(&Options::default()).expect("defaults go together");
         let node = &shape.nodes(dir.path())[0];
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_name_is_quoted() {
+    fn directory_name_is_quoted() {
         assert_eq!(quoted(r#"/a b/"c"\d"#), r#""/a b/\"c\"\\d""#);
     }
 }

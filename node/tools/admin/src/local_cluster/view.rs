@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_are_no_voters() {
+    fn learners_are_not_voters() {
         let info = "durability_member:yes\r\ndurability_member0:id=ab,role=data,matched=7\r\n\
                     durability_member1:id=cd,role=learner,matched=-\r\n\
                     durability_member2:id=ef,role=witness,matched=7,silent_ms=3\r\n";

@@ -4,7 +4,7 @@
 //! The password is passed in a private file, because command lines are visible to all users.
 
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, Server, Trouble};
+use crate::common::peer::{Peer, PeerError, Server};
 use crate::common::process::{self, Process};
 use crate::common::waits::{STALL_TIMEOUT, Stall};
 use holdfast_client::{Address, Place, Target};
@@ -95,7 +95,7 @@ impl Helper {
         loop {
             let trouble = match self.peer.call(args) {
                 Ok(_) => return Ok(()),
-                Err(Trouble::Refused(reason)) if reason.starts_with("ERR") => {
+                Err(PeerError::Refused(reason)) if reason.starts_with("ERR") => {
                     return Err(self.failure(&format!("refuses {}: {reason}", args[0])));
                 }
                 Err(trouble) => trouble,
@@ -121,7 +121,7 @@ impl Helper {
             self.check_running()?;
             match self.peer.facts() {
                 Ok(facts) => return Ok(facts),
-                Err(Trouble::Silent(_)) if Instant::now() < deadline => sleep(POLL),
+                Err(PeerError::Silent(_)) if Instant::now() < deadline => sleep(POLL),
                 Err(trouble) => return Err(self.failure(&format!("does not answer: {trouble}"))),
             }
         }

@@ -1,7 +1,7 @@
 //! Preflight check for state that replication does not transfer: modules, users, settings and
 //! cached scripts.
 
-use crate::common::peer::{Peer, Trouble};
+use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;
 use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// Directives that affect client-visible behavior or persistence. Other directives are
 /// machine-specific and are not compared. The number of databases is compared separately
 /// ([`databases`]).
-const NOTICED: &[&str] = &[
+const COMPARED_DIRECTIVES: &[&str] = &[
     "appendfsync",
     "appendonly",
     "client-output-buffer-limit",
@@ -27,11 +27,11 @@ const NOTICED: &[&str] = &[
 ];
 
 /// The persistence directives of a plain server, which a durable shard does not need.
-const KEEPS_DATA: &[&str] = &["appendfsync", "appendonly", "save"];
+const PERSISTENCE_DIRECTIVES: &[&str] = &["appendfsync", "appendonly", "save"];
 
 /// The state of the source and target servers other than their data. Pairs are `[source, target]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Baggage {
+pub struct Preflight {
     /// The servers' addresses.
     pub places: [String; 2],
     /// Modules of the source that the target lacks.
@@ -44,15 +44,15 @@ pub struct Baggage {
     pub scripts: u64,
 }
 
-impl Baggage {
+impl Preflight {
     /// Queries both servers. A refused command is treated as an empty result.
     ///
     /// # Errors
     /// Fails if a server does not respond.
-    pub fn ask(from: &mut Peer, to: &mut Peer) -> Result<Baggage, Trouble> {
-        fn told<T: Default>(answer: Result<T, Trouble>) -> Result<T, Trouble> {
+    pub fn ask(from: &mut Peer, to: &mut Peer) -> Result<Preflight, PeerError> {
+        fn told<T: Default>(answer: Result<T, PeerError>) -> Result<T, PeerError> {
             match answer {
-                Err(Trouble::Refused(_)) => Ok(T::default()),
+                Err(PeerError::Refused(_)) => Ok(T::default()),
                 answer => answer,
             }
         }
@@ -60,7 +60,7 @@ impl Baggage {
         let mut modules = modules(from)?;
         modules.retain(|module| !there.contains(module));
         let scripts = told(from.info(&["INFO", "memory"]))?.number("number_of_cached_scripts");
-        Ok(Baggage {
+        Ok(Preflight {
             places: [from.place.to_string(), to.place.to_string()],
             modules,
             directives: [from.directives("*")?, to.directives("*")?],
@@ -116,8 +116,10 @@ impl Baggage {
         let mut seen = BTreeSet::new();
         let [directives, there] = &self.directives;
         let is_durable = value_of(there, "durability") == Some("quorum");
-        let is_noticed =
-            |name: &str| NOTICED.contains(&name) && !(is_durable && KEEPS_DATA.contains(&name));
+        let is_noticed = |name: &str| {
+            COMPARED_DIRECTIVES.contains(&name)
+                && !(is_durable && PERSISTENCE_DIRECTIVES.contains(&name))
+        };
         if let (Some((_, count)), Some((name, count_there))) =
             (databases(directives), databases(there))
             && count != count_there
@@ -180,10 +182,10 @@ fn databases(directives: &[(String, String)]) -> Option<(&'static str, &str)> {
 ///
 /// # Errors
 /// Fails if the server does not respond.
-pub fn modules(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
+pub fn modules(peer: &mut Peer) -> Result<Vec<String>, PeerError> {
     match peer.call(&["MODULE", "LIST"]) {
         Ok(Reply::Array(modules)) => Ok(modules.iter().filter_map(module_name).collect()),
-        Err(Trouble::Silent(reason)) => Err(Trouble::Silent(reason)),
+        Err(PeerError::Silent(reason)) => Err(PeerError::Silent(reason)),
         _ => Ok(Vec::new()),
     }
 }
@@ -209,14 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn all_that_stays_behind_is_named() {
+    fn all_untransferred_state_is_listed() {
         let text = |b: &[u8]| Reply::Bulk(b.to_vec());
         let module = |name: &[u8]| {
             let pairs = vec![text(b"name"), text(name), text(b"ver"), Reply::Int(2)];
             Reply::Array(pairs)
         };
         let modules = [module(b"lua"), module(b"ReJSON")];
-        let baggage = Baggage {
+        let baggage = Preflight {
             places: Default::default(),
             modules: modules.iter().filter_map(module_name).collect(),
             directives: [
@@ -257,14 +259,14 @@ mod tests {
             ]
         );
         assert!(lines[5].starts_with("2 scripts"), "{lines:?}");
-        assert!(Baggage::default().left_behind().is_empty());
+        assert!(Preflight::default().left_behind().is_empty());
     }
 
     /// Returns the settings of `from` that differ in `to`.
     fn other_settings(from: &[(&str, &str)], to: &[(&str, &str)]) -> String {
-        let baggage = Baggage {
+        let baggage = Preflight {
             directives: [pairs(from), pairs(to)],
-            ..Baggage::default()
+            ..Preflight::default()
         };
         let [_, _, other] = baggage.settings();
         other.join(", ")
@@ -296,14 +298,14 @@ mod tests {
 
     /// An empty value is shown as `""`, as in a configuration file.
     #[test]
-    fn an_empty_value_is_seen() {
+    fn empty_value_is_shown_quoted() {
         let other = other_settings(&[("save", "")], &[("save", "3600 1")]);
         assert_eq!(other, "save \"\"");
     }
 
     /// A durable server does not even start with `appendonly yes`.
     #[test]
-    fn a_durable_shard_needs_no_other_file() {
+    fn persistence_settings_are_ignored_for_a_durable_target() {
         let from = [("appendonly", "yes"), ("timeout", "9")];
         for (durability, other) in [
             ("async", "appendonly yes, timeout 9"),

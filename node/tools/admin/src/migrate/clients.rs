@@ -1,6 +1,6 @@
 //! Detects other clients of a server that is about to be detached or to have its writes paused.
 
-use crate::common::peer::{Peer, Trouble};
+use crate::common::peer::{Peer, PeerError};
 use holdfast_client::{Info, Reply};
 use std::thread::sleep;
 use std::time::Duration;
@@ -16,13 +16,13 @@ const WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// Prefix of the connection name that this tool uses during a cutover. The suffix identifies the
 /// run.
-const SWITCHES: &str = "holdfast-migrate-";
+const CUTOVER_NAME_PREFIX: &str = "holdfast-migrate-";
 
 /// Returns a one-line description of each connected client, excluding this tool.
 ///
 /// # Errors
-/// Any [`Trouble`].
-pub fn connected(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
+/// Any [`PeerError`].
+pub fn connected(peer: &mut Peer) -> Result<Vec<String>, PeerError> {
     let own = match peer.call(&["CLIENT", "ID"])? {
         Reply::Int(id) => id.to_string(),
         _ => String::new(),
@@ -40,8 +40,8 @@ pub fn connected(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
 /// the clients connected at the end.
 ///
 /// # Errors
-/// Any [`Trouble`].
-pub fn come_back(peer: &mut Peer, patience: Duration) -> Result<(u64, Vec<String>), Trouble> {
+/// Any [`PeerError`].
+pub fn come_back(peer: &mut Peer, patience: Duration) -> Result<(u64, Vec<String>), PeerError> {
     let before = peer.facts()?.connections;
     for kind in TYPES {
         peer.call(&["CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes"])?;
@@ -53,20 +53,20 @@ pub fn come_back(peer: &mut Peer, patience: Duration) -> Result<(u64, Vec<String
 
 /// Generates a connection name for [`claim`] that is unique to this run.
 pub fn own_name() -> String {
-    format!("{SWITCHES}{:016x}", rand::random::<u64>())
+    format!("{CUTOVER_NAME_PREFIX}{:016x}", rand::random::<u64>())
 }
 
 /// Announces a cutover by setting the connection's name. Returns a description of every other run
 /// of this tool that has done the same. Of two concurrent runs, at least one sees the other.
 ///
 /// # Errors
-/// Any [`Trouble`].
-pub fn claim(peer: &mut Peer, name: &str) -> Result<Vec<String>, Trouble> {
-    peer.be_called(name)?;
+/// Any [`PeerError`].
+pub fn claim(peer: &mut Peer, name: &str) -> Result<Vec<String>, PeerError> {
+    peer.set_client_name(name)?;
     let list = peer.text(&["CLIENT", "LIST", "TYPE", "normal"])?;
     let others = list.lines().filter(|line| {
         let known = field(line, "name");
-        known.starts_with(SWITCHES) && known != name
+        known.starts_with(CUTOVER_NAME_PREFIX) && known != name
     });
     Ok(others.filter_map(|line| described(line, "")).collect())
 }
@@ -85,8 +85,8 @@ pub fn can_write(peer: &mut Peer, name: &str) -> bool {
 /// time.
 ///
 /// # Errors
-/// Any [`Trouble`]. The pause then expires on its own.
-pub fn end_left_pause(peer: &mut Peer, name: &str, longest: Duration) -> Result<(), Trouble> {
+/// Any [`PeerError`]. The pause then expires on its own.
+pub fn end_left_pause(peer: &mut Peer, name: &str, longest: Duration) -> Result<(), PeerError> {
     if !may_be_left(&peer.info(&["INFO", "clients"])?, longest) {
         return Ok(());
     }
@@ -141,7 +141,7 @@ mod tests {
 
     /// A longer pause, or a pause of all commands, belongs to someone else and must not be lifted.
     #[test]
-    fn a_pause_of_somebody_else_is_told_apart() {
+    fn unrelated_pauses_are_not_treated_as_leftovers() {
         let may_be = |reason: &str, actions: &str, ms: u32| {
             let info = format!(
                 "# Clients\r\npaused_reason:{reason}\r\npaused_actions:{actions}\r\n\
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_named_but_for_this_program() {
+    fn client_list_excludes_own_connection() {
         let line = |id: u32, name: &str| {
             format!(
                 "id={id} addr=10.0.0.9:{id} laddr=10.0.0.1:6379 fd=8 name={name} age=9 idle=3 flags=N db=0 \

@@ -7,7 +7,7 @@
 
 use super::baggage::modules;
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, Trouble};
+use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ const DIGEST_KEYS_MAX: u64 = 200_000;
 const DIGEST_BYTES_MAX: u64 = 256 << 20;
 
 /// Timeout for each digest.
-const DIGEST_PATIENCE: Duration = Duration::from_secs(5);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of keys to sample, and the time limit for sampling.
 const SAMPLES: usize = 100;
@@ -39,7 +39,7 @@ pub enum Verdict {
 ///
 /// # Errors
 /// Fails if a server does not respond.
-pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Trouble> {
+pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, PeerError> {
     let [a, b] = peers;
     let [of_a, of_b] = facts;
     if of_a.keys != of_b.keys {
@@ -128,12 +128,12 @@ fn refused(replica: &Facts) -> Option<String> {
 }
 
 /// Returns the server's `DEBUG DIGEST`, or `None` if the command is refused.
-fn digest(peer: &mut Peer) -> Result<Option<String>, Trouble> {
-    match peer.call_within(&["DEBUG", "DIGEST"], DIGEST_PATIENCE) {
+fn digest(peer: &mut Peer) -> Result<Option<String>, PeerError> {
+    match peer.call_within(&["DEBUG", "DIGEST"], DIGEST_TIMEOUT) {
         Ok(reply) => Ok(reply
             .as_bytes()
             .map(|digest| String::from_utf8_lossy(digest).into_owned())),
-        Err(Trouble::Refused(_)) => Ok(None),
+        Err(PeerError::Refused(_)) => Ok(None),
         Err(trouble) => Err(trouble),
     }
 }
@@ -154,7 +154,7 @@ fn counts(a: &Facts, b: &Facts) -> String {
 
 /// Returns a key's type, size and part of its value, in a canonical order. Returns `None` if the
 /// key does not exist.
-fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, Trouble> {
+fn value(peer: &mut Peer, key: &[u8]) -> Result<Option<Vec<Vec<u8>>>, PeerError> {
     let kind = peer.call(&[b"TYPE".as_slice(), key])?;
     let kind = kind.as_bytes().unwrap_or_default().to_vec();
     let (size, part): (&[u8], &[&str]) = match kind.as_slice() {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_digits_of_long_numbers_are_passed_over() {
+    fn only_long_numbers_are_ignored() {
         let equal = |a: &str, b: &str| {
             without_long_numbers(a.as_bytes()) == without_long_numbers(b.as_bytes())
         };
@@ -251,7 +251,7 @@ mod tests {
 
     /// A rejected command may have affected any key.
     #[test]
-    fn a_replica_that_has_refused_commands_is_no_copy() {
+    fn replica_with_rejected_commands_fails_comparison() {
         for (version, count, is_copy) in
             [("7.0.0", 0, true), ("7.0.0", 3, false), ("6.2.7", 3, true)]
         {

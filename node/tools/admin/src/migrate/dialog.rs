@@ -1,7 +1,7 @@
 //! Questions and explanations for the user, including the output of `--dry-run`.
 
 use super::Move;
-use super::baggage::Baggage;
+use super::baggage::Preflight;
 use super::step::{Step, Wait};
 use crate::common::facts::{Facts, Role};
 use crate::common::screen::bytes;
@@ -15,10 +15,10 @@ pub(super) enum Choice {
 
 impl Move {
     /// Implements `--dry-run`: prints the next step without performing it.
-    pub(super) fn rehearse(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
+    pub(super) fn print_dry_run(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
         self.say_left_behind()?;
         let step = self.next_step(from, to)?;
-        self.keep_sentinels_out(&step, to.has_quorum)?;
+        self.check_sentinels(&step, to.has_quorum)?;
         if matches!(step, Step::Attach { .. } | Step::Wait(_)) {
             self.say_watched();
         }
@@ -50,7 +50,7 @@ impl Move {
     }
 
     pub(super) fn say_left_behind(&mut self) -> Result<(), String> {
-        let baggage = Baggage::ask(&mut self.from, &mut self.to)
+        let baggage = Preflight::ask(&mut self.from, &mut self.to)
             .map_err(|e| format!("checking what is not migrated: {e}"))?;
         let lines = baggage.left_behind();
         if !lines.is_empty() {
@@ -84,7 +84,11 @@ impl Move {
     /// # Errors
     /// Fails if no answer can be read. `--yes` also fails, because it was given without knowledge
     /// of this situation.
-    pub(super) fn says_who_is_used(&mut self, from: &Facts, to: &Facts) -> Result<bool, String> {
+    pub(super) fn confirm_clients_use_target(
+        &mut self,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<bool, String> {
         let can_copy = to.reads_copies();
         let (from, to) = (&from.place, &to.place);
         let state = format!(

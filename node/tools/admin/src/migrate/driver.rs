@@ -12,10 +12,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// Maximum replication lag, in bytes, at which the write pause may start.
-const BEHIND_MAX: u64 = 1 << 20;
+const LAG_BYTES_MAX: u64 = 1 << 20;
 
-/// How long to wait for the lag to fall to [`BEHIND_MAX`].
-const NEAR_MAX: Duration = Duration::from_secs(600);
+/// How long to wait for the lag to fall to [`LAG_BYTES_MAX`].
+const LAG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An AOF rewrite reports no progress, so its deadline is the timeout plus the time needed to write
 /// the data at this rate.
@@ -77,7 +77,7 @@ impl Move {
             self.screen.line(&describe(server));
         }
         if self.is_dry {
-            return self.rehearse(&from, &to);
+            return self.print_dry_run(&from, &to);
         }
         if let Some(obstacle) = step::unfit(&from, &to) {
             return Err(obstacle.to_string());
@@ -109,7 +109,7 @@ impl Move {
         }
         let [from, to] = &self.look(PATIENCE)?;
         let step = self.next_step(from, to)?;
-        self.keep_sentinels_out(&step, to.has_quorum)?;
+        self.check_sentinels(&step, to.has_quorum)?;
         self.preflight(&step, from, to)?;
         match step {
             Step::Stop(obstacle) => self.on_stop(&obstacle, from, to),
@@ -133,7 +133,7 @@ impl Move {
             return Err(obstacle.to_string());
         }
         self.screen.line(&format!("{obstacle}."));
-        if from.has_gone_on() {
+        if from.has_diverged() {
             self.screen.line(&format!(
                 "It has since executed writes that {} does not have. Key expirations count as \
                  writes.",
@@ -192,8 +192,8 @@ impl Move {
         from: &Facts,
         to: &Facts,
     ) -> Result<Flow, String> {
-        if behind > BEHIND_MAX {
-            if state.waited("near") > NEAR_MAX {
+        if behind > LAG_BYTES_MAX {
+            if state.waited("near") > LAG_TIMEOUT {
                 return Err(format!(
                     "{} cannot catch up: there are too many writes",
                     to.place
@@ -222,8 +222,8 @@ impl Move {
     }
 
     fn on_join(&mut self, state: &mut State, from: &Facts, to: &Facts) -> Result<Flow, String> {
-        if to.has_gone_on() && !state.may_spread {
-            state.may_spread = self.says_who_is_used(from, to)?;
+        if to.has_diverged() && !state.may_spread {
+            state.may_spread = self.confirm_clients_use_target(from, to)?;
             return Ok(Flow::continue_if(state.may_spread));
         }
         if !state.is_approved {

@@ -1,11 +1,11 @@
 //! `--finish`: detaches the old server once its clients have left.
 
 use super::{Move, clients};
-use crate::common::peer::Trouble;
+use crate::common::peer::PeerError;
 use std::time::Duration;
 
 /// How long a server must be free of clients before it is detached.
-const AWAY: Duration = Duration::from_secs(2);
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 impl Move {
     /// Asks the user to confirm detaching `from`, now the replica. After that, a rollback without
@@ -37,7 +37,7 @@ impl Move {
     /// Detaches `from`, unless clients still use it.
     pub(super) fn finish(&mut self) -> Result<(), String> {
         if !self.ignores_clients {
-            self.send_clients_away()?;
+            self.disconnect_clients()?;
         }
         let detached = self.from.lead();
         detached.map_err(|e| format!("{}: {e}", self.from.place))?;
@@ -52,15 +52,15 @@ impl Move {
     ///
     /// # Errors
     /// Fails if any reconnect, since their writes would be lost after the detach.
-    fn send_clients_away(&mut self) -> Result<(), String> {
-        let back = clients::come_back(&mut self.from, AWAY);
+    fn disconnect_clients(&mut self) -> Result<(), String> {
+        let back = clients::come_back(&mut self.from, QUIET_PERIOD);
         let (made, clients) = back.map_err(|e| self.hides_clients(&e))?;
         if made == 0 && clients.is_empty() {
             return Ok(());
         }
         Err(format!(
             "{from} is not detached because clients use it: their writes would be lost. All \
-             connections were closed, and {made} new ones were opened within {AWAY:?}. Connected \
+             connections were closed, and {made} new ones were opened within {QUIET_PERIOD:?}. Connected \
              now: {count}{named}\nPoint the clients to {to} and run this again. If they only \
              monitor {from}, add --ignore-clients",
             from = self.from.place,
@@ -71,7 +71,7 @@ impl Move {
     }
 
     /// Returns the error message for when `from` fails to list or disconnect its clients.
-    fn hides_clients(&self, trouble: &Trouble) -> String {
+    fn hides_clients(&self, trouble: &PeerError) -> String {
         format!(
             "{} failed to list or disconnect its clients: {trouble}. Use --ignore-clients to skip \
              this step",

@@ -87,7 +87,7 @@ mod switch;
 
 use crate::common::command_line::environment;
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, Trouble};
+use crate::common::peer::{Peer, PeerError};
 use crate::common::screen::{Screen, Signals};
 use holdfast_client::Place;
 use options::Options;
@@ -193,7 +193,7 @@ impl Move {
     /// Queries both servers, retrying an unresponsive one for up to `patience`.
     fn look(&mut self, patience: Duration) -> Result<[Facts; 2], String> {
         let ask = |peer: &mut Peer| match peer.facts_within(patience) {
-            Err(Trouble::Refused(reason)) if reason.starts_with("NOAUTH") => Err(format!(
+            Err(PeerError::Refused(reason)) if reason.starts_with("NOAUTH") => Err(format!(
                 "{} wants a password (--from-password, --to-password)",
                 peer.place
             )),

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_problem() {
         for (line, part) in [
             ("--from 1", "--to is missing"),
             ("--to 1", "--from is missing"),

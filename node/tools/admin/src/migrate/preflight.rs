@@ -7,7 +7,7 @@
 use super::Move;
 use super::step::Step;
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, Trouble};
+use crate::common::peer::{Peer, PeerError};
 
 /// The dataset's size divided by this value must remain free, for client and replica buffers.
 const HEADROOM_DIVISOR: u64 = 20;
@@ -32,11 +32,7 @@ impl Move {
     ///
     /// # Errors
     /// Fails if Sentinels monitor a server that is about to be switched or detached.
-    pub(super) fn keep_sentinels_out(
-        &mut self,
-        step: &Step,
-        to_elects: bool,
-    ) -> Result<(), String> {
+    pub(super) fn check_sentinels(&mut self, step: &Step, to_elects: bool) -> Result<(), String> {
         let detaches = self.finishes && matches!(step, Step::Moved { .. });
         let switches = matches!(step, Step::Attach { .. } | Step::Switch { .. } | Step::Join);
         if !detaches && !switches {
@@ -203,7 +199,7 @@ impl Move {
         }
         let indexes = match self.to.info(&["INFO", "search"]) {
             Ok(info) => info.number("search_number_of_indexes").unwrap_or(0),
-            Err(Trouble::Refused(_)) => 0,
+            Err(PeerError::Refused(_)) => 0,
             Err(error) => return Err(format!("{}: {error}", to.place)),
         };
         match (to.libraries.unwrap_or(0), indexes) {

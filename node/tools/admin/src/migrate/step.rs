@@ -278,7 +278,7 @@ fn attach(from: &Facts, to: &Facts, loses: u64) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::facts::Parted;
+    use crate::common::facts::Divergence;
     use std::collections::BTreeMap;
 
     fn place(port: u16) -> Place {
@@ -340,7 +340,7 @@ mod tests {
     /// Returns a pair in which `to` was promoted at `from`'s offset 100.
     fn promoted() -> (Facts, Facts) {
         let (from, mut to) = both();
-        to.parted = Some(Parted {
+        to.parted = Some(Divergence {
             stream: from.stream.clone(),
             offset: 100,
         });
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn from_the_first_step_to_the_last() {
+    fn steps_of_a_complete_migration() {
         let (mut from, mut to) = both();
         assert_eq!(next(&from, &to, false), Step::Attach { loses: 0 });
         to.role = replica(&from, Link::Down);
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_way_back_only_after_a_move() {
+    fn rollback_requires_a_previous_migration() {
         let (mut old, mut new) = both();
         new.offset = 101;
         for version in ["6.2.7", "7.0.0"] {
@@ -445,7 +445,7 @@ mod tests {
                 assert!(text.contains("nothing to go back from"), "{text}");
             }
         }
-        old.parted = Some(Parted {
+        old.parted = Some(Divergence {
             stream: new.stream.clone(),
             offset: 100,
         });
@@ -457,7 +457,7 @@ mod tests {
 
     /// A briefly promoted server is reattached only if it can load a full synchronization.
     #[test]
-    fn nobody_is_told_to_copy_what_it_cannot_read() {
+    fn server_that_cannot_load_the_rdb_is_not_reattached() {
         let (_, mut to) = promoted();
         assert!(to.may_copy_again());
         to.software = Software::Redis;
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_unasked() {
+    fn target_data_is_discarded_only_with_replace() {
         let (from, mut to) = both();
         to.keys = BTreeMap::from([(3, 7)]);
         let text = stops(next(&from, &to, false));
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_do_not_fit() {
+    fn unsupported_servers_are_rejected() {
         let check = |change: fn(&mut Facts, &mut Facts), reason: &str| {
             let (mut from, mut to) = both();
             change(&mut from, &mut to);

@@ -4,7 +4,7 @@
 use super::Move;
 use super::eviction::{check_cannot_evict, check_never_evicted};
 use crate::common::facts::{Facts, Link, Role};
-use crate::common::peer::{PATIENCE, Peer, Trouble};
+use crate::common::peer::{PATIENCE, Peer, PeerError};
 use holdfast_client::Place;
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -27,7 +27,7 @@ impl Move {
         if *link == Link::Up || *primary == new.place || !facts.reads_copies() {
             return Ok(());
         }
-        let failed = |error: Trouble| error.to_string();
+        let failed = |error: PeerError| error.to_string();
         if !is_node(new, primary).map_err(failed)? {
             return Ok(());
         }
@@ -61,7 +61,7 @@ impl Move {
 }
 
 /// Returns whether `place` is a node of `server`'s durable group (`durable-nodes`) or cluster.
-fn is_node(server: &mut Peer, place: &Place) -> Result<bool, Trouble> {
+fn is_node(server: &mut Peer, place: &Place) -> Result<bool, PeerError> {
     let addresses = |host: &str, port: u16| -> Vec<SocketAddr> {
         let found = (host, port).to_socket_addrs();
         found.map(Iterator::collect).unwrap_or_default()

@@ -4,7 +4,7 @@ use super::compare::{self, Verdict};
 use super::step::{self, Step};
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
-use crate::common::peer::{PATIENCE, Trouble};
+use crate::common::peer::{PATIENCE, PeerError};
 use crate::common::screen::bytes;
 use holdfast_raft_log::Clock;
 use std::thread::sleep;
@@ -110,7 +110,7 @@ impl Move {
     }
 
     /// Starts or renews the write pause on `from`, for [`PAUSE`].
-    fn pause(&mut self) -> Result<(), Trouble> {
+    fn pause(&mut self) -> Result<(), PeerError> {
         let ms = PAUSE.as_millis().to_string();
         let paused = self.from.call(&["CLIENT", "PAUSE", ms.as_str(), "WRITE"]);
         paused.map(drop)
@@ -135,18 +135,18 @@ impl Move {
         let position = self.to.position();
         match self.to.lead() {
             Ok(()) => {}
-            Err(Trouble::Refused(reason)) => {
+            Err(PeerError::Refused(reason)) => {
                 return Err(format!(
                     "{} refuses to take writes: {reason}",
                     self.to.place
                 ));
             }
-            Err(Trouble::Silent(reason)) => match self.to.facts_within(PATIENCE) {
+            Err(PeerError::Silent(reason)) => match self.to.facts_within(PATIENCE) {
                 Ok(facts) if facts.role == Role::Primary => {}
                 _ => return Err(format!("{} does not answer: {reason}", self.to.place)),
             },
         }
-        self.to.note_parting(&facts[0], position);
+        self.to.record_divergence(&facts[0], position);
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl Move {
     /// hand after an earlier comparison failed.
     fn compare_again(&mut self) -> Result<(), String> {
         let facts = self.look(Duration::ZERO)?;
-        match facts[1].has_gone_on() {
+        match facts[1].has_diverged() {
             true => Ok(()),
             false => self.compare(&facts),
         }
@@ -207,7 +207,7 @@ impl Move {
             match self.try_to_join() {
                 Ok(()) => return Ok(()),
                 // Safe to undo only if no earlier `REPLICAOF` can still be in flight to `from`.
-                Err(Trouble::Refused(reason)) if silence.is_none() => {
+                Err(PeerError::Refused(reason)) if silence.is_none() => {
                     return Err(self.go_back_to_copying(&reason));
                 }
                 Err(trouble) => silence = Some(trouble),
@@ -223,7 +223,7 @@ impl Move {
         ))
     }
 
-    fn try_to_join(&mut self) -> Result<(), Trouble> {
+    fn try_to_join(&mut self) -> Result<(), PeerError> {
         let clock = Clock::here();
         let asked_at = clock.now();
         // The reply guarantees that writes are paused from now on, even if the previous pause had
@@ -234,16 +234,16 @@ impl Move {
         if step == Step::Join {
             // `from` has the only copy of the evicted keys, and would lose them by replicating
             // `to`.
-            self.check_evictions(&to).map_err(Trouble::Refused)?;
+            self.check_evictions(&to).map_err(PeerError::Refused)?;
         }
         match step {
-            Step::Join if !still_lasts(clock.now().since(asked_at)) => Err(Trouble::Refused(
+            Step::Join if !still_lasts(clock.now().since(asked_at)) => Err(PeerError::Refused(
                 "writes have been paused for too long".to_owned(),
             )),
             Step::Join => self.from.follow(&self.to.place),
             // An earlier unanswered `REPLICAOF` took effect after all.
             Step::Moved { .. } => Ok(()),
-            _ => Err(Trouble::Refused(format!(
+            _ => Err(PeerError::Refused(format!(
                 "{} has advanced in the meantime",
                 from.place
             ))),
@@ -291,7 +291,7 @@ mod tests {
 
     /// Writes accepted after the pause expired would be lost.
     #[test]
-    fn a_pause_is_not_counted_on_when_it_may_be_over() {
+    fn possibly_expired_pause_is_not_relied_on() {
         // Three commands each took just under the reply timeout.
         assert!(still_lasts(PATIENCE * 3 - Duration::from_millis(1)));
         assert!(!still_lasts(PAUSE - PATIENCE));

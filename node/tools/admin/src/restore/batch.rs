@@ -132,7 +132,7 @@ mod tests {
     use holdfast_engine::{StrValue, Value};
 
     #[test]
-    fn the_command_has_all_that_the_file_says() {
+    fn restore_command_includes_all_key_metadata() {
         let key = Key {
             db: 0,
             name: b"k".to_vec(),

@@ -23,7 +23,7 @@ mod tally;
 
 use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
-use crate::common::peer::{PATIENCE, Peer, Trouble};
+use crate::common::peer::{PATIENCE, Peer, PeerError};
 use crate::common::screen::Screen;
 use batch::{Aim, Batch, Entry};
 use definitions::Definitions;
@@ -95,7 +95,7 @@ impl Restore {
     fn prepare(options: Options) -> Result<Restore, String> {
         let mut selection = selection::select(&options.files)?;
         let mut peer = Peer::new(options.to.clone());
-        let failed = |trouble: Trouble| format!("{}: {trouble}", options.to.place);
+        let failed = |trouble: PeerError| format!("{}: {trouble}", options.to.place);
         let facts = peer.facts_within(PATIENCE).map_err(failed)?;
         let codec = codec_for(&facts)?;
         let longest = peer.directive("proto-max-bulk-len").map_err(failed)?;

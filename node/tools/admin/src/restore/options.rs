@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_arguments_are_reported() {
         for (line, part) in [
             ("--to 7000", "which file"),
             ("a", "--to is missing"),

@@ -5,7 +5,7 @@
 
 use super::tally::SlotBytes;
 use crate::common::facts::Facts;
-use crate::common::peer::{Peer, Server, Trouble};
+use crate::common::peer::{Peer, PeerError, Server};
 use holdfast_client::cluster::Topology;
 use holdfast_client::{Address, Place};
 use holdfast_ids::SlotSet;
@@ -124,7 +124,7 @@ impl Primaries {
             for db in needed.iter().filter(|db| **db != 0) {
                 match peer.call(&["SELECT", &db.to_string()]) {
                     Ok(_) => {}
-                    Err(Trouble::Refused(_)) => lacking.push(db.to_string()),
+                    Err(PeerError::Refused(_)) => lacking.push(db.to_string()),
                     Err(trouble) => return Err(format!("{place}: {trouble}")),
                 }
             }

@@ -23,8 +23,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Base timeout for a write or a reply. It is extended for each MB sent.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PATIENCE_PER_MB: Duration = Duration::from_millis(100);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
+const IO_TIMEOUT_PER_MB: Duration = Duration::from_millis(100);
 
 const WRITE_BYTES: usize = 64 << 10;
 
@@ -37,7 +37,7 @@ pub struct Destination {
 }
 
 /// Describes a retryable failure of a node or its connection.
-type Trouble = String;
+type PeerError = String;
 
 /// Sends batches over one connection per node.
 pub struct Sender<'a> {
@@ -55,13 +55,13 @@ struct Attempt {
     tally: Tally,
     /// Keys that must be retried. `trouble` is the reason for the last of them.
     open: Vec<Entry>,
-    trouble: Trouble,
+    trouble: PeerError,
     /// The target of a `MOVED` redirect, which has a newer slot map.
     knows: Option<Address>,
 }
 
 impl Attempt {
-    fn put_off(&mut self, entries: impl IntoIterator<Item = Entry>, trouble: Trouble) {
+    fn retry_later(&mut self, entries: impl IntoIterator<Item = Entry>, trouble: PeerError) {
         self.open.extend(entries);
         self.trouble = trouble;
     }
@@ -117,7 +117,7 @@ impl<'a> Sender<'a> {
                 Some(node) => groups.entry(node).or_default().push(entry),
                 None => {
                     let trouble = format!("no node serves slot {}", entry.slot);
-                    attempt.put_off([entry], trouble);
+                    attempt.retry_later([entry], trouble);
                 }
             }
         }
@@ -126,10 +126,10 @@ impl<'a> Sender<'a> {
         for (node, entries) in groups {
             if let Err(trouble) = self.select(&node, db)? {
                 let entries = entries.into_iter().map(|entry| entry.unanswered(false));
-                attempt.put_off(entries, trouble);
+                attempt.retry_later(entries, trouble);
             } else if let Err(trouble) = self.send(&node, &entries) {
                 let entries = entries.into_iter().map(|entry| entry.unanswered(true));
-                attempt.put_off(entries, trouble);
+                attempt.retry_later(entries, trouble);
             } else {
                 sent.push((node, entries));
             }
@@ -152,13 +152,13 @@ impl<'a> Sender<'a> {
     /// Connects to `node` if necessary and selects database `db`.
     ///
     /// The inner error is retryable. The outer error is fatal: the node does not have the database.
-    fn select(&mut self, node: &Address, db: u32) -> Result<Result<(), Trouble>, String> {
+    fn select(&mut self, node: &Address, db: u32) -> Result<Result<(), PeerError>, String> {
         if !self.links.contains_key(node) {
             match self.to.target.at(node.clone()).connect() {
                 Ok(mut link) => {
                     // Discard unsent data on close, so that it cannot arrive after the same keys
                     // were retried.
-                    link.stream().forget_on_close();
+                    link.stream().reset_on_close();
                     self.links.insert(node.clone(), (link, 0))
                 }
                 Err(e) => return Ok(Err(e.to_string())),
@@ -189,12 +189,12 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn send(&mut self, node: &Address, entries: &[Entry]) -> Result<(), Trouble> {
+    fn send(&mut self, node: &Address, entries: &[Entry]) -> Result<(), PeerError> {
         let Some((link, _)) = self.links.get_mut(node) else {
             return Err(format!("no connection to {node}"));
         };
         let bytes: usize = entries.iter().map(Entry::payload_bytes).sum();
-        let patience = PATIENCE + PATIENCE_PER_MB * (bytes >> 20) as u32;
+        let patience = IO_TIMEOUT + IO_TIMEOUT_PER_MB * (bytes >> 20) as u32;
         let mut write = || -> Result<(), ClientError> {
             link.set_timeout(patience)?;
             let mut out = BufWriter::with_capacity(WRITE_BYTES, link.stream());
@@ -232,7 +232,7 @@ impl<'a> Sender<'a> {
                     self.links.remove(node);
                     let rest = std::iter::once(entry).chain(entries);
                     let rest = rest.map(|entry| entry.unanswered(true));
-                    attempt.put_off(rest, format!("{node}: {e}"));
+                    attempt.retry_later(rest, format!("{node}: {e}"));
                     return Ok(());
                 }
             };
@@ -254,14 +254,14 @@ impl<'a> Sender<'a> {
                     reason,
                 } => {
                     entry.is_uncertain |= may_be_done;
-                    attempt.put_off([entry], format!("{node}: {reason}"));
+                    attempt.retry_later([entry], format!("{node}: {reason}"));
                 }
                 Answer::Ask(other) => {
                     entry.ask = Some(other);
-                    attempt.put_off([entry], format!("{node} is migrating a slot"));
+                    attempt.retry_later([entry], format!("{node} is migrating a slot"));
                 }
                 Answer::Moved(other) => {
-                    attempt.put_off([entry], format!("{node} no longer owns a slot"));
+                    attempt.retry_later([entry], format!("{node} no longer owns a slot"));
                     attempt.knows = Some(other);
                 }
             }
@@ -414,7 +414,7 @@ impl<'a> Sender<'a> {
         link.call(args).map_err(|e| e.to_string())
     }
 
-    fn load_at(&mut self, node: &Address, code: &[u8]) -> Result<Answer, Trouble> {
+    fn load_at(&mut self, node: &Address, code: &[u8]) -> Result<Answer, PeerError> {
         let mut link = self.to.target.at(node.clone()).connect();
         let link = link.as_mut().map_err(|e| e.to_string())?;
         let [command, load, replace, _] = Kind::Library.load(code);

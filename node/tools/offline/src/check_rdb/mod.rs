@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_there_and_what_is_wrong() {
+    fn reports_contents_and_errors() {
         let mut w = RdbWriter::new(RdbVersion::V80);
         w.aux("redis-bits", b"64");
         w.key(3, b"key", Some(5), ValueRef::Str(StrRef::Bytes(b"value")));
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn names_what_is_wrong_with_a_slot_import() {
+    fn reports_invalid_slot_import() {
         let mut w = RdbWriter::new(RdbVersion::V80);
         w.slot_import("A", &[(0, 0)]);
         w.finish();
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn is_called_by_its_names() {
+    fn recognizes_program_names() {
         assert!(is_name("/usr/bin/redis-check-rdb".as_ref()));
         assert!(!is_name("/x/valkey-check-rdb/holdfast".as_ref()));
     }

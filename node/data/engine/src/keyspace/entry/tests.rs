@@ -44,7 +44,7 @@ fn strings_grow_shrink_and_change_kind() {
 }
 
 #[test]
-fn a_key_of_16_bytes_with_a_string_of_32_takes_55() {
+fn entry_with_16_byte_key_and_32_byte_value_takes_55_bytes() {
     let slabs = &mut Slabs::default();
     let mut e = Entry::new_str(slabs, &[b'k'; 16], &[b'v'; 32], 0);
     assert_eq!(e.own_bytes(), 55);
@@ -65,7 +65,7 @@ fn a_key_of_16_bytes_with_a_string_of_32_takes_55() {
 
 /// Applies random operations to an entry and compares the result with a model.
 #[test]
-fn any_change_keeps_the_rest() {
+fn random_changes_preserve_other_fields() {
     let slabs = &mut Slabs::default();
     let mut rng = Rng::new(9);
     for key_len in [0, 1, 16, 200, 232, 233, 240, 255, 256, 3000, 5000] {

@@ -181,7 +181,7 @@ mod tests {
     /// After most allocations of some sizes are freed, compaction preserves the contents of the
     /// rest and returns memory to the OS.
     #[test]
-    fn thin_pages_are_emptied() {
+    fn sparse_pages_are_evacuated() {
         let mut rng = Rng::new(2);
         let mut slabs = Slabs::default();
         let mut live: Vec<(Ref, usize, u8)> = Vec::new();

@@ -543,7 +543,7 @@ mod tests {
     use crate::rng::Rng;
 
     #[test]
-    fn equal_tags_are_found_in_pieces_of_any_size() {
+    fn equal_tags_handles_any_buffer_size() {
         let mut rng = Rng::new(5);
         for _ in 0..20_000 {
             let bytes: Vec<u8> = (0..8 + rng.index(30))

@@ -9,10 +9,10 @@ use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::slabs::Slabs;
 
 /// Number of groups created or merged per incremental step, which takes well under a millisecond.
-const GROUPS_A_STEP: usize = 32 * SEGMENT;
-const MERGES_A_STEP: usize = 1000;
+const GROUPS_PER_STEP: usize = 32 * SEGMENT;
+const MERGES_PER_STEP: usize = 1000;
 /// Maximum number of merges after a single removal, which takes less than a millisecond.
-const MERGES_A_REMOVAL: usize = 4 * SEGMENT;
+const MERGES_PER_REMOVAL: usize = 4 * SEGMENT;
 
 /// Number of groups that each split or merge checks for being in a sparse page.
 const TIDIED: usize = 8;
@@ -40,7 +40,7 @@ impl Table {
         if self.used > 0 || self.groups >= groups {
             return false;
         }
-        let upto = groups.min(self.groups + GROUPS_A_STEP);
+        let upto = groups.min(self.groups + GROUPS_PER_STEP);
         while self.groups < upto {
             let in_segment = self.groups % SEGMENT;
             if in_segment == 0 {
@@ -71,7 +71,7 @@ impl Table {
     /// Ends a bulk load and incrementally merges excess groups. Returns whether work remains.
     pub fn settle(&mut self, slabs: &mut Slabs) -> bool {
         self.expected = 0;
-        self.give_up_groups(MERGES_A_STEP, slabs)
+        self.give_up_groups(MERGES_PER_STEP, slabs)
     }
 
     /// Merges excess groups after a removal, usually at most one.
@@ -81,7 +81,7 @@ impl Table {
     /// scans and sampling do not have to search many empty groups for a few keys.
     pub(super) fn shrink(&mut self, slabs: &mut Slabs) {
         let most = match self.expected {
-            0 => MERGES_A_REMOVAL,
+            0 => MERGES_PER_REMOVAL,
             // A bulk load is in progress and will need the groups.
             _ => 1,
         };
@@ -168,7 +168,7 @@ impl Table {
                 0
             };
             let group = self.group(self.untidy);
-            if group.cap > 0 && slabs.is_lonely(group.at) {
+            if group.cap > 0 && slabs.is_in_sparse_page(group.at) {
                 let moved = place_again(group, slabs);
                 self.set_group(self.untidy, moved);
             }

@@ -47,7 +47,7 @@ fn scanned(table: &Table) -> Vec<Vec<u8>> {
 
 /// A client that copies `SCAN` results inserts keys in this order.
 #[test]
-fn keys_may_come_in_the_order_of_another_table() {
+fn inserting_in_scan_order_keeps_groups_small() {
     let slabs = &mut Slabs::default();
     let mut first = Table::default();
     (0..50_000).for_each(|n| put(&mut first, n, slabs));
@@ -67,7 +67,7 @@ fn keys_may_come_in_the_order_of_another_table() {
 
 /// A client that deletes `SCAN` results removes keys in this order. The test keeps ten keys.
 #[test]
-fn keys_may_go_in_the_order_of_their_own_table() {
+fn removing_in_scan_order_shrinks_the_table() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
     (0..60_000).for_each(|n| put(&mut table, n, slabs));
     for name in &scanned(&table)[10..] {
@@ -80,7 +80,7 @@ fn keys_may_go_in_the_order_of_their_own_table() {
 
 /// With the same `hash-seed`, the source table maps keys to groups in the same way.
 #[test]
-fn keys_may_come_in_the_order_of_a_table_that_is_alike() {
+fn inserting_in_scan_order_with_same_salt_keeps_groups_bounded() {
     let slabs = &mut Slabs::default().with_tables_alike(true);
     let mut first = Table::default();
     (0..200_000).for_each(|n| put(&mut first, n, slabs));
@@ -179,7 +179,7 @@ fn behaves_as_a_map_while_growing_and_shrinking() {
 }
 
 #[test]
-fn scan_reports_what_stays_whatever_else_happens() {
+fn scan_reports_all_stable_keys_despite_resizing() {
     for seed in 0..30 {
         let mut rng = Rng::new(seed);
         let (mut table, slabs) = (Table::default(), &mut Slabs::default());
@@ -225,7 +225,7 @@ fn scan_reports_what_stays_whatever_else_happens() {
 }
 
 #[test]
-fn random_is_fair_and_emptying_in_steps_ends() {
+fn random_is_uniform_and_incremental_drain_terminates() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
     let mut rng = Rng::new(3);
     assert!(table.random(&mut rng).is_none());
@@ -300,7 +300,7 @@ fn no_expiry_is_forgotten() {
 
 /// Reserving affects only the capacity, and `settle` releases any excess.
 #[test]
-fn room_made_beforehand_is_used_or_given_up() {
+fn reserved_capacity_is_used_or_released() {
     for (expected, count) in [(0, 500), (30_000, 30_000), (1_000_000, 2_000), (700, 9_000)] {
         let (mut table, slabs) = (Table::default(), &mut Slabs::default());
         while table.reserve(expected) {}

@@ -1,6 +1,6 @@
 //! Converts JSON values to native RESP types instead of JSON text.
 
-use crate::commands::{Reply, Room};
+use crate::commands::{Reply, ReplyBudget};
 use crate::path::Fault;
 use crate::text::Format;
 use crate::tree::{Node, Value};
@@ -18,7 +18,7 @@ pub fn expand(
     node: Node<'_>,
     how: Expand,
     format: &Format<'_>,
-    room: &Room,
+    room: &ReplyBudget,
 ) -> Result<Reply, Fault> {
     room.value()?;
     Ok(match node.value() {
@@ -65,7 +65,7 @@ pub fn reply_format(format: Option<&&[u8]>) -> Result<Expand, Fault> {
 }
 
 /// Builds the reply of `JSON.RESP`.
-pub fn resp(node: Node<'_>, room: &Room) -> Result<Reply, Fault> {
+pub fn resp(node: Node<'_>, room: &ReplyBudget) -> Result<Reply, Fault> {
     room.value()?;
     Ok(match node.value() {
         Value::Null => Reply::Null,

@@ -138,7 +138,7 @@ fn numbers_are_formatted_as_in_c() {
 }
 
 #[test]
-fn top_keeps_the_least() {
+fn top_keeps_the_smallest_items() {
     let items: Vec<u32> = (0..500).map(|it| it * 7919 % 503).collect();
     let mut sorted = items.clone();
     sorted.sort_unstable();
@@ -316,7 +316,7 @@ fn lists_are_grouped_by_their_items() {
 }
 
 #[test]
-fn a_pipeline_keeps_to_its_budget() {
+fn pipeline_respects_its_memory_budget() {
     let error = Err("The query needs more than 400 bytes of memory".into());
     assert_eq!(aggregate("LOAD *", 400), error);
     assert_eq!(aggregate("GROUPBY 1 @tags", 400), error);

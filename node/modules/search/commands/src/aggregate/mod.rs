@@ -105,7 +105,7 @@ pub(crate) fn run(
     let output = with_hits(view, request, format, profile, |hits, plan, _, deadline| {
         hits.run(plan, deadline, call.rng)
     })?;
-    let keeper = Keeper {
+    let keeper = CursorContext {
         cursors: view.cursors,
         settings: view.settings,
         index: view.name,
@@ -116,14 +116,14 @@ pub(crate) fn run(
 
 /// The context needed to keep unsent rows in a cursor: the cursor table, and the index and user
 /// that own the cursor.
-struct Keeper<'a> {
+struct CursorContext<'a> {
     cursors: &'a mut Cursors,
     settings: &'a Settings,
     index: &'a [u8],
     user: &'a [u8],
 }
 
-impl Keeper<'_> {
+impl CursorContext<'_> {
     fn reply(
         self,
         call: &mut Call<'_>,

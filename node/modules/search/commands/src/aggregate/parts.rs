@@ -7,7 +7,7 @@ use holdfast_engine::{Call, Engine, Rng};
 use holdfast_index::Schema;
 
 use super::hits::Hits;
-use super::{Keeper, Request, with_hits};
+use super::{CursorContext, Request, with_hits};
 use crate::definitions::{body_of, schema_in};
 use crate::query::options::{Deadline, Options};
 use crate::query::profile::Profile;
@@ -275,7 +275,7 @@ pub(crate) fn merge_rows(
             output.counted += all.left_out;
             (output.rows.iter_mut()).for_each(|row| row.counted += all.left_out);
         }
-        let keeper = Keeper {
+        let keeper = CursorContext {
             cursors: &mut state.cursors,
             settings: &state.settings,
             index: all.index,

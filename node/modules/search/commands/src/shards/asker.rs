@@ -14,8 +14,8 @@ use holdfast_engine::fanout::{FanOut, Next, Progress};
 use holdfast_engine::{Call, Command, Engine};
 use holdfast_resp::write;
 
-use super::messages::{Piece, Task};
-use super::round::{Gathered, Manner, Round, Step};
+use super::messages::{ShardResponse, Task};
+use super::round::{Gathered, Round, RoundOptions, Step};
 use super::version::{Version, databases};
 use super::wire::Reader;
 use super::{Class, deletes_documents, info_has, replies};
@@ -32,11 +32,11 @@ const GRACE_MS: u64 = 100;
 const UNSETTLED: &str = "TRYAGAIN The shards differ in their definitions for search";
 const OVERTAKEN: &str = "TRYAGAIN Another change of definitions has replaced this one";
 
-struct Asker {
+struct Coordinator {
     /// The client's command, or `None` if this fan-out only synchronizes the shards' definitions.
     command: Option<(&'static Command, Class)>,
     argv: Vec<Vec<u8>>,
-    manner: Manner,
+    manner: RoundOptions,
     /// The current round. `None` before the first round starts.
     round: Option<Round>,
     began_ns: u64,
@@ -54,26 +54,28 @@ struct Asker {
 
 pub(super) fn begin(command: &'static Command, argv: &[&[u8]]) -> Box<dyn FanOut> {
     let command = Class::of(&command.spec).map(|class| (command, class));
-    Box::new(Asker::new(command, argv))
+    Box::new(Coordinator::new(command, argv))
 }
 
 pub(super) fn share(engine: &Engine) -> Vec<(u16, Box<dyn FanOut>)> {
-    let asker = || -> Box<dyn FanOut> { Box::new(Asker::new(None, &[])) };
+    let asker = || -> Box<dyn FanOut> { Box::new(Coordinator::new(None, &[])) };
     databases(engine).map(|db| (db, asker())).collect()
 }
 
 /// Returns the responses whose definitions may be authoritative. A shard without slots may carry
 /// unrelated definitions from elsewhere, so it counts only if it shares the slot owners' lineage or
 /// the owners have no version.
-fn entitled(pieces: &[Piece]) -> impl Iterator<Item = &Piece> {
+fn entitled(pieces: &[ShardResponse]) -> impl Iterator<Item = &ShardResponse> {
     let owners = pieces.iter().filter(|it| !it.slots.is_empty());
     let own = owners.map(|it| it.version).max().unwrap_or_default();
     let is_any = own == Version::default();
-    let counts = move |it: &&Piece| is_any || !it.slots.is_empty() || it.version.is_akin(own);
+    let counts = move |it: &&ShardResponse| {
+        is_any || !it.slots.is_empty() || it.version.has_same_origin(own)
+    };
     pieces.iter().filter(counts)
 }
 
-impl FanOut for Asker {
+impl FanOut for Coordinator {
     fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, mut at: Progress<'_>) -> Next {
         if self.round.is_none() {
             self.start(engine, call, &at);
@@ -103,12 +105,12 @@ impl FanOut for Asker {
     }
 }
 
-impl Asker {
-    fn new(command: Option<(&'static Command, Class)>, argv: &[&[u8]]) -> Asker {
-        Asker {
+impl Coordinator {
+    fn new(command: Option<(&'static Command, Class)>, argv: &[&[u8]]) -> Coordinator {
+        Coordinator {
             command,
             argv: argv.iter().map(|it| it.to_vec()).collect(),
-            manner: Manner::default(),
+            manner: RoundOptions::default(),
             round: None,
             began_ns: 0,
             has_shared: false,
@@ -149,7 +151,7 @@ impl Asker {
             0 => BUILD_MS + at.patience_ms,
             timeout_ms => timeout_ms.saturating_add(GRACE_MS),
         };
-        self.manner = Manner {
+        self.manner = RoundOptions {
             end_ms: at.now_ms.saturating_add(limit_ms),
             is_lenient,
             asks_itself: self.command.is_none(),
@@ -186,7 +188,8 @@ impl Asker {
         let is_first = matches!(task, Task::Read(_) | Task::Check);
         if let Some(missing) = missing.as_ref().filter(|_| self.command.is_none()) {
             // Only a shard that owns slots can establish which definitions are authoritative.
-            let tells = |it: &Piece| !it.slots.is_empty() && it.version != Version::default();
+            let tells =
+                |it: &ShardResponse| !it.slots.is_empty() && it.version != Version::default();
             if !pieces.iter().any(tells) {
                 return Err(missing.clone());
             }
@@ -263,12 +266,12 @@ impl Asker {
     /// Records the newest version, and returns whether all shards have it. After one
     /// synchronization, it suffices that they agree on the named index, so that concurrent changes
     /// cannot starve the command.
-    fn agree(&mut self, pieces: &[Piece]) -> bool {
+    fn agree(&mut self, pieces: &[ShardResponse]) -> bool {
         self.newest = entitled(pieces)
             .map(|it| it.version)
             .max()
             .unwrap_or_default();
-        let is_same = |it: &[Piece]| it[0].subject == it[1].subject;
+        let is_same = |it: &[ShardResponse]| it[0].subject == it[1].subject;
         pieces.iter().all(|it| it.version == self.newest)
             || self.has_shared && pieces.windows(2).all(is_same)
     }
@@ -278,7 +281,7 @@ impl Asker {
         engine: &mut Engine,
         call: &mut Call<'_>,
         class: Class,
-        pieces: &[Piece],
+        pieces: &[ShardResponse],
         missing: Option<String>,
     ) -> Result<()> {
         let (argv, clock) = (self.words(), engine.finding.clock);

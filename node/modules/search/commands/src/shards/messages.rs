@@ -99,7 +99,7 @@ impl Note {
 }
 
 /// A shard's response.
-pub(super) struct Piece {
+pub(super) struct ShardResponse {
     /// The slots that this response covers.
     pub slots: SlotSet,
     /// The covered slots that are being migrated manually: a node of the target shard, and the keys
@@ -113,7 +113,7 @@ pub(super) struct Piece {
     pub body: Vec<u8>,
 }
 
-impl Piece {
+impl ShardResponse {
     /// Encodes everything that precedes the body.
     pub fn head(&self) -> Vec<u8> {
         let mut out = Writer::default();
@@ -129,11 +129,11 @@ impl Piece {
     }
 
     /// Decodes a RESP bulk string that contains the head followed by the body.
-    pub fn decode(mut reply: Vec<u8>) -> Result<Piece> {
+    pub fn decode(mut reply: Vec<u8>) -> Result<ShardResponse> {
         let start = reply.iter().position(|it| *it == b'\n').ok_or(UNREADABLE)?;
         let end = reply.len().saturating_sub(2);
         let from = &mut Reader::new(reply.get(start + 1..end).ok_or(UNREADABLE)?);
-        let piece = Piece {
+        let piece = ShardResponse {
             slots: from.slots()?,
             leaving: from.list(|it| Ok((NodeId(it.array()?), read_keys(it)?)))?,
             version: Version::read(from)?,
@@ -144,7 +144,7 @@ impl Piece {
         let body_at = end - from.rest().len();
         reply.truncate(end);
         reply.drain(..body_at);
-        Ok(Piece {
+        Ok(ShardResponse {
             body: reply,
             ..piece
         })

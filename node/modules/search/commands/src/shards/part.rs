@@ -11,7 +11,7 @@ use holdfast_ids::SlotSet;
 use holdfast_index::DocId;
 use holdfast_resp::write;
 
-use super::messages::{Note, Piece, SlotKeys, Task};
+use super::messages::{Note, ShardResponse, SlotKeys, Task};
 use super::version::{self, History, Set, Version, digest};
 use super::wire::Writer;
 use super::{Class, deletes_documents};
@@ -75,7 +75,7 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     engine.finding.served = None;
     let left = |slot| engine.slot_keys(call.db, slot, if reads { usize::MAX } else { 0 });
     let leaving = serving.leaving.iter();
-    let piece = Piece {
+    let piece = ShardResponse {
         leaving: leaving.map(|(it, to)| (*to, (*it, left(*it)))).collect(),
         slots: serving.owned,
         subject: subject(engine, call),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use holdfast_engine::fanout::{Answer, Next, Progress, Question, Shard};
 use holdfast_ids::{NodeId, SlotSet};
 
-use super::messages::{Note, Piece, SlotKeys, Task};
+use super::messages::{Note, ShardResponse, SlotKeys, Task};
 use super::version::Version;
 
 /// Cap on the exponential backoff between attempts.
@@ -25,7 +25,7 @@ const FINAL: [&str; 5] = ["ERR", "NOPERM", "OOM", "MISCONF", "NOREPLICAS"];
 
 /// Options shared by all rounds of a command.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Manner {
+pub(super) struct RoundOptions {
     /// The deadline for responses, on the monotonic clock.
     pub end_ms: u64,
     /// Whether partial results are acceptable.
@@ -41,7 +41,7 @@ pub(super) struct Manner {
 /// The result of a round.
 pub(super) struct Gathered {
     /// The owners' responses, ordered by first slot, followed by those of manual migration targets.
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<ShardResponse>,
     /// For a partial result, a description of what is missing.
     pub missing: Option<String>,
 }
@@ -74,11 +74,11 @@ pub(super) struct Round {
     pub task: Task,
     argv: Vec<Vec<u8>>,
     is_internal: bool,
-    manner: Manner,
+    manner: RoundOptions,
     stage: Stage,
     asked: Vec<Asked>,
     asked_ms: u64,
-    pieces: Vec<Piece>,
+    pieces: Vec<ShardResponse>,
     /// The slots that the current attempt has not covered.
     missing: SlotSet,
     /// Descriptions of the failures in the current attempt.
@@ -92,7 +92,7 @@ pub(super) struct Round {
 impl Round {
     /// Creates a round. If `argv` is `None`, the request is internal instead of being made on
     /// behalf of a client.
-    pub fn new(task: Task, argv: Option<&[Vec<u8>]>, manner: Manner) -> Round {
+    pub fn new(task: Task, argv: Option<&[Vec<u8>]>, manner: RoundOptions) -> Round {
         let internal = || vec![b"FT._DEFINE".to_vec(), b"SHARE".to_vec()];
         Round {
             task,
@@ -233,7 +233,7 @@ impl Round {
         until_ms
     }
 
-    fn take_answers(&mut self, at: &mut Progress<'_>) -> Result<Vec<Piece>, String> {
+    fn take_answers(&mut self, at: &mut Progress<'_>) -> Result<Vec<ShardResponse>, String> {
         let mut pieces = Vec::new();
         for (asked, answer) in self.asked.iter().zip(at.answers.iter_mut()) {
             let problem = match std::mem::replace(answer, Answer::Awaited) {
@@ -248,7 +248,7 @@ impl Round {
                     }
                 }
                 Answer::Given(reply) => {
-                    pieces.push(Piece::decode(reply)?);
+                    pieces.push(ShardResponse::decode(reply)?);
                     continue;
                 }
                 Answer::Lost(why) => why.to_owned(),
@@ -262,7 +262,7 @@ impl Round {
 
     /// Keeps the owners' responses whose slot sets are disjoint. If two overlap, the second is
     /// discarded and its slots count as missing.
-    fn cover(&mut self, mut pieces: Vec<Piece>) {
+    fn cover(&mut self, mut pieces: Vec<ShardResponse>) {
         pieces.sort_by_cached_key(|it| it.slots.iter().next());
         let (mut covered, mut disputed) = (SlotSet::new(), SlotSet::new());
         pieces.retain(|piece| {

@@ -39,7 +39,7 @@ impl Version {
 
     /// Returns whether both versions are equal or descend from the same first change. Definitions
     /// loaded from a standalone server's file have no first change.
-    pub(super) fn is_akin(self, other: Version) -> bool {
+    pub(super) fn has_same_origin(self, other: Version) -> bool {
         self.origin == other.origin && self.origin != 0 || self == other
     }
 
@@ -192,7 +192,7 @@ impl<'a> Set<'a> {
         has_slots: bool,
     ) -> bool {
         let (present, offered) = (Version::of(engine, call.db), self.version());
-        if present >= offered && (has_slots || present.is_akin(offered)) {
+        if present >= offered && (has_slots || present.has_same_origin(offered)) {
             return present == offered || !History::of(engine, call.db).has_lost(&self.history);
         }
         self.replace(engine, call, is_new);

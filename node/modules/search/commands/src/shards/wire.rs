@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_read_whole_or_not_at_all() {
+    fn values_round_trip_and_truncated_input_fails() {
         let map = Value::Map([(Text::from(&b"k"[..]), Value::Null)].into());
         let list = Value::List([Value::text(&[7; 300]), map].into());
         let value = Value::Dual((Value::Number(-1.5), list).into());

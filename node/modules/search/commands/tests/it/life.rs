@@ -138,7 +138,7 @@ fn total(node: &mut Node) -> String {
 }
 
 #[test]
-fn an_incomplete_index_is_never_answered_from() {
+fn incomplete_index_rejects_queries() {
     for cluster in [false, true] {
         let mut node = Node::new(cluster, 1);
         fill(&mut node, 30_000);
@@ -165,7 +165,7 @@ fn an_incomplete_index_is_never_answered_from() {
 
 /// Models a transaction, where no background step runs between commands.
 #[test]
-fn a_query_sees_any_number_of_writes_without_a_step() {
+fn query_sees_all_writes_without_background_steps() {
     let mut node = Node::new(false, 1);
     node.run(HASHES);
     fill(&mut node, 20_000);
@@ -173,7 +173,7 @@ fn a_query_sees_any_number_of_writes_without_a_step() {
 }
 
 #[test]
-fn keys_that_are_loaded_hidden_or_flushed_by_slot_are_followed() {
+fn index_tracks_loaded_hidden_and_slot_flushed_keys() {
     let mut node = Node::new(true, 1);
     node.run(HASHES);
     fill(&mut node, 100);
@@ -214,7 +214,7 @@ fn a_primary_deletes_what_a_query_finds_expired() {
 }
 
 #[test]
-fn a_hash_ends_with_its_last_field_also_if_none_is_indexed() {
+fn hash_leaves_index_when_its_last_unindexed_field_expires() {
     let mut node = Node::new(false, 1);
     node.run(HASHES);
     node.script(

@@ -25,7 +25,7 @@ fn checked(script: &str) -> Node {
 }
 
 #[test]
-fn add_has_the_effects_of_commands_for_hashes() {
+fn ft_add_propagates_as_hash_commands() {
     let mut node = checked("FT.CREATE i SCORE_FIELD s SCHEMA t TEXT n NUMERIC -> OK");
     node.effects();
     let script = r#"
@@ -53,7 +53,7 @@ fn add_has_the_effects_of_commands_for_hashes() {
 }
 
 #[test]
-fn add_gives_an_index_the_fields_for_scores_and_payloads() {
+fn ft_add_defines_score_and_payload_fields() {
     checked(
         r#"FT.CREATE i SCHEMA t TEXT -> OK
         HSET old t red __score 0.25 -> 2
@@ -66,7 +66,7 @@ fn add_gives_an_index_the_fields_for_scores_and_payloads() {
 }
 
 #[test]
-fn an_index_beyond_its_limit_answers_nothing_until_all_fits() {
+fn index_over_maxmemory_rejects_queries_until_all_documents_fit() {
     let mut node = checked("FT.CREATE i MAXMEMORY 200000 SCHEMA t TEXT -> OK");
     let fill = |node: &mut Node| {
         for key in 0..200 {
@@ -129,7 +129,7 @@ fn a_chinese_summary_has_whole_characters_around_the_match() {
 }
 
 #[test]
-fn a_document_is_left_out_if_a_path_names_its_text_again_and_again() {
+fn document_is_rejected_if_a_path_selects_its_text_too_often() {
     let mut node = checked("FT.CREATE i ON JSON SCHEMA $..a..a..t AS t TEXT -> OK");
     for (key, depth) in [("flat", 2), ("deep", 30)] {
         let (open, close) = (r#"{"a":"#.repeat(depth), "}".repeat(depth));
@@ -143,7 +143,7 @@ fn a_document_is_left_out_if_a_path_names_its_text_again_and_again() {
 }
 
 #[test]
-fn synonyms_apply_whether_few_or_many_come_at_once() {
+fn synonyms_apply_after_small_and_large_updates() {
     let mut node = checked(
         r#"FT.CREATE i SCHEMA t TEXT -> OK
         HSET k t boot -> 1
@@ -216,7 +216,7 @@ fn scores_and_iterators_are_explained() {
 }
 
 #[test]
-fn sketches_of_groups_add_up_and_spellcheck_is_complete_or_fails() {
+fn hll_sum_merges_groups_and_spellcheck_enforces_its_limit() {
     let mut node = checked("FT.CREATE i SCHEMA g TAG n NUMERIC -> OK");
     for key in 0..2000 {
         node.run(&format!("HSET {key} g {} n {}", key % 7, key % 1000));
@@ -231,7 +231,7 @@ fn sketches_of_groups_add_up_and_spellcheck_is_complete_or_fails() {
 }
 
 #[test]
-fn the_last_limit_of_an_aggregation_counts_unless_one_asks_for_no_rows() {
+fn last_aggregate_limit_wins_unless_one_is_zero() {
     checked(
         r#"FT.CREATE i SCHEMA n NUMERIC -> OK
         HSET a n 1 -> 1
@@ -244,7 +244,7 @@ fn the_last_limit_of_an_aggregation_counts_unless_one_asks_for_no_rows() {
 }
 
 #[test]
-fn a_single_server_takes_the_scopes_of_valkey_search() {
+fn standalone_server_accepts_valkey_search_scope_options() {
     let mut node = checked(
         r#"FT.CREATE i SCHEMA t TEXT -> OK
         HSET a t 'red red green' -> 1
@@ -269,7 +269,7 @@ fn wait(node: &mut Node, seconds: usize) {
 }
 
 #[test]
-fn a_temporary_index_ends_with_its_documents_when_nothing_uses_it() {
+fn idle_temporary_index_expires_with_its_documents() {
     let mut node = checked(
         "FT.CREATE i PREFIX 1 d TEMPORARY 4 SCHEMA t TEXT -> OK
         HSET d1 t red -> 1

@@ -29,7 +29,7 @@ fn shop() -> Node {
 }
 
 #[test]
-fn search_shows_what_is_asked_for() {
+fn search_options_shape_the_reply() {
     let script = r##"
         FT.SEARCH h hat -> [1 "c" ["title" "Green hat" "kind" "c"]]
         FT.SEARCH h shoes NOCONTENT -> [2 "a" "b"]
@@ -74,7 +74,7 @@ fn bad_arguments_are_refused() {
 }
 
 #[test]
-fn answers_are_complete_or_errors() {
+fn queries_fail_instead_of_returning_partial_results() {
     let mut node = shop();
     let script = "
         FT.AGGREGATE h * LOAD 1 price FILTER @price>0 -> (error) price: has no value, consider using EXISTS if applicable
@@ -196,7 +196,7 @@ fn open_cursor(node: &mut Node, options: &str) -> String {
 }
 
 #[test]
-fn a_cursor_shows_one_state_to_its_own_user() {
+fn cursor_is_a_snapshot_visible_only_to_its_user() {
     let mut node = shop();
     let id = open_cursor(&mut node, "");
     node.engine.finding.user = b"other".to_vec();
@@ -249,7 +249,7 @@ fn hidden_and_expired_keys_are_not_counted() {
 }
 
 #[test]
-fn a_phrase_cannot_multiply_positions_without_end() {
+fn phrase_positions_are_bounded() {
     let mut node = Node::new(false, 1);
     node.run("FT.CREATE long SCHEMA t TEXT");
     node.raw(&[b"HSET", b"k", b"t", &b"foo ".repeat(20_000)]);
@@ -260,7 +260,7 @@ fn a_phrase_cannot_multiply_positions_without_end() {
 }
 
 #[test]
-fn many_patterns_with_few_matches_cannot_take_memory_without_end() {
+fn memory_of_many_sparse_patterns_is_bounded() {
     let mut node = Node::new(false, 1);
     node.run("FT.CREATE i SCHEMA t TEXT");
     for n in 0..20_000 {
@@ -324,7 +324,7 @@ impl LoadItems for Items {
 }
 
 #[test]
-fn suggestions_are_saved_in_the_form_of_redisearch() {
+fn suggestions_are_saved_in_redisearch_format() {
     let mut node = Node::new(false, 1);
     (0..300).for_each(|at| drop(node.run(&format!("FT.SUGADD s w{at} 1.5 PAYLOAD p"))));
     let save = |value: ValueRef<'_>| {

@@ -32,7 +32,7 @@ fn to_half(value: f32) -> u16 {
     sign | round((value.abs() / HALF_SCALE).to_bits(), 13).min(0x7c00) as u16
 }
 
-fn from_brain(bytes: [u8; 2]) -> f32 {
+fn from_bfloat16(bytes: [u8; 2]) -> f32 {
     f32::from_bits(u32::from(u16::from_le_bytes(bytes)) << 16)
 }
 
@@ -97,7 +97,7 @@ pub(super) fn decode(element: Element, bytes: &[u8]) -> Vec<f32> {
         Element::Float64 => each(bytes, |number| f64::from_le_bytes(number) as f32),
         Element::Float32 => each(bytes, f32::from_le_bytes),
         Element::Float16 => each(bytes, from_half),
-        Element::BFloat16 => each(bytes, from_brain),
+        Element::BFloat16 => each(bytes, from_bfloat16),
         Element::Int8 => each(bytes, |[byte]| f32::from(byte as i8)),
         Element::Uint8 => each(bytes, |[byte]| f32::from(byte)),
     }
@@ -178,7 +178,7 @@ impl Target {
                     Element::Float64 => self.between(&self.doubles, other, f64::from_le_bytes),
                     Element::Float32 => self.between(singles, other, f32::from_le_bytes),
                     Element::Float16 => self.between(singles, other, from_half),
-                    Element::BFloat16 => self.between(singles, other, from_brain),
+                    Element::BFloat16 => self.between(singles, other, from_bfloat16),
                     Element::Int8 => self.between(singles, other, |[byte]| f32::from(byte as i8)),
                     Element::Uint8 => self.between(singles, other, |[byte]| f32::from(byte)),
                 });
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_numbers_of_16_bits_convert_both_ways() {
+    fn all_f16_values_round_trip() {
         assert_eq!(
             [0x3c00_u16, 0xc000, 0x7bff].map(|bits| from_half(bits.to_le_bytes())),
             [1.0, -2.0, 65504.0]

@@ -16,7 +16,7 @@ use crate::{Algorithm, VectorOptions};
 
 /// Minimum number of dimensions for 8-bit quantization. With fewer, quantization errors do not
 /// average out, and float vectors are small anyway.
-const LEAST_CODED_DIMS: usize = 64;
+const QUANTIZED_DIMS_MIN: usize = 64;
 
 /// Number of vectors sampled to check that 8-bit quantization distinguishes them. If it does not,
 /// the graph is rebuilt with floats.
@@ -63,14 +63,14 @@ struct Linked {
     owners: Column<u32>,
     /// Documents with a vector that the graph rejects because its squared norm is not a finite
     /// float.
-    strays: BTreeSet<u32>,
+    unindexable: BTreeSet<u32>,
     /// The vector and hash of each graph node, kept until the graph's format is decided.
     sample: Option<BTreeMap<u32, (Vec<f32>, u64)>>,
 }
 
 impl Linked {
     fn new(options: &VectorOptions) -> Linked {
-        let format = if options.dims < LEAST_CODED_DIMS {
+        let format = if options.dims < QUANTIZED_DIMS_MIN {
             Format::Float32
         } else {
             Format::Int8
@@ -85,7 +85,7 @@ impl Linked {
             scratch: Scratch::default(),
             places: Lists::default(),
             owners: Column::default(),
-            strays: BTreeSet::new(),
+            unindexable: BTreeSet::new(),
             sample: (format == Format::Int8).then(BTreeMap::new),
         }
     }
@@ -124,7 +124,7 @@ impl Linked {
             self.owners.replace(*place, None);
             self.sample.as_mut().and_then(|it| it.remove(place));
         }
-        self.strays.remove(&doc);
+        self.unindexable.remove(&doc);
         let mut places = Vec::new();
         for vector in vectors {
             match self.graph.insert(&mut self.scratch, &vector, hash) {
@@ -133,7 +133,7 @@ impl Linked {
                     places.push(place);
                     self.learn(place, vector, hash);
                 }
-                Err(_) => _ = self.strays.insert(doc),
+                Err(_) => _ = self.unindexable.insert(doc),
             }
             // Vary the hash so that each vector of a document gets an independent HNSW level.
             hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
@@ -141,12 +141,12 @@ impl Linked {
         self.places.set(doc, &places);
     }
 
-    /// Returns the sorted ids of the documents that own the `found` nodes, plus the `strays` that
+    /// Returns the sorted ids of the documents that own the `found` nodes, plus the `unindexable` that
     /// `accept` allows.
     fn docs_of(&self, found: &[(u32, f32)], mut accept: impl FnMut(u32) -> bool) -> Vec<u32> {
         let owners = found.iter().map(|(place, _)| *self.owners.at(*place));
-        let strays = self.strays.iter().copied().filter(|doc| accept(*doc));
-        let mut docs: Vec<u32> = owners.chain(strays).collect();
+        let unindexable = self.unindexable.iter().copied().filter(|doc| accept(*doc));
+        let mut docs: Vec<u32> = owners.chain(unindexable).collect();
         docs.sort_unstable();
         docs.dedup();
         docs
@@ -167,7 +167,7 @@ impl Vectors {
     /// exact bytes.
     pub(crate) fn set(&mut self, doc: u32, hash: u64, vectors: Cow<'_, [u8]>) {
         let options = &self.options;
-        let is_coded = options.algorithm == Algorithm::Hnsw && options.dims >= LEAST_CODED_DIMS;
+        let is_coded = options.algorithm == Algorithm::Hnsw && options.dims >= QUANTIZED_DIMS_MIN;
         let new = match &vectors {
             _ if vectors.is_empty() => None,
             Cow::Borrowed(bytes) if is_coded => {

@@ -17,7 +17,7 @@ type Vector = [f64; 3];
 
 /// Cosine of the maximum angle between a shape's centre and any of its points, which is just under
 /// 90 degrees.
-const LEAST_HEIGHT: f64 = 0.01;
+const HEIGHT_MIN: f64 = 0.01;
 /// Relative tolerance: points closer than this fraction of their coordinates are considered equal.
 const PRECISION: f64 = 1e-13;
 
@@ -141,7 +141,7 @@ impl Geometry {
         });
         if is_spherical {
             centre = unit(centre);
-            if !points().all(|point| dot(point, centre) >= LEAST_HEIGHT) {
+            if !points().all(|point| dot(point, centre) >= HEIGHT_MIN) {
                 return Err("invalid geometry: Geometry does not fit in a hemisphere".into());
             }
         }

@@ -5,9 +5,9 @@ use crate::words::{is_space, number, shown};
 
 /// Maximum number of points in a shape. Comparing two shapes can take time proportional to the
 /// product of their point counts.
-const MOST_POINTS: usize = 10_000;
+const POINTS_MAX: usize = 10_000;
 /// Maximum magnitude of a coordinate, chosen so that products of coordinates cannot overflow.
-const LARGEST: f64 = 1e30;
+const COORDINATE_MAX: f64 = 1e30;
 
 struct Reader<'a> {
     rest: &'a [u8],
@@ -66,14 +66,14 @@ impl<'a> Reader<'a> {
 
     fn coordinate(&mut self) -> Result<f64, String> {
         let word = self.word();
-        let value = number(word).filter(|value| value.abs() <= LARGEST);
+        let value = number(word).filter(|value| value.abs() <= COORDINATE_MAX);
         value.ok_or_else(|| format!("bad lexical cast: '{}' is no coordinate", shown(word)))
     }
 
     fn point(&mut self) -> Result<Point, String> {
         self.points += 1;
-        if self.points > MOST_POINTS {
-            return Err(format!("A shape can have at most {MOST_POINTS} points"));
+        if self.points > POINTS_MAX {
+            return Err(format!("A shape can have at most {POINTS_MAX} points"));
         }
         Ok([self.coordinate()?, self.coordinate()?])
     }

@@ -6,7 +6,7 @@ use crate::pattern::Shape;
 use crate::words::{is_escapable, is_space};
 
 /// Maximum number of tokens in a query.
-const MOST_TOKENS: usize = 1 << 17;
+const TOKENS_MAX: usize = 1 << 17;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Comparison {
@@ -66,9 +66,9 @@ pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Er
             offset += 1;
             continue;
         };
-        if tokens.len() == MOST_TOKENS {
+        if tokens.len() == TOKENS_MAX {
             return Err(Error(format!(
-                "The query has more than {MOST_TOKENS} tokens"
+                "The query has more than {TOKENS_MAX} tokens"
             )));
         }
         last = Token {

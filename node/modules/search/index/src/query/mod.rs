@@ -190,7 +190,7 @@ impl Query {
         };
         nearest.iter_mut().for_each(&mut register);
         if let Some(filter) = &mut filter {
-            filter.choose_sounds(schema)?;
+            filter.resolve_phonetic(schema)?;
             filter.visit_mut(&mut |expr| {
                 if let Form::Near(vector) = &mut expr.form {
                     register(vector);

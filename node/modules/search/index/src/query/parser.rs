@@ -11,17 +11,17 @@ use crate::words::{is_separator, lower, number, shown, unescape};
 use crate::{Error, Schema};
 
 /// Maximum nesting depth.
-const DEEPEST: usize = 256;
+const DEPTH_MAX: usize = 256;
 
 /// Maximum number of words in a phrase.
 pub(super) const LONGEST_PHRASE: usize = 1024;
 
 /// Maximum number of bytes that parameter substitution may add to a query.
-const MOST_SUBSTITUTED: usize = 64 << 20;
+const SUBSTITUTED_BYTES_MAX: usize = 64 << 20;
 
 /// The binding power of each operator, and of each token that continues an expression as an
 /// implicit AND. An operand extends over all tokens that bind more tightly than its operator.
-struct Strengths {
+struct BindingPowers {
     or: u8,
     and: u8,
     not: u8,
@@ -36,7 +36,7 @@ struct Strengths {
 }
 
 /// Dialect 1: in `-a b` and `@f:a|b`, the leading operator applies to the entire rest.
-const DIALECT_1: Strengths = Strengths {
+const DIALECT_1: BindingPowers = BindingPowers {
     optional: 1,
     next_quote: 2,
     not: 3,
@@ -50,7 +50,7 @@ const DIALECT_1: Strengths = Strengths {
 
 /// Dialect 2 and later: in `-a b` and `@f:a|b`, the leading operator applies only to `a`. In
 /// `@f:a b*`, however, it applies to both words.
-const DIALECT_2: Strengths = Strengths {
+const DIALECT_2: BindingPowers = BindingPowers {
     or: 1,
     next: 2,
     next_quote: 2,
@@ -70,7 +70,7 @@ pub(super) struct Parser<'a> {
     syntax: &'a Syntax<'a>,
     /// Whether the dialect is 2 or later.
     pub(super) is_modern: bool,
-    strengths: &'static Strengths,
+    strengths: &'static BindingPowers,
     pub(super) text: &'a [u8],
     pub(super) tokens: Vec<Token<'a>>,
     pub(super) at: usize,
@@ -163,7 +163,7 @@ impl<'a> Parser<'a> {
         };
         let value = params[at].1;
         self.substituted += value.len();
-        if self.substituted > MOST_SUBSTITUTED {
+        if self.substituted > SUBSTITUTED_BYTES_MAX {
             return Err(Error::new(
                 "The query is too long with the values of its parameters",
             ));
@@ -208,9 +208,9 @@ impl<'a> Parser<'a> {
 
     /// Parses an expression that extends over all tokens that bind more tightly than `floor`.
     fn expression(&mut self, floor: u8) -> Result<Option<Expr>, Error> {
-        if self.depth == DEEPEST {
+        if self.depth == DEPTH_MAX {
             return Err(Error(format!(
-                "Parser stack overflow. The query is nested more than {DEEPEST} levels deep"
+                "Parser stack overflow. The query is nested more than {DEPTH_MAX} levels deep"
             )));
         }
         self.depth += 1;

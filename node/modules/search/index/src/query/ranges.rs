@@ -9,7 +9,7 @@ use crate::words::{number, shown};
 use crate::{Coordinates, Error};
 
 /// Maximum total number of points in the shapes of a query.
-const MOST_POINTS: usize = 100_000;
+const POINTS_MAX: usize = 100_000;
 
 /// A numeric operand. If it came from a parameter, `param` holds that parameter's name and value.
 struct Operand<'a> {
@@ -164,9 +164,9 @@ impl<'a> Parser<'a> {
         let shape = Geometry::parse(text, coordinates)
             .map_err(|why| Error(format!("Error querying geoshape index: {why}")))?;
         self.points += shape.points();
-        if self.points > MOST_POINTS {
+        if self.points > POINTS_MAX {
             return Err(Error(format!(
-                "The shapes of a query can have at most {MOST_POINTS} points"
+                "The shapes of a query can have at most {POINTS_MAX} points"
             )));
         }
         Ok(Form::Shape(Box::new(ShapeQuery {

@@ -9,7 +9,7 @@ use crate::{Error, Language, Schema, chinese};
 impl Expr {
     /// Enables phonetic matching for words in `PHONETIC` fields, unless the `$phonetic` attribute
     /// disables it.
-    pub(super) fn choose_sounds(&mut self, schema: &Schema) -> Result<(), Error> {
+    pub(super) fn resolve_phonetic(&mut self, schema: &Schema) -> Result<(), Error> {
         let fields = schema.text_fields().enumerate();
         let phonetic = fields.filter(|(_, field)| schema.fields[*field].phonetic.is_some());
         let phonetic: Mask = phonetic.map(|(bit, _)| 1 << bit).sum();

@@ -10,11 +10,11 @@ use crate::store::{Bits, END, Postings};
 
 /// Bit sets are used only if the shortest list has at least this many entries, and covers at least
 /// one in [`SPARSEST`] documents.
-const FEWEST: usize = 64;
+const LIST_LEN_MIN: usize = 64;
 const SPARSEST: usize = 512;
 /// A list more than this many times longer than the shortest is not put in a bit set, because a
 /// cursor can skip most of it.
-const WIDEST: usize = 16;
+const LEN_RATIO_MAX: usize = 16;
 /// Number of documents to prefetch at a time.
 const BATCH: usize = 32;
 
@@ -48,10 +48,10 @@ impl<'a> Common<'a> {
     /// Returns `None` unless bit sets are likely to be faster than merging. `shortest` is the
     /// smallest size estimate of the operands.
     pub(super) fn of(operands: &[Node<'a>], shortest: usize, run: &Run<'_>) -> Option<Common<'a>> {
-        if shortest < FEWEST.max(run.index.docs.ids().end() / SPARSEST) {
+        if shortest < LIST_LEN_MIN.max(run.index.docs.ids().end() / SPARSEST) {
             return None;
         }
-        let is_short = |it: &&Node<'a>| it.estimate / WIDEST <= shortest;
+        let is_short = |it: &&Node<'a>| it.estimate / LEN_RATIO_MAX <= shortest;
         let is_lead = |it: &Node<'a>| it.estimate == shortest && lists_of(it).is_some();
         let is_tag = |it: &Node<'a>| matches!(&it.op, Op::Term(term) if term.tag.is_some());
         let tags =

@@ -35,7 +35,7 @@ const SETS_SIZE_PER_DOC: usize = 128;
 
 /// Limit on the total number of terms that a query expands to. Raised to `max_expansions` if that
 /// is larger.
-const MOST_TERMS: usize = 1 << 20;
+const TERMS_MAX: usize = 1 << 20;
 
 /// Reusable working memory for searches. Each thread keeps one for all indexes.
 #[derive(Default)]
@@ -148,7 +148,7 @@ impl<'a> Run<'a> {
             distances: Vec::new(),
             steps: STEPS,
             sets_size: SETS_SIZE + SETS_SIZE_PER_DOC * index.len(),
-            terms: MOST_TERMS.max(search.max_expansions),
+            terms: TERMS_MAX.max(search.max_expansions),
             failure: None,
         }
     }

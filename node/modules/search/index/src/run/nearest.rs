@@ -19,7 +19,7 @@ pub(super) type Distances = Vec<(u32, f64)>;
 
 /// If the candidate vectors have at most this many elements in total, they are compared by brute
 /// force without consulting the graph.
-const ALWAYS_COMPARED: usize = 1 << 16;
+const BRUTE_FORCE_ELEMENTS_MAX: usize = 1 << 16;
 
 /// Cost of one graph search step, measured in full-vector comparisons. [`STEP_IN_CODES`] is the
 /// same cost in quantized comparisons.
@@ -31,10 +31,10 @@ const SAMPLE: usize = 128;
 
 /// If a filter accepts at least this many sampled documents, it can be evaluated during the graph
 /// search instead of enumerating its matches first.
-const ENOUGH_OF_SAMPLE: usize = 12;
+const SAMPLE_ACCEPTED_MIN: usize = 12;
 
 /// A vector query resolved against its field.
-struct Quest<'a> {
+struct VectorSearch<'a> {
     vectors: &'a Vectors,
     /// The name of the hash field that holds the vector.
     path: &'a [u8],
@@ -42,7 +42,7 @@ struct Quest<'a> {
     effort: Effort,
 }
 
-impl Quest<'_> {
+impl VectorSearch<'_> {
     /// Returns the graph search parameters for the nearest `count` documents. Requests extra
     /// results because the graph's distances are approximate.
     fn walk(&self, count: usize) -> Walk {
@@ -59,7 +59,8 @@ impl Quest<'_> {
 
     /// Returns whether `docs` documents should be compared by brute force without using the graph.
     fn is_exact(&self, docs: usize) -> bool {
-        self.effort.is_exact || docs.saturating_mul(self.vectors.options.dims) <= ALWAYS_COMPARED
+        self.effort.is_exact
+            || docs.saturating_mul(self.vectors.options.dims) <= BRUTE_FORCE_ELEMENTS_MAX
     }
 
     /// Returns whether scanning `docs` matching documents is faster than a filtered graph search.
@@ -72,7 +73,11 @@ impl Quest<'_> {
 
 impl<'a> Run<'a> {
     /// Resolves a vector query. Returns `None` if the schema has no such vector field.
-    fn quest(&self, query: &VectorQuery, has_filter: bool) -> Result<Option<Quest<'a>>, Error> {
+    fn quest(
+        &self,
+        query: &VectorQuery,
+        has_filter: bool,
+    ) -> Result<Option<VectorSearch<'a>>, Error> {
         let index = self.index;
         let field = index.schema.field(&query.field);
         let Some((field, vectors)) = field.and_then(|at| Some((at, index.stores[at].vectors()?)))
@@ -80,7 +85,7 @@ impl<'a> Run<'a> {
             return Ok(None);
         };
         let effort = query.effort(&vectors.options, has_filter)?;
-        Ok(Some(Quest {
+        Ok(Some(VectorSearch {
             vectors,
             path: &index.schema.fields[field].path,
             target: Target::new(vectors.options, &query.vector),
@@ -90,7 +95,7 @@ impl<'a> Run<'a> {
 
     fn measure(
         &mut self,
-        quest: &Quest<'_>,
+        quest: &VectorSearch<'_>,
         docs: impl IntoIterator<Item = u32>,
         mut visit: impl FnMut(u32, f64),
     ) {
@@ -128,7 +133,7 @@ impl<'a> Run<'a> {
 
     /// Repeats the graph search with growing width until a quarter of the results lie outside the
     /// radius, and returns those results. `None` tells the caller to scan all vectors.
-    fn surrounding(&mut self, quest: &Quest<'_>, radius: f64) -> Option<Vec<u32>> {
+    fn surrounding(&mut self, quest: &VectorSearch<'_>, radius: f64) -> Option<Vec<u32>> {
         let outside = radius * (1.0 + quest.effort.epsilon);
         let mut walk = quest.walk(32);
         while !quest.is_scan_quicker(quest.vectors.len() / 2, walk, STEP_IN_VECTORS)
@@ -203,7 +208,7 @@ impl<'a> Run<'a> {
     /// ranking. `None` means all documents that the caller accepts.
     fn propose(
         &mut self,
-        quest: &Quest<'_>,
+        quest: &VectorSearch<'_>,
         count: usize,
         filter: Option<Node<'a>>,
     ) -> Result<Option<Vec<u32>>, Error> {
@@ -227,7 +232,7 @@ impl<'a> Run<'a> {
                 .map(|at| all.next(scatter(at, all.end())))
                 .filter(|doc| *doc != END);
             let share = sample.filter(|doc| holds(*doc)).count();
-            if share >= ENOUGH_OF_SAMPLE
+            if share >= SAMPLE_ACCEPTED_MIN
                 && !quest.is_scan_quicker(quest.vectors.len() * share / SAMPLE, walk, STEP_IN_CODES)
                 && let Some(docs) = self.walk(quest, count, holds)
             {
@@ -259,7 +264,7 @@ impl<'a> Run<'a> {
     /// too many of the results belong to the same documents.
     fn walk(
         &mut self,
-        quest: &Quest<'_>,
+        quest: &VectorSearch<'_>,
         count: usize,
         accept: impl Fn(u32) -> bool,
     ) -> Option<Vec<u32>> {

@@ -18,7 +18,7 @@ use crate::words::shown;
 
 /// A union with more operands than this is materialized as a set, to avoid probing every operand
 /// for every document.
-const WIDEST_UNION: usize = 8;
+const UNION_OPERANDS_MAX: usize = 8;
 
 impl<'a> Run<'a> {
     /// Builds the iterator for an expression. If `expands` is set, words also match their stems and
@@ -367,7 +367,7 @@ impl<'a> Run<'a> {
             return Ok(operands.pop().unwrap_or_else(Node::nothing));
         }
         let estimate = operands.iter().map(|operand| operand.estimate).sum();
-        if operands.len() <= WIDEST_UNION {
+        if operands.len() <= UNION_OPERANDS_MAX {
             return Ok(Node::new(Op::Or(operands), self.index.len().min(estimate)));
         }
         let mut set = self.try_set(

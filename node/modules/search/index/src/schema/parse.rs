@@ -6,12 +6,12 @@ use super::{Algorithm, Coordinates, Element, Field, Kind, Mask, Schema, Source, 
 use crate::words::{lower, number, shown};
 use crate::{Error, Language};
 
-const MOST_FIELDS: usize = 1024;
-const MOST_STOPWORDS: usize = 1024;
-const MOST_DIMS: u64 = 32_768;
-const MOST_LINKS: u64 = 512;
+const FIELDS_MAX: usize = 1024;
+const STOPWORDS_MAX: usize = 1024;
+const DIMS_MAX: u64 = 32_768;
+const LINKS_MAX: u64 = 512;
 /// Limit on `EF_CONSTRUCTION`, which bounds the time of one graph insertion.
-const MOST_EF_CONSTRUCTION: u64 = 4096;
+const EF_CONSTRUCTION_MAX: u64 = 4096;
 
 const MISSING: &str = "Expected an argument, but none provided";
 const MALFORMED: &str = "Could not convert argument to expected type";
@@ -163,7 +163,7 @@ impl Schema {
             "PAYLOAD_FIELD" => self.payload_field = Some(args.value(&name)?.to_vec()),
             "STOPWORDS" => {
                 let mut words: Vec<_> = args.list(&name)?.iter().map(|word| lower(word)).collect();
-                if words.len() > MOST_STOPWORDS {
+                if words.len() > STOPWORDS_MAX {
                     return Err(bad(&name, OUT_OF_BOUNDS));
                 }
                 words.sort();
@@ -206,8 +206,8 @@ impl Schema {
         let mut fields: Vec<Field> = Vec::new();
         let mut texts = self.text_fields().count();
         while let Some(path) = args.next() {
-            if self.fields.len() + fields.len() == MOST_FIELDS {
-                return Err(Error(format!("Schema is limited to {MOST_FIELDS} fields")));
+            if self.fields.len() + fields.len() == FIELDS_MAX {
+                return Err(Error(format!("Schema is limited to {FIELDS_MAX} fields")));
             }
             let name = if args.take("AS") {
                 args.next()
@@ -365,14 +365,14 @@ fn read_vector(args: &mut Args<'_>) -> Result<VectorOptions, Error> {
             .ok_or_else(|| Error(format!("Expected {count} parameters but got {read}")))?;
         match &option.to_ascii_uppercase()[..] {
             b"TYPE" => element = Some(args.choice(&what("type"), &elements)?),
-            b"DIM" => dims = Some(args.integer(&what("dim"), 1, MOST_DIMS)?),
+            b"DIM" => dims = Some(args.integer(&what("dim"), 1, DIMS_MAX)?),
             b"DISTANCE_METRIC" => metric = Some(args.choice(&what("metric"), &metrics)?),
             // `INITIAL_CAP` and `BLOCK_SIZE` are ignored, because memory is allocated on demand.
             b"INITIAL_CAP" => _ = args.integer(&what("initial cap"), 0, u64::MAX)?,
             b"BLOCK_SIZE" if !is_graph => _ = args.integer(&what("blocksize"), 1, u64::MAX)?,
-            b"M" if is_graph => links = args.integer(&what("m"), 1, MOST_LINKS)?,
+            b"M" if is_graph => links = args.integer(&what("m"), 1, LINKS_MAX)?,
             b"EF_CONSTRUCTION" if is_graph => {
-                ef_construction = args.integer(&what("efConstruction"), 1, MOST_EF_CONSTRUCTION)?;
+                ef_construction = args.integer(&what("efConstruction"), 1, EF_CONSTRUCTION_MAX)?;
             }
             b"EF_RUNTIME" if is_graph => {
                 ef_runtime = args.integer(&what("efRuntime"), 1, u64::MAX)?

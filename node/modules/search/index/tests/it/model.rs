@@ -375,7 +375,7 @@ fn queries_agree_with_the_model_while_the_index_grows_and_shrinks() {
 }
 
 #[test]
-fn memory_does_not_grow_with_updates_and_returns_after_removals() {
+fn memory_is_stable_under_updates_and_freed_by_removals() {
     let (mut random, mut index) = (Random(2), index(SCHEMA, &[]));
     let empty = index.memory();
     let mut write_all = |index: &mut Index| {
@@ -390,7 +390,7 @@ fn memory_does_not_grow_with_updates_and_returns_after_removals() {
 }
 
 #[test]
-fn a_rejected_document_leaves_the_index() {
+fn rejected_document_is_removed_from_the_index() {
     let mut index = index("SCHEMA t TEXT n NUMERIC", &[&["word", "1"]]);
     let rejected = index
         .put(b"0", &Document::new(&["word".into(), "one".into()]))

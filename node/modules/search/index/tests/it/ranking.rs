@@ -64,7 +64,7 @@ fn scores() {
 }
 
 #[test]
-fn words_stand_for_their_stems_and_synonyms() {
+fn words_match_their_stems_and_synonyms() {
     let mut index = index(
         "SCHEMA t TEXT",
         &[
@@ -172,7 +172,7 @@ fn phrases_are_found_among_stems_and_in_a_large_dictionary() {
 }
 
 #[test]
-fn bounds_are_errors() {
+fn exceeding_a_limit_is_an_error() {
     let words: Vec<_> = (0..20_000).map(|at| format!("word{at}")).collect();
     let index = index("SCHEMA t TEXT", &[&[&words.join(" ")]]);
     let error = |search| run(&index, "wo*", b"", &search).unwrap_err().0;

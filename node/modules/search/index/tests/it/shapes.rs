@@ -47,7 +47,7 @@ fn text([west, east, south, north]: Rectangle) -> String {
 }
 
 #[test]
-fn rectangles_that_come_and_go_agree_with_a_model() {
+fn random_rectangle_updates_agree_with_a_model() {
     let (mut random, mut index) = (Random(1), index("SCHEMA s GEOSHAPE FLAT", &[]));
     let (empty, mut all) = (index.memory(), [None; 60]);
     let is_in =
@@ -89,7 +89,7 @@ fn rectangles_that_come_and_go_agree_with_a_model() {
 }
 
 #[test]
-fn holes_borders_and_notches_count() {
+fn relations_respect_holes_boundaries_and_concavity() {
     let frame = "POLYGON((0 0, 9 0, 9 9, 0 9, 0 0), (3 3, 6 3, 6 6, 3 6, 3 3))";
     let notched = "POLYGON((0 0, 9 0, 9 9, 5 2, 0 9, 0 0))";
     for coordinates in ["FLAT", "SPHERICAL"] {

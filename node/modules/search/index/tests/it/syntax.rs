@@ -33,7 +33,7 @@ fn explain(index: &Index, text: &str, dialect: u8) -> String {
 }
 
 #[test]
-fn queries_are_read_as_their_dialect_says() {
+fn queries_parse_according_to_their_dialect() {
     let index = index(SCHEMA, &[]);
     for (dialect, text, expected) in [
         (
@@ -185,7 +185,7 @@ fn no_query_panics() {
 }
 
 #[test]
-fn a_schema_is_read_from_its_own_arguments() {
+fn schema_round_trips_through_arguments() {
     let all = "on json prefix 2 a: b: filter @n>1 language french score 0.5 score_field s stopwords 2 Le la nooffsets schema \
                $.t as t text weight 2.5 nostem withsuffixtrie sortable $.g as g tag separator ; casesensitive indexempty \
                $.n numeric sortable noindex $.l geo indexmissing $.v vector hnsw 8 type int8 dim 3 distance_metric cosine m 4";

@@ -155,7 +155,7 @@ fn each_type_and_metric_gives_exact_distances() {
 }
 
 #[test]
-fn vectors_that_a_graph_refuses_are_found() {
+fn vectors_rejected_by_the_graph_are_still_found() {
     let args = format!(
         "SCHEMA v VECTOR HNSW 8 EF_CONSTRUCTION 16 TYPE FLOAT32 DIM {DIMS} DISTANCE_METRIC IP"
     );
@@ -224,7 +224,7 @@ fn vectors_of_hashes_are_not_copied_and_have_exact_distances() {
 }
 
 #[test]
-fn vectors_that_one_byte_a_number_would_blur_are_told_apart() {
+fn vectors_too_close_for_quantization_are_distinguished() {
     let shifts: [fn(usize, f64) -> f64; 2] = [
         |_, number| 100.0 + number / 1000.0,
         |at, number| if at == 0 { 2000.0 } else { number / 100.0 },
