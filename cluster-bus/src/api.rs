@@ -225,7 +225,7 @@ pub enum Action {
 
 /// This node's state according to its durable shard's log; see [`crate::Bus::set_self`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ShardTruth {
+pub struct CommittedShard {
     /// The shard ID, which is also the ID of the Raft group.
     pub shard: ShardId,
     /// This node's role in the shard. A leader becomes the primary once its first entry is
@@ -247,9 +247,9 @@ pub struct ShardTruth {
     pub put_aside: usize,
 }
 
-impl ShardTruth {
+impl CommittedShard {
     /// Returns whether the shard has handed off more slots since `before`.
-    pub(crate) fn leaves_more_than(&self, before: Option<&ShardTruth>) -> bool {
+    pub(crate) fn leaves_more_than(&self, before: Option<&CommittedShard>) -> bool {
         let leaves = |slot| before.is_some_and(|truth| truth.leaves_to(slot).is_some());
         let mut leaving = self.leaving.iter().flat_map(|(slots, _)| slots.iter());
         leaving.any(|slot| !leaves(slot))

@@ -11,21 +11,21 @@ mod api;
 pub mod bus;
 mod claim;
 mod conf;
+mod injected;
 mod node;
-mod planted;
 mod rng;
 mod view;
 pub mod wire;
 
-pub use api::{Action, BusConfig, LinkId, Now, OtherNode, ShardTruth, Stats};
+pub use api::{Action, BusConfig, CommittedShard, LinkId, Now, OtherNode, Stats};
 pub use bus::{
     Bus, DebugFault, DownReason, EpochError, Failover, FailoverError, ForgetError, MeetError,
     ReplicateError, SlotError,
 };
 pub use claim::{ClaimsOfLeaders, SlotClaim, SlotClaims};
 pub use conf::{ConfError, ConfNode, NodesConf};
-pub use node::NO_OWNER;
 #[cfg(madsim)]
-pub use planted::plant;
+pub use injected::inject;
+pub use node::NO_OWNER;
 pub use view::{LinkView, NodeView, Reach};
 pub use wire::Membership;

@@ -1,6 +1,6 @@
 //! Read-only views of the bus state, for `CLUSTER` commands and routing.
 
-use crate::api::{Now, ShardTruth};
+use crate::api::{CommittedShard, Now};
 use crate::bus::Bus;
 use crate::conf;
 use crate::node::{Ix, Node};
@@ -256,7 +256,7 @@ impl Bus {
     }
 
     /// Under `durability quorum`: returns the latest state from the shard's log.
-    pub fn truth(&self) -> Option<&ShardTruth> {
+    pub fn truth(&self) -> Option<&CommittedShard> {
         self.shard_truth()
     }
 

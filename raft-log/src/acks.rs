@@ -286,19 +286,19 @@ impl InFlight {
         Some((at.max(flight.answered), bytes))
     }
 
-    /// Waits until a response is overdue, and returns the timeout that was exceeded: `patience`,
+    /// Waits until a response is overdue, and returns the timeout that was exceeded: `time_limit`,
     /// scaled by the request size.
-    pub async fn silence(&self, clock: Clock, patience: Duration) -> Duration {
+    pub async fn silence(&self, clock: Clock, time_limit: Duration) -> Duration {
         loop {
             let Some((since, bytes)) = self.awaited() else {
                 // A request sent from now on cannot time out before this sleep ends.
-                ticks::doze(patience.saturating_sub(TICK)).await;
+                ticks::doze(time_limit.saturating_sub(TICK)).await;
                 continue;
             };
             // A request may consist of one large entry. Scale the timeout by its size to allow for
             // slow networks.
             let longer = bytes.div_ceil(READ_BYTES).max(1);
-            let limit = patience * u32::try_from(longer).unwrap_or(u32::MAX);
+            let limit = time_limit * u32::try_from(longer).unwrap_or(u32::MAX);
             let left = limit.saturating_sub(clock.now().since(since));
             if left.is_zero() {
                 return limit;
@@ -379,15 +379,15 @@ mod tests {
 
     #[tokio::test]
     async fn timeout_fires_only_while_a_response_is_outstanding() {
-        let (clock, patience) = (Clock::here(), Duration::from_millis(20));
+        let (clock, time_limit) = (Clock::here(), Duration::from_millis(20));
         let leader_term = LeaderId {
             term: 1,
             node_id: MemberId([1; 20]),
         };
         let under_way = InFlight::default();
         let is_silent = async || {
-            let silence = under_way.silence(clock, patience);
-            tokio::time::timeout(patience * 3, silence).await.is_ok()
+            let silence = under_way.silence(clock, time_limit);
+            tokio::time::timeout(time_limit * 3, silence).await.is_ok()
         };
         assert!(!is_silent().await);
         under_way.sent(leader_term, clock.now(), 0);

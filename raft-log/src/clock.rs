@@ -86,10 +86,12 @@ impl Clock {
     /// Returns the current time.
     #[cfg(madsim)]
     pub fn now(self) -> Moment {
-        Moment(match crate::planted::planted("lease_clock_stands_still") {
-            true => self.node.awake(),
-            false => self.node.elapsed(),
-        })
+        Moment(
+            match crate::injected_bugs::injected("lease_clock_stands_still") {
+                true => self.node.awake(),
+                false => self.node.elapsed(),
+            },
+        )
     }
 }
 

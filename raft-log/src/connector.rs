@@ -118,7 +118,7 @@ pub async fn connect(
     };
     let (links, limit) = (
         &*context.links,
-        context.patience(CONNECT_TIMEOUT_PER_ADDRESS),
+        context.time_limit(CONNECT_TIMEOUT_PER_ADDRESS),
     );
     let all_seal = context.all_seal();
     let connected = try_each_address(links, &callee.name, limit, &all_seal, talk).await;
@@ -204,7 +204,7 @@ pub async fn ask_secrets(
     context: &Context,
     name: &NodeId,
 ) -> Result<Result<Secrets, Refusal>, String> {
-    let limit = context.patience(CONNECT_TIMEOUT_PER_ADDRESS);
+    let limit = context.time_limit(CONNECT_TIMEOUT_PER_ADDRESS);
     enroll(&*context.links, context.shard, name, limit).await
 }
 
@@ -213,7 +213,7 @@ pub async fn ask_secrets(
 pub async fn query_lineage(context: &Context, name: &NodeId) -> Option<u64> {
     let (links, limit) = (
         &*context.links,
-        context.patience(CONNECT_TIMEOUT_PER_ADDRESS),
+        context.time_limit(CONNECT_TIMEOUT_PER_ADDRESS),
     );
     let (shard, all_seal) = (context.shard, context.all_seal());
     for secret in context.secrets.get()?.iter() {

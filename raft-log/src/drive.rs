@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::clock::promised_now;
+use crate::failover::succeed;
 use crate::greet::greet;
 use crate::group::Core;
 use crate::members;
@@ -23,7 +24,6 @@ use crate::propose::Pending;
 use crate::repair;
 use crate::rt;
 use crate::scrub;
-use crate::succeed::succeed;
 use crate::ticks::{self, Cadence};
 use crate::types::Role;
 use compaction::cut;

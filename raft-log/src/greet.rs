@@ -28,8 +28,8 @@ use crate::clock::Moment;
 use crate::drive::is_alone;
 use crate::group::Core;
 use crate::incarnations::{Incarnation, Mark, OLD_COPY, Rejection, Shown};
+use crate::injected_bugs::injected;
 use crate::net::within;
-use crate::planted::planted;
 use crate::raft::{
     LeaderId, LogId, Membership, StoredMembership, log_id_to_wire, mark_to_wire, member_from_wire,
     member_to_wire, membership_to_wire,
@@ -52,7 +52,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for checking whether a member's previous incarnation is still running. The new
 /// incarnation's greeting waits for this check, so it uses twice this timeout. Both are extended on
-/// high-latency links. See `Context::patience`.
+/// high-latency links. See `Context::time_limit`.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for fetching a lost shard secret from the members, after which the membership is read
@@ -243,7 +243,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         condition: core.condition(&core.metrics()) as u32,
         repairing: core.repair.is_pending(),
     };
-    let limit = core.context.patience(PROBE_TIMEOUT) * 2;
+    let limit = core.context.time_limit(PROBE_TIMEOUT) * 2;
     let answer = timeout(limit, client.greet(request)).await;
     match answer {
         Ok(Ok(reply)) => {
@@ -281,7 +281,7 @@ impl Core {
     /// Records that this node was removed from the shard. This is permanent: its identity never
     /// becomes a member again.
     pub fn note_removal(&self) {
-        if !planted("removal_unnoticed") && self.removed.set(true) {
+        if !injected("removal_unnoticed") && self.removed.set(true) {
             self.raft.runtime_config().elect(false);
             tracing::warn!(
                 shard = %self.config.shard,
@@ -347,7 +347,7 @@ impl Core {
             return false;
         };
         let call = client.which_start(self.context.route(Some(&member)));
-        let answer = within(self.context.patience(PROBE_TIMEOUT), call).await;
+        let answer = within(self.context.time_limit(PROBE_TIMEOUT), call).await;
         match answer {
             Ok(route) => {
                 self.context.kept.keep(member, client);

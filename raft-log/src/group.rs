@@ -1,13 +1,13 @@
 //! The state of one Raft group on this node.
 
 mod contact;
-mod cuts;
 mod handle;
-mod histories;
 mod leases;
+mod lineages;
 mod start;
 mod status;
 mod votes;
+mod witness_compaction;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -36,13 +36,13 @@ use crate::snapshots::{Snapshots, Stored};
 use crate::types::{GroupConfig, Leadership, Member, Role};
 use crate::watch;
 use contact::LeaderContact;
-use cuts::Compaction;
 pub use handle::Group;
 use handle::Tuning;
-use histories::Ended;
 use holdfast_ids::{MemberId, NodeId};
 use leases::Leases;
+use lineages::Ended;
 use votes::{Candidacy, LaggingPeers};
+use witness_compaction::Compaction;
 
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 pub(crate) type Metrics = RaftMetrics<Types>;

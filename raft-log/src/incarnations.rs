@@ -38,10 +38,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use holdfast_ids::MemberId;
 
+use crate::checksummed;
 use crate::disk::{self, Disk};
 use crate::error::StartError;
-use crate::planted::planted;
-use crate::sealed;
+use crate::injected_bugs::injected;
 
 pub const FILE: &str = "lives";
 /// Name of the marker file that bars a directory from the group. The file contains the reason.
@@ -198,10 +198,10 @@ pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartErr
 /// Returns any disk error.
 pub async fn has_met_others(disk: &dyn Disk, dir: &Path) -> std::io::Result<bool> {
     let path = dir.join(FILE);
-    if !sealed::exists(disk, &path).await? {
+    if !checksummed::exists(disk, &path).await? {
         return Ok(false);
     }
-    let text = sealed::read(disk, &path, FILE_MAX).await?;
+    let text = checksummed::read(disk, &path, FILE_MAX).await?;
     Ok(parse(&text).is_ok_and(|(.., known)| !known.is_empty()))
 }
 
@@ -220,7 +220,7 @@ impl Incarnations {
         let (before, mut past, known) = match disk.stat(&path).await? {
             None => (0, Vec::new(), BTreeMap::new()),
             Some(_) => {
-                let text = sealed::read(&*disk, &path, FILE_MAX).await?;
+                let text = checksummed::read(&*disk, &path, FILE_MAX).await?;
                 parse(&text).map_err(|what| StartError::Corrupt {
                     file: path.clone(),
                     offset: 0,
@@ -248,7 +248,7 @@ impl Incarnations {
             &incarnations.past,
             &incarnations.lock(),
         );
-        sealed::replace_retrying_if_full(
+        checksummed::replace_retrying_if_full(
             &*incarnations.disk,
             &incarnations.path,
             Bytes::from(text),
@@ -282,7 +282,7 @@ impl Incarnations {
         match file {
             // Only its presence matters, so it has no checksum.
             SUPERSEDED => disk::replace(&*self.disk, &path, text).await,
-            _ => sealed::replace(&*self.disk, &path, text).await,
+            _ => checksummed::replace(&*self.disk, &path, text).await,
         }
     }
 
@@ -321,7 +321,7 @@ impl Incarnations {
     /// # Errors
     /// See [`Rejection`].
     pub async fn check(&self, member: MemberId, incarnation: Incarnation) -> Result<(), Rejection> {
-        if planted("copies_believed") {
+        if injected("copies_believed") {
             return Ok(());
         }
         let known = self.lock().get(&member).map(|known| known.incarnation);
@@ -339,13 +339,13 @@ impl Incarnations {
     /// Returns the known incarnation of `member`, if it is older than `incarnation`.
     pub fn before(&self, member: &MemberId, incarnation: Incarnation) -> Option<Incarnation> {
         let known = self.lock().get(member).map(|known| known.incarnation);
-        known.filter(|known| known.count < incarnation.count && !planted("copies_believed"))
+        known.filter(|known| known.count < incarnation.count && !injected("copies_believed"))
     }
 
     /// Returns whether `incarnation` is the member's latest known one, or none is known.
     pub fn is_present(&self, member: &MemberId, incarnation: Incarnation) -> bool {
         let known = self.lock().get(member).map(|known| known.incarnation);
-        planted("copies_believed") || known.is_none_or(|known| known == incarnation)
+        injected("copies_believed") || known.is_none_or(|known| known == incarnation)
     }
 
     /// Validates and records a member's incarnation. The caller must have checked that no older
@@ -360,7 +360,7 @@ impl Incarnations {
         incarnation: Incarnation,
         shown: Shown<'_>,
     ) -> Result<(), Rejection> {
-        if planted("copies_believed") {
+        if injected("copies_believed") {
             return Ok(());
         }
         let held = shown.held.unwrap_or_default();
@@ -457,11 +457,11 @@ fn to_text(own: u64, past: &[u64], known: &BTreeMap<MemberId, Known>) -> String 
         let (Incarnation { count, nonce }, Mark { term, end }) = (incarnation, mark);
         lines += &format!("{member} {count} {nonce} {term} {end}\n");
     }
-    sealed::seal(TITLE, &lines)
+    checksummed::seal(TITLE, &lines)
 }
 
 fn parse(text: &[u8]) -> Result<Content, &'static str> {
-    let mut lines = sealed::open(TITLE, text)?.peekable();
+    let mut lines = checksummed::open(TITLE, text)?.peekable();
     let own = lines
         .next()
         .and_then(|line| line.strip_prefix("own ")?.parse().ok())

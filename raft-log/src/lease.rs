@@ -160,15 +160,15 @@ impl StarvationDetector {
 }
 
 /// Returns whether a leader that has had no quorum for `silent` should send heartbeats. It
-/// alternates between sending and pausing, for `patience` each.
+/// alternates between sending and pausing, for `time_limit` each.
 ///
 /// The pause is needed because, if only its outgoing messages get through, no other member would
 /// ever stand for election. It resumes in case no other member can take over.
-pub fn speaks(silent: Duration, patience: Duration) -> bool {
-    let Some(lost) = silent.checked_sub(patience) else {
+pub fn speaks(silent: Duration, time_limit: Duration) -> bool {
+    let Some(lost) = silent.checked_sub(time_limit) else {
         return true;
     };
-    (lost.as_nanos() / patience.as_nanos().max(1)) % 2 == 1
+    (lost.as_nanos() / time_limit.as_nanos().max(1)) % 2 == 1
 }
 
 #[cfg(test)]
@@ -253,8 +253,8 @@ mod tests {
 
     #[test]
     fn leader_without_a_quorum_pauses_heartbeats_periodically() {
-        let patience = MS * 1000;
-        let speaks = |ms| speaks(MS * ms, patience);
+        let time_limit = MS * 1000;
+        let speaks = |ms| speaks(MS * ms, time_limit);
         assert!(speaks(0) && speaks(999));
         assert!(!speaks(1000) && !speaks(1999));
         assert!(speaks(2000) && speaks(2999));

@@ -140,26 +140,28 @@
 //! up to a snapshot that the leader sent it to store because a data node is absent.
 
 pub mod disk;
-pub mod planted;
+pub mod injected_bugs;
 
 mod acks;
 mod app;
-mod beats;
-#[cfg(madsim)]
-pub mod breaks;
 #[cfg(not(madsim))]
 mod channel;
+mod checksummed;
 pub mod clock;
+#[cfg(madsim)]
+pub mod connection_faults;
 #[cfg(not(madsim))]
 mod connector;
 mod drive;
 mod error;
+mod failover;
 mod frames;
 mod greet;
 mod group;
 #[cfg(not(madsim))]
 mod handshake;
 mod health;
+mod heartbeats;
 mod incarnations;
 mod lease;
 mod links;
@@ -173,13 +175,11 @@ mod rebuild;
 mod repair;
 mod rt;
 mod scrub;
-mod sealed;
 mod secret;
 mod server;
 mod skipped;
 mod sm;
 mod snapshots;
-mod succeed;
 pub mod ticks;
 mod types;
 pub mod watch;

@@ -1,16 +1,16 @@
 //! Membership changes: joining and leaving a group. Leadership transfer is in [`handover`].
 //!
 //! Adding or removing one voter takes one log entry. A learner that takes over another member's
-//! vote ([`seats`]) needs two: a joint configuration, and the final one. The current leader drives
+//! vote ([`promotion`]) needs two: a joint configuration, and the final one. The current leader drives
 //! multi-entry changes from the log's contents ([`tend`]), so a new leader completes them. The
 //! requesting node is only notified of the result.
 
 mod absence;
 mod changes;
 mod handover;
+mod promotion;
 mod records;
-mod rehearsal;
-mod seats;
+mod trial_election;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -29,8 +29,8 @@ use tokio::time::{sleep, timeout};
 use crate::clock::Moment;
 use crate::error::ChangeError;
 use crate::group::{Core, Metrics, SharedState};
+use crate::injected_bugs::injected;
 use crate::net::Callee;
-use crate::planted::planted;
 use crate::raft::{
     LogId, Membership, Payload, StoredMembership, Types, id_bytes, log_id_to_wire, mark_to_wire,
     member_to_wire,
@@ -39,8 +39,8 @@ use crate::types::{Member, Role};
 use absence::Missed;
 pub use changes::Changes;
 use holdfast_ids::{MemberId, NodeId};
+use promotion::{CaughtUp, NEEDS_DATA_NODE, Seat};
 pub use records::MemberRecords;
-use seats::{CaughtUp, NEEDS_DATA_NODE, Seat};
 
 /// Maximum number of entries that a member may lag behind and still count as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 64;
@@ -351,7 +351,7 @@ impl Core {
         let is_own = stored
             .log_id()
             .is_some_and(|id| id.leader_id == leader_term);
-        let ready = ready.filter(|_| is_own || !planted("joining_left_unfinished"));
+        let ready = ready.filter(|_| is_own || !injected("joining_left_unfinished"));
         let is_even = membership.voter_ids().count().is_multiple_of(2);
         match (ready, spare.filter(|_| is_even), third) {
             (Some((learner, replaced)), ..) => {

@@ -4,7 +4,7 @@
 //! This module holds the state shared by those connections, and the wire encoding of append
 //! requests.
 
-mod kept;
+mod connection_cache;
 mod pace;
 mod peer;
 mod snapshot;
@@ -45,7 +45,7 @@ use crate::raft::{
     vote_to_wire,
 };
 use crate::secret::SecretCell;
-pub use kept::Kept;
+pub use connection_cache::Kept;
 pub use peer::Factory;
 use snapshot::SNAPSHOT_STALL;
 pub use snapshot::{Needed, send_snapshot};
@@ -55,7 +55,7 @@ pub const MESSAGE_MAX: usize = (64 << 20) + (1 << 20);
 /// HTTP/2 flow-control window, enough for a few in-flight batches of entries. A slow receiver
 /// buffers this much per connection, and a witness has a connection for every shard.
 pub const WINDOW: u32 = 1 << 20;
-/// Connect timeout for each of a node's addresses, including authentication. [`Context::patience`]
+/// Connect timeout for each of a node's addresses, including authentication. [`Context::time_limit`]
 /// extends it on high-latency networks.
 pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 /// How long unencrypted connections are still accepted after the last member without encryption
@@ -110,14 +110,14 @@ impl Context {
     ///
     /// Such a response takes five round trips with TLS, and an election timeout is at least six.
     /// With a shorter timeout, every attempt would fail on a high-latency network.
-    pub fn patience(&self, usual: Duration) -> Duration {
+    pub fn time_limit(&self, usual: Duration) -> Duration {
         usual.max(self.election_max)
     }
 
     /// Returns the total connect timeout. A node has at most two addresses: an IP address and a
     /// hostname.
     fn connect_limit(&self) -> Duration {
-        self.patience(CONNECT_TIMEOUT_PER_ADDRESS) * 2
+        self.time_limit(CONNECT_TIMEOUT_PER_ADDRESS) * 2
     }
 
     /// Returns the routing header for a message to a member.
@@ -246,9 +246,9 @@ pub async fn dial(links: &dyn Links, name: &NodeId, speech: ConnectionKind) -> i
     let place = place.ok_or_else(|| io::Error::other("the address of the node is unknown"))?;
     let at = (place.host, place.port + speech.simulated_offset());
     let stream = tokio::net::TcpStream::connect(at).await?;
-    Ok(Carried::Other(Box::new(crate::breaks::FaultyStream::from(
-        stream,
-    ))))
+    Ok(Carried::Other(Box::new(
+        crate::connection_faults::FaultyStream::from(stream),
+    )))
 }
 
 /// Returns the highest format level that all members support, according to this node's log.
@@ -300,7 +300,7 @@ pub async fn within<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, Unreachable<Types>> {
     #[cfg(madsim)]
-    let call = crate::breaks::call(call);
+    let call = crate::connection_faults::call(call);
     match timeout(limit, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(unreachable(status)),

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::checksummed;
 use crate::disk::Disk;
 use crate::error::StartError;
-use crate::sealed;
 
 pub const FILE: &str = "promises";
 const FILE_MAX: u64 = 1 << 10;
@@ -41,7 +41,7 @@ impl Promises {
         let known = match disk.stat(&path).await? {
             None => None,
             Some(_) => {
-                let text = sealed::read(&*disk, &path, FILE_MAX).await?;
+                let text = checksummed::read(&*disk, &path, FILE_MAX).await?;
                 let corrupt = |what: &str| StartError::Corrupt {
                     file: path.clone(),
                     offset: 0,
@@ -58,7 +58,8 @@ impl Promises {
             earlier: known.unwrap_or(own),
         };
         if known.is_none_or(|known| known < own) {
-            sealed::replace_retrying_if_full(&*promises.disk, &promises.path, text(own)).await?;
+            checksummed::replace_retrying_if_full(&*promises.disk, &promises.path, text(own))
+                .await?;
         }
         Ok(promises)
     }
@@ -80,16 +81,16 @@ impl Promises {
     }
 
     async fn write(&self, length: Duration) -> io::Result<()> {
-        sealed::replace(&*self.disk, &self.path, text(length)).await
+        checksummed::replace(&*self.disk, &self.path, text(length)).await
     }
 }
 
 fn text(length: Duration) -> Bytes {
-    sealed::seal(TITLE, &format!("{}\n", length.as_millis())).into()
+    checksummed::seal(TITLE, &format!("{}\n", length.as_millis())).into()
 }
 
 fn parse(text: &[u8]) -> Result<Duration, &'static str> {
-    let ms = sealed::open(TITLE, text)?.next().map(str::parse);
+    let ms = checksummed::open(TITLE, text)?.next().map(str::parse);
     match ms {
         Some(Ok(ms)) => Ok(Duration::from_millis(ms)),
         _ => Err("not a number of milliseconds"),

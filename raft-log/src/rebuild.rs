@@ -25,13 +25,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 
+use crate::checksummed;
 use crate::disk::{self, Disk};
 use crate::error::StartError;
 use crate::incarnations::{SUPERSEDED, why_ended};
+use crate::injected_bugs::injected;
 use crate::log::{Offline, Record};
-use crate::planted::planted;
 use crate::raft::{Entry, LeaderId, LogId, Membership, Payload, Vote, normal};
-use crate::sealed;
 use crate::secret::{Secret, Secrets};
 use crate::skipped::shown;
 use crate::snapshots::Snapshots;
@@ -188,7 +188,7 @@ impl Found {
     /// Entries keep their ids. This is safe because all other members' logs are abandoned.
     async fn without(&self, emptied: &BTreeSet<u64>) -> std::io::Result<Vec<Record>> {
         let mut entries = self.unconfirmed().await?;
-        let is_dropped = |index| emptied.contains(&index) || planted("end_of_log_dropped");
+        let is_dropped = |index| emptied.contains(&index) || injected("end_of_log_dropped");
         let is_emptied = |entry: &Entry| is_dropped(entry.id.index) && entry.data().is_some();
         let Some(first) = entries.iter().position(is_emptied) else {
             return Ok(Vec::new());
@@ -234,11 +234,12 @@ pub async fn settle(disk: &dyn Disk, dir: &Path, last: Option<LeaderId>) -> Resu
         None => false,
         Some(_) => {
             let text = disk::read_all(disk, &path, FILE_MAX).await?;
-            let lines = sealed::open(LEADER_TITLE, &text).map_err(|what| StartError::Corrupt {
-                file: path.clone(),
-                offset: 0,
-                what: what.into(),
-            })?;
+            let lines =
+                checksummed::open(LEADER_TITLE, &text).map_err(|what| StartError::Corrupt {
+                    file: path.clone(),
+                    offset: 0,
+                    what: what.into(),
+                })?;
             last.is_some_and(|last| lines.eq([line_of(last).trim_end()]))
         }
     };
@@ -305,7 +306,7 @@ pub async fn rebuild(
     disk.create_dir_all(&coming).await?;
     excluded.write(&**disk, &coming).await?;
     old.after_rebuild().write(&**disk, &coming).await?;
-    let text = sealed::seal(LEADER_TITLE, &line_of(leader));
+    let text = checksummed::seal(LEADER_TITLE, &line_of(leader));
     disk::replace(&**disk, &coming.join(LEADER), Bytes::from(text)).await?;
 
     let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, own)]))
@@ -369,7 +370,7 @@ impl Excluded {
         if disk.stat(&path).await?.is_none() {
             return Ok(Excluded::default());
         }
-        let text = sealed::read(disk, &path, FILE_MAX).await?;
+        let text = checksummed::read(disk, &path, FILE_MAX).await?;
         parse(&text).map_err(|what| StartError::Corrupt {
             file: path,
             offset: 0,
@@ -379,13 +380,13 @@ impl Excluded {
 
     async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         let lines: String = self.0.iter().map(|node| format!("node {node}\n")).collect();
-        let text = sealed::seal(TITLE, &lines);
-        sealed::replace(disk, &dir.join(FILE), Bytes::from(text)).await
+        let text = checksummed::seal(TITLE, &lines);
+        checksummed::replace(disk, &dir.join(FILE), Bytes::from(text)).await
     }
 }
 
 fn parse(text: &[u8]) -> Result<Excluded, &'static str> {
-    let lines = sealed::open(TITLE, text)?;
+    let lines = checksummed::open(TITLE, text)?;
     let node = |line: &str| line.strip_prefix("node ").and_then(|id| id.parse().ok());
     lines
         .map(|line| node(line).ok_or("not a node's id"))

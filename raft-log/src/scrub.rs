@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::checksummed::{self, Condition};
 use crate::disk::{Disk, OpenMode};
 use crate::error::StartError;
 use crate::group::Core;
 use crate::log::{Extent, IDENTITY_FILE, Verifier};
-use crate::sealed::{self, Condition};
 use crate::{incarnations, promises, rebuild, secret, skipped};
 
 /// The files for which [`sealed`] keeps a backup copy.
@@ -74,12 +74,12 @@ impl Counters {
     }
 }
 
-/// Restores each damaged small file from its backup copy. See [`sealed::mend`] for `is_idle`.
+/// Restores each damaged small file from its backup copy. See [`checksummed::mend`] for `is_idle`.
 pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counters: &Counters) {
     for name in SMALL_FILES {
         let path = dir.join(name);
         let file = path.display();
-        match sealed::mend(disk, &path, is_idle).await {
+        match checksummed::mend(disk, &path, is_idle).await {
             Ok(Condition::Intact) => continue,
             Ok(Condition::Restored) => {
                 tracing::error!("{file} or its copy was damaged, and is restored. Check the disk");

@@ -17,9 +17,9 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use holdfast_ids::ShardId;
 
+use crate::checksummed;
 use crate::disk::Disk;
 use crate::error::StartError;
-use crate::sealed;
 
 /// Name of the file next to the log that holds the shard's secrets.
 pub const SECRET_FILE: &str = "secret";
@@ -144,7 +144,7 @@ impl Secrets {
         if disk.stat(&path).await?.is_none() {
             return Ok(None);
         }
-        let text = sealed::read(disk, &path, FILE_MAX).await?;
+        let text = checksummed::read(disk, &path, FILE_MAX).await?;
         parse(&text).map(Some).map_err(|what| StartError::Corrupt {
             file: path,
             offset: 0,
@@ -157,7 +157,7 @@ impl Secrets {
     /// # Errors
     /// Fails on a disk error.
     pub async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
-        sealed::replace(disk, &dir.join(SECRET_FILE), Bytes::from(text_of(self))).await
+        checksummed::replace(disk, &dir.join(SECRET_FILE), Bytes::from(text_of(self))).await
     }
 }
 
@@ -167,11 +167,11 @@ fn text_of(secrets: &Secrets) -> String {
         lines.extend(secret.0.iter().map(|byte| format!("{byte:02x}")));
         lines.push('\n');
     }
-    sealed::seal(TITLE, &lines)
+    checksummed::seal(TITLE, &lines)
 }
 
 fn parse(text: &[u8]) -> Result<Secrets, &'static str> {
-    let mut secrets = sealed::open(TITLE, text)?.map(parse_one);
+    let mut secrets = checksummed::open(TITLE, text)?.map(parse_one);
     Ok(Secrets {
         present: secrets.next().unwrap_or(Err("no secret"))?,
         former: secrets.collect::<Result<_, _>>()?,
@@ -214,7 +214,7 @@ pub async fn read_ended(disk: &dyn Disk, dir: &Path) -> Result<BTreeSet<u64>, St
     if disk.stat(&path).await?.is_none() {
         return Ok(BTreeSet::new());
     }
-    let text = sealed::read(disk, &path, ENDED_MAX).await?;
+    let text = checksummed::read(disk, &path, ENDED_MAX).await?;
     parse_ended(&text).map_err(|what| StartError::Corrupt {
         file: path,
         offset: 0,
@@ -224,11 +224,11 @@ pub async fn read_ended(disk: &dyn Disk, dir: &Path) -> Result<BTreeSet<u64>, St
 
 pub fn text_of_ended(lines: &BTreeSet<u64>) -> String {
     let lines: String = lines.iter().map(|line| format!("{line}\n")).collect();
-    sealed::seal(ENDED_TITLE, &lines)
+    checksummed::seal(ENDED_TITLE, &lines)
 }
 
 fn parse_ended(text: &[u8]) -> Result<BTreeSet<u64>, &'static str> {
-    sealed::open(ENDED_TITLE, text)?
+    checksummed::open(ENDED_TITLE, text)?
         .map(|line| line.parse().map_err(|_| "a line is not a number"))
         .collect()
 }

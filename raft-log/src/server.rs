@@ -4,10 +4,10 @@
 //! handshake is read until both sides have proven that they belong to the shard. Each message is
 //! then also checked against what this node knows of its sender ([`Service::member`]).
 
+#[cfg(not(madsim))]
+mod authenticated;
 mod calls;
 mod entries;
-#[cfg(not(madsim))]
-mod proven;
 mod sender;
 mod snapshot;
 
@@ -39,7 +39,7 @@ use crate::raft::Malformed;
 #[cfg(not(madsim))]
 use crate::secret::{Secret, Secrets};
 #[cfg(not(madsim))]
-use proven::Proven;
+use authenticated::Proven;
 pub use sender::is_superseded;
 
 /// How long [`RaftServer::stop`] waits for connections to end.
@@ -394,7 +394,7 @@ impl RaftServer {
     pub async fn may_join(&self, shard: ShardId, via: &NodeId) -> Result<(), ChangeError> {
         let usual = crate::net::CONNECT_TIMEOUT_PER_ADDRESS;
         // Derive the timeout from the groups that this node currently belongs to.
-        let limit = |core: &Arc<Core>| core.context.patience(usual);
+        let limit = |core: &Arc<Core>| core.context.time_limit(usual);
         let limit = self.shared.groups().values().map(limit).max();
         let (links, limit) = (&*self.shared.links, limit.unwrap_or(usual));
         match crate::connector::enroll(links, shard, via, limit).await {
@@ -479,7 +479,9 @@ async fn accept(shared: Arc<Shared>, speech: ConnectionKind, addr: SocketAddr) {
             _ = over.wait_for(|over| *over) => return,
         };
         if let Ok(stream) = stream {
-            let stream = Carried::Other(Box::new(crate::breaks::FaultyStream::from(stream)));
+            let stream = Carried::Other(Box::new(crate::connection_faults::FaultyStream::from(
+                stream,
+            )));
             match speech {
                 ConnectionKind::Clients => shared.take_clients(stream).await,
                 _ => shared.clone().take(stream, speech, None),

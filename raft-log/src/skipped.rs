@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::checksummed;
 use crate::disk::Disk;
 use crate::error::StartError;
 use crate::log::Offline;
 use crate::raft::Entry;
-use crate::sealed;
 use crate::types::Committed;
 
 pub const FILE: &str = "skipped";
@@ -32,10 +32,10 @@ impl Skipped {
     /// Fails on a disk error or a damaged file.
     pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Skipped, StartError> {
         let path = dir.join(FILE);
-        if !sealed::exists(disk, &path).await? {
+        if !checksummed::exists(disk, &path).await? {
             return Ok(Skipped::default());
         }
-        let text = sealed::read(disk, &path, FILE_MAX).await?;
+        let text = checksummed::read(disk, &path, FILE_MAX).await?;
         parse(&text).map_err(|what| StartError::Corrupt {
             file: path,
             offset: 0,
@@ -49,13 +49,13 @@ impl Skipped {
     /// Fails on a disk error.
     pub async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         let lines: String = self.0.iter().map(|n| format!("entry {n}\n")).collect();
-        let text = sealed::seal(TITLE, &lines);
-        sealed::replace(disk, &dir.join(FILE), Bytes::from(text)).await
+        let text = checksummed::seal(TITLE, &lines);
+        checksummed::replace(disk, &dir.join(FILE), Bytes::from(text)).await
     }
 }
 
 fn parse(text: &[u8]) -> Result<Skipped, &'static str> {
-    let lines = sealed::open(TITLE, text)?;
+    let lines = checksummed::open(TITLE, text)?;
     let entry = |line: &str| line.strip_prefix("entry ").and_then(|n| n.parse().ok());
     lines
         .map(|line| entry(line).ok_or("not an entry index"))
@@ -95,10 +95,10 @@ mod tests {
 
     #[test]
     fn skip_list_is_parsed() {
-        let text = sealed::seal(TITLE, "entry 7\nentry 12\n");
+        let text = checksummed::seal(TITLE, "entry 7\nentry 12\n");
         assert_eq!(parse(text.as_bytes()), Ok(Skipped(BTreeSet::from([7, 12]))));
         assert!(parse(b"entry 7\n").is_err());
-        assert!(parse(sealed::seal(TITLE, "entry x\n").as_bytes()).is_err());
+        assert!(parse(checksummed::seal(TITLE, "entry x\n").as_bytes()).is_err());
     }
 
     /// Otherwise the node would stop again at the entry that it cannot apply.

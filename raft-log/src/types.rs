@@ -383,13 +383,13 @@ impl GroupStatus {
     ///
     /// Only voters that could take over now are counted. Without a leader, the result is 0.
     pub fn spare_voters(&self) -> usize {
-        let is_well = |member: &&MemberStatus| {
+        let is_healthy = |member: &&MemberStatus| {
             self.leader.is_some() && self.condition_of(member).can_take_over()
         };
         let majority = self.all_voters().count() / 2 + 1;
-        let well = self.all_voters().filter(is_well).count();
+        let well = self.all_voters().filter(is_healthy).count();
         // Witnesses hold no data.
-        let with_data = self.voters().filter(is_well).count();
+        let with_data = self.voters().filter(is_healthy).count();
         well.saturating_sub(majority)
             .min(with_data.saturating_sub(1))
     }

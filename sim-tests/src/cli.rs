@@ -42,7 +42,7 @@ const EXIT_UNDECIDED: u8 = 3;
 const SAMPLE_SEEDS: u64 = 160;
 
 /// The injectable bugs, each with the subject that exposes it.
-pub const PLANTED: &[(&str, Subject)] = &[
+pub const INJECTED: &[(&str, Subject)] = &[
     ("ack_before_fsync", Subject::Log),
     ("vote_not_persisted", Subject::Log),
     ("damage_taken_for_torn_tail", Subject::Log),
@@ -93,10 +93,10 @@ struct Options {
     soak: Option<Duration>,
     subject: Option<Subject>,
     jobs: usize,
-    planted: bool,
+    injected: bool,
     sample: Option<usize>,
     rotation: u64,
-    plant: Option<String>,
+    inject: Option<String>,
     history: bool,
     plan: bool,
 }
@@ -110,7 +110,7 @@ impl Options {
     /// Returns the injectable bugs of the selected subject.
     fn bugs(&self) -> Vec<(&'static str, Subject)> {
         let selected = |subject| self.subject.is_none_or(|only| only == subject);
-        let bugs = PLANTED.iter().filter(|(_, subject)| selected(*subject));
+        let bugs = INJECTED.iter().filter(|(_, subject)| selected(*subject));
         bugs.copied().collect()
     }
 }
@@ -150,10 +150,10 @@ fn parse(args: &[String]) -> Result<Options, String> {
         soak: None,
         subject: None,
         jobs: std::thread::available_parallelism().map_or(1, usize::from),
-        planted: false,
+        injected: false,
         sample: None,
         rotation: 0,
-        plant: None,
+        inject: None,
         history: false,
         plan: false,
     };
@@ -178,12 +178,12 @@ fn parse(args: &[String]) -> Result<Options, String> {
             }
             "--plant" => {
                 let name = value()?;
-                if !PLANTED.iter().any(|(known, _)| known == name) {
+                if !INJECTED.iter().any(|(known, _)| known == name) {
                     return Err(format!("unknown bug {name}: see --list"));
                 }
-                o.plant = Some(name.clone());
+                o.inject = Some(name.clone());
             }
-            "--planted" => o.planted = true,
+            "--planted" => o.injected = true,
             "--history" => o.history = true,
             "--plan" => o.plan = true,
             other => return Err(format!("unknown option {other}")),
@@ -199,7 +199,7 @@ pub fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if args.iter().any(|a| a == "--list") {
-        PLANTED
+        INJECTED
             .iter()
             .for_each(|(name, subject)| println!("{name} ({})", name_of(*subject)));
         return ExitCode::SUCCESS;
@@ -211,8 +211,8 @@ pub fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    if options.planted {
-        return planted(&options);
+    if options.injected {
+        return injected(&options);
     }
     if let Some(count) = options.sample {
         return catch_sample(count, &options);
@@ -220,7 +220,7 @@ pub fn main() -> ExitCode {
     let run_of = |seed| Run {
         seed,
         subject: options.subject.unwrap_or(subject_of(seed)),
-        bug: options.plant.as_deref(),
+        bug: options.inject.as_deref(),
     };
     if let Some(seed) = options.seed {
         return one(seed, run_of(seed).subject, &options);
@@ -249,10 +249,10 @@ fn name_of(subject: Subject) -> &'static str {
 
 /// Runs one seed in this process.
 fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
-    if let Some(mistake) = &options.plant {
-        holdfast_raft_log::planted::plant(mistake);
-        holdfast_control::cluster::plant(mistake);
-        holdfast_engine::plant(mistake);
+    if let Some(mistake) = &options.inject {
+        holdfast_raft_log::injected_bugs::inject(mistake);
+        holdfast_control::cluster::inject(mistake);
+        holdfast_engine::inject(mistake);
     }
     if std::env::var_os("RUST_LOG").is_some() {
         let _ = tracing_subscriber::fmt()
@@ -318,7 +318,7 @@ fn many<'a>(runs: impl Iterator<Item = Run<'a>>, jobs: usize) -> ExitCode {
             .and_then(|t| t.split('s').next())
             .and_then(|t| t.parse().ok())
             .unwrap_or(0.0);
-        if end.outcome == Outcome::Passed {
+        if end.outcome == Outcome::ForwardQueue {
             println!("{line}");
         } else {
             print!("{}", end.output);
@@ -368,7 +368,7 @@ fn runs_with<'a>(
 }
 
 /// Injects each bug and counts the seeds that catch it.
-fn planted(options: &Options) -> ExitCode {
+fn injected(options: &Options) -> ExitCode {
     let mut passed = true;
     let seeds = options.seeds().count();
     for (bug, subject) in options.bugs() {
@@ -401,7 +401,7 @@ fn catch_sample(count: usize, options: &Options) -> ExitCode {
             undecided += usize::from(end.outcome == Outcome::Undecided);
             match end.outcome {
                 Outcome::Failed => ControlFlow::Break(end.run),
-                Outcome::Passed | Outcome::Undecided => ControlFlow::Continue(()),
+                Outcome::ForwardQueue | Outcome::Undecided => ControlFlow::Continue(()),
             }
         });
         match caught {

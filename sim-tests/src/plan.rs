@@ -102,7 +102,7 @@ impl Plan {
 
     /// Returns whether cluster nodes forward client commands, so that clients can use any node
     /// (`cluster-pass-on`).
-    pub fn passes_on(&self) -> bool {
+    pub fn forwards_commands(&self) -> bool {
         let is_cluster = matches!(self.subject, Subject::Node | Subject::Members);
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
     }

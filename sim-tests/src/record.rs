@@ -143,10 +143,10 @@ impl Recorder {
     /// Checks all operations with the oracles and the linearizability search. Returns the violations,
     /// and a line for each object on which the search gave up. A run passes only if both are empty.
     pub fn judge(&self) -> (Vec<String>, Vec<String>) {
-        self.judge_within(SEARCH_BUDGET)
+        self.check_within(SEARCH_BUDGET)
     }
 
-    fn judge_within(&self, budget: usize) -> (Vec<String>, Vec<String>) {
+    fn check_within(&self, budget: usize) -> (Vec<String>, Vec<String>) {
         use crate::check::{linear, oracle};
         let operations = self.operations();
         let mut problems = self.problems();
@@ -183,6 +183,6 @@ mod tests {
         }
         assert_eq!(record.judge(), (vec![], vec![]));
         let line = "object 7: the linearizability search gave up after 2 configurations";
-        assert_eq!(record.judge_within(2), (vec![], vec![line.to_owned()]));
+        assert_eq!(record.check_within(2), (vec![], vec![line.to_owned()]));
     }
 }

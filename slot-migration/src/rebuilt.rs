@@ -186,8 +186,8 @@ mod tests {
         assert!(all_have(Some(at_source())), "the source has them still");
         assert!(all_have(Some(at_source().moved())), "or has moved them on");
         assert!(!all_have(None), "no other claim is known yet");
-        let given_anew = SlotEpoch::taken(8, SOURCE);
-        assert!(!all_have(Some(given_anew)), "an operator gave them away");
+        let given_again = SlotEpoch::taken(8, SOURCE);
+        assert!(!all_have(Some(given_again)), "an operator gave them away");
         assert!(!staging.is_elsewhere(|slot| (slot != 9).then(at_source)));
     }
 

@@ -748,10 +748,10 @@ impl SourceJob {
     /// Returns the monotonic time at which [`SourceJob::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         let deadline = self.deadline().map(|(at, _)| at);
-        let patience = (self.state == SourceState::WaitingToPause)
+        let time_limit = (self.state == SourceState::WaitingToPause)
             .then(|| self.entered_ms + self.limits.pause_escalation_delay_ms + 1000)
             .map(|first| first.max(self.last_sent_ms + 1000));
-        [deadline, self.ack_due(), self.deliver_at_ms, patience]
+        [deadline, self.ack_due(), self.deliver_at_ms, time_limit]
             .into_iter()
             .flatten()
             .min()

@@ -2,8 +2,8 @@
 
 use super::{Bus, Ix, flags};
 use crate::api::Now;
+use crate::injected::injected;
 use crate::node::Node;
-use crate::planted::planted;
 use crate::wire::{Header, mflags};
 use holdfast_ids::{BITMAP_LEN, NodeId, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
@@ -596,7 +596,7 @@ impl Bus {
         if epoch < current {
             return warn!("{denied}: reqEpoch ({epoch}) < curEpoch({current})");
         }
-        if self.last_vote_epoch == current && !planted("second_vote_in_epoch") {
+        if self.last_vote_epoch == current && !injected("second_vote_in_epoch") {
             return warn!("{denied}: already voted for epoch {current}");
         }
         if !node.is_replica() {

@@ -2,7 +2,7 @@
 //! to one shard while their previous owner is unreachable.
 
 use super::{Bus, Ix, Stray, flags};
-use crate::api::{LinkId, Now, OtherNode, ShardTruth};
+use crate::api::{CommittedShard, LinkId, Now, OtherNode};
 use crate::claim::{ClaimsOfLeaders, SlotClaim, SlotClaims};
 use crate::node::{Advertised, Node};
 use crate::wire::{Extensions, Header, MessageType, PingBody, decode_owned};
@@ -314,7 +314,7 @@ impl Bus {
             // No warning here: the shard may have handed the slots off, and the log has not
             // notified the bus yet. If they were taken, the server warns when the log gives them
             // up.
-            let truth = ShardTruth {
+            let truth = CommittedShard {
                 slots,
                 ..truth.clone()
             };

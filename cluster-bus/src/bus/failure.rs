@@ -45,8 +45,8 @@ pub(super) struct Health {
     pub(super) unfollowed_since: Option<u64>,
     /// Whether the loss of quorum has been broadcast.
     pub(super) told_unfollowed: bool,
-    /// The result of [`Bus::is_well`] on the last tick.
-    was_well: bool,
+    /// The result of [`Bus::is_healthy`] on the last tick.
+    was_healthy: bool,
 }
 
 impl Health {
@@ -64,7 +64,7 @@ impl Health {
             returned_at: None,
             unfollowed_since: None,
             told_unfollowed: false,
-            was_well: false,
+            was_healthy: false,
         }
     }
 }
@@ -453,7 +453,7 @@ impl Bus {
     /// Unlike this check, `cluster_state` ignores another shard's loss of quorum: some clients
     /// refuse to connect to a node that reports `fail`, although the remaining shards could serve
     /// them.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let is_whole = self.table.iter().all(|(_, node)| !node.lacks_quorum);
         let is_enough = is_whole || !self.cfg.require_full_coverage;
         self.is_ok() && is_enough && self.shard_is_led()
@@ -477,8 +477,8 @@ impl Bus {
             self.health.told_unfollowed = true;
             self.todo.broadcast = true;
         }
-        let is_well = self.is_well();
-        self.todo.view |= std::mem::replace(&mut self.health.was_well, is_well) != is_well;
+        let is_healthy = self.is_healthy();
+        self.todo.view |= std::mem::replace(&mut self.health.was_healthy, is_healthy) != is_healthy;
     }
 
     /// Returns whether this node serves clients for the slots that it owns.

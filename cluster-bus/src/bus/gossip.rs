@@ -87,8 +87,8 @@ impl Bus {
         // Keep pinging a leader without a quorum: only the leader itself reports regaining it, and
         // other nodes may not know that it was lost.
         let lacks_quorum = node.votes() && node.unfollowed_since.is_some();
-        let is_well = node.is_normal() && node.liveness.fail_reports.is_empty() && !lacks_quorum;
-        if !down && is_well && node.liveness.ping_sent.is_none() {
+        let is_healthy = node.is_normal() && node.liveness.fail_reports.is_empty() && !lacks_quorum;
+        if !down && is_healthy && node.liveness.ping_sent.is_none() {
             // Another node has received a pong from this one, which saves us a ping.
             let told = u64::from(entry.pong_received_s) * 1000;
             if told <= now.unix_ms + CLOCK_TOLERANCE_MS {

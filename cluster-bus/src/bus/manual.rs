@@ -13,8 +13,8 @@
 
 use super::{Bus, flags};
 use crate::api::{Action, Now};
+use crate::injected::injected;
 use crate::node::Node;
-use crate::planted::planted;
 use crate::wire::{MessageType, mflags};
 use holdfast_ids::NodeId;
 use tracing::{info, warn};
@@ -152,7 +152,7 @@ impl Bus {
     pub(super) fn check_caught_up(&mut self) {
         let is_waiting = self.manual.is_under_way() && !self.manual.may_start;
         let is_at_end = self.manual.goal == Some(self.my().offset);
-        let has_all = is_at_end || planted("takeover_without_end");
+        let has_all = is_at_end || injected("takeover_without_end");
         if is_waiting && self.source.is_linked && has_all {
             info!("All primary replication stream processed, manual failover can start.");
             self.start_manual_failover();

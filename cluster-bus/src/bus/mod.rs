@@ -26,7 +26,7 @@ mod rivals;
 mod send;
 mod tick;
 
-use crate::api::{Action, BusConfig, LinkId, Now, OtherNode, ShardTruth, Stats};
+use crate::api::{Action, BusConfig, CommittedShard, LinkId, Now, OtherNode, Stats};
 use crate::conf::{NodesConf, OpenSlots};
 use crate::node::{Ix, Node, Table};
 use crate::rng::Rng;
@@ -605,7 +605,7 @@ impl Bus {
         self.view_version
     }
 
-    pub(crate) fn shard_truth(&self) -> Option<&ShardTruth> {
+    pub(crate) fn shard_truth(&self) -> Option<&CommittedShard> {
         self.log.truth.as_ref()
     }
 

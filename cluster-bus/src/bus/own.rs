@@ -2,7 +2,7 @@
 //! `durability async`, and from the shard's log under `durability quorum`.
 
 use super::{Bus, Ix, flags};
-use crate::api::{Action, Now, ShardTruth};
+use crate::api::{Action, CommittedShard, Now};
 use crate::conf::{OpenSlots, open_slots};
 use crate::node::Node;
 use crate::wire::encode_owned;
@@ -75,7 +75,7 @@ impl SlotMoves {
 #[derive(Default, Debug)]
 pub(super) struct LogState {
     /// Under `durability quorum`: the state in the shard's log, excluding the `outranked` slots.
-    pub(super) truth: Option<ShardTruth>,
+    pub(super) truth: Option<CommittedShard>,
     /// Slots that the shard's log owns but to which another shard has a newer claim.
     pub(super) outranked: SlotSet,
     /// The slots that the shard's log owns, in wire format: see [`crate::wire::encode_owned`].
@@ -103,7 +103,7 @@ impl Bus {
     /// [`Bus::hand_over`] has already named their new owner. While there is no known leader, or the
     /// leader is a witness that will transfer leadership, this node keeps advertising its previous
     /// state: a witness never has replicas on the bus.
-    pub fn set_self(&mut self, mut truth: ShardTruth, now: Now) {
+    pub fn set_self(&mut self, mut truth: CommittedShard, now: Now) {
         self.log.outranked = truth.outranked(&truth.slots, self.disputes.claims());
         truth.slots.subtract(&self.log.outranked);
         if self.log.truth.as_ref() == Some(&truth) {

@@ -3,7 +3,7 @@
 use holdfast_cluster_bus::wire::{
     Body, HeaderOut, Membership, MessageType, decode, decode_owned, encode_ping, mflags,
 };
-use holdfast_cluster_bus::{Action, Bus, BusConfig, Now, ShardTruth, SlotClaim};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, CommittedShard, Now, SlotClaim};
 use holdfast_ids::{NodeId, ShardId, ShardRole, SlotEpoch, SlotSet};
 
 const NOW: Now = Now {
@@ -30,7 +30,7 @@ fn leader() -> (Bus, Vec<SlotClaim>) {
         ..BusConfig::default()
     };
     let mut bus = Bus::new(cfg, NodeId([2; 20]), shard, 1, NOW);
-    let truth = ShardTruth {
+    let truth = CommittedShard {
         shard,
         role: ShardRole::Primary,
         primary: None,

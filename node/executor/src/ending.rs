@@ -5,8 +5,8 @@ use crate::connection::ConnId;
 use crate::core::control::ToControl;
 use crate::core::{Ending, Pause};
 use crate::executor::Executor;
-use crate::followers::shown::replicas;
-use crate::persist::log::LogState;
+use crate::persist::aof::LogState;
+use crate::replica_feed::listing::replicas;
 use crate::upkeep::shutdown::{
     Awaited, Pending, ShutdownOptions, may_leave_slots, tell_of_shutdown, wait_for_end,
 };
@@ -233,8 +233,8 @@ impl Executor {
 mod tests {
     use super::*;
     use crate::core::control::{ControlInbox, control_queue};
+    use crate::mailbox::ToExecutor;
     use crate::persist::load::Purpose;
-    use crate::seam::ToExecutor;
     use crate::tests::Test;
     use crate::upkeep::shutdown::SUCCESSOR_MS;
     use holdfast_ids::ShardRole;

@@ -40,29 +40,29 @@ pub use crate::core::setup::engine_config;
 pub use crate::core::switches::{REPLY_PEAK_MS, Switches};
 pub use crate::listeners::pubsub::Channels;
 pub use crate::sessions::access::Access;
-pub use crate::sessions::ahead::{READS_MAX, Read};
+pub use crate::sessions::parse_ahead::{READS_MAX, Read};
 pub use crate::upkeep::memory::MemoryUse;
 pub use crate::upkeep::shutdown::ShutdownOptions;
 
 use crate::core::Core;
 use crate::durable::snapshot::Snapshots;
 use crate::fanout::FanOuts;
-use crate::followers::Followers;
-use crate::following::Following;
+use crate::forwarding::links::Forwarding;
 use crate::listeners::Listeners;
-use crate::passing::lines::Passing;
+use crate::mailbox::ToExecutor;
 use crate::persist::Persistence;
-use crate::persist::log::AppendOnly;
+use crate::persist::aof::AppendOnly;
+use crate::replica_feed::Followers;
 use crate::scripts::Scripts;
-use crate::seam::ToExecutor;
 use crate::sessions::client_memory::ClientMemory;
 use crate::sessions::large_writes::LargeWrites;
 use crate::upkeep::Upkeep;
 use crate::upkeep::defrag::Defrag;
 use crate::upkeep::deriving::Deriving;
-use crate::upkeep::gathering::Gathering;
+use crate::upkeep::group_commit::Gathering;
 use crate::upkeep::huge_values::HugeValues;
 use crate::upkeep::shutdown::Pending;
+use crate::upstream::Following;
 use std::collections::VecDeque;
 
 /// The handler of a server command. It writes its reply to the connection's output.
@@ -79,7 +79,7 @@ pub struct Executor {
     /// The shard snapshot in progress, if any.
     pub(crate) snapshot: Snapshots,
     /// Command forwarding between the nodes of a durable server.
-    pub(crate) passing: Passing,
+    pub(crate) forwarding: Forwarding,
     /// RDB saving and loading.
     pub persist: Persistence,
     /// The append-only file.

@@ -9,9 +9,9 @@ pub use holdfast_raft_log::Condition;
 use crate::durable::journal::QuorumJournal;
 use crate::durable::status;
 use crate::executor::{Ending, Executor};
-use crate::following::Stage;
 use crate::routing::Endpoint;
 use crate::texts::{CATCHES_UP, LOADING, NO_PRIMARY, NO_VOTE};
+use crate::upstream::Stage;
 use holdfast_ids::{NodeId, ShardId, ShardRole};
 use holdfast_raft_log::GroupStatus;
 use std::collections::BTreeSet;
@@ -144,7 +144,7 @@ impl Executor {
     /// Returns the status of this node's shard. Also works on the witness of a durable server.
     pub(crate) fn shard_status(&self) -> Option<GroupStatus> {
         let Some(journal) = self.core.shard.journal.quorum() else {
-            return self.passing.shard();
+            return self.forwarding.shard();
         };
         let group = journal.group()?;
         // Refresh the report, which is stale if a slow command has just ended. While a script runs,
@@ -202,7 +202,7 @@ impl Executor {
             (outage, forming) => outage.or_else(|| forming.clone()),
         };
         if explanation != health.explanation {
-            self.passing.await_server(explanation.as_deref());
+            self.forwarding.await_server(explanation.as_deref());
             health.explanation = explanation;
         }
         is_outage
@@ -215,7 +215,7 @@ impl Executor {
     /// `Executor::reject` replaces [`NO_PRIMARY`] with the current explanation.
     pub(crate) fn refuses_ping(&mut self, is_health_check: bool) -> Option<&'static str> {
         let (shard, settings) = (&self.core.shard, &self.core.settings);
-        if settings.mode.is_durable_server() && !self.passing.knows_primary() {
+        if settings.mode.is_durable_server() && !self.forwarding.knows_primary() {
             return Some(NO_PRIMARY);
         }
         if shard.catches_up {

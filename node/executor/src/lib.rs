@@ -2,7 +2,7 @@
 //!
 //! It does no I/O, starts no thread and reads no clock. A driver tells it what has come and what time it is
 //! ([`executor`]). What it needs of the machine it asks its [`Host`](executor::Host) for. What it and the control
-//! thread say to each other is in [`seam`]; what "acknowledged" means is in [`journal`] and [`gate`].
+//! thread say to each other is in [`mailbox`]; what "acknowledged" means is in [`journal`] and [`gate`].
 //!
 //! # Layers
 //!
@@ -32,21 +32,20 @@ pub mod durable;
 mod ending;
 pub mod executor;
 mod fanout;
-pub mod followers;
-pub mod following;
+pub mod forwarding;
 pub mod gate;
 pub mod health;
 pub mod journal;
 mod listeners;
+pub mod mailbox;
 pub mod migrate;
 mod moves;
-pub mod passing;
 mod path;
 pub mod persist;
+pub mod replica_feed;
 pub mod requests;
 pub mod routing;
 mod scripts;
-pub mod seam;
 mod sessions;
 mod sinks;
 mod sources;
@@ -58,6 +57,7 @@ pub mod texts;
 pub mod ticks;
 mod turn;
 mod upkeep;
+pub mod upstream;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The Valkey version whose commands and replies Holdfast implements.

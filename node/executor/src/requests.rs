@@ -2,7 +2,7 @@
 //! type and a variant of [`Request`]. For example, `executor.run(ResumeSlots(PauseId::End)).await`
 //! waits for the request to complete and returns the row's result type.
 //!
-//! For read-only access, [`ExecutorHandle`](crate::seam::ExecutorHandle) also accepts closures.
+//! For read-only access, [`ExecutorHandle`](crate::mailbox::ExecutorHandle) also accepts closures.
 
 use crate::core::control::{DeferredToken, LinkBytes};
 use crate::core::files::{Loaded, RdbIn};
@@ -11,22 +11,22 @@ use crate::durable::exec::Proposed;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::snapshot::SnapshotStep;
 use crate::executor::Executor;
-use crate::following::{
-    FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
-};
+use crate::forwarding::ShardView;
+use crate::forwarding::messages::Links;
 use crate::health::LogsView;
 use crate::journal::JournalPos;
-use crate::migrate::command::{Dumped, Hindrance};
+use crate::mailbox::ToExecutor;
+use crate::migrate::command::{Dumped, MigrateFailure};
 use crate::migrate::exec::{Events, ExportStep, Flow, PauseId, ShardStillNeeded};
 use crate::migrate::held::DropStep;
 use crate::migrate::held::begin_held_export;
 use crate::migrate::held::export_held_step;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
-use crate::passing::ShardView;
-use crate::passing::messages::Links;
 use crate::persist::load::SyncLoad;
-use crate::seam::ToExecutor;
+use crate::upstream::{
+    FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
+};
 use bytes::Bytes;
 use holdfast_engine::{Engine, SnapshotId};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges, SlotSet};
@@ -226,7 +226,7 @@ requests! { ex:
 
     // `MIGRATE`. `sockets` is the number of cached connections.
 
-    CollectKeys(token: DeferredToken, db: u16, keys: Vec<Vec<u8>>) -> Result<Vec<Dumped>, Hindrance> {
+    CollectKeys(token: DeferredToken, db: u16, keys: Vec<Vec<u8>>) -> Result<Vec<Dumped>, MigrateFailure> {
         ex.collect_keys(token, db, &keys)
     }
     FinishMigrate(
@@ -333,7 +333,7 @@ ex.snapshot.abort_shard_snapshot(&mut ex.core);
     // Client forwarding and health reporting.
 
     SetLinks(links: Links) -> () { ex.set_links(links) }
-    SetShardView(view: ShardView) -> () { ex.passing.set_shard_view(view) }
+    SetShardView(view: ShardView) -> () { ex.forwarding.set_shard_view(view) }
     SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
     /// Records whether the log that this witness keeps for a shard has failed.
     NoteFailedLog(shard: ShardId, has_failed: bool) -> () {

@@ -105,7 +105,7 @@ pub struct Routing {
     /// Whether the cluster state allows serving clients.
     pub state_ok: bool,
     /// Whether all slots are served, as far as this node knows. Used for monitoring only.
-    pub is_well: bool,
+    pub is_healthy: bool,
     /// Whether this node can reach only a minority of the cluster's primaries.
     pub is_in_minority: bool,
     /// `cluster-allow-reads-when-down`.
@@ -291,7 +291,7 @@ impl Routing {
             primaries: BTreeMap::new(),
             failed: BTreeSet::new(),
             state_ok: false,
-            is_well: false,
+            is_healthy: false,
             is_in_minority: false,
             reads_when_down: false,
             pubsubshard_when_down: true,

@@ -5,22 +5,22 @@ use crate::core::Core;
 use crate::core::control::{ControlOut, ToControl};
 use crate::core::host::{Host, Now};
 use crate::executor::Executor;
-use crate::followers::Followers;
-use crate::following::Following;
+use crate::forwarding::links::Forwarding;
 use crate::journal::UnopenedLog;
 use crate::listeners::Listeners;
-use crate::passing::lines::Passing;
 use crate::persist::Persistence;
-use crate::persist::log::AppendOnly;
+use crate::persist::aof::AppendOnly;
+use crate::replica_feed::Followers;
 use crate::scripts::Scripts;
 use crate::sessions::access::Access;
 use crate::sessions::client_memory::ClientMemory;
 use crate::table::Table;
 use crate::upkeep::Upkeep;
 use crate::upkeep::deriving::Deriving;
-use crate::upkeep::gathering::Gathering;
+use crate::upkeep::group_commit::Gathering;
 use crate::upkeep::huge_values::HugeValues;
 use crate::upkeep::memory::MemoryUse;
+use crate::upstream::Following;
 use holdfast_config::Config;
 use holdfast_engine::ValueCodec;
 use std::collections::VecDeque;
@@ -58,7 +58,7 @@ impl Executor {
             aof: AppendOnly::default(),
             followers,
             following: Following::default(),
-            passing: Passing::new(core.settings.mode.is_durable_server()),
+            forwarding: Forwarding::new(core.settings.mode.is_durable_server()),
             scripts: Scripts::default(),
             io_threads: None,
             upkeep: Upkeep::new(now.mono_ms()),

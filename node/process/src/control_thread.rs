@@ -4,7 +4,7 @@ use holdfast_control::clock::Clock;
 use holdfast_control::forwarding::Ends;
 use holdfast_control::{Parts, is_needed, run};
 use holdfast_executor::config::Config;
-use holdfast_executor::seam::{ControlInbox, ExecutorHandle};
+use holdfast_executor::mailbox::{ControlInbox, ExecutorHandle};
 use holdfast_net::tls::Tls;
 use holdfast_raft_log::disk::StdDisk;
 use holdfast_raft_log::ticks;

@@ -5,10 +5,10 @@ use crate::run::{Build, re_exec};
 use holdfast_engine::{Collate, Reaper};
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Host, TlsInfo};
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::persist::{
     LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
-use holdfast_executor::seam::ExecutorHandle;
 use holdfast_executor::ticks::Ticks;
 use holdfast_net::tls::Tls;
 use holdfast_os::errors::os_error_message;

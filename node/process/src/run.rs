@@ -8,7 +8,7 @@ use crate::{background, control_thread, logging};
 use holdfast_control::clock::Clock;
 use holdfast_executor::config::{self, Config};
 use holdfast_executor::executor::Executor;
-use holdfast_executor::seam::ControlOut;
+use holdfast_executor::mailbox::ControlOut;
 use holdfast_net::tls::Tls;
 use holdfast_os::affinity::{self, Part};
 use holdfast_os::locks::{lock_dir, mark_in_use};
@@ -209,7 +209,7 @@ fn start(
     }));
     let mut control_inbox = None;
     if holdfast_control::is_needed(&config) {
-        let (out, inbox) = holdfast_executor::seam::control_queue();
+        let (out, inbox) = holdfast_executor::mailbox::control_queue();
         control = out;
         control_inbox = Some(inbox);
     }

@@ -1,6 +1,6 @@
 //! Turns SIGINT and SIGTERM into a shutdown request for the executor.
 
-use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
+use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use std::io;
 use std::time::{Duration, Instant};
 

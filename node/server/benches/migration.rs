@@ -8,7 +8,7 @@
 use holdfast_benchmarks as support;
 use std::time::{Duration, Instant};
 
-use support::harness::cluster::PATIENCE;
+use support::harness::cluster::TIME_LIMIT;
 use support::harness::router::slot_of;
 use support::harness::{Cluster, Load, NodeRef};
 use support::pipe::Pipe;
@@ -42,12 +42,12 @@ fn main() {
         .map(|w| format!("{{{}}}:load", tags[w * 7 % tags.len()]))
         .collect();
     let load = Load::start_each(cluster.data_ports(), prefixes, Duration::ZERO);
-    load.wait_for(5000, PATIENCE);
+    load.wait_for(5000, TIME_LIMIT);
     let before = load.acknowledged();
     let begin = Instant::now();
     let elapsed = move_slots(&mut cluster, (source, target), slots);
     let written = load.acknowledged() - before;
-    load.wait_for(5000, PATIENCE);
+    load.wait_for(5000, TIME_LIMIT);
     let report = load.finish();
     println!(
         "moved in {:.2} s under {:.0} writes/s; the longest that any write waited: {}; {} refused, {} unknown",

@@ -29,7 +29,7 @@ use holdfast_bench::run::{self, Watcher};
 use holdfast_bench::server::Cpu;
 use support::beside::{while_loaded, while_pinged};
 use support::figures::{Figures, NAMES};
-use support::harness::cluster::PATIENCE;
+use support::harness::cluster::TIME_LIMIT;
 use support::harness::{Client, Cluster, NodeRef};
 use support::{
     is_wanted, loads, percentile, programs, progress, setting, until, valkey_server, version,
@@ -57,7 +57,7 @@ fn main() {
 }
 
 fn connect(port: u16) -> Client {
-    Client::connect_within(port, PATIENCE).expect("a connection")
+    Client::connect_within(port, TIME_LIMIT).expect("a connection")
 }
 
 /// Waits until the replica has finished synchronizing and its link to the primary is up.
@@ -277,7 +277,10 @@ fn lags([primary, replica]: [u16; 2]) -> Vec<Duration> {
         writer.ok(&format!("SET seen {value}"));
         let acknowledged = Instant::now();
         while reader.run("GET seen").as_bytes() != Some(value.as_bytes()) {
-            assert!(acknowledged.elapsed() < PATIENCE, "the write does not come");
+            assert!(
+                acknowledged.elapsed() < TIME_LIMIT,
+                "the write does not come"
+            );
         }
         lags.push(acknowledged.elapsed());
     }
@@ -327,7 +330,10 @@ fn handovers([mut primary, mut replica]: [u16; 2], command: &str) -> Vec<Duratio
             operator.run(command).is_ok()
         });
         while !writer.run("SET key value").is_ok() {
-            assert!(begin.elapsed() < PATIENCE, "the replica does not take over");
+            assert!(
+                begin.elapsed() < TIME_LIMIT,
+                "the replica does not take over"
+            );
             sleep(Duration::from_micros(200));
         }
         times.push(begin.elapsed());

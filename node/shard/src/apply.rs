@@ -5,7 +5,7 @@ use crate::JournalPos;
 use holdfast_engine::{ApplyState, Engine};
 use holdfast_ids::SlotRanges;
 use holdfast_raft_log::Committed;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 
 /// A slot record that has been applied. Each one is reported to the control thread.
@@ -126,7 +126,7 @@ fn follow(engine: &mut Engine, replica: &Replica, applied: &Applied) {
 /// of ownership.
 pub fn emptied(applied: &Applied) -> Option<&SlotRanges> {
     match applied {
-        Applied::HandedOff(..) if planted("source_keeps_serving") => None,
+        Applied::HandedOff(..) if injected("source_keeps_serving") => None,
         Applied::HandedOff(_, job) => Some(&job.slots),
         // Leftover keys in a slot that this shard does not own must not mix with imported ones.
         Applied::StagingBegun(_, job) | Applied::StagingDropped(_, job) => Some(&job.slots),

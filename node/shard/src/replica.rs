@@ -34,7 +34,7 @@ use super::unit::{self, OpenUnits, Piece};
 use crate::JournalPos;
 use bytes::Bytes;
 use holdfast_ids::MemberId;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{Committed, EntryId, Leadership, LeadershipId};
 use holdfast_slot_migration::{Applied, ShardSlots, SlotEpochs, SlotError, SlotRecord};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -454,7 +454,7 @@ impl Replica {
 
     /// An injected bug for the simulator: keeps writes in memory that will never commit.
     fn forgets_to_rebuild(&mut self) -> bool {
-        let forgets = planted("deposed_keeps_memory");
+        let forgets = injected("deposed_keeps_memory");
         if forgets {
             self.pending.clear();
             self.pending_bytes = 0;
@@ -754,7 +754,7 @@ impl Replica {
                 let parts = self.units.end(unit);
                 let effects = unit::assemble(&pieces, parts).ok_or(Broken::Unit { index, unit })?;
                 match self.on_effects(index, effects) {
-                    Step::Effects(effects) if planted("part_of_unit_applied") => {
+                    Step::Effects(effects) if injected("part_of_unit_applied") => {
                         Ok(Step::Effects(unit::first_half(&effects)))
                     }
                     step => Ok(step),

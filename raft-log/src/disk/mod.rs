@@ -33,7 +33,7 @@ mod mem;
 mod replace;
 #[cfg(not(madsim))]
 mod std_disk;
-mod taken;
+mod writeback;
 
 pub use mem::{Crash, MemDisk};
 #[cfg(not(madsim))]
@@ -41,8 +41,8 @@ pub use replace::{cannot_replace, copy_access_rights, create_for, replace_now};
 #[cfg(not(madsim))]
 pub use std_disk::{StdDisk, sync_names};
 #[cfg(not(madsim))]
-pub use taken::write_back_parts;
-pub use taken::{Parts, Taken};
+pub use writeback::write_back_parts;
+pub use writeback::{Parts, Taken};
 
 /// The future returned by the methods of [`Disk`] and [`DiskFile`].
 pub type DiskFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;

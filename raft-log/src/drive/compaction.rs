@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 use super::leadership::leader_term;
 use crate::app::Written;
 use crate::group::Core;
+use crate::injected_bugs::injected;
 use crate::log::SALTED;
 use crate::net::{self, Callee};
-use crate::planted::planted;
 use crate::raft::{SnapshotMeta, Vote, vote_to_wire};
 use crate::rt;
 use crate::snapshots::{Stored, header_of};
@@ -365,7 +365,7 @@ async fn compact_witness_log(core: &Core) -> Result<(), String> {
         .all_data_matched
         .load(Ordering::Relaxed)
         .checked_sub(1);
-    let matched = if planted("log_cut_too_early") {
+    let matched = if injected("log_cut_too_early") {
         Some(applied.index)
     } else {
         matched

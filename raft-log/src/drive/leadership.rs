@@ -330,12 +330,12 @@ fn speak(core: &Core, leader_term: LeaderId) {
         });
     // A CPU-starved node could not have processed responses, so their absence means nothing.
     let starved = core.candidacy.is_starved();
-    let (silent, patience) = (now.since(since), core.leases.followed.length());
+    let (silent, time_limit) = (now.since(since), core.leases.followed.length());
     // A removed leader must stay silent. Its followers have been removed too, and they only check
     // their membership with other nodes once they stop hearing from a leader.
-    let speaks = !core.removed.get() && (starved || speaks(silent, patience));
+    let speaks = !core.removed.get() && (starved || speaks(silent, time_limit));
     core.leases.speaks.store(speaks, Ordering::Relaxed);
-    let unfollowed = !starved && silent >= patience;
+    let unfollowed = !starved && silent >= time_limit;
     core.context.unfollowed.store(unfollowed, Ordering::Relaxed);
 }
 

@@ -8,11 +8,11 @@ use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use tokio::sync::{Notify, mpsc};
 
 use super::contact::LeaderContact;
-use super::cuts::Compaction;
 use super::handle::Tuning;
-use super::histories::Ended;
 use super::leases::Leases;
+use super::lineages::Ended;
 use super::votes::{Candidacy, LaggingPeers};
+use super::witness_compaction::Compaction;
 use super::{Core, Group, Raft, SharedState, rand_u64};
 use crate::app::DynApp;
 use crate::clock::{Clock, promised_now};

@@ -18,9 +18,9 @@ use std::path::Path;
 use holdfast_ids::{MemberId, ShardId};
 
 use super::recover::Owner;
+use crate::checksummed;
 use crate::disk::Disk;
 use crate::error::StartError;
-use crate::sealed;
 use crate::types::Role;
 
 pub const FILE: &str = "identity";
@@ -63,10 +63,10 @@ pub async fn role_of(disk: &dyn Disk, dir: &Path) -> Result<Option<Role>, StartE
 /// Fails on a disk error or if the file is corrupt.
 pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, StartError> {
     let path = path(dir);
-    if !sealed::exists(disk, &path).await? {
+    if !checksummed::exists(disk, &path).await? {
         return Ok(None);
     }
-    let text = sealed::read(disk, &path, MAX_LEN).await?;
+    let text = checksummed::read(disk, &path, MAX_LEN).await?;
     let identity = Identity::parse(&text).map_err(|what| StartError::Corrupt {
         file: path,
         offset: 0,
@@ -111,11 +111,11 @@ impl Identity {
             "node {}\nshard {}\nrole {role}\nsegment {}\n",
             self.node, self.shard, self.segment
         );
-        sealed::seal(TITLE, &lines)
+        checksummed::seal(TITLE, &lines)
     }
 
     pub fn parse(text: &[u8]) -> Result<Identity, &'static str> {
-        let mut lines = sealed::open(TITLE, text)?;
+        let mut lines = checksummed::open(TITLE, text)?;
         let mut field = |name: &str| {
             lines
                 .next()

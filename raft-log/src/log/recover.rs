@@ -34,9 +34,9 @@ use super::index::Index;
 use super::replay::{Replay, Tail};
 use super::scan::{Next, Scanner};
 use super::watermark::Watermark;
+use crate::checksummed;
 use crate::disk::{self, Disk, DiskFile, DiskLock, OpenMode};
 use crate::error::StartError;
-use crate::sealed;
 use crate::types::Role;
 
 /// An open segment file.
@@ -249,7 +249,7 @@ pub async fn write_identity(
     dir: &Path,
     identity: &Identity,
 ) -> std::io::Result<()> {
-    sealed::replace(disk, &identity::path(dir), Bytes::from(identity.to_text())).await
+    checksummed::replace(disk, &identity::path(dir), Bytes::from(identity.to_text())).await
 }
 
 async fn existing(

@@ -14,7 +14,7 @@ use super::scan::{Next, OUT_OF_ORDER, Scanner};
 use super::watermark::Watermark;
 use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
-use crate::planted::planted;
+use crate::injected_bugs::injected;
 use crate::raft::LogId;
 
 /// How the last segment ends.
@@ -61,7 +61,7 @@ impl<'a> Replay<'a> {
             segments: BTreeMap::new(),
             running: 0,
             used: identity.segment,
-            watermark: watermark.filter(|_| !planted("damage_taken_for_torn_tail")),
+            watermark: watermark.filter(|_| !injected("damage_taken_for_torn_tail")),
             resumes: false,
         }
     }
@@ -243,7 +243,7 @@ impl<'a> Replay<'a> {
 async fn is_torn(scanner: &mut Scanner<'_>, is_unused: bool) -> io::Result<bool> {
     let offset = scanner.offset;
     let looks_torn =
-        is_unused || planted("damage_taken_for_torn_tail") || scanner.looks_torn().await?;
+        is_unused || injected("damage_taken_for_torn_tail") || scanner.looks_torn().await?;
     Ok(looks_torn && !scanner.vouched_for(offset).await?)
 }
 

@@ -318,7 +318,7 @@ fn startup_removes_leftover_temporary_files() {
 }
 
 async fn lose_identity(disk: &MemDisk) {
-    let removed = crate::sealed::remove(disk, Path::new("/log"), IDENTITY_FILE);
+    let removed = crate::checksummed::remove(disk, Path::new("/log"), IDENTITY_FILE);
     removed.await.unwrap();
 }
 

@@ -40,7 +40,7 @@ use super::recover::{self, Opened, Owner};
 use super::store::Shared;
 use super::watermark::{Watermark, WatermarkFile};
 use crate::disk::{self, Disk, DiskFile, is_full};
-use crate::planted::planted;
+use crate::injected_bugs::injected;
 use crate::raft::{Entry, LogId, Types, Vote};
 
 /// No further commands are added to a batch once it reaches this size.
@@ -228,7 +228,7 @@ impl Writer {
                     dones.push(Done::Append(done));
                 }
                 Command::Vote { vote, done } => {
-                    if !planted("vote_not_persisted") {
+                    if !injected("vote_not_persisted") {
                         self.put(&mut buf, &Record::Vote(vote));
                         self.state.vote = Some(vote);
                     }
@@ -352,7 +352,7 @@ impl Writer {
             }
         }
         self.shared.stall(None);
-        if !planted("ack_before_fsync") {
+        if !injected("ack_before_fsync") {
             file.sync().await?;
         }
         self.offset += data.len() as u64;
@@ -364,7 +364,7 @@ impl Writer {
     /// Writes the watermark. All records written so far must be durable.
     async fn write_watermark(&mut self) {
         // The watermark would expose this injected bug as damage, and hide the lost writes.
-        if planted("ack_before_fsync") {
+        if injected("ack_before_fsync") {
             return;
         }
         let watermark = Watermark {

@@ -28,12 +28,12 @@ use super::{
     within,
 };
 use crate::acks::InFlight;
-use crate::beats::Heartbeats;
 use crate::frames::{Exchange, Line};
+use crate::heartbeats::Heartbeats;
+use crate::injected_bugs::injected;
 use crate::links::ConnectionKind;
 #[cfg(madsim)]
 use crate::links::Place;
-use crate::planted::planted;
 use crate::raft::{
     Entry, LeaderId, Types, Vote, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
@@ -268,14 +268,14 @@ impl RaftNetworkV2<Types> for Peer {
             // stream starts with the same entries, so without a longer timeout it would fail in the
             // same way and the member would never catch up.
             let longer = silences.load(Ordering::Relaxed).min(TIMEOUT_DOUBLINGS_MAX);
-            let patience = (context.election_max * 4).max(Duration::from_secs(1));
-            let patience = patience * 2_u32.pow(longer);
+            let time_limit = (context.election_max * 4).max(Duration::from_secs(1));
+            let time_limit = time_limit * 2_u32.pow(longer);
             let mut missed = context.log.watch_missed();
             let mut trouble = Box::pin(async move {
                 tokio::select! {
                     biased;
                     _ = missed.changed() => "entries to send have been purged from the log".to_owned(),
-                    limit = under_way.silence(clock, patience), if !planted("silence_believed") => {
+                    limit = under_way.silence(clock, time_limit), if !injected("silence_believed") => {
                         silences.fetch_add(1, Ordering::Relaxed);
                         context.acks.doubt(target);
                         format!("no answer for {limit:?}")

@@ -19,12 +19,12 @@ use std::sync::Arc;
 use openraft::storage::RaftLogStorage;
 
 use super::{Damage, Floor, uncommitted};
+use crate::checksummed;
 use crate::disk::Disk;
 use crate::error::StartError;
 use crate::incarnations::has_met_others;
 use crate::log::{DamagedLog, Limits, LogStore, Offline, Owner, Watermark, owner_of};
 use crate::raft::{LeaderId, LogId};
-use crate::sealed;
 use crate::snapshots::Snapshots;
 
 const FILE: &str = "damaged";
@@ -162,7 +162,7 @@ async fn truncate(
     };
     let what = cause.to_string().replace(['\r', '\n'], " ");
     let text = encode(&Damage { what, floor });
-    sealed::replace_retrying_if_full(&**disk, &owner.dir.join(FILE), text.into()).await?;
+    checksummed::replace_retrying_if_full(&**disk, &owner.dir.join(FILE), text.into()).await?;
     let covered = intact_snapshot(disk, &owner.dir).await?;
     if covered.is_none() {
         Snapshots::quarantine(&**disk, &owner.dir).await?;
@@ -210,7 +210,7 @@ pub async fn salvage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError>
 /// # Errors
 /// Fails on a disk error.
 pub async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    sealed::remove(disk, dir, FILE).await
+    checksummed::remove(disk, dir, FILE).await
 }
 
 async fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Damage>> {
@@ -218,7 +218,7 @@ async fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Damage>> {
     if disk.stat(&path).await?.is_none() {
         return Ok(None);
     }
-    let text = sealed::read(disk, &path, FILE_MAX).await?;
+    let text = checksummed::read(disk, &path, FILE_MAX).await?;
     Ok(Some(decode(&text).unwrap_or_else(|| Damage {
         what: format!("{} is damaged", path.display()),
         floor: None,
@@ -234,7 +234,7 @@ fn encode(damage: &Damage) -> String {
             lines += &format!("last {} {}\n", leader(last.leader_id), last.index);
         }
     }
-    sealed::seal(TITLE, &lines)
+    checksummed::seal(TITLE, &lines)
 }
 
 fn decode(text: &[u8]) -> Option<Damage> {
@@ -245,7 +245,7 @@ fn decode(text: &[u8]) -> Option<Damage> {
             node_id: node.parse().ok()?,
         })
     };
-    let mut lines = sealed::open(TITLE, text).ok()?;
+    let mut lines = checksummed::open(TITLE, text).ok()?;
     let what = lines.next()?.strip_prefix("what ")?.to_owned();
     let Some(vote) = lines.next() else {
         return Some(Damage { what, floor: None });

@@ -12,10 +12,10 @@ use tonic::Status;
 
 use super::sender::{check_may_acknowledge, check_vote, may_follow, superseded};
 use super::{Service, bad, stopped};
-use crate::beats::HEARTBEATS_MAX;
 use crate::clock::promised_now;
 use crate::frames::BoxedRequests;
 use crate::group::Core;
+use crate::heartbeats::HEARTBEATS_MAX;
 use crate::incarnations::Incarnation;
 use crate::log::gap_in;
 use crate::raft::{

@@ -168,12 +168,12 @@ impl Documents {
         is_atomic: bool,
     ) -> Result<(), Broken> {
         match answer {
-            Answer::Hits(hits) => self.judge_hits(query, hits, span, is_atomic),
-            Answer::Count(count) => self.judge_count(query, *count, span),
+            Answer::Hits(hits) => self.check_hits(query, hits, span, is_atomic),
+            Answer::Count(count) => self.check_count(query, *count, span),
         }
     }
 
-    fn judge_count(&self, query: Query, count: usize, span: &Span) -> Result<(), Broken> {
+    fn check_count(&self, query: Query, count: usize, span: &Span) -> Result<(), Broken> {
         let (mut least, mut most) = (0, self.given_up.len());
         let matches = |it: &Possible| it.version.is_some_and(|version| query.matches(version));
         for states in self.states.values() {
@@ -187,7 +187,7 @@ impl Documents {
         }
     }
 
-    fn judge_hits(
+    fn check_hits(
         &mut self,
         query: Query,
         hits: &[Hit],

@@ -12,11 +12,11 @@ use crate::rng::Rng;
 use holdfast_control::clock::Clock;
 use holdfast_executor::config::{self, Config, Settings};
 use holdfast_executor::executor::{Executor, Host, engine_config};
+use holdfast_executor::mailbox::{
+    ControlOut, ExecutorHandle, ExecutorInbox, Wake, control_queue, executor_queue,
+};
 use holdfast_executor::persist::{
     LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
-};
-use holdfast_executor::seam::{
-    ControlOut, ExecutorHandle, ExecutorInbox, Wake, control_queue, executor_queue,
 };
 use holdfast_raft_log::disk::Disk;
 use holdfast_rdb::DumpCodec;
@@ -185,7 +185,11 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
         ("cluster-enabled", if is_server { "no" } else { "yes" }),
         (
             "cluster-pass-on",
-            if plan.passes_on() { "yes" } else { "no" },
+            if plan.forwards_commands() {
+                "yes"
+            } else {
+                "no"
+            },
         ),
         ("durable-nodes", &places.join(" ")),
         ("sentinel-port", &sentinel_port),

@@ -86,7 +86,7 @@ impl Clients {
         let nodes = match plan.subject {
             // A durable server's witness also accepts clients.
             Subject::Server => plan.nodes(),
-            _ if plan.passes_on() => plan.nodes(),
+            _ if plan.forwards_commands() => plan.nodes(),
             _ => plan.shards * plan.data_nodes,
         };
         SocketAddr::new(self.world.machine(inner.rng.index(nodes)).ip(), PORT)

@@ -5,7 +5,7 @@
 
 use holdfast_control::clock::Clock;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Ending, Executor};
-use holdfast_executor::seam::ExecutorInbox;
+use holdfast_executor::mailbox::ExecutorInbox;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;

@@ -6,10 +6,10 @@
 use crate::disk::{Inode, SimDisk};
 use holdfast_control::rdb_reader::read_at_once;
 use holdfast_control::sync_files::{Kept, Pieces, SyncFiles};
+use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use holdfast_executor::persist::{
     Framing, LoadRequest, Loaded, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
-use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
 use holdfast_raft_log::disk::{Disk, OpenMode};
 use holdfast_rdb::{Draft, Packer};
 use madsim::task::spawn;

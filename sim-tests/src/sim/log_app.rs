@@ -13,7 +13,7 @@ use crate::record::Outcome;
 use bytes::Bytes;
 use holdfast_ids::MemberId;
 use holdfast_raft_log::disk::{Disk, OpenMode};
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{
     App, Committed, EntryId, Group, Leadership, LeadershipId, SnapshotInfo, SnapshotTask,
     SnapshotWriter,
@@ -258,7 +258,7 @@ impl Server {
                     "n{} leads term {} from {}",
                     self.machine.index, id.term, id.first_index
                 ));
-                if !planted("deposed_keeps_memory") || self.speculative.is_empty() {
+                if !injected("deposed_keeps_memory") || self.speculative.is_empty() {
                     self.speculative = self.applied.states.clone();
                 }
                 self.leadership = Some(id);
@@ -303,12 +303,12 @@ impl Server {
             }
             self.proposed += 1;
         }
-        let lease = planted("read_without_lease") || self.group.lease_valid(leadership);
+        let lease = injected("read_without_lease") || self.group.lease_valid(leadership);
         for (ret, request) in answers {
             let proposal = self.touched.get(&request.object).copied().unwrap_or(0);
             if request.op.is_read() && !lease {
                 let _ = request.reply.send(Outcome::Refused);
-            } else if proposal <= self.committed || planted("reply_before_commit") {
+            } else if proposal <= self.committed || injected("reply_before_commit") {
                 let _ = request.reply.send(Outcome::Done(ret));
             } else {
                 self.waiting.push_back(Waiting {

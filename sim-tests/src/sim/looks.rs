@@ -8,7 +8,7 @@ use crate::check::lost::Takeover;
 use crate::record::Recorder;
 use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
 use holdfast_executor::executor::Executor;
-use holdfast_executor::seam::ExecutorHandle;
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_ids::ShardRole;
 use holdfast_resp::Proto;
 use holdfast_resp::reply::{self, Reply};
@@ -125,7 +125,7 @@ impl Looks {
             self.note_takeover(machine.index, epoch, &known.lists);
         } else if has_started && epoch.is_some() {
             let lists = lists(executor);
-            match self.begins_anew(machine.index, epoch) {
+            match self.begins_again(machine.index, epoch) {
                 true => self.note_takeover(machine.index, epoch, &lists),
                 false => self.note_return(machine.index, &lists),
             }
@@ -151,7 +151,7 @@ impl Looks {
 
     /// Returns whether the data that a restarted process loaded becomes the shard's authoritative
     /// data, which counts as a takeover.
-    fn begins_anew(&self, machine: usize, epoch: Option<u64>) -> bool {
+    fn begins_again(&self, machine: usize, epoch: Option<u64>) -> bool {
         let shard = machine % self.shards;
         // Initially, machine n is the primary of shard n.
         let (leader, newest) = *self.lock().leaders.get(&shard).unwrap_or(&(shard, 0));

@@ -134,7 +134,7 @@ impl Operator<'_> {
                 // faults.
                 self.world.keep_calm(true);
                 sleep(LONGEST_FAULT).await;
-                let was_well = self.is_well(any).await;
+                let was_healthy = self.is_healthy(any).await;
                 let copy = self.world.machine(any).disk.core().copy();
                 let spare = self.world.plan.nodes();
                 self.world
@@ -144,7 +144,7 @@ impl Operator<'_> {
                 let mut since = None;
                 while self.world.now_us() < limit_us {
                     sleep(RETRY_DELAY).await;
-                    if !(self.is_well(any).await && self.is_well(spare).await) {
+                    if !(self.is_healthy(any).await && self.is_healthy(spare).await) {
                         since = None;
                         continue;
                     }
@@ -158,7 +158,7 @@ impl Operator<'_> {
                 self.world.bounce(spare, false, Medium::Empty, 0).await;
                 let goes_on = self.recover(any).await?;
                 self.world.keep_calm(false);
-                if was_well && !goes_on {
+                if was_healthy && !goes_on {
                     self.wrong(format!("a copy of n{any} was taken for it while it ran"));
                 }
             }
@@ -187,13 +187,13 @@ impl Operator<'_> {
         self.world
             .bounce(machine, true, Medium::Empty, down_us)
             .await;
-        self.name_anew(machine).await?;
+        self.name_again(machine).await?;
         self.join(machine, self.layout.shard_of(machine)).await?;
         self.forget(machine, &lost).await
     }
 
     /// Records the ID of the new node that started on an empty disk.
-    async fn name_anew(&self, machine: usize) -> Result<(), Late> {
+    async fn name_again(&self, machine: usize) -> Result<(), Late> {
         let id = self
             .until("a new node to have a name", async || {
                 let id = self.tell(machine, &["CLUSTER", "MYID"]).await?;
@@ -265,7 +265,7 @@ impl Operator<'_> {
             (said == "OK" || said.ends_with("is already busy")).then_some(())
         })
         .await?;
-        self.world.begin_anew(&theirs);
+        self.world.restart_in_place(&theirs);
         // Known limitation: a returning shard keeps serving its old slots while it is partitioned
         // from the nodes that know of the reassignment.
         self.world.keep_calm(true);
@@ -328,7 +328,7 @@ impl Operator<'_> {
     }
 
     /// Returns whether a node reports that it is a member of its shard and knows a leader.
-    async fn is_well(&self, machine: usize) -> bool {
+    async fn is_healthy(&self, machine: usize) -> bool {
         let info = self.tell(machine, &["INFO", "durability"]).await;
         let info = info.unwrap_or_default();
         let well = ["durability_member:yes", "durability_log_state:ok"];
@@ -339,20 +339,20 @@ impl Operator<'_> {
     /// readmitted. Returns whether it was readmitted.
     async fn recover(&self, machine: usize) -> Result<bool, Late> {
         let since = self.world.now_us();
-        let mut well_since = None;
+        let mut healthy_since = None;
         loop {
-            let well = self.is_well(machine).await;
+            let well = self.is_healthy(machine).await;
             let now_us = self.world.now_us();
             if well {
                 // The other members may have accepted a copy as its next incarnation without having
                 // notified it yet.
-                if now_us > *well_since.get_or_insert(now_us) + HEALTHY_US {
+                if now_us > *healthy_since.get_or_insert(now_us) + HEALTHY_US {
                     return Ok(true);
                 }
             } else {
-                well_since = None;
+                healthy_since = None;
             }
-            if now_us > since + RECOVERY_US && well_since.is_none() {
+            if now_us > since + RECOVERY_US && healthy_since.is_none() {
                 self.world.note(format_args!(
                     "n{machine} does not come back: it is replaced"
                 ));
@@ -371,7 +371,7 @@ impl Operator<'_> {
             // An earlier attempt may have succeeded without a reply, and the node may have become
             // leader since. Also check its health, because others may still list it as their leader
             // from before it left.
-            if self.follow(shard, machine).await && self.is_well(machine).await {
+            if self.follow(shard, machine).await && self.is_healthy(machine).await {
                 return Some(());
             }
             let primary = self.primary(shard, machine).await?;
@@ -417,7 +417,7 @@ impl Operator<'_> {
                     .lines()
                     .any(|line| line.starts_with(&id) && line.contains(&at))
             };
-            let mut strangers: Vec<usize> = others.clone().filter(|other| !known(other)).collect();
+            let mut outsiders: Vec<usize> = others.clone().filter(|other| !known(other)).collect();
             // Check the other direction too: a node that received `FORGET` for this node ignores
             // it.
             let (id, at) = (
@@ -430,15 +430,15 @@ impl Operator<'_> {
                     .lines()
                     .any(|line| line.starts_with(&id) && line.contains(&at))
                 {
-                    strangers.push(other);
+                    outsiders.push(other);
                 }
             }
-            for stranger in &strangers {
-                let at = self.layout.addr(*stranger);
+            for outsider in &outsiders {
+                let at = self.layout.addr(*outsider);
                 let (ip, port) = (at.ip().to_string(), at.port().to_string());
                 self.tell(machine, &["CLUSTER", "MEET", &ip, &port]).await;
             }
-            strangers.is_empty().then_some(())
+            outsiders.is_empty().then_some(())
         })
         .await
     }

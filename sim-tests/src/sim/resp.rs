@@ -25,13 +25,13 @@ pub enum NoReply {
 }
 
 impl Conn {
-    /// Connects to `addr`, with `patience` as the timeout.
+    /// Connects to `addr`, with `time_limit` as the timeout.
     ///
     /// # Errors
     ///
     /// Returns [`NoReply::Unsent`] on failure.
-    pub async fn open(addr: SocketAddr, patience: Duration) -> Result<Conn, NoReply> {
-        match timeout(patience, TcpStream::connect(addr)).await {
+    pub async fn open(addr: SocketAddr, time_limit: Duration) -> Result<Conn, NoReply> {
+        match timeout(time_limit, TcpStream::connect(addr)).await {
             Ok(Ok(stream)) => Ok(Conn {
                 stream,
                 received: Vec::new(),
@@ -48,7 +48,7 @@ impl Conn {
     pub async fn call(
         &mut self,
         commands: &[Vec<String>],
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Vec<Reply>, NoReply> {
         let work = async {
             self.send(commands).await?;
@@ -58,7 +58,7 @@ impl Conn {
             }
             Ok::<_, io::Error>(replies)
         };
-        match timeout(patience, work).await {
+        match timeout(time_limit, work).await {
             Ok(Ok(replies)) => Ok(replies),
             _ => Err(NoReply::Sent),
         }

@@ -80,7 +80,7 @@ struct Packet {
     /// The expected last reply, unless the pipeline ends inside a transaction.
     echo: Option<Vec<u8>>,
     /// Set if a command may block: the time after which the client disconnects, in µs.
-    patience_us: Option<u64>,
+    time_limit_us: Option<u64>,
 }
 
 impl Packet {
@@ -182,7 +182,7 @@ impl Client {
                 Err(_) => {
                     let now_us = self.world.now_us();
                     let healed_us = self.world.healed_us();
-                    match packet.patience_us {
+                    match packet.time_limit_us {
                         Some(us) if now_us > since_us + us => return None,
                         None if healed_us.is_some_and(|at| now_us > at + ANSWERED_US) => {
                             self.blame(packet, "nothing in time");
@@ -258,7 +258,7 @@ impl Client {
             };
             let row = Engine::command(&command[0]);
             if row.is_some_and(|row| row.spec.flags.has(Flags::BLOCKING)) {
-                packet.patience_us = Some(100_000 + self.rng.below(1_900_000));
+                packet.time_limit_us = Some(100_000 + self.rng.below(1_900_000));
             }
             packet.add(command, !is_silent && !is_skipped);
         }

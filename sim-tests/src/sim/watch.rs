@@ -4,7 +4,7 @@ use crate::check::invariants::{Invariants, Judgement, Sighting};
 use crate::history::Fnv;
 use crate::record::Recorder;
 use holdfast_executor::executor::Executor;
-use holdfast_executor::seam::ExecutorHandle;
+use holdfast_executor::mailbox::ExecutorHandle;
 use madsim::time::sleep;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -6,8 +6,8 @@ use crate::plan::{Fault, Plan, Rot, When};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_executor::executor::Executor;
-use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
-use holdfast_raft_log::breaks::{Break, break_all};
+use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
+use holdfast_raft_log::connection_faults::{Break, break_all};
 use madsim::net::NetSim;
 use madsim::runtime::{Handle, NodeHandle};
 use madsim::time::sleep;
@@ -248,7 +248,7 @@ impl World {
         self.lock().nodes[index].down == 0
     }
 
-    /// Stops clients from starting operations on these objects until [`World::begin_anew`].
+    /// Stops clients from starting operations on these objects until [`World::restart_in_place`].
     pub fn give_up(&self, objects: &[u32]) {
         let mut inner = self.lock();
         for object in objects {
@@ -257,7 +257,7 @@ impl World {
     }
 
     /// Replaces abandoned objects with empty successors in the same slots.
-    pub fn begin_anew(&self, objects: &[u32]) {
+    pub fn restart_in_place(&self, objects: &[u32]) {
         let mut inner = self.lock();
         for object in objects {
             let (times, waits) = inner.given_up.entry(*object).or_default();

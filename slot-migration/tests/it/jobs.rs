@@ -30,11 +30,11 @@ fn pause_after_s(lag: u64) -> Option<u64> {
 #[test]
 fn steady_writes_delay_but_do_not_prevent_the_pause() {
     let limits = Limits::default();
-    let patience_s = limits.pause_escalation_delay_ms / 1000;
+    let time_limit_s = limits.pause_escalation_delay_ms / 1000;
     let lag = limits.pause_lag_bytes;
     assert_eq!(pause_after_s(lag / 2), Some(0));
-    assert_eq!(pause_after_s(lag + 5000), Some(patience_s + 1));
-    assert_eq!(pause_after_s(lag * 8 - 5000), Some(patience_s + 3));
+    assert_eq!(pause_after_s(lag + 5000), Some(time_limit_s + 1));
+    assert_eq!(pause_after_s(lag * 8 - 5000), Some(time_limit_s + 3));
     assert_eq!(pause_after_s(limits.pause_lag_bytes_max + 5000), None);
 }
 

@@ -3,7 +3,7 @@
 
 use super::{follow, half, lead, owning, quorum, three_shards};
 use crate::world::{World, config, name, shard};
-use holdfast_cluster_bus::{BusConfig, DebugFault, Failover, ShardTruth};
+use holdfast_cluster_bus::{BusConfig, CommittedShard, DebugFault, Failover};
 use holdfast_ids::{ALONE, SETTLED, ShardRole, SlotEpoch, SlotSet};
 
 /// A shard is lost, the operator forgets it and reassigns its slots, and then it returns.
@@ -42,7 +42,7 @@ fn returning_shard_yields_to_new_owner() {
 
     // The shard's log has now quarantined the slots.
     let now = world.now;
-    let nothing = ShardTruth {
+    let nothing = CommittedShard {
         slots: SlotSet::new(),
         claims: Vec::new(),
         put_aside: 100,
@@ -417,7 +417,7 @@ fn retaken_slots_get_a_greater_epoch() {
     bus.set_self(owning(1, 100, 199, given), now);
     assert_eq!(bus.draw_slot_epoch(), given, "one by one, as tools do");
     let left = SlotSet::from_ranges([(150, 199)]);
-    let leaving = ShardTruth {
+    let leaving = CommittedShard {
         leaving: vec![(left, shard(2))],
         ..owning(1, 100, 149, given)
     };
@@ -440,7 +440,7 @@ fn slots_handed_off_between_terms_get_a_greater_epoch_when_retaken() {
     bus.step_down(None, now);
     let left = SlotSet::from_ranges([(150, 199)]);
     for role in [ShardRole::Replica, ShardRole::Primary] {
-        let leaving = ShardTruth {
+        let leaving = CommittedShard {
             role,
             leaving: vec![(left.clone(), shard(2))],
             ..owning(1, 100, 149, given)
@@ -459,7 +459,7 @@ fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
     let bus = &mut world.buses[1];
     let given = bus.draw_slot_epoch();
     bus.set_self(owning(1, 100, 199, given), now);
-    let elsewhere = ShardTruth {
+    let elsewhere = CommittedShard {
         slots: SlotSet::new(),
         claims: Vec::new(),
         ..owning(3, 100, 199, given)
@@ -492,7 +492,7 @@ fn give_slots_up(is_lost: bool) {
     }
     world.run(5000);
     let now = world.now;
-    let rest = ShardTruth {
+    let rest = CommittedShard {
         slots: SlotSet::new(),
         claims: Vec::new(),
         ..owning(0, 0, 99, 7)
@@ -556,7 +556,7 @@ fn lead_line(world: &mut World, n: usize, lines: &[u64]) {
 /// Makes node `n` a follower of `leader` in shard 0, with the given lineages.
 fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
     let now = world.now;
-    let following = ShardTruth {
+    let following = CommittedShard {
         role: ShardRole::Replica,
         primary: Some(name(leader)),
         ..owning(0, 0, 16383, SETTLED)
@@ -858,7 +858,7 @@ fn slots_that_were_handed_to_a_forgotten_shard_are_not_free() {
     let mut world = three_shards();
     let now = world.now;
     world.buses[1].set_followed(true, now);
-    let given = ShardTruth {
+    let given = CommittedShard {
         slots: SlotSet::new(),
         claims: Vec::new(),
         leaving: vec![(SlotSet::from_ranges([(0, 99)]), shard(1))],

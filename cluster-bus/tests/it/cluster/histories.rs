@@ -10,7 +10,7 @@
 
 use super::quorum;
 use crate::world::{World, name, shard};
-use holdfast_cluster_bus::{Reach, ShardTruth, SlotClaim};
+use holdfast_cluster_bus::{CommittedShard, Reach, SlotClaim};
 use holdfast_ids::{SETTLED, ShardRole, SlotEpoch, SlotSet};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +100,7 @@ impl History {
             Some(leader) if leader == n => (ShardRole::Primary, None),
             leader => (ShardRole::Replica, leader.map(name)),
         };
-        let truth = ShardTruth {
+        let truth = CommittedShard {
             shard: shard(of * MEMBERS),
             role,
             primary,
@@ -324,7 +324,7 @@ impl History {
         let text = texts.collect::<Vec<_>>().join("\n");
         for (n, bus) in world.buses.iter().enumerate() {
             assert!(
-                bus.is_ok() && bus.is_well(),
+                bus.is_ok() && bus.is_healthy(),
                 "node {n} is not well:\n{text}"
             );
         }

@@ -663,8 +663,8 @@ fn leader_broadcasts_loss_of_quorum() {
         let now = world.now;
         world.buses[4].set_followed(followed, now);
         world.run(ms);
-        let are_well = [0, 1, 2, 3].map(|n| world.buses[n].is_well());
-        assert_eq!(are_well, [followed; 4]);
+        let are_healthy = [0, 1, 2, 3].map(|n| world.buses[n].is_healthy());
+        assert_eq!(are_healthy, [followed; 4]);
     }
 }
 
@@ -688,7 +688,7 @@ fn leader_without_quorum_is_pinged_directly() {
     world.buses[4].set_followed(true, now);
     for _ in 0..50 {
         world.run(100);
-        assert!(world.buses[0].is_well());
+        assert!(world.buses[0].is_healthy());
     }
 }
 
@@ -703,7 +703,7 @@ fn new_leader_broadcasts_its_quorum() {
     let now = world.now;
     world.buses[5].set_followed(true, now);
     world.run(6000);
-    assert!(world.buses[..4].iter().all(Bus::is_well));
+    assert!(world.buses[..4].iter().all(Bus::is_healthy));
 }
 
 /// Monitoring may query any node. Clients of other shards are still served, and some, such as
@@ -711,14 +711,14 @@ fn new_leader_broadcasts_its_quorum() {
 #[test]
 fn all_nodes_report_a_shards_loss_of_quorum() {
     let mut world = three_quorum_shards();
-    let are_well = |world: &World| [0, 1, 2, 3].map(|n| world.buses[n].is_well());
-    assert_eq!(are_well(&world), [true; 4]);
+    let are_healthy = |world: &World| [0, 1, 2, 3].map(|n| world.buses[n].is_healthy());
+    assert_eq!(are_healthy(&world), [true; 4]);
     let now = world.now;
     world.buses[4].set_followed(false, now);
     world.run(1500);
-    assert_eq!(are_well(&world), [true; 4], "it may be an election");
+    assert_eq!(are_healthy(&world), [true; 4], "it may be an election");
     world.run(4000);
-    assert_eq!(are_well(&world), [false; 4]);
+    assert_eq!(are_healthy(&world), [false; 4]);
     let info = world.buses[0].info();
     assert!(info.contains("cluster_state:ok\r\n"), "{info}");
     let unserved = format!("cluster_slots_fail:{}\r\n", third(2).len());
@@ -728,11 +728,11 @@ fn all_nodes_report_a_shards_loss_of_quorum() {
         require_full_coverage: false,
         ..quorum(0)
     });
-    assert!(world.buses[0].is_well(), "partial coverage is enough");
+    assert!(world.buses[0].is_healthy(), "partial coverage is enough");
     let now = world.now;
     world.buses[4].set_followed(true, now);
     world.run(300);
-    assert_eq!(are_well(&world), [true; 4]);
+    assert_eq!(are_healthy(&world), [true; 4]);
 }
 
 #[test]

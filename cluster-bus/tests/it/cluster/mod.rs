@@ -12,7 +12,7 @@ mod servers;
 mod slots;
 
 use crate::world::{World, config, name, shard};
-use holdfast_cluster_bus::{BusConfig, ShardTruth, SlotClaim};
+use holdfast_cluster_bus::{BusConfig, CommittedShard, SlotClaim};
 use holdfast_ids::{ShardRole, SlotEpoch, SlotSet};
 
 fn quorum(n: usize) -> BusConfig {
@@ -31,8 +31,8 @@ fn third(n: u16) -> SlotSet {
     SlotSet::from_ranges([(n * 5461, end)])
 }
 
-fn truth(of_shard: usize, role: ShardRole, slots: SlotSet) -> ShardTruth {
-    ShardTruth {
+fn truth(of_shard: usize, role: ShardRole, slots: SlotSet) -> CommittedShard {
+    CommittedShard {
         shard: shard(of_shard),
         role,
         primary: None,
@@ -56,7 +56,7 @@ fn lead(world: &mut World, n: usize, of_shard: usize, slots: SlotSet) {
 }
 
 fn follow(world: &mut World, n: usize, of_shard: usize, leader: usize, slots: SlotSet) {
-    let truth = ShardTruth {
+    let truth = CommittedShard {
         primary: Some(name(leader)),
         ..truth(of_shard, ShardRole::Replica, slots)
     };
@@ -85,7 +85,7 @@ fn two_quorum_shards() -> World {
 }
 
 /// Returns the log state of a leader that owns `first..=last` under cluster epoch `taken`.
-fn owning(n: usize, first: u16, last: u16, taken: u64) -> ShardTruth {
+fn owning(n: usize, first: u16, last: u16, taken: u64) -> CommittedShard {
     let claim = SlotClaim {
         first,
         last,
@@ -96,7 +96,7 @@ fn owning(n: usize, first: u16, last: u16, taken: u64) -> ShardTruth {
         },
         owner: shard(n),
     };
-    ShardTruth {
+    CommittedShard {
         shard: shard(n),
         role: ShardRole::Primary,
         primary: None,

@@ -57,8 +57,8 @@ fn node_joins_despite_abandoned_handshake() {
     }
     world.run(10_000);
     for bus in &world.buses {
-        let is_well = bus.nodes().iter().all(|node| node.connected);
-        assert!(is_well && bus.node_count() == 3);
+        let is_healthy = bus.nodes().iter().all(|node| node.connected);
+        assert!(is_healthy && bus.node_count() == 3);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{follow, half, quorum, set_self, third, two_quorum_shards};
 use crate::world::{World, config, name, shard};
-use holdfast_cluster_bus::{Action, Bus, BusConfig, Reach, ShardTruth};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, CommittedShard, Reach};
 use holdfast_ids::{ShardRole, SlotSet};
 
 #[test]
@@ -683,7 +683,7 @@ fn handed_off_slots_are_advertised_until_new_owner_claims_them() {
     world.cut.insert((0, 2));
     world.cut.insert((0, 3));
     let now = world.now;
-    let truth = |slots: &SlotSet, leaving| ShardTruth {
+    let truth = |slots: &SlotSet, leaving| CommittedShard {
         shard: shard(0),
         role: ShardRole::Primary,
         primary: None,

@@ -207,7 +207,7 @@ impl History {
         let text = texts.collect::<Vec<_>>().join("\n");
         for (n, bus) in world.buses.iter().enumerate() {
             assert!(
-                bus.is_ok() && bus.is_well(),
+                bus.is_ok() && bus.is_healthy(),
                 "node {n} is not well:\n{text}"
             );
             let me = bus.myself();

@@ -8,7 +8,7 @@ mod slots;
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::wire::{HeaderOut, Membership, MessageType, encode_ping, flags};
 use holdfast_cluster_bus::{
-    Action, Bus, BusConfig, DebugFault, Failover, FailoverError, NodeView, Reach, ShardTruth,
+    Action, Bus, BusConfig, CommittedShard, DebugFault, Failover, FailoverError, NodeView, Reach,
     SlotError,
 };
 use holdfast_ids::{ShardRole, SlotSet};
@@ -77,7 +77,7 @@ fn deliver_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch:
 
 /// Makes node `n` the leader of its own durable shard, which owns `slots`.
 fn lead(world: &mut World, n: usize, slots: SlotSet) {
-    let truth = ShardTruth {
+    let truth = CommittedShard {
         shard: shard(n),
         role: ShardRole::Primary,
         primary: None,

@@ -65,7 +65,7 @@ impl Config {
 
     /// Returns `true` if this node forwards client commands and accepts forwarded ones, which
     /// requires a cluster of durable shards.
-    pub fn passes_on(&self) -> bool {
+    pub fn forwards_commands(&self) -> bool {
         let is_durable = self.yes("cluster-enabled") && self.get("durability") == "quorum";
         is_durable && self.yes("cluster-pass-on")
     }
@@ -248,7 +248,7 @@ mod tests {
             let mode = ["--cluster-enabled", yes(1), "--cluster-pass-on", yes(2)];
             let c = Config::from_args(&[&mode[..], &["--durability", durability]].concat());
             let c = c.expect("a configuration");
-            assert_eq!(c.passes_on(), n == 7, "{n}");
+            assert_eq!(c.forwards_commands(), n == 7, "{n}");
             assert_eq!(c.has_bus(), n & 1 != 0);
         }
     }

@@ -108,8 +108,8 @@ pub struct Settings {
     pub databases: u16,
     /// How this node is deployed.
     pub mode: NodeMode,
-    /// Whether this node forwards commands. See [`Config::passes_on`].
-    pub passes_on: bool,
+    /// Whether this node forwards commands. See [`Config::forwards_commands`].
+    pub forwards_commands: bool,
     /// The failure detection timeout (`cluster-node-timeout`).
     pub node_timeout_ms: u64,
     /// Whether `appendfsync` is `always`.
@@ -300,7 +300,7 @@ impl Settings {
             tls_accepts_per_turn_max: c.size("max-new-tls-connections-per-cycle").max(1),
             databases: u16::try_from(c.int(databases)).unwrap_or(u16::MAX).max(1),
             mode,
-            passes_on: c.passes_on(),
+            forwards_commands: c.forwards_commands(),
             node_timeout_ms: c.size("cluster-node-timeout") as u64,
             syncs_always: c.get("appendfsync") == "always",
             log_notes_time: c.yes("aof-timestamp-enabled"),

@@ -78,10 +78,10 @@ mod tests {
     fn hand_off_never_outranks_a_later_assignment() {
         let (low, high) = (ShardId([1; 20]), ShardId([2; 20]));
         let first = SlotEpoch::taken(5, low);
-        let passed_on = (0..100).fold(first, |epoch, _| epoch.moved());
-        assert!(first < passed_on && passed_on.has_same_assignment(first));
+        let forwarded = (0..100).fold(first, |epoch, _| epoch.moved());
+        assert!(first < forwarded && forwarded.has_same_assignment(first));
         let moves = u32::MAX;
-        for old in [passed_on, SlotEpoch { moves, ..first }.moved()] {
+        for old in [forwarded, SlotEpoch { moves, ..first }.moved()] {
             assert!(old < SlotEpoch::taken(5, high) && old < SlotEpoch::taken(6, low));
         }
     }

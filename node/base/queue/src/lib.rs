@@ -11,11 +11,11 @@
 //!
 //! Tested with loom: `cargo loom`.
 
-mod bell;
 mod ring;
+mod wake_flag;
 
-pub use bell::WakeFlag;
 pub use ring::{Consumer, Producer, ring};
+pub use wake_flag::WakeFlag;
 
 #[cfg(loom)]
 pub(crate) mod sync {

@@ -4,7 +4,7 @@ use super::{Accepted, BusEvent};
 use bytes::{Buf, Bytes, BytesMut};
 use holdfast_cluster_bus::LinkId;
 use holdfast_cluster_bus::wire::{DropReason, frame_len};
-use holdfast_executor::seam::CountedBytes;
+use holdfast_executor::mailbox::CountedBytes;
 #[cfg(not(madsim))]
 use holdfast_net::listen::{BACKLOG, listen_tcp};
 use holdfast_net::tls::peer::{PeerStream, set_low_latency};

@@ -28,7 +28,7 @@ use holdfast_cluster_bus::bus::TICK_MS;
 use holdfast_cluster_bus::wire::{DropReason, MessageType, type_of};
 use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now};
 use holdfast_executor::config::plain_text;
-use holdfast_executor::seam::LinkBytes;
+use holdfast_executor::mailbox::LinkBytes;
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use holdfast_net::listen::is_absent;
 use holdfast_net::tls::Tls;
@@ -722,7 +722,7 @@ fn now_since(started: Moment) -> Now {
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
-    use holdfast_cluster_bus::{DownReason, ShardTruth};
+    use holdfast_cluster_bus::{CommittedShard, DownReason};
     use holdfast_ids::ShardRole;
     use holdfast_raft_log::disk::{Crash, MemDisk};
     use std::path::Path;
@@ -761,7 +761,7 @@ mod tests {
     /// does not block.
     async fn leads(node: &mut BusNode) {
         let now = node.now();
-        let truth = ShardTruth {
+        let truth = CommittedShard {
             // The node may have just joined this shard.
             shard: ShardId([7; 20]),
             role: ShardRole::Primary,

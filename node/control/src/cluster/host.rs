@@ -30,16 +30,16 @@ use crate::migration::plain::{Claim, PlainMigration};
 use bytes::Bytes;
 use holdfast_cluster_bus::{Bus, BusConfig, Now};
 use holdfast_executor::config::{Config, is_plain};
-use holdfast_executor::following::StreamFacts;
+use holdfast_executor::mailbox::{
+    ClientInfo, DeferredToken, ExecutorGone, ExecutorHandle, ToExecutor,
+};
 use holdfast_executor::requests::{
     AdoptPlainImport, Ask, CountLinkBytes, EndTakeoverPause, FollowInCluster, LeadInCluster,
     LookForSetslot, LoseSlots, PauseForTakeover, ResumeSlots, SendOnImport, SendSetslot,
     ShowStreamIn,
 };
 use holdfast_executor::routing::Routing;
-use holdfast_executor::seam::{
-    ClientInfo, DeferredToken, ExecutorGone, ExecutorHandle, ToExecutor,
-};
+use holdfast_executor::upstream::StreamFacts;
 use holdfast_ids::{JobId, NodeId};
 use holdfast_net::tls::Tls;
 use holdfast_raft_log::disk::Disk;
@@ -242,7 +242,7 @@ impl ClusterHost {
         let mut host = ClusterHost::over(node, ctl, executor, port);
         let link_bytes = host.node.link_bytes.clone();
         host.request(CountLinkBytes(link_bytes));
-        host.watch_stream_anew();
+        host.watch_stream_again();
         Ok(host)
     }
 
@@ -278,7 +278,7 @@ impl ClusterHost {
     }
 
     /// Resets the replication state, which no longer describes this node's data.
-    fn watch_stream_anew(&mut self) {
+    fn watch_stream_again(&mut self) {
         self.stream = StreamNews::default();
         let facts = self.stream.facts.clone();
         self.request(ShowStreamIn(facts));
@@ -602,7 +602,7 @@ impl ClusterHost {
                     let follow = FollowInCluster(host, port, is_foreign);
                     self.follow.push_back(ToExecutor::request(follow));
                     if is_foreign {
-                        self.watch_stream_anew();
+                        self.watch_stream_again();
                     }
                 }
                 BusOutput::Lead { drop_data } => {
@@ -611,7 +611,7 @@ impl ClusterHost {
                         .push_back(ToExecutor::request(LeadInCluster(drop_data)));
                     // Discard any stale follow request that is still queued.
                     self.follow.clear();
-                    self.watch_stream_anew();
+                    self.watch_stream_again();
                 }
                 BusOutput::PauseWrites { pause, for_ms } => {
                     let paused = self.paused_in.clone();
@@ -690,7 +690,7 @@ mod tests {
     use crate::cluster::AsyncShard;
     use holdfast_cluster_bus::Reach;
     use holdfast_executor::executor::ConnId;
-    use holdfast_executor::seam::{ExecutorInbox, Wake, executor_queue};
+    use holdfast_executor::mailbox::{ExecutorInbox, Wake, executor_queue};
     use holdfast_raft_log::disk::MemDisk;
     use holdfast_resp::Proto;
     use std::path::Path;

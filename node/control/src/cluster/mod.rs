@@ -25,7 +25,7 @@ mod table;
 pub use changes::own_slots;
 pub use command::{Call, ClusterCtl, ClusterOptions, Completed, EndpointType, Outcome};
 #[cfg(madsim)]
-pub use holdfast_cluster_bus::plant;
+pub use holdfast_cluster_bus::inject;
 #[cfg(madsim)]
 pub(crate) use host::listen_port;
 pub use host::{ClusterHost, HostEvent, LookedUp, bus_config, cluster_options};

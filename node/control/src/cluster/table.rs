@@ -84,7 +84,7 @@ fn table(
     let failed = nodes.iter().filter(|node| node.failed && !node.myself);
     routing.failed = failed.map(|node| node.id).collect();
     routing.state_ok = bus.serves();
-    routing.is_well = bus.is_well();
+    routing.is_healthy = bus.is_healthy();
     routing.is_in_minority = bus.down_reason() == Some(DownReason::Minority);
     routing.reads_when_down = options.reads_when_down;
     routing.pubsubshard_when_down = options.pubsubshard_when_down;

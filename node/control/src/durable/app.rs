@@ -1,18 +1,18 @@
 //! The Raft state machine of a data node. The shard's state lives in the executor, and this module
 //! passes log entries and snapshots to and from it.
 
+use super::changes::News;
 use super::exec::payload_bytes;
 use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
-use super::news::News;
 use super::snapshot::SnapshotStep;
 use holdfast_engine::{ApplyState, Engine};
 use holdfast_executor::executor::Executor;
+use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,
     DropState, HashWith, InstallState, NewEngine, StepShardSnapshot,
 };
-use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::{Disk, is_full};
 use holdfast_raft_log::{
@@ -514,7 +514,7 @@ mod tests {
     use super::*;
     use crate::durable::exec::AppliedBatch;
     use bytes::Bytes;
-    use holdfast_executor::seam::{ToExecutor, Wake, executor_queue};
+    use holdfast_executor::mailbox::{ToExecutor, Wake, executor_queue};
     use holdfast_raft_log::disk::MemDisk;
 
     const ME: MemberId = MemberId([1; 20]);

@@ -2,12 +2,12 @@
 //!
 //! - [`app`]: the interface through which the log accesses the executor and engine.
 //! - [`load`]: loads a snapshot file into a fresh engine.
-//! - [`news`]: notifies the control loop of changes to the replicated state.
+//! - [`changes`]: notifies the control loop of changes to the replicated state.
 //! - [`waiters`]: tracks tasks that wait for a slot record to be applied.
 
 pub mod app;
+pub mod changes;
 pub mod load;
-pub mod news;
 pub mod waiters;
 
 pub use holdfast_executor::durable::{exec, journal, snapshot};

@@ -4,7 +4,7 @@
 use crate::migration::held;
 use crate::requests::outcomes::Outcome;
 use holdfast_cluster_bus::SlotClaim;
-use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
+use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotSet};
 use holdfast_slot_migration::{Aside, ShardSlots};
 use std::collections::{BTreeMap, BTreeSet};

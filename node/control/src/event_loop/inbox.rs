@@ -2,7 +2,7 @@
 //! blocked.
 
 use super::messages::reply;
-use holdfast_executor::seam::{ControlInbox, ExecutorHandle, TO_CONTROL_MAX, ToControl};
+use holdfast_executor::mailbox::{ControlInbox, ExecutorHandle, TO_CONTROL_MAX, ToControl};
 use holdfast_executor::texts::LOADING;
 use holdfast_resp::write;
 use std::collections::VecDeque;
@@ -112,7 +112,7 @@ mod tests {
     use bytes::Bytes;
     use holdfast_cluster_bus::Reach;
     use holdfast_executor::executor::ConnId;
-    use holdfast_executor::seam::{
+    use holdfast_executor::mailbox::{
         ClientInfo, DeferredToken, ToExecutor, Wake, control_queue, executor_queue,
     };
     use holdfast_resp::Proto;

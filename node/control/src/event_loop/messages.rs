@@ -12,7 +12,9 @@ use crate::migration::jobs::Migration;
 use crate::migration::peer::Credentials;
 use crate::migration::plain::PlainMigration;
 use bytes::Bytes;
-use holdfast_executor::seam::{ClientInfo, DeferredToken, ExecutorHandle, ToControl, ToExecutor};
+use holdfast_executor::mailbox::{
+    ClientInfo, DeferredToken, ExecutorHandle, ToControl, ToExecutor,
+};
 use holdfast_raft_log::spawn;
 use std::sync::Arc;
 
@@ -220,8 +222,8 @@ impl Control {
         if let Some(links) = &self.links {
             links.on_config(&self.config);
         }
-        if let Some(passing) = &self.server.passing {
-            passing.on_config(&self.config);
+        if let Some(forwarding) = &self.server.forwarding {
+            forwarding.on_config(&self.config);
         }
         self.watchdog
             .limit

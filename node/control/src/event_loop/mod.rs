@@ -21,7 +21,7 @@ pub(crate) mod slot_ownership;
 
 use crate::bus::{BusEvent, BusStartError};
 use crate::cluster::{AsyncShard, ClusterHost, HostEvent};
-use crate::durable::news::News;
+use crate::durable::changes::News;
 use crate::leadership::handover::Handover;
 use crate::leadership::role::OwnRole;
 use crate::leadership::watchdog::{self, Watchdog};
@@ -39,8 +39,10 @@ use crate::sync_files::SyncFiles;
 use committed_slots::{CommittedSlots, ShardReport};
 use holdfast_cluster_bus::Bus;
 use holdfast_executor::config::Config;
+use holdfast_executor::mailbox::{
+    ControlInbox, ExecutorGone, ExecutorHandle, ToControl, ToExecutor,
+};
 use holdfast_executor::requests::FollowSuccessor;
-use holdfast_executor::seam::{ControlInbox, ExecutorGone, ExecutorHandle, ToControl, ToExecutor};
 use holdfast_ids::{SLOTS, ShardId};
 use holdfast_net::tls::Tls;
 use holdfast_raft_log as raft;
@@ -470,8 +472,8 @@ async fn next_host_event(host: &mut Option<ClusterHost>) -> HostEvent {
 mod tests {
     use super::*;
     use crate::sync_files::{Kept, Pieces};
+    use holdfast_executor::mailbox::{Wake, control_queue, executor_queue};
     use holdfast_executor::persist::{LoadRequest, RdbIn};
-    use holdfast_executor::seam::{Wake, control_queue, executor_queue};
     use holdfast_ids::NodeId;
     use holdfast_raft_log::disk::MemDisk;
     use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //! and the log releases slots that other nodes have claimed on the bus.
 
 use super::Control;
-use crate::durable::news::Changes;
+use crate::durable::changes::Changes;
 use crate::migration::held;
 use crate::migration::plain::{BusRequest, Claim, PlainMigration};
 use holdfast_executor::requests::SettleSlots;
@@ -165,7 +165,7 @@ impl Control {
             return;
         };
         let bus = &host.node.bus;
-        let claims = match holdfast_raft_log::planted::planted("newer_claims_ignored") {
+        let claims = match holdfast_raft_log::injected_bugs::injected("newer_claims_ignored") {
             true => Vec::new(),
             false => bus.claims_over_ours(),
         };

@@ -1,19 +1,19 @@
 //! Establishes the links that forward client commands to a primary and carry its replies back. The
-//! protocol on these links belongs to the executor ([`holdfast_executor::passing`]).
+//! protocol on these links belongs to the executor ([`holdfast_executor::forwarding`]).
 
 #[cfg(not(madsim))]
-mod made;
+mod connect;
 #[cfg(madsim)]
 mod simulated;
 
 #[cfg(not(madsim))]
-pub use made::{Ends, Made};
+pub use connect::{Ends, Made};
 
 use crate::membership::NodeLinks;
 use holdfast_executor::config::Config;
-use holdfast_executor::passing::{LinkId, ShardView};
+use holdfast_executor::forwarding::{LinkId, ShardView};
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{SetLogsView, SetShardView};
-use holdfast_executor::seam::ExecutorHandle;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Carried, Group, RaftServer};
 use std::io;
@@ -72,16 +72,16 @@ impl Nodes {
     }
 }
 
-pub struct Passing {
+pub struct Forwarding {
     nodes: Nodes,
 }
 
-impl Passing {
+impl Forwarding {
     /// Configures which incoming links are accepted. A durable server always accepts forwarding
     /// links, and a cluster node only with `cluster-pass-on`. A cluster node always accepts links
     /// for fanned-out commands.
     pub fn on_config(&self, config: &Config) {
-        let takes = !config.yes("cluster-enabled") || config.passes_on();
+        let takes = !config.yes("cluster-enabled") || config.forwards_commands();
         self.nodes.server.take_clients(takes);
         if config.yes("cluster-enabled") {
             self.nodes.server.take_cluster();

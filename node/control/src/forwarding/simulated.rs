@@ -7,11 +7,11 @@
 //!
 //! A frame of length 0 is a heartbeat.
 
-use super::{Nodes, Passing};
+use super::{Forwarding, Nodes};
 use crate::membership::NodeLinks;
-use holdfast_executor::passing::{FromLinks, LinkId, ToLinks};
+use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
+use holdfast_executor::mailbox::{CountedBytes, ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_executor::requests::SetLinks;
-use holdfast_executor::seam::{CountedBytes, ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Carried, Group, RaftServer, ticks};
 use std::collections::BTreeMap;
@@ -39,9 +39,9 @@ const WRITE: usize = 64 << 10;
 /// Maximum frame payload. Larger chunks are split into several frames.
 const PART_MAX: usize = 1 << 30;
 
-impl Passing {
+impl Forwarding {
     /// Gives the executor a queue to the links, and accepts incoming links from `server`.
-    pub fn start(executor: ExecutorHandle, server: RaftServer, links: NodeLinks) -> Passing {
+    pub fn start(executor: ExecutorHandle, server: RaftServer, links: NodeLinks) -> Forwarding {
         let clients = server.clients();
         let nodes = Nodes::new(server, links);
         let driver = Driver {
@@ -51,7 +51,7 @@ impl Passing {
             accepted: 0,
         };
         tokio::spawn(driver.run(clients));
-        Passing { nodes }
+        Forwarding { nodes }
     }
 }
 
@@ -153,7 +153,7 @@ async fn serve(
     executor: &ExecutorHandle,
     silence: Duration,
 ) {
-    let open = ToExecutor::Passing(FromLinks::Open { link });
+    let open = ToExecutor::Forwarding(FromLinks::Open { link });
     if executor.send(open).await.is_err() {
         return;
     }
@@ -171,7 +171,7 @@ async fn serve(
 /// Notifies the executor that a link was lost, unless the executor closed it.
 async fn lose(link: LinkId, pieces: &mpsc::UnboundedReceiver<Piece>, executor: &ExecutorHandle) {
     if !pieces.is_closed() {
-        let lost = ToExecutor::Passing(FromLinks::Lost { link });
+        let lost = ToExecutor::Forwarding(FromLinks::Lost { link });
         // Fails only if the executor has exited, in which case the process is ending.
         let _ = executor.send(lost).await;
     }
@@ -243,7 +243,7 @@ async fn read(
         looks = 0;
         let bytes = frames.open(&buffer[..len]);
         if !bytes.is_empty() {
-            let news = ToExecutor::Passing(FromLinks::Bytes { link, bytes });
+            let news = ToExecutor::Forwarding(FromLinks::Bytes { link, bytes });
             let told = executor.send(news).await;
             told.map_err(|ExecutorGone| io::Error::other("the executor has ended"))?;
         }

@@ -3,8 +3,8 @@
 use crate::event_loop::messages::reply;
 use crate::event_loop::{Control, HANDOVER_LIMIT};
 use crate::requests::quorum;
+use holdfast_executor::mailbox::DeferredToken;
 use holdfast_executor::requests::EndHandOver;
-use holdfast_executor::seam::DeferredToken;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{ChangeError, Condition, Group};
 use std::pin::pin;

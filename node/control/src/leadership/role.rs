@@ -4,7 +4,7 @@
 use crate::event_loop::committed_slots::ShardReport;
 use crate::event_loop::{Control, ControlError};
 use crate::membership::member::MemberEvent;
-use holdfast_cluster_bus::ShardTruth;
+use holdfast_cluster_bus::CommittedShard;
 use holdfast_ids::{NodeId, ShardId, ShardRole};
 use holdfast_raft_log::{Group, Leadership, Role, spawn};
 use std::sync::atomic::Ordering;
@@ -299,7 +299,7 @@ impl Control {
             node.bus.set_lines(group.lines());
         }
         let now = node.now();
-        let truth = ShardTruth {
+        let truth = CommittedShard {
             shard,
             role,
             primary,

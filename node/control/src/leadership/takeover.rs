@@ -32,9 +32,9 @@ use crate::durable::waiters::Waiters;
 use crate::migration::directory::SharedDirectory;
 use crate::migration::peer::{CONNECT_LIMIT, Credentials, connect, read_reply};
 use crate::requests::quorum::COMMIT_LIMIT;
-use holdfast_executor::following::{PausedPrimary, StreamStart};
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{FollowByLog, MaySucceedPrimary, SucceedPrimary};
-use holdfast_executor::seam::ExecutorHandle;
+use holdfast_executor::upstream::{PausedPrimary, StreamStart};
 use holdfast_ids::{NodeId, SlotRanges};
 use holdfast_net::tls::Link;
 use holdfast_net::tls::peer::PeerStream;
@@ -365,7 +365,7 @@ impl OldPrimary {
 
     /// Renews the pause over a new connection, since a late reply may still arrive on the current
     /// one.
-    async fn pause_anew(&mut self) -> Result<(), String> {
+    async fn pause_again(&mut self) -> Result<(), String> {
         let (host, port) = self.place.clone();
         let (credentials, pause) = (self.credentials.clone(), self.pause);
         *self = OldPrimary::connect(&host, port, &credentials).await?;
@@ -442,7 +442,7 @@ impl OldPrimary {
                 sleep(RENEWAL).await;
                 // The old primary may be blocked on its disk, unable to answer yet still accepting
                 // writes.
-                paused = self.pause_anew().await;
+                paused = self.pause_again().await;
             }
         };
         if timeout(HANDOFF_TIMEOUT, released).await.is_err() {
@@ -534,7 +534,7 @@ impl NodeEntry {
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
-    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;

@@ -7,8 +7,8 @@
 //!
 //! Conversely, the executor must not keep serving indefinitely while the control loop is stalled.
 
+use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_executor::routing::Routing;
-use holdfast_executor::seam::{ExecutorGone, ExecutorHandle, ToExecutor};
 use holdfast_raft_log::ticks;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -130,7 +130,7 @@ pub async fn stand_down(
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
-    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
     use holdfast_ids::NodeId;
 
     #[tokio::test]

@@ -23,7 +23,7 @@ use crate::migration::peer::{Credentials, call_shard};
 use crate::requests::has_failed;
 use crate::requests::quorum::{self, Completion};
 use bytes::Bytes;
-use holdfast_executor::seam::DeferredToken;
+use holdfast_executor::mailbox::DeferredToken;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::Group;
 use std::collections::BTreeMap;

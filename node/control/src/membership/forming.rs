@@ -13,7 +13,7 @@ mod replacing;
 
 use crate::cluster::{ShardRequest, Token, own_slots};
 use crate::event_loop::Control;
-use crate::forwarding::Passing;
+use crate::forwarding::Forwarding;
 use crate::sentinel::Sentinel;
 use holdfast_cluster_bus::{Bus, Membership, NodeView};
 use holdfast_executor::config::durable_nodes::{self, NodePlace};
@@ -266,7 +266,7 @@ pub(crate) struct DurableServer {
     /// Set on a node of a durable server.
     pub forming: Option<Forming>,
     /// On a node of a durable server, forwards client commands to the primary.
-    pub passing: Option<Passing>,
+    pub forwarding: Option<Forwarding>,
     /// Set on a node of a durable server that has a `sentinel-port`.
     pub sentinel: Option<Sentinel>,
 }
@@ -284,8 +284,8 @@ impl Control {
         }
         let Some(host) = &self.host else { return };
         let group = self.server_group();
-        if let Some(passing) = &self.server.passing {
-            passing.on_group(group);
+        if let Some(forwarding) = &self.server.forwarding {
+            forwarding.on_group(group);
         }
         if let Some(sentinel) = &self.server.sentinel {
             sentinel.show(&host.node.bus, group);

@@ -4,16 +4,16 @@
 use super::id_files;
 use super::witness_records;
 use crate::durable::app::{Coming, Shard, ShardApp};
+use crate::durable::changes::News;
 use crate::durable::journal::{GroupCell, QuorumJournal};
-use crate::durable::news::News;
+use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     Banish, EndLogRead, EndScriptOfOtherLeadership, EndScriptOfReplica, EnterShard, NoteFailedLog,
     TakeLeadership,
 };
-use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::{Disk, GONE};
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{
     ChangeError, Condition, Group, GroupConfig, Leadership, NoApp, RaftServer, Role, Skipped,
     StartError, spawn, ticks,
@@ -206,7 +206,7 @@ impl Context {
     ) -> Result<GroupConfig, StartError> {
         let dir = self.dir(shard);
         let known = holdfast_raft_log::identity_of(&*self.disk, &dir).await?;
-        let me = known.unwrap_or_else(|| match planted("identity_reused") {
+        let me = known.unwrap_or_else(|| match injected("identity_reused") {
             true => MemberId(self.name.0),
             false => MemberId(rand::random()),
         });
@@ -434,7 +434,7 @@ impl Context {
     /// Creates a context that is not connected to an executor or control loop.
     pub fn alone(disk: &holdfast_raft_log::disk::MemDisk, server: &RaftServer) -> Context {
         let (executor, _) =
-            holdfast_executor::seam::executor_queue(holdfast_executor::seam::Wake::Channel);
+            holdfast_executor::mailbox::executor_queue(holdfast_executor::mailbox::Wake::Channel);
         let (events, _) = mpsc::channel(1);
         Context {
             name: NodeId([9; 20]),

@@ -10,7 +10,7 @@ use holdfast_executor::executor::{Login, SharedLogins};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_net::tls::peer::set_low_latency;
 use holdfast_net::tls::{Link, Tls};
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{Admission, Credentials, Dialing, Links, Place};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -123,7 +123,7 @@ impl NodeLinks {
         });
         let mut places: BTreeMap<NodeId, Vec<Place>> = places.collect();
         let mut known = self.lock();
-        if planted("addresses_kept") {
+        if injected("addresses_kept") {
             places.append(&mut known.places);
         }
         known.places = places;

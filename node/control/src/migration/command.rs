@@ -8,9 +8,9 @@
 use super::peer::{Credentials, connect_from_any, read_reply};
 use super::sockets::{KEPT_FOR, Sockets};
 use bytes::Bytes;
-use holdfast_executor::migrate::command::{Dumped, Hindrance, Migrate};
+use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle};
+use holdfast_executor::migrate::command::{Dumped, Migrate, MigrateFailure};
 use holdfast_executor::requests::{CollectKeys, FinishMigrate, NoteSockets};
-use holdfast_executor::seam::{DeferredToken, ExecutorHandle};
 use holdfast_net::tls::Link;
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_resp::reply::Reply;
@@ -48,15 +48,15 @@ pub async fn run(
                 let dumped = executor.run(collect).await;
                 match dumped {
                     // The pause is temporary, so retry without a limit.
-                    Ok(Err(Hindrance::Paused)) => {}
-                    Ok(Err(Hindrance::NotLeading)) if tries < LEASE_TRIES => tries += 1,
+                    Ok(Err(MigrateFailure::Paused)) => {}
+                    Ok(Err(MigrateFailure::NotLeading)) if tries < LEASE_TRIES => tries += 1,
                     dumped => break dumped,
                 }
                 tokio::time::sleep(LEASE_WAIT).await;
             };
             match dumped {
                 Err(_) => return,
-                Ok(Err(Hindrance::Moved)) => {
+                Ok(Err(MigrateFailure::Moved)) => {
                     write::error(&mut answer, b"TRYAGAIN The keys have moved to another node");
                 }
                 Ok(Err(_)) => write::error(&mut answer, b"ERR This node has lost its leadership"),
@@ -241,7 +241,7 @@ async fn send_on(
 mod tests {
     use super::*;
     use holdfast_executor::executor::ConnId;
-    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
     use std::io::{ErrorKind, Read};
     use std::net::TcpListener;
 

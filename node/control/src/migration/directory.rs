@@ -227,7 +227,7 @@ mod tests {
                 owner,
             };
             let mut heard = bus::SlotClaims::default();
-            heard.hear(&[claim]);
+            heard.merge(&[claim]);
             let directory = Directory {
                 heard: [heard].into_iter().collect(),
                 ..Directory::default()

@@ -19,9 +19,9 @@ use crate::requests::quorum::{COMMIT_LIMIT, commit, outcome};
 use bytes::Bytes;
 use holdfast_cluster_bus as bus;
 pub use holdfast_executor::core::served::claimed;
+use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::migrate::held::{DropStep, Held, Reason};
 use holdfast_executor::requests::{AbortHeldExport, BeginHeldExport, DropForeign, StepHeldExport};
-use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
 use holdfast_raft_log::disk::{Disk, OpenMode};
 use holdfast_rdb::RdbVersion;
@@ -469,7 +469,7 @@ async fn write_file(
 mod tests {
     use super::super::directory::Peer;
     use super::*;
-    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
     use holdfast_raft_log::disk::MemDisk;
 
     /// Returns in-doubt keys and a context with an empty directory.

@@ -26,8 +26,8 @@ use super::link::{Link, LinkEvent};
 use super::peer::Credentials;
 use bytes::Bytes;
 pub use handle::Migration;
+use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle, ToExecutor};
 use holdfast_executor::requests::{Ask, ProposeSlots};
-use holdfast_executor::seam::{DeferredToken, ExecutorHandle, ToExecutor};
 use holdfast_ids::{JobId, NodeId, ShardId};
 use holdfast_resp::{Proto, write};
 use holdfast_shard::entry::Level;
@@ -454,7 +454,7 @@ mod tests {
     use super::*;
     use crate::migration::directory::{Directory, Peer};
     use holdfast_executor::executor::ConnId;
-    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
     use holdfast_ids::SlotRanges;
     use holdfast_slot_migration::{ShardSlots, SourceAction};
 

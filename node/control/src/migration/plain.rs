@@ -38,14 +38,14 @@ use super::link::{Link, LinkEvent};
 use super::peer::Credentials;
 use super::snapshot::pump;
 use bytes::Bytes;
+use holdfast_executor::mailbox::{DeferredToken, ExecutorHandle, ToExecutor};
 use holdfast_executor::migrate::plain::Dropping;
 use holdfast_executor::requests::{
     BeginExport, BeginPlainImport, CloseImport, DropPlainImport, EndExport, HearMigrations,
     PauseSlots, SendOnImport,
 };
-use holdfast_executor::seam::{DeferredToken, ExecutorHandle, ToExecutor};
 use holdfast_ids::{JobId, NodeId, SlotRanges};
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{Clock, Moment};
 use holdfast_resp::{Proto, write};
 use holdfast_slot_migration::{
@@ -699,7 +699,7 @@ impl Task {
             }
             SourceAction::BeginSnapshot => self.begin_snapshot(job).await,
             SourceAction::Send(message) => {
-                if message == LinkMessage::FailoverGranted && planted("claim_not_awaited") {
+                if message == LinkMessage::FailoverGranted && injected("claim_not_awaited") {
                     self.wish(BusRequest::Resume(job));
                 }
                 if let Some(running) = self.running.get(&job) {
@@ -843,7 +843,7 @@ async fn drop_keys(executor: &ExecutorHandle, job: JobId, message: String) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_executor::mailbox::{Wake, executor_queue};
 
     fn argv(line: &str) -> Vec<Bytes> {
         line.split(' ')

@@ -1,8 +1,8 @@
 //! Flow control for a job's snapshot: produces it only as fast as the link accepts it.
 
 use super::exec::{ExportStep, Flow};
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::StepExport;
-use holdfast_executor::seam::ExecutorHandle;
 use holdfast_ids::JobId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

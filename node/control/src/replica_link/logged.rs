@@ -5,11 +5,11 @@
 //! would end in another full synchronization.
 
 use super::{ACK_PERIOD, CHUNK_BYTES, End, LOG_POLL, Session, Step, outcome};
-use holdfast_executor::following::{StreamStart, Taken};
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::persist::RdbIn;
 use holdfast_executor::persist::load::SyncEnd;
 use holdfast_executor::requests::LogFilePiece;
-use holdfast_executor::seam::ExecutorHandle;
+use holdfast_executor::upstream::{StreamStart, Taken};
 use holdfast_net::tls::peer::PeerStream;
 use holdfast_resp::write;
 use tokio::io::AsyncReadExt;

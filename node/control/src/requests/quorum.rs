@@ -7,8 +7,8 @@ use crate::event_loop::close_in_time;
 use crate::membership::member::{Context, Member, join, until_elected};
 use crate::membership::witness_records;
 use crate::migration::exec::{PauseId, ShardStillNeeded};
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
-use holdfast_executor::seam::ExecutorHandle;
 use holdfast_ids::{NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log as raft;
 use holdfast_raft_log::{ChangeError, Group, Leadership, MemberStatus};
@@ -838,7 +838,7 @@ mod tests {
     #[tokio::test]
     async fn a_shard_is_handed_over_to_one_replica_at_a_time() {
         let (executor, inbox) =
-            holdfast_executor::seam::executor_queue(holdfast_executor::seam::Wake::Channel);
+            holdfast_executor::mailbox::executor_queue(holdfast_executor::mailbox::Wake::Channel);
         // With the inbox dropped, requests to the executor fail immediately.
         drop(inbox);
         let turn = Mutex::new(());

@@ -5,11 +5,11 @@
 //! executor is not involved, so the port also works on a witness (a voter that stores no keys) and
 //! during a long script.
 
-mod answers;
+mod commands;
 mod failover;
 mod view;
 
-use answers::{Client, Next};
+use commands::{Client, Next};
 use holdfast_cluster_bus::{Bus, Reach};
 use holdfast_executor::config::Config;
 #[cfg(not(madsim))]

@@ -1,4 +1,4 @@
-use super::answers::Client;
+use super::commands::Client;
 use super::view::{ClientRoute, Node, View};
 use super::*;
 use holdfast_resp::reply::{Reply, parse};

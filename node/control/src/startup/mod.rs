@@ -5,12 +5,12 @@ pub(crate) mod readiness;
 
 use crate::bus::CONF_MAX_BYTES;
 use crate::cluster::ClusterHost;
-use crate::durable::news::News;
+use crate::durable::changes::News;
 use crate::event_loop::committed_slots::{CommittedSlots, ShardReport};
 use crate::event_loop::settings::Settings;
 use crate::event_loop::slot_ownership::PlainMoves;
 use crate::event_loop::{Control, ControlError, Parts, RunningTasks};
-use crate::forwarding::Passing;
+use crate::forwarding::Forwarding;
 use crate::leadership::handover::Handover;
 use crate::leadership::role::OwnRole;
 use crate::leadership::watchdog::Watchdog;
@@ -267,13 +267,13 @@ impl Control {
             host.node.serve_shards(server.clone());
             let (to, taken) = (executor.clone(), server.clone());
             #[cfg(not(madsim))]
-            let passing = links_out.map(|out| Passing::start(to, taken, links.clone(), out));
+            let forwarding = links_out.map(|out| Forwarding::start(to, taken, links.clone(), out));
             #[cfg(madsim)]
-            let passing = Some(Passing::start(to, taken, links.clone()));
-            if let Some(passing) = &passing {
-                passing.on_config(&config);
+            let forwarding = Some(Forwarding::start(to, taken, links.clone()));
+            if let Some(forwarding) = &forwarding {
+                forwarding.on_config(&config);
             }
-            control.server.passing = passing;
+            control.server.forwarding = forwarding;
             if !settings.cluster {
                 control.server.forming = Forming::new(config.get("durable-nodes"));
                 let tls = &control.settings.credentials.tls;

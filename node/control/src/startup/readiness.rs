@@ -4,8 +4,8 @@
 //! Only then can the shards tolerate restarting the next node, so `PING` and the service manager
 //! notification wait until that point.
 
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_executor::requests::{BeginCatchingUp, EndCatchingUp};
-use holdfast_executor::seam::ExecutorHandle;
 use holdfast_raft_log::{Group, Leadership};
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -20,7 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// Fails if the executor has stopped.
-pub async fn hold(executor: &ExecutorHandle) -> Result<(), holdfast_executor::seam::ExecutorGone> {
+pub async fn hold(
+    executor: &ExecutorHandle,
+) -> Result<(), holdfast_executor::mailbox::ExecutorGone> {
     executor.begin_now(BeginCatchingUp()).await.map(drop)
 }
 

@@ -1,7 +1,7 @@
 //! Tests the replies of `CLUSTER` subcommands and the requests that they send to the shard.
 
 use bytes::Bytes;
-use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now, Reach, ShardTruth};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, CommittedShard, LinkId, NodesConf, Now, Reach};
 use holdfast_control::cluster::{
     AsyncShard, Call, ClusterCtl, ClusterOptions, EndpointType, Outcome, ShardControl, ShardError,
     ShardRequest, Token, last_known_routing, routing_of,
@@ -417,7 +417,7 @@ fn in_a_quorum_shard_the_log_decides() {
     assert_eq!(routing_of(&s.bus, &s.ctl.options).role, ShardRole::Replica);
     let shard = s.bus.my_shard();
     s.bus.set_self(
-        ShardTruth {
+        CommittedShard {
             shard,
             role: ShardRole::Primary,
             primary: None,
@@ -462,7 +462,7 @@ fn in_a_quorum_shard_the_log_decides() {
 
     let slots = SlotSet::from_ranges([(0, 99)]);
     s.bus.set_self(
-        ShardTruth {
+        CommittedShard {
             shard,
             role: ShardRole::Primary,
             primary: None,
@@ -509,7 +509,7 @@ fn delslots_on_a_replica_fails() {
     let mut s = setup();
     s.bus = bus(true);
     let shard = s.bus.my_shard();
-    let truth = |role, primary| ShardTruth {
+    let truth = |role, primary| CommittedShard {
         shard,
         role,
         primary,
@@ -784,7 +784,7 @@ fn primary_of_unknown_kind_is_pinged() {
 fn migrating_requires_contact_with_the_target() {
     let mut s = setup();
     s.bus = bus(true);
-    let truth = ShardTruth {
+    let truth = CommittedShard {
         shard: s.bus.my_shard(),
         role: ShardRole::Primary,
         primary: None,

@@ -17,7 +17,7 @@
 use crate::derived::States;
 use crate::effects::{Effects, KeyList};
 use crate::engine::Engine;
-use crate::planted::planted;
+use crate::injected::injected;
 use crate::slots::key_slot;
 use holdfast_ids::SlotSet;
 
@@ -183,7 +183,7 @@ impl Feed {
     /// Records that a key was modified or removed outside a command.
     #[inline]
     pub fn changed(&mut self, db: u16, key: &[u8]) {
-        if self.lists_keys() && !self.in_command && !planted("index_misses_expiry") {
+        if self.lists_keys() && !self.in_command && !injected("index_misses_expiry") {
             self.add_key(db, key, false);
         }
     }

@@ -11,7 +11,7 @@ use std::ops::Range;
 use holdfast_resp::write;
 
 use crate::events::{EventClass, EventList};
-use crate::planted::planted;
+use crate::injected::injected;
 
 /// Maximum capacity of the effect buffer that is retained between turns.
 const KEEP_BYTES: usize = 1 << 20;
@@ -516,7 +516,7 @@ impl Effects {
             self.bytes.splice(start..start, MULTI);
             // An omitted argument exactly at `start` belongs to the previous unit, because this
             // unit's first command starts with an array header.
-            let is_within = |at: usize| at > start || at == start && planted("long_word_moved");
+            let is_within = |at: usize| at > start || at == start && injected("long_word_moved");
             for omitted in self.omitted.iter_mut().filter(|o| is_within(o.at)) {
                 omitted.at += MULTI.len();
             }

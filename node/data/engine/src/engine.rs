@@ -12,6 +12,7 @@ use crate::catalog::Catalog;
 use crate::changes::Feed;
 use crate::events::EventClass;
 use crate::evict::{self, Eviction, Pool};
+use crate::injected::injected;
 use crate::keyspace::entry::{Entry, EntryMut, NEVER};
 use crate::keyspace::field_index;
 use crate::keyspace::hash::KeyHasher;
@@ -19,7 +20,6 @@ use crate::keyspace::slabs::Slabs;
 use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::keyspace::{Db, Place, place};
 use crate::load::LoadBatch;
-use crate::planted::planted;
 use crate::series_config::SeriesConfig;
 use crate::snapshot::Snapshots;
 use crate::spec::{Command, Flags};
@@ -469,7 +469,7 @@ impl Engine {
         };
         let writes = command.spec.flags.has(Flags::WRITE);
         self.snapshots.on_command(writes);
-        let is_missed = planted("index_misses_entry")
+        let is_missed = injected("index_misses_entry")
             && call.mode == Mode::Apply
             && call.now_ms.is_multiple_of(8);
         let lists_keys = self.feed.lists_keys() && !is_missed;

@@ -86,7 +86,7 @@ pub struct Progress<'a> {
     /// The current monotonic time.
     pub now_ms: u64,
     /// How long a client waits for a shard that has no primary.
-    pub patience_ms: u64,
+    pub time_limit_ms: u64,
 }
 
 /// The next action requested by a [`FanOut`].

@@ -79,12 +79,12 @@ mod evict;
 pub mod fanout;
 mod garbage;
 pub mod glob;
+mod injected;
 mod keyspace;
 mod load;
 pub mod lzf;
 mod maintenance;
 pub mod number;
-mod planted;
 mod prefetch;
 mod registry;
 pub mod rng;
@@ -113,14 +113,14 @@ pub use engine::{
 pub use events::{EventClass, EventList};
 pub use evict::{AccessNote, Eviction, EvictionRank};
 pub use garbage::Reaper;
+#[cfg(madsim)]
+pub use injected::inject;
 pub use keyspace::entry::STR_BYTES_MAX;
 pub use keyspace::terms::KeyFilter;
 pub use load::{
     KEYS_EFFECT, LoadBatch, LoadCounts, LoadError, LoadHead, LoadMode, Placer, ShowKey,
 };
 pub use maintenance::{KeyInfo, ValueInfo};
-#[cfg(madsim)]
-pub use planted::plant;
 pub use prefetch::Prefetch;
 pub use rng::Rng;
 pub use series_config::SeriesConfig;

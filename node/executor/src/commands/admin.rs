@@ -4,10 +4,10 @@ use super::rows::*;
 use crate::connection::ConnId;
 use crate::core::Ending;
 use crate::executor::Executor;
-use crate::following::Stage;
 use crate::listeners::blocking::{CopiesWanted, NOT_LOGGED};
 use crate::sessions::describe::client_for_log;
 use crate::upkeep::shutdown::ShutdownOptions;
+use crate::upstream::Stage;
 use holdfast_engine::number::parse_f64;
 use holdfast_resp::{parse_i64, write};
 
@@ -63,7 +63,7 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let replica = crate::path::leadership::role_name(ex) == "slave";
     let primary = super::info::primary_endpoint(ex);
     let is_unled = ex.core.shard.journal.leaderless_s().is_some();
-    let mut online = crate::followers::shown::replicas(&ex.core, &ex.followers);
+    let mut online = crate::replica_feed::listing::replicas(&ex.core, &ex.followers);
     online.retain(|replica| replica.state == "online");
     let upstream = ex.following.primary().map(|up| {
         let offset = match up.stage {

@@ -1,11 +1,11 @@
 //! Requests that a node of a durable server executes on behalf of its peers. See
-//! [`crate::passing::peers`].
+//! [`crate::forwarding::peers`].
 
 use super::client::{kill_clients, list_clients, unblock_client};
 use crate::connection::ConnId;
 use crate::executor::Executor;
-use crate::passing::frames::Invalid;
-use crate::passing::gather::Response;
+use crate::forwarding::frames::Invalid;
+use crate::forwarding::gather::Response;
 use holdfast_resp::{Limits, Parse, RequestParser};
 
 impl Executor {

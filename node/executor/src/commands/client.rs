@@ -1,7 +1,7 @@
 //! The `CLIENT` command and its subcommands.
 //!
 //! On a durable server, `LIST`, `KILL` and `UNBLOCK` include the results
-//! [gathered](crate::passing::gather) from the other nodes. Each node reports its own clients, so
+//! [gathered](crate::forwarding::gather) from the other nodes. Each node reports its own clients, so
 //! forwarded clients are excluded here.
 
 use super::client_filter::Filter;
@@ -78,7 +78,7 @@ fn client_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let gathered = ex.passing.take_gathered(id);
+    let gathered = ex.forwarding.take_gathered(id);
     let mut text = match list_clients(ex, id, argv, gathered.is_none()) {
         Ok(text) => text.into_bytes(),
         Err(text) => return ex.core.reply_error(id, &text),
@@ -109,7 +109,7 @@ pub(super) fn list_clients(
         // Hide killed clients, even if their sockets are still open.
         .filter(|c| filter.selects(ex, c) && c.close != Close::Now)
         .filter(|c| !(filter.skip_me == Some(true) && c.conn == id))
-        .filter(|c| with_forwarded || !c.is_guest())
+        .filter(|c| with_forwarded || !c.is_forwarded_client())
         .map(|c| {
             (
                 c.id,
@@ -133,7 +133,7 @@ fn kill_all(
         .conns
         .iter()
         .filter(|c| filter.selects(ex, c) && !(skip_me && c.conn == id) && c.close != Close::Now)
-        .filter(|c| with_forwarded || !c.is_guest())
+        .filter(|c| with_forwarded || !c.is_forwarded_client())
         .map(|c| c.conn)
         .collect();
     for other in &doomed {
@@ -151,7 +151,7 @@ fn kill_all(
 }
 
 fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let gathered = ex.passing.take_gathered(id);
+    let gathered = ex.forwarding.take_gathered(id);
     let killed = kill_clients(ex, id, argv, gathered.is_none());
     if gathered.is_some() {
         // Close the forwarded clients of nodes that did not respond. The results can be ignored:
@@ -175,9 +175,8 @@ pub(super) fn kill_clients(
 ) -> Result<u64, String> {
     if let [_, _, addr] = argv {
         let filter = Filter::of_address(addr);
-        let is_primary = |up: &crate::following::Upstream| {
-            format!("{}:{}", up.host, up.port).as_bytes() == *addr
-        };
+        let is_primary =
+            |up: &crate::upstream::Upstream| format!("{}:{}", up.host, up.port).as_bytes() == *addr;
         if ex.following.primary().is_some_and(is_primary) && ex.renew_link() {
             return Ok(1);
         }
@@ -268,7 +267,10 @@ fn client_durability(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let elsewhere = ex.passing.take_gathered(id).is_some_and(|it| it.count > 0);
+    let elsewhere = ex
+        .forwarding
+        .take_gathered(id)
+        .is_some_and(|it| it.count > 0);
     match unblock_client(ex, argv) {
         Ok(here) => write::int(ex.core.out(id), i64::from(here || elsewhere)),
         Err(text) => ex.core.reply_error(id, text),
@@ -291,7 +293,7 @@ pub(super) fn unblock_client(ex: &mut Executor, argv: &[&[u8]]) -> Result<bool, 
         .find(|c| c.id as i64 == n)
         .map(|c| c.conn);
     let done = target.is_some_and(|t| {
-        if ex.passing.unblock(&ex.core, t, error) {
+        if ex.forwarding.unblock(&ex.core, t, error) {
             true
         } else if error {
             ex.listeners

@@ -9,7 +9,7 @@ use crate::moves::keys::{slot_of, slot_to_flush};
 use crate::routing::Open;
 use holdfast_engine::key_slot;
 use holdfast_ids::SlotSet;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::{parse_i64, write};
 
 fn enabled(ex: &mut Executor, id: ConnId) -> bool {
@@ -100,7 +100,7 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         // `valkey-cli --cluster fix` assigns a half-migrated slot to the node that reports the most
         // keys. If that is this node, it adds the slot here and ignores the keys that have not
         // moved yet. Reporting zero makes it continue the migration instead.
-        true if is_manual_import(ex, slot) && !planted("coming_keys_counted") => 0,
+        true if is_manual_import(ex, slot) && !injected("coming_keys_counted") => 0,
         true => ex.core.engine.slot_count_in(db, slot),
         false => ex.core.engine.slot_len_in(db, slot),
     };

@@ -6,10 +6,10 @@ use super::rows::*;
 use crate::connection::{ConnId, Connection, State};
 use crate::durable::status;
 use crate::executor::Executor;
-use crate::followers::shown::Listed;
-use crate::following::{Stage, Upstream};
 use crate::path::leadership::role_name;
-use crate::persist::log::LogState;
+use crate::persist::aof::LogState;
+use crate::replica_feed::listing::Listed;
+use crate::upstream::{Stage, Upstream};
 use holdfast_engine::boxed;
 use holdfast_engine::catalog::Kind;
 use holdfast_resp::write;
@@ -382,7 +382,7 @@ fn clients(ex: &Executor, out: &mut String) {
             .core
             .conns
             .iter()
-            .filter(|c| !c.role.is_replica() && !c.is_guest())
+            .filter(|c| !c.role.is_replica() && !c.is_forwarded_client())
             .count(),
         "cluster_connections" = 2 * nodes.saturating_sub(1),
         "maxclients" = ex.core.settings.maxclients,
@@ -782,7 +782,7 @@ fn replication(ex: &Executor, out: &mut String) {
     // List servers outside a durable shard as `follower`, because Sentinel reconfigures anything
     // listed as `slave`. It would promote such a server when the shard changes leader, and make it
     // replicate the shard again after clients have moved back to it.
-    let replicas = crate::followers::shown::replicas(&ex.core, &ex.followers);
+    let replicas = crate::replica_feed::listing::replicas(&ex.core, &ex.followers);
     let (outside, members): (Vec<&Listed>, Vec<&Listed>) =
         replicas.iter().partition(|replica| replica.is_outside);
     lines!(out, "connected_slaves" = members.len(),);
@@ -834,7 +834,7 @@ fn cluster(ex: &Executor, out: &mut String) {
 }
 
 fn keyspace(ex: &Executor, out: &mut String) {
-    if let Some(lines) = ex.passing.peers.primary_keyspace(&ex.core) {
+    if let Some(lines) = ex.forwarding.peers.primary_keyspace(&ex.core) {
         return out.push_str(lines);
     }
     for db in 0..ex.core.settings.databases {

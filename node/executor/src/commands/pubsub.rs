@@ -98,7 +98,7 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
     let receivers =
         ex.listeners
             .channels
-            .publish(&mut ex.core, &mut ex.passing, argv[1], argv[2], sharded);
+            .publish(&mut ex.core, &mut ex.forwarding, argv[1], argv[2], sharded);
     if !ex.core.settings.mode.is_cluster()
         && !ex.core.settings.mode.is_durable()
         && !ex.core.follows()
@@ -106,7 +106,7 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate_message(db, argv);
     }
-    let peers = ex.passing.peers.counts();
+    let peers = ex.forwarding.peers.counts();
     let elsewhere: usize = peers.map(|it| it.receivers(argv[1], sharded)).sum();
     write::int(ex.core.out(id), (receivers + elsewhere) as i64);
 }
@@ -121,7 +121,11 @@ fn spublish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 /// Returns the channels or patterns that have subscribers on any node and satisfy `is_wanted`.
 fn subscribed(ex: &Executor, kind: Kind, is_wanted: impl Fn(&[u8]) -> bool) -> BTreeSet<&[u8]> {
-    let elsewhere = ex.passing.peers.counts().flat_map(|it| it.of(kind).keys());
+    let elsewhere = ex
+        .forwarding
+        .peers
+        .counts()
+        .flat_map(|it| it.of(kind).keys());
     let all = ex.listeners.channels.of(kind).keys().chain(elsewhere);
     all.map(|name| &name[..])
         .filter(|it| is_wanted(it))
@@ -145,7 +149,11 @@ fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind)
         .iter()
         .map(|n| {
             let here = ex.listeners.channels.of(kind).get(*n);
-            let elsewhere = ex.passing.peers.counts().map(|it| it.subscribers(kind, n));
+            let elsewhere = ex
+                .forwarding
+                .peers
+                .counts()
+                .map(|it| it.subscribers(kind, n));
             here.map_or(0, BTreeSet::len) + elsewhere.sum::<usize>()
         })
         .collect();

@@ -4,8 +4,8 @@
 use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
-use crate::following::logged::no_slots_refusal;
 use crate::sessions::describe::client_for_log;
+use crate::upstream::logged::no_slots_refusal;
 use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
 use holdfast_resp::{parse_i64, write};

@@ -48,7 +48,7 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn unwatch(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     ex.listeners.watchers.unwatch(&mut ex.core, id);
-    ex.passing.end_watches(&mut ex.core, id);
+    ex.forwarding.end_watches(&mut ex.core, id);
     write::ok(ex.core.out(id));
 }
 

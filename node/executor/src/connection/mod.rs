@@ -4,20 +4,20 @@ pub(crate) mod activity;
 pub(crate) mod auth;
 pub(crate) mod batch;
 pub(crate) mod choices;
+pub(crate) mod deferred_transaction;
 pub(crate) mod dirty;
 pub(crate) mod flow;
-pub(crate) mod guest;
+pub(crate) mod forward_queue;
+pub(crate) mod forwarded_client;
+pub(crate) mod forwarding;
 pub(crate) mod held;
 pub(crate) mod id;
 pub(crate) mod identity;
-pub(crate) mod in_turn;
 pub(crate) mod input;
 pub(crate) mod large_argument;
 pub(crate) mod memory;
 pub(crate) mod options;
 pub(crate) mod output;
-pub(crate) mod passed;
-pub(crate) mod passing;
 pub(crate) mod query;
 pub(crate) mod replies;
 pub(crate) mod role;
@@ -32,11 +32,11 @@ pub use transaction::{Multi, Watched};
 
 use activity::Activity;
 use auth::Auth;
+use deferred_transaction::InTurn;
 use holdfast_cluster_bus::Reach;
 use holdfast_engine::{Type, Wakes};
 use holdfast_resp::Proto;
 use identity::Identity;
-use in_turn::InTurn;
 use input::Input;
 use options::{Options, ScriptDebug};
 use output::Output;
@@ -213,7 +213,7 @@ pub struct Connection {
     pub options: Options,
     pub(crate) role: Role,
     /// Forwarding state, if this client's commands are forwarded to or from another node.
-    pub(crate) passing: Option<Box<Side>>,
+    pub(crate) forwarding: Option<Box<Side>>,
     pub(crate) script_debug: ScriptDebug,
     pub transaction: Transaction,
     /// The `CLIENT TRACKING` options, if tracking is on.
@@ -260,7 +260,7 @@ impl Connection {
             reply: ReplyMode::On,
             options: Options::default(),
             role: Role::default(),
-            passing: None,
+            forwarding: None,
             script_debug: ScriptDebug::default(),
             transaction: Transaction::default(),
             tracking: None,
@@ -469,8 +469,8 @@ impl Connection {
     /// Returns whether the connection has too many held or outstanding replies. No further commands
     /// are executed for it until some are sent.
     pub fn is_full(&self) -> bool {
-        let passing = self.passing.as_deref();
+        let forwarding = self.forwarding.as_deref();
         self.out.held_len() >= HELD_PER_CONNECTION_MAX
-            || passing.is_some_and(|side| side.is_full(&self.out))
+            || forwarding.is_some_and(|side| side.is_full(&self.out))
     }
 }

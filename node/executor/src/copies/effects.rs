@@ -162,7 +162,7 @@ impl Executor {
     pub(crate) fn release_replies(&mut self) -> Option<Vec<ConnId>> {
         self.listeners
             .channels
-            .release_published(&mut self.core, &mut self.passing);
+            .release_published(&mut self.core, &mut self.forwarding);
         if self.core.holding.len() == 0 {
             return None;
         }

@@ -3,9 +3,9 @@
 use crate::core::files::LogOut;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::persist::log::LogState;
-use crate::persist::log::files::{log_dir, log_path};
-use crate::persist::log::rewrite::{Incr, base_request};
+use crate::persist::aof::LogState;
+use crate::persist::aof::files::{log_dir, log_path};
+use crate::persist::aof::rewrite::{Incr, base_request};
 use crate::persist::save::Keys;
 use crate::sinks::Piece;
 use holdfast_rdb::RdbVersion;

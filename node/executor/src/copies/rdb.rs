@@ -3,12 +3,12 @@
 
 use crate::durable::snapshot::{LOG_TOO_LONG, SnapshotStep};
 use crate::executor::Executor;
-use crate::following::SCRIPT_FIELD;
-use crate::following::cluster::open_slots_text;
-use crate::persist::log::LOG_END_FIELD;
+use crate::persist::aof::LOG_END_FIELD;
 use crate::persist::provenance::write_provenance;
 use crate::persist::save::{Keys, Saving, end_snapshot, is_full, write_sizes};
 use crate::persist::{SaveRequest, delay_us};
+use crate::upstream::SCRIPT_FIELD;
+use crate::upstream::cluster::open_slots_text;
 use holdfast_rdb::{RdbVersion, RdbWriter};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! messages to send after the reply.
 
 use crate::connection::ConnId;
-use crate::connection::in_turn::Depends;
+use crate::connection::deferred_transaction::Depends;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
 use crate::journal::JournalPos;

@@ -6,7 +6,7 @@ use crate::connection::{ConnId, Connection, DurabilityChoice};
 use crate::journal::JournalPos;
 use crate::texts::WRITE_LOST;
 use holdfast_engine::Command;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 
 impl Core {
     pub(crate) fn gate_reply(&mut self, id: ConnId, start: usize) {
@@ -67,7 +67,7 @@ impl Core {
             // key at all. Waiting for the latest position is correct in all of these cases.
             needs = needs.max(if gate.is_empty() { JournalPos(0) } else { last });
         }
-        if planted("query_before_commit") && spec.module_category == Some("search") {
+        if injected("query_before_commit") && spec.module_category == Some("search") {
             needs = JournalPos(0);
         }
         self.current.note_read(needs);

@@ -1,6 +1,5 @@
 //! [`Core`], the state shared by all parts of the executor.
 
-pub(crate) mod answers;
 pub(crate) mod commits;
 pub(crate) mod control;
 pub(crate) mod current;
@@ -15,6 +14,7 @@ pub(crate) mod logins;
 pub(crate) mod observer;
 pub(crate) mod pausing;
 pub(crate) mod postponed;
+pub(crate) mod replies;
 pub(crate) mod role;
 pub(crate) mod rounds;
 pub mod served;
@@ -238,7 +238,7 @@ impl Core {
     }
 
     /// Suspends a client until its reply arrives as a
-    /// [`ToExecutor::Reply`](crate::seam::ToExecutor) message.
+    /// [`ToExecutor::Reply`](crate::mailbox::ToExecutor) message.
     pub(crate) fn await_answer(&mut self, id: ConnId) -> DeferredToken {
         let seq = self.next_deferred;
         self.next_deferred += 1;

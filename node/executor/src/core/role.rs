@@ -151,7 +151,7 @@ impl Core {
     }
 
     /// Returns whether this node forwards most commands, being a non-leader in a durable server.
-    pub(crate) fn passes_on(&self) -> bool {
+    pub(crate) fn forwards_commands(&self) -> bool {
         self.settings.mode.is_durable_server() && !self.leads()
     }
 }

@@ -5,7 +5,7 @@ use crate::routing::Open;
 use holdfast_cluster_bus as bus;
 use holdfast_cluster_bus::SlotClaims;
 use holdfast_ids::SlotSet;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{Claimed, ShardSlots};
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl Served {
             return;
         };
         let mut owned = slots.owned().clone();
-        if planted("source_keeps_serving") {
+        if injected("source_keeps_serving") {
             let before = before.iter().flat_map(SlotSet::iter);
             before.for_each(|slot| {
                 owned.insert(slot);
@@ -44,7 +44,7 @@ impl Served {
         // Skip claims on slots that this shard does not own, which are the majority.
         let claims = claims.filter(|claim| slots.owned().intersects_run(claim.first, claim.last));
         for claimed in claims.flat_map(claimed) {
-            if planted("newer_claims_ignored") {
+            if injected("newer_claims_ignored") {
                 continue;
             }
             if owned.contains(claimed.slot) && slots.is_outranked_by(&claimed) {

@@ -2,7 +2,7 @@
 //! and become durable once they are committed.
 
 #[cfg(test)]
-use super::played::Group;
+use super::mock_group::Group;
 use super::{MIB, status};
 use crate::journal::{Journal, JournalPos, ReplicaView};
 use crate::texts::LOADING;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId};
 #[cfg(not(test))]
 use holdfast_raft_log::Group;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_raft_log::{
     Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role,
 };
@@ -204,7 +204,7 @@ impl QuorumJournal {
     /// Returns the highest log format level that all members support, and at least the current
     /// level.
     fn members_know(&self) -> Level {
-        if planted("level_raised_too_early") {
+        if injected("level_raised_too_early") {
             return self.replica.knows();
         }
         let (in_force, newest) = (self.replica.level(), self.replica.knows());
@@ -438,11 +438,11 @@ impl Journal for QuorumJournal {
     }
 
     fn gates_replies(&self) -> bool {
-        !planted("reply_before_commit")
+        !injected("reply_before_commit")
     }
 
     fn lease_valid(&self) -> bool {
-        if planted("read_without_lease") {
+        if injected("read_without_lease") {
             return true;
         }
         match (self.group.get(), self.replica.serving()) {
@@ -465,7 +465,7 @@ impl Journal for QuorumJournal {
     }
 
     fn round_done(&self) -> bool {
-        if planted("read_without_lease") {
+        if injected("read_without_lease") {
             return true;
         }
         match (self.group.get(), self.round) {

@@ -15,8 +15,8 @@ pub const MIB: usize = if cfg!(madsim) { 1 << 10 } else { 1 << 20 };
 
 pub mod exec;
 pub mod journal;
-pub mod modules;
 #[cfg(test)]
-pub(crate) mod played;
+pub(crate) mod mock_group;
+pub mod modules;
 pub mod snapshot;
 pub(crate) mod status;

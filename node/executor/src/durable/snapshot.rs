@@ -1,10 +1,10 @@
 //! Incremental snapshots of a durable shard, paced by the disk that they are written to.
 
 use crate::core::Core;
-use crate::following::Following;
 use crate::journal::JournalPos;
 use crate::persist::pressure::Pressure;
 use crate::persist::save::{is_full, write_sizes};
+use crate::upstream::Following;
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
 use holdfast_raft_log::EntryId;

@@ -1,13 +1,13 @@
 //! Runs [fan-outs](holdfast_engine::fanout) (requests sent to all shards), both for client commands
-//! and to distribute definitions to new shards. [`crate::passing::asking`] transports the requests.
+//! and to distribute definitions to new shards. [`crate::forwarding::asking`] transports the requests.
 
 pub(crate) mod layout;
 
-use crate::connection::guest::Session;
+use crate::connection::forwarded_client::Session;
 use crate::connection::{ConnId, State};
 use crate::core::Core;
-use crate::passing::frames::Choices;
-use crate::passing::lines::Passing;
+use crate::forwarding::frames::Choices;
+use crate::forwarding::links::Forwarding;
 use holdfast_engine::fanout::{Answer, FanOut, Next, Progress, Question, SPREAD};
 use holdfast_engine::{Call, Mode};
 use holdfast_ids::NodeId;
@@ -50,9 +50,9 @@ impl FanOuts {
     }
 
     /// Returns the monotonic time at which the fan-outs next need a turn.
-    pub fn deadline_ms(&self, passing: &Passing) -> Option<u64> {
+    pub fn deadline_ms(&self, forwarding: &Forwarding) -> Option<u64> {
         let due = self.running.values().map(|it| it.due_ms);
-        let at_once = passing.asking.has_answers().then_some(0);
+        let at_once = forwarding.asking.has_answers().then_some(0);
         due.chain(self.share_at_ms).chain(at_once).min()
     }
 
@@ -86,12 +86,12 @@ impl FanOuts {
     }
 
     /// Handles a new routing table.
-    pub fn on_routing(&mut self, core: &Core, passing: &mut Passing) {
+    pub fn on_routing(&mut self, core: &Core, forwarding: &mut Forwarding) {
         let Some(routing) = core.shard.routing.as_deref() else {
             return;
         };
         let is_gone = |it: &NodeId| routing.endpoint(it).is_none() || routing.failed.contains(it);
-        passing.stop_asking(is_gone, core.now.mono_ms());
+        forwarding.stop_asking(is_gone, core.now.mono_ms());
         self.running.values_mut().for_each(|it| it.due_ms = 0);
         if !core.engine.catalog.is_empty() {
             self.share_at_ms = Some(0);
@@ -134,12 +134,16 @@ impl FanOuts {
     }
 
     /// Advances all fan-outs that are due. Returns the completed replies.
-    pub fn advance(&mut self, core: &mut Core, passing: &mut Passing) -> Vec<(Waiter, Vec<u8>)> {
+    pub fn advance(
+        &mut self,
+        core: &mut Core,
+        forwarding: &mut Forwarding,
+    ) -> Vec<(Waiter, Vec<u8>)> {
         let now_ms = core.now.mono_ms();
         if self.share_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
             self.share(core);
         }
-        for ((number, at), answer) in passing.asking.take_answers() {
+        for ((number, at), answer) in forwarding.asking.take_answers() {
             if let Some(running) = self.running.get_mut(&number) {
                 (running.answers[at], running.due_ms) = (answer, 0);
             }
@@ -147,13 +151,13 @@ impl FanOuts {
         let due = self.running.iter().filter(|(_, it)| it.due_ms <= now_ms);
         let mut replies = Vec::new();
         for number in due.map(|(number, _)| *number).collect::<Vec<_>>() {
-            let Some(reply) = self.advance_one(core, passing, number) else {
+            let Some(reply) = self.advance_one(core, forwarding, number) else {
                 continue;
             };
             let Some(ended) = self.running.remove(&number) else {
                 continue;
             };
-            passing.give_up(number, ended.sessions.into_iter());
+            forwarding.give_up(number, ended.sessions.into_iter());
             match ended.waiter {
                 Some(waiter) => replies.push((waiter, reply)),
                 None if reply.starts_with(b"-") => self.share_again(now_ms + SHARE_AGAIN_MS),
@@ -167,7 +171,7 @@ impl FanOuts {
     fn advance_one(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         number: u64,
     ) -> Option<Vec<u8>> {
         let (running, routing) = (self.running.get_mut(&number)?, core.shard.routing.clone()?);
@@ -201,10 +205,12 @@ impl FanOuts {
                 answers: &mut running.answers,
                 reads_replicas: running.reads_replicas,
                 now_ms,
-                patience_ms: core.settings.durability_timeout_ms,
+                time_limit_ms: core.settings.durability_timeout_ms,
             };
             match (running.fan_out).advance(&mut core.engine, &mut call, progress) {
-                Next::Ask(questions) => running.ask(passing, number, questions, routing.me, now_ms),
+                Next::Ask(questions) => {
+                    running.ask(forwarding, number, questions, routing.me, now_ms)
+                }
                 Next::Wait(until_ms) => {
                     running.due_ms = until_ms;
                     return None;
@@ -218,16 +224,16 @@ impl FanOuts {
 impl Running {
     fn ask(
         &mut self,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         number: u64,
         questions: Vec<Question>,
         me: NodeId,
         now_ms: u64,
     ) {
-        passing.give_up(number, self.sessions.drain(..));
+        forwarding.give_up(number, self.sessions.drain(..));
         self.answers.clear();
         for (at, question) in questions.into_iter().enumerate() {
-            let asked = passing.ask((number, at), question, &self.choices, (me, now_ms));
+            let asked = forwarding.ask((number, at), question, &self.choices, (me, now_ms));
             self.sessions.extend(asked.ok());
             (self.answers).push(asked.map_or_else(Answer::Lost, |_| Answer::Awaited));
         }

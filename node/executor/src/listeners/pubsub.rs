@@ -6,9 +6,9 @@ use crate::connection::{ConnId, Connection, Subscriptions};
 use crate::core::Core;
 use crate::core::control::{LinkBytes, ToControl};
 use crate::core::observer::bytes_on_wire;
+use crate::forwarding::events::Event;
+use crate::forwarding::links::Forwarding;
 use crate::journal::JournalPos;
-use crate::passing::events::Event;
-use crate::passing::lines::Passing;
 use bytes::Bytes;
 use holdfast_engine::{EventClass, EventList, glob, key_slot};
 use holdfast_resp::write;
@@ -169,7 +169,7 @@ impl Channels {
     pub(crate) fn publish(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         channel: &[u8],
         message: &[u8],
         sharded: bool,
@@ -177,7 +177,7 @@ impl Channels {
         let behind = self.behind_unit(core).unwrap_or(FREE);
         let receivers = self.deliver(core, channel, message, sharded, behind);
         if core.settings.mode.has_bus() {
-            self.publish_to_nodes(core, passing, channel, message, sharded, behind.0);
+            self.publish_to_nodes(core, forwarding, channel, message, sharded, behind.0);
         }
         receivers
     }
@@ -198,7 +198,7 @@ impl Channels {
     /// Called when a client's transaction or script has ended. Gives its messages the same
     /// dependency as the command's reply.
     #[cold]
-    pub(crate) fn settle_messages(&mut self, core: &mut Core, passing: &mut Passing) {
+    pub(crate) fn settle_messages(&mut self, core: &mut Core, forwarding: &mut Forwarding) {
         self.is_open = false;
         let needs = core.current.depends().needs;
         let behind = match needs > core.shard.journal.durable() {
@@ -209,13 +209,13 @@ impl Channels {
         core.holding.settle_open(&mut core.conns, behind, now_ms);
         core.current.settle_pushes(behind);
         self.outgoing.settle(behind.0, now_ms);
-        self.release_published(core, passing);
+        self.release_published(core, forwarding);
     }
 
     fn publish_to_nodes(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         channel: &[u8],
         message: &[u8],
         sharded: bool,
@@ -232,13 +232,13 @@ impl Channels {
             sharded,
             counted: self.link_bytes.count(bytes),
         };
-        self.send_behind(core, passing, Message::Published(message), bytes, needs);
+        self.send_behind(core, forwarding, Message::Published(message), bytes, needs);
     }
 
     fn send_event_to_nodes(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         channel: &[u8],
         message: &[u8],
         needs: JournalPos,
@@ -246,22 +246,22 @@ impl Channels {
         let event = Event::new(channel, message);
         let bytes = size_of::<Waiting>() + event.bytes();
         if self.outgoing.bytes + bytes > EVENT_BYTES_MAX {
-            return passing.drop_event(core.now.mono_ms());
+            return forwarding.drop_event(core.now.mono_ms());
         }
-        self.send_behind(core, passing, Message::Event(event), bytes, needs);
+        self.send_behind(core, forwarding, Message::Event(event), bytes, needs);
     }
 
     /// Sends a message to other nodes, after those already queued and once `needs` is committed.
     fn send_behind(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         message: Message,
         bytes: usize,
         needs: JournalPos,
     ) {
         if self.outgoing.waiting.is_empty() && needs == JournalPos(0) {
-            return send_to_nodes(core, passing, message);
+            return send_to_nodes(core, forwarding, message);
         }
         let outgoing = &mut self.outgoing;
         outgoing.bytes += bytes;
@@ -274,13 +274,13 @@ impl Channels {
     }
 
     /// Sends the queued messages whose dependencies are now committed.
-    pub(crate) fn release_published(&mut self, core: &mut Core, passing: &mut Passing) {
+    pub(crate) fn release_published(&mut self, core: &mut Core, forwarding: &mut Forwarding) {
         if self.outgoing.waiting.is_empty() {
             return;
         }
         let durable = core.shard.journal.durable();
         while let Some(message) = self.outgoing.next(durable) {
-            send_to_nodes(core, passing, message);
+            send_to_nodes(core, forwarding, message);
         }
     }
 
@@ -342,7 +342,7 @@ impl Channels {
 
     /// Delivers the accumulated keyspace events to local subscribers and, on a durable server, to
     /// those of all nodes. Events of uncommitted writes are held as long as the writes' replies.
-    pub(crate) fn deliver_events(&mut self, core: &mut Core, passing: &mut Passing) {
+    pub(crate) fn deliver_events(&mut self, core: &mut Core, forwarding: &mut Forwarding) {
         if !core.fx.has_events() {
             return;
         }
@@ -358,28 +358,28 @@ impl Channels {
             }
         }
         let events = core.fx.take_events();
-        self.deliver_list(core, passing, &events, behind);
+        self.deliver_list(core, forwarding, &events, behind);
     }
 
     /// Delivers the keyspace events of a committed entry that another node executed.
     pub(crate) fn deliver_applied(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         events: &EventList,
     ) {
-        self.deliver_list(core, passing, events, FREE);
+        self.deliver_list(core, forwarding, events, FREE);
     }
 
     fn deliver_list(
         &mut self,
         core: &mut Core,
-        passing: &mut Passing,
+        forwarding: &mut Forwarding,
         events: &EventList,
         behind: (JournalPos, HeldKind),
     ) {
         let wanted = core.settings.events;
-        let is_sent = passing.sends_events();
+        let is_sent = forwarding.sends_events();
         let mut channel = Vec::new();
         for (db, event, key) in events.iter() {
             for (to, word, name, message) in [
@@ -392,7 +392,7 @@ impl Channels {
                     channel.extend_from_slice(name);
                     self.deliver(core, &channel, message, false, behind);
                     if is_sent {
-                        self.send_event_to_nodes(core, passing, &channel, message, behind.0);
+                        self.send_event_to_nodes(core, forwarding, &channel, message, behind.0);
                     }
                 }
             }
@@ -515,10 +515,10 @@ impl Outgoing {
     }
 }
 
-fn send_to_nodes(core: &mut Core, passing: &mut Passing, message: Message) {
+fn send_to_nodes(core: &mut Core, forwarding: &mut Forwarding, message: Message) {
     match message {
         Message::Published(message) => core.control.send(message),
-        Message::Event(event) => passing.send_event(&event, core.now.mono_ms()),
+        Message::Event(event) => forwarding.send_event(&event, core.now.mono_ms()),
     }
 }
 
@@ -551,7 +551,7 @@ mod tests {
         for _ in 0..3 {
             t.ex.listeners.channels.publish_to_nodes(
                 &mut t.ex.core,
-                &mut t.ex.passing,
+                &mut t.ex.forwarding,
                 b"c",
                 b"m",
                 false,
@@ -564,7 +564,7 @@ mod tests {
         t.ex.listeners.channels.outgoing.bytes = EVENT_BYTES_MAX;
         t.ex.listeners.channels.send_event_to_nodes(
             &mut t.ex.core,
-            &mut t.ex.passing,
+            &mut t.ex.forwarding,
             b"c",
             b"m",
             JournalPos(1),
@@ -572,7 +572,7 @@ mod tests {
         assert_eq!(t.ex.listeners.channels.outgoing.waiting.len(), 1);
         t.ex.listeners.channels.publish_to_nodes(
             &mut t.ex.core,
-            &mut t.ex.passing,
+            &mut t.ex.forwarding,
             b"c",
             b"m",
             false,

@@ -4,7 +4,7 @@
 use super::exec::{ExecMigrations, PauseId};
 use crate::core::Core;
 use crate::core::control::DeferredToken;
-use crate::following::Following;
+use crate::upstream::Following;
 use holdfast_engine::{Call, Engine, Mode, Outcome, key_slot};
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{Proto, parse_i64, reply};
@@ -117,7 +117,7 @@ pub struct Dumped {
 
 /// Why `MIGRATE` cannot send keys now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum MigrateFailure {
     /// This node has lost its leadership, or its lease has expired.
     NotLeading,
     /// Writes to the keys are paused. Another `MIGRATE` may be sending them.

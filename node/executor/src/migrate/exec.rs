@@ -10,9 +10,9 @@ use super::stream::{KeyForm, KeySink, Stream, tap_from};
 use crate::connection::{Close, ConnId, Connection};
 use crate::core::Core;
 use crate::core::control::DeferredToken;
-use crate::following::Following;
 use crate::persist::save::{is_full, keys_allowed_since};
 use crate::sinks::{Piece, Sink, SinkContext};
+use crate::upstream::Following;
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
 use holdfast_slot_migration::{

@@ -2,7 +2,7 @@
 //! another shard, are in doubt, or are not owned by this shard for some other reason.
 
 use crate::core::Core;
-use crate::following::Following;
+use crate::upstream::Following;
 use holdfast_engine::sha1::sha1;
 use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, ShardId, SlotRanges, SlotSet};

@@ -6,7 +6,7 @@ use crate::connection::output::HeldKind;
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::migrate::command::{Dumped, Hindrance, dump_keys, execute_own};
+use crate::migrate::command::{Dumped, MigrateFailure, dump_keys, execute_own};
 use crate::migrate::exec::{PauseId, have_moved};
 use crate::migrate::held::{DropStep, foreign_slots};
 use holdfast_engine::Mode;
@@ -34,15 +34,15 @@ impl Executor {
         token: DeferredToken,
         db: u16,
         keys: &[Vec<u8>],
-    ) -> Result<Vec<Dumped>, Hindrance> {
+    ) -> Result<Vec<Dumped>, MigrateFailure> {
         if self.following.is_copy(&self.core) || !self.core.shard.journal.lease_valid() {
-            return Err(Hindrance::NotLeading);
+            return Err(MigrateFailure::NotLeading);
         }
         if self.migrate.are_paused_by_others(token, keys) || self.core.pause().is_some() {
-            return Err(Hindrance::Paused);
+            return Err(MigrateFailure::Paused);
         }
         if have_moved(&self.core, keys) {
-            return Err(Hindrance::Moved);
+            return Err(MigrateFailure::Moved);
         }
         let (out, slots) = dump_keys(&mut self.core, db, keys);
         if let Ok(slots) = SlotRanges::new(&slots) {

@@ -8,7 +8,7 @@ use crate::migrate::exec::{ExecEvent, ExportStep, Flow, PauseId, ShardStillNeede
 use crate::migrate::stream::KeyForm;
 use holdfast_ids::{JobId, NodeId, SETTLED, ShardRole, SlotRanges, SlotSet};
 use holdfast_raft_log::Leadership;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::RecordId;
@@ -108,7 +108,7 @@ impl Executor {
     pub fn lose_slots(&mut self, slots: SlotSet) {
         if self.core.shard.leadership.role() == ShardRole::Replica
             || self.persist.loses_later(&slots)
-            || planted("lost_keys_kept")
+            || injected("lost_keys_kept")
         {
             return;
         }

@@ -203,7 +203,7 @@ impl Executor {
         }
         self.listeners
             .channels
-            .deliver_events(&mut self.core, &mut self.passing);
+            .deliver_events(&mut self.core, &mut self.forwarding);
         self.listeners.notify_changes(&mut self.core, None);
         self.core.fx.clear_touched();
         self.core.mark_dirty(id);

@@ -1,7 +1,7 @@
 //! Closes clients that are idle or use too much memory.
 
 use crate::connection::{Close, ConnId, Connection, State};
-use crate::core::answers::limit_of;
+use crate::core::replies::limit_of;
 use crate::executor::Executor;
 
 impl Executor {
@@ -89,7 +89,7 @@ impl Executor {
                 && c.out.held_len() == 0
                 && !c.awaits_primary()
                 // A forwarded client's own node applies the timeout.
-                && !c.is_guest()
+                && !c.is_forwarded_client()
                 // As in Valkey, a reply counts as activity too. It may have been sent long after
                 // the command.
                 && c.activity.inactive_ms(now) > timeout_ms

@@ -54,7 +54,7 @@ impl Executor {
             self.after_effects();
             return self.bound_turn();
         }
-        if let Some(side) = &mut c.passing {
+        if let Some(side) = &mut c.forwarding {
             side.begin_command();
         }
         let start = c.out.buf.len();
@@ -120,7 +120,12 @@ impl Executor {
     pub(crate) fn execute_kept(&mut self, id: ConnId, argv: &[&[u8]]) {
         self.core.observer.start();
         self.core.observer.request_bytes = bytes_on_wire(argv);
-        if let Some(side) = self.core.conns.get_mut(id).and_then(|c| c.passing.as_mut()) {
+        if let Some(side) = self
+            .core
+            .conns
+            .get_mut(id)
+            .and_then(|c| c.forwarding.as_mut())
+        {
             side.repeat_command();
         }
         self.dispatch(id, argv);
@@ -147,7 +152,7 @@ impl Executor {
         if was_asking && !c.transaction.is_open() {
             c.options.set_asking(false);
         }
-        let is_passing = c.passing.is_some();
+        let is_forwarding = c.forwarding.is_some();
         if let Some(whole) = &mut c.in_turn {
             // Accumulate this part, since the rest of the reply is still to come.
             whole.add(c.out.take_since(start), self.core.current.take_depends());
@@ -172,7 +177,7 @@ impl Executor {
                 ReplyMode::On | ReplyMode::SkipNext => {}
             }
         }
-        if is_passing && let Some(c) = self.core.conns.get_mut(id) {
+        if is_forwarding && let Some(c) = self.core.conns.get_mut(id) {
             c.hold_until_replies(start);
         }
         if self.core.shard.gated {
@@ -180,7 +185,7 @@ impl Executor {
             if self.listeners.channels.is_open() && !self.scripts.is_paused() {
                 self.listeners
                     .channels
-                    .settle_messages(&mut self.core, &mut self.passing);
+                    .settle_messages(&mut self.core, &mut self.forwarding);
             }
         } else {
             self.note_position(id);
@@ -223,7 +228,7 @@ impl Executor {
         if self.core.tracking {
             self.listeners
                 .channels
-                .deliver_events(&mut self.core, &mut self.passing);
+                .deliver_events(&mut self.core, &mut self.forwarding);
             self.listeners.notify_changes(&mut self.core, None);
             self.core.fx.clear_touched();
             self.serve_ready();
@@ -497,7 +502,7 @@ impl Executor {
 
     pub(crate) fn reject(&mut self, id: ConnId, entry: &Entry, text: &str) {
         let waits = [LOADING, NO_PRIMARY].contains(&text);
-        let awaited = self.passing.awaited().filter(|_| waits);
+        let awaited = self.forwarding.awaited().filter(|_| waits);
         let text = awaited.as_deref().unwrap_or(text);
         self.core.mark_transaction_failed(id);
         self.core.stats.reject(entry.id);

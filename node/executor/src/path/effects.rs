@@ -2,7 +2,7 @@
 
 use crate::core::Ending;
 use crate::executor::Executor;
-use crate::upkeep::gathering::GATHER_MS;
+use crate::upkeep::group_commit::GATHER_MS;
 
 /// Maximum batching delay if the effects are only imported slot data, which no client waits for.
 const GATHER_MOVED_MS: u64 = 10;
@@ -15,12 +15,16 @@ impl Executor {
     /// shortly.
     pub(crate) fn release_committed(&mut self) {
         let waited = self.core.holding.len();
-        let guests = self.holding_guests();
+        let forwarded_clients = self.holding_forwarded_clients();
         self.release_held();
         let answered = waited.saturating_sub(self.core.holding.len());
-        let has_guests = guests > self.holding_guests() + 1;
-        self.gathering
-            .on_commit(waited, answered, has_guests, self.core.now.mono_ms());
+        let has_forwarded_clients = forwarded_clients > self.holding_forwarded_clients() + 1;
+        self.gathering.on_commit(
+            waited,
+            answered,
+            has_forwarded_clients,
+            self.core.now.mono_ms(),
+        );
     }
 
     /// Under `durability async`, releases the replies that the last sync of the append-only file
@@ -44,12 +48,12 @@ impl Executor {
     }
 
     /// Returns the number of forwarded clients that wait for a commit.
-    fn holding_guests(&self) -> usize {
-        if self.passing.guests() == 0 {
+    fn holding_forwarded_clients(&self) -> usize {
+        if self.forwarding.forwarded_clients() == 0 {
             return 0;
         }
         let clients = self.core.holding.clients(&self.core.conns);
-        clients.filter(|c| c.is_guest()).count()
+        clients.filter(|c| c.is_forwarded_client()).count()
     }
 
     /// Whether the pending effects should be batched with those of later turns into one entry.

@@ -4,7 +4,7 @@
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::fanout::layout::is_primary;
-use crate::passing::frames::Choices;
+use crate::forwarding::frames::Choices;
 use crate::table::{Entry, Run};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::fanout::{Part, SPREAD};
@@ -80,7 +80,7 @@ impl Executor {
 
     /// Advances the fan-outs and delivers the replies of those that are complete.
     pub(crate) fn advance_fan_outs(&mut self) {
-        for ((id, seq), reply) in self.fan_outs.advance(&mut self.core, &mut self.passing) {
+        for ((id, seq), reply) in self.fan_outs.advance(&mut self.core, &mut self.forwarding) {
             self.on_deferred_reply(id, seq, &reply);
         }
     }

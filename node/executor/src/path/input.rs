@@ -6,10 +6,10 @@ use crate::connection::output::FREE;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
 use crate::executor::Executor;
 use crate::scripts::running::on_script_reply;
-use crate::sessions::ahead::{
+use crate::sessions::describe::client_for_log;
+use crate::sessions::parse_ahead::{
     AHEAD_MAX, Ahead, Begun, GROUP_MAX, GROUP_READS_MAX, Group, Keys, Read, STEPS, Share, before,
 };
-use crate::sessions::describe::client_for_log;
 use holdfast_acl::UserId;
 use holdfast_engine::Prefetch;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
@@ -22,8 +22,8 @@ impl Executor {
     /// # Errors
     /// If the connection is refused, returns the bytes to write before closing it.
     pub fn on_accept(&mut self, info: AcceptInfo) -> Result<ConnId, &'static [u8]> {
-        let is_full =
-            self.core.conns.len() - self.passing.guests() >= self.core.settings.maxclients;
+        let is_full = self.core.conns.len() - self.forwarding.forwarded_clients()
+            >= self.core.settings.maxclients;
         if is_full || !self.core.host.has_spare_fds(info.fd) {
             self.core.stats.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");
@@ -77,7 +77,7 @@ impl Executor {
         self.followers.forget_follower(&mut self.core, id);
         self.core.stop_monitoring(id);
         self.core.set_readonly(id, false);
-        self.passing.forget_client(&mut self.core, id);
+        self.forwarding.forget_client(&mut self.core, id);
         if let Some(c) = self.core.conns.get(id) {
             self.client_memory.forget(c);
         }
@@ -107,7 +107,7 @@ impl Executor {
             c.close_when(Close::AfterReplies);
             self.listeners.waiting.unblock_quietly(&mut self.core, id);
         }
-        self.passing.tell_input_over(&mut self.core, id);
+        self.forwarding.tell_input_over(&mut self.core, id);
         self.is_over(id)
     }
 
@@ -250,7 +250,9 @@ impl Executor {
     fn fetch(&self, keys: &Keys<'_>, db: Option<u16>) -> Prefetch {
         match db {
             Some(db)
-                if keys.0.len() > 1 && self.core.settings.prefetches && !self.core.passes_on() =>
+                if keys.0.len() > 1
+                    && self.core.settings.prefetches
+                    && !self.core.forwards_commands() =>
             {
                 self.core.engine.prefetch_keys(db, keys.0.iter().copied())
             }

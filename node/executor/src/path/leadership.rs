@@ -3,7 +3,7 @@
 //! A held reply is one that waits in the client's output buffer until the writes that it depends on
 //! are committed.
 
-use crate::connection::guest::EndReason;
+use crate::connection::forwarded_client::EndReason;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::{Close, ConnId, OwnedArgv, State};
 use crate::executor::Executor;
@@ -194,8 +194,13 @@ impl Executor {
         if !self.core.quorum_is_silent() {
             return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         }
-        if self.core.conns.get(id).is_some_and(|c| c.is_guest()) {
-            return self.end_guest(id, EndReason::Refused);
+        if self
+            .core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.is_forwarded_client())
+        {
+            return self.end_forwarded_client(id, EndReason::Refused);
         }
         self.core
             .reply_raw_error(id, self.core.unserved().no_quorum_read);

@@ -3,7 +3,7 @@
 use crate::connection::{ConnId, State};
 use crate::core::observer::Cost;
 use crate::executor::Executor;
-use crate::followers::Stage;
+use crate::replica_feed::Stage;
 use crate::table::Entry;
 use holdfast_engine::Flags;
 

@@ -2,11 +2,11 @@
 //! later, or leaves it to another node.
 
 use crate::connection::ConnId;
-use crate::connection::guest::EndReason;
+use crate::connection::forwarded_client::EndReason;
 use crate::durable::modules;
 use crate::executor::Executor;
+use crate::forwarding::placement::{Place, Step, watched_slot};
 use crate::journal::JournalPos;
-use crate::passing::places::{Place, Step, watched_slot};
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
@@ -140,12 +140,12 @@ impl Executor {
         let placed = self.place(routing.as_deref(), id, entry, argv);
         // A durable server has already decided on forwarding.
         if !self.core.settings.mode.is_durable_server()
-            && (self.core.settings.passes_on || self.passing.is_active())
+            && (self.core.settings.forwards_commands || self.forwarding.is_active())
         {
             let place = placed
                 .as_ref()
                 .map_or_else(Elsewhere::place, |_| Place::Here);
-            match self.pass_in_cluster(id, entry, argv, place) {
+            match self.forward_in_cluster(id, entry, argv, place) {
                 Step::Here => {}
                 Step::Queue => {
                     // Queue it without the local state checks, such as for memory, which do not
@@ -162,8 +162,12 @@ impl Executor {
         // A leader returns its own refusals, for example if it replicates from another server.
         let leads = self.core.leads();
         let is_own = leads && matches!(elsewhere, Elsewhere::Refused(_));
-        let is_guest = self.core.conns.get(id).is_some_and(|c| c.is_guest());
-        if is_guest && elsewhere.is_for_primary() && !is_own {
+        let is_forwarded_client = self
+            .core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.is_forwarded_client());
+        if is_forwarded_client && elsewhere.is_for_primary() && !is_own {
             let why = match elsewhere {
                 Elsewhere::Route(Route::Ask(_, to)) if self.are_gone(id, entry, argv) => {
                     EndReason::Elsewhere(Some(to.node))
@@ -173,7 +177,7 @@ impl Executor {
                 }
                 _ => EndReason::Refused,
             };
-            self.end_guest(id, why);
+            self.end_forwarded_client(id, why);
             return Err(());
         }
         match elsewhere {
@@ -373,8 +377,8 @@ impl Executor {
             return Err(Elsewhere::Soon);
         };
         let asking = c.options.asking() || entry.spec.flags.has(Flags::ASKING);
-        let is_guest =
-            (self.core.conns.get(self.core.client_behind(id))).is_some_and(|it| it.is_guest());
+        let is_forwarded_client = (self.core.conns.get(self.core.client_behind(id)))
+            .is_some_and(|it| it.is_forwarded_client());
         let query = Query {
             slot: Some(slot),
             crossslot: wanted.keys.crossslot,
@@ -382,7 +386,7 @@ impl Executor {
             readonly: c.options.readonly(),
             asking,
             // The forwarding node sent `ASKING` on behalf of its client.
-            asked_there: c.options.asking() && is_guest,
+            asked_there: c.options.asking() && is_forwarded_client,
             shard_pubsub: wanted.keys.channels,
             migrate: entry.spec.name == "migrate",
             standing: self.core.standing_to(slot),
@@ -525,7 +529,7 @@ impl Executor {
                 }
             }
         }
-        if self.core.settings.passes_on
+        if self.core.settings.forwards_commands
             && (wanted.keys.slot.is_some()
                 || entry.special == Special::Exec && self.is_in_transaction(id))
             && let Some(slot) = watched_slot(&self.core, id)

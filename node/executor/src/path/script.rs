@@ -5,12 +5,12 @@ use super::script_calls::Access;
 use crate::connection::replies::Replies;
 use crate::connection::{ConnId, State};
 use crate::executor::{Executor, ServerFn};
-use crate::following::Replayed;
 use crate::scripts::running::{keys_of_script, prepare_caller};
 use crate::scripts::{
     ALLOW_CROSS_SLOT, ALLOW_OOM, ALLOW_STALE, Kind, NO_CLUSTER, NO_WRITES, Paused, Program, Run,
 };
 use crate::texts::MASTER_DOWN;
+use crate::upstream::Replayed;
 use holdfast_engine::key_slot;
 use holdfast_resp::Proto;
 use holdfast_script::{Interpreter, Progress};

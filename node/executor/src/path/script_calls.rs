@@ -110,7 +110,7 @@ impl Server for Access<'_> {
         if ex.core.tracking {
             ex.listeners
                 .channels
-                .deliver_events(&mut ex.core, &mut ex.passing);
+                .deliver_events(&mut ex.core, &mut ex.forwarding);
         }
         Ok(match ex.core.conns.script().state {
             State::Deferred(_) => Called::Pending,

@@ -4,11 +4,11 @@
 //! The primary executes its part as one transaction while `EXEC` is parked here. If that succeeds,
 //! this node executes the other commands and merges both into one reply, in the order of the queue.
 
-use crate::connection::passed::Split;
+use crate::connection::forward_queue::Split;
 use crate::connection::{ConnId, Connection};
 use crate::executor::Executor;
-use crate::passing::places::may_forward_in_transaction;
-use crate::passing::relay::wait_for_answers;
+use crate::forwarding::placement::may_forward_in_transaction;
+use crate::forwarding::relay::wait_for_answers;
 use holdfast_resp::skip::Skip;
 use holdfast_resp::write;
 use smallvec::SmallVec;
@@ -41,7 +41,12 @@ impl Executor {
 
     /// Parks `EXEC`, given as `argv`, until the primary has answered its part.
     pub(super) fn await_split(&mut self, id: ConnId, argv: &[&[u8]], split: Box<Split>) {
-        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
+        if let Some(passed) = self
+            .core
+            .conns
+            .get_mut(id)
+            .and_then(Connection::forward_queue_mut)
+        {
             passed.split = Some(split);
             wait_for_answers(&mut self.core, id, argv);
         }
@@ -55,7 +60,7 @@ impl Executor {
         if self.scripts.is_paused() {
             return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         }
-        let passed = self.core.conns[id].passed_mut();
+        let passed = self.core.conns[id].forward_queue_mut();
         let Some(split) = passed.and_then(|passed| passed.split.take()) else {
             return;
         };

@@ -43,8 +43,8 @@ use super::checks::{Caller, is_fixed_while_loading};
 use super::dispatch::{NO_AUTH, unknown_subcommand};
 use crate::connection::{ConnId, ReplyMode};
 use crate::executor::Executor;
-use crate::passing::places::Step;
-use crate::passing::relay::wait_for_answers;
+use crate::forwarding::placement::Step;
+use crate::forwarding::relay::wait_for_answers;
 use crate::table::{Entry, Special};
 use crate::texts::{LOADING, NOT_LOGGED};
 use holdfast_engine::Flags;
@@ -72,7 +72,7 @@ struct Client {
     is_authenticated: bool,
     in_multi: bool,
     /// Its commands may be forwarded, or were forwarded to this node.
-    is_passing: bool,
+    is_forwarding: bool,
 }
 
 // The stages run for every command, so they are inlined into one function.
@@ -132,7 +132,7 @@ impl Executor {
             is_fed: c.role.is_monitor() || c.reply == ReplyMode::Off && c.role.is_replica(),
             is_authenticated: c.auth.is_authenticated(),
             in_multi: c.transaction.is_open(),
-            is_passing: self.core.settings.mode.is_durable_server() || c.passing.is_some(),
+            is_forwarding: self.core.settings.mode.is_durable_server() || c.forwarding.is_some(),
         })
     }
 
@@ -168,7 +168,7 @@ impl Executor {
     /// Stage 3.
     #[inline(always)]
     fn forward(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<(), Step> {
-        if !client.is_passing {
+        if !client.is_forwarding {
             return Continue(Step::Here);
         }
         match self.pass(attempt.id, attempt.entry, attempt.argv) {

@@ -2,7 +2,7 @@
 //! [`crate::commands`].
 
 use super::checks::Caller;
-use crate::connection::in_turn::{Depends, InTurn};
+use crate::connection::deferred_transaction::{Depends, InTurn};
 use crate::connection::replies::Replies;
 use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
@@ -115,7 +115,7 @@ impl Executor {
             }
             self.listeners
                 .channels
-                .deliver_events(&mut self.core, &mut self.passing);
+                .deliver_events(&mut self.core, &mut self.forwarding);
         }
         self.core.current.set_within(false);
         self.core.control.release();
@@ -229,7 +229,7 @@ impl Executor {
             c.transaction.take();
         }
         self.listeners.watchers.unwatch(&mut self.core, id);
-        self.passing.end_watches(&mut self.core, id);
+        self.forwarding.end_watches(&mut self.core, id);
     }
 
     /// Breaks the watches in slots that are starting to be imported or have moved away. See

@@ -2,10 +2,10 @@
 //! `DEBUG RELOAD`.
 
 use super::Persistence;
-use super::log::{AppendOnly, LOG_END_FIELD, LogLoad};
+use super::aof::{AppendOnly, LOG_END_FIELD, LogLoad};
 use crate::core::Core;
 use crate::core::files::{LoadRequest, Loaded, RdbIn};
-use crate::following::{Following, SCRIPT_FIELD, StreamStart};
+use crate::upstream::{Following, SCRIPT_FIELD, StreamStart};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{Engine, LoadBatch, LoadError, LoadMode};
 use holdfast_ids::SlotSet;

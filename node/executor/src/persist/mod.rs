@@ -8,8 +8,8 @@
 //!
 //! Under `durability quorum` the data is persisted by the shard's log instead.
 
+pub mod aof;
 pub mod load;
-pub mod log;
 mod pace;
 pub(crate) mod pressure;
 pub mod provenance;
@@ -22,12 +22,12 @@ pub use crate::core::files::{
 };
 
 use crate::core::Core;
-use crate::following::StreamStart;
 use crate::texts::{LOADING, NOT_LOGGED, NOT_SAVED};
+use crate::upstream::StreamStart;
+use aof::AppendOnly;
 use holdfast_config::Config;
 use holdfast_engine::{Command, Engine, Flags};
 use load::Loading;
-use log::AppendOnly;
 use save::Saving;
 
 /// Statistics about saves and loads, as reported to clients.

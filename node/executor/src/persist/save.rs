@@ -1,14 +1,14 @@
 //! Writes the RDB file for `SAVE`, `BGSAVE` and `save` points.
 
 use super::Persistence;
-use super::log::AppendOnly;
+use super::aof::AppendOnly;
 use super::pace::Pace;
 use super::pressure::{PENDING_BYTES_MAX, Pressure};
 use crate::core::Core;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
-use crate::following::Following;
 use crate::journal::JournalPos;
+use crate::upstream::Following;
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SLOTS;
 use holdfast_rdb::{Draft, RdbSink, RdbWriter};

@@ -2,8 +2,8 @@
 //! writes.
 
 pub(crate) mod access;
-pub(crate) mod ahead;
 pub(crate) mod client_memory;
 pub(crate) mod describe;
 pub(crate) mod invalidation;
 pub(crate) mod large_writes;
+pub(crate) mod parse_ahead;

@@ -3,15 +3,15 @@
 
 use crate::core::control::DeferredToken;
 use crate::executor::Executor;
-use crate::followers;
-use crate::followers::Follower;
-use crate::followers::shown::address;
-use crate::following::cluster::StreamFacts;
-use crate::following::handover::Target;
 use crate::migrate::exec::PauseId;
+use crate::replica_feed;
+use crate::replica_feed::Follower;
+use crate::replica_feed::listing::address;
+use crate::upstream::cluster::StreamFacts;
+use crate::upstream::handover::Target;
 use bytes::Bytes;
 use holdfast_ids::SlotRanges;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::write;
 use std::sync::Arc;
 
@@ -80,7 +80,7 @@ impl Executor {
         let own = self.pause_of_clients().map(|asked| *asked);
         let asked = own.unwrap_or_else(|| self.core.pause());
         let lost = self.following.take_takeover().map(|(_, lost)| lost);
-        if !planted("takeover_without_pause") {
+        if !injected("takeover_without_pause") {
             self.begin_pause(until_ms, false);
         }
         self.following
@@ -123,7 +123,7 @@ impl Executor {
             return None;
         }
         let count = self.followers.know_setslot().count();
-        let is_online = |(_, f): (_, &Follower)| f.stage == followers::Stage::Online;
+        let is_online = |(_, f): (_, &Follower)| f.stage == replica_feed::Stage::Online;
         let has_readers = count > 0 || !self.followers.iter().any(is_online);
         if has_readers && self.followers.is_active() {
             self.flush_effects();

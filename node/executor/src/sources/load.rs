@@ -5,10 +5,10 @@ use crate::core::Ending;
 use crate::core::control::DeferredToken;
 use crate::core::files::RdbIn;
 use crate::executor::Executor;
-use crate::following::cluster::take_open_slots;
+use crate::persist::aof::load::{Failure, NOT_RELOADED, next_log_part, on_preamble_read};
+use crate::persist::aof::{LogLoad, LogState, Next};
 use crate::persist::load::{Loading, Purpose, Step, SyncEnd, SyncLoad, load_request};
-use crate::persist::log::load::{Failure, NOT_RELOADED, next_log_part, on_preamble_read};
-use crate::persist::log::{LogLoad, LogState, Next};
+use crate::upstream::cluster::take_open_slots;
 use holdfast_engine::LoadBatch;
 use holdfast_resp::write;
 

@@ -5,13 +5,13 @@ use crate::connection::ConnId;
 use crate::core::files::Loaded;
 use crate::durable::modules;
 use crate::executor::Executor;
-use crate::following::logged::{
-    PausedPrimary, Taken, end_long_key, has_room_in_log, is_moving_clients, log_long_key,
-};
-use crate::following::{SCRIPT_FIELD, StreamAt, StreamStart, Upstream};
 use crate::journal::JournalPos;
 use crate::persist::load::{SyncEnd, put_definition};
 use crate::routing::NOT_LEADING;
+use crate::upstream::logged::{
+    PausedPrimary, Taken, end_long_key, has_room_in_log, is_moving_clients, log_long_key,
+};
+use crate::upstream::{SCRIPT_FIELD, StreamAt, StreamStart, Upstream};
 use holdfast_engine::catalog::Kind;
 use holdfast_ids::SlotRanges;
 use holdfast_raft_log::Clock;

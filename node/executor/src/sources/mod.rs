@@ -1,6 +1,6 @@
 //! Applies data written elsewhere: a primary's stream, files, imported slots, and the shard's log.
 //!
-//! The state and the rules are in [`crate::following`], [`crate::persist`] and [`crate::migrate`].
+//! The state and the rules are in [`crate::upstream`], [`crate::persist`] and [`crate::migrate`].
 //! This module holds the code that executes commands, replaces the data or changes this node's
 //! role.
 

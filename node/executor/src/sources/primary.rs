@@ -2,8 +2,8 @@
 
 use crate::core::files::RdbIn;
 use crate::executor::Executor;
-use crate::following::{FileCount, LinkPlan, Stage, StreamStart, Upstream};
 use crate::persist::load::{Purpose, SyncEnd, SyncLoad, load_request};
+use crate::upstream::{FileCount, LinkPlan, Stage, StreamStart, Upstream};
 use holdfast_config::NodeMode;
 use holdfast_ids::ShardRole;
 use holdfast_resp::write;

@@ -146,7 +146,7 @@ impl Executor {
             self.snapshot.settle_snapshot(&self.core);
             self.listeners.channels.deliver_applied(
                 &mut self.core,
-                &mut self.passing,
+                &mut self.forwarding,
                 &state.fx.take_events(),
             );
             self.listeners.notify_changes(&mut self.core, None);
@@ -368,7 +368,7 @@ impl Executor {
         if has_led {
             // End forwarded clients before their held replies become errors, so that the next
             // primary can answer instead.
-            self.end_guests();
+            self.end_forwarded_clients();
             if self.core.settings.mode.is_durable_server() {
                 // `CLIENT UNPAUSE` is forwarded to the new primary, and could not end it here.
                 self.end_pause_of_clients();

@@ -13,13 +13,13 @@ use crate::connection::{ConnId, HELD_PER_CONNECTION_MAX};
 use crate::core::Ending;
 use crate::core::files::Loaded;
 use crate::core::host::Host;
-use crate::followers;
-use crate::following::{FileStream, Stage, StreamFacts, StreamStart};
 use crate::journal::JournalPos;
+use crate::persist::aof::LogState;
 use crate::persist::load::{Purpose, SHORT_LOAD_MS, SyncLoad};
-use crate::persist::log::LogState;
+use crate::replica_feed;
 use crate::sinks::Piece;
 use crate::upkeep::shutdown::ShutdownOptions;
+use crate::upstream::{FileStream, Stage, StreamFacts, StreamStart};
 use bytes::Bytes;
 use disk::{Behind, Disk, node, node_on_slow_disk};
 use holdfast_resp::write;
@@ -774,7 +774,7 @@ fn files_and_replicas_get_what_a_script_writes_for_them() {
     );
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let (replica, client) = (t.connect(), t.connect());
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     let mut script = String::new();
     for (to, key) in [("ALL", 'a'), ("NONE", 'b'), ("AOF", 'c'), ("REPLICA", 'd')] {
         script += &format!("redis.set_repl(redis.REPL_{to}) redis.call('set', '{key}', 1) ");

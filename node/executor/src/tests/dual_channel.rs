@@ -5,7 +5,7 @@ use crate::connection::{Close, ConnId};
 use crate::core::Ending;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
-use crate::followers::shown::replicas;
+use crate::replica_feed::listing::replicas;
 use crate::upkeep::shutdown::ShutdownOptions;
 use holdfast_ids::{ShardId, ShardRole};
 use holdfast_rdb::Draft;

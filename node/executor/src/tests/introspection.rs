@@ -2,10 +2,10 @@
 
 use super::Test;
 use crate::connection::ConnId;
-use crate::followers;
-use crate::following::{Stage, StreamStart};
+use crate::mailbox::ToExecutor;
+use crate::replica_feed;
 use crate::routing::Routing;
-use crate::seam::ToExecutor;
+use crate::upstream::{Stage, StreamStart};
 use holdfast_ids::NodeId;
 use holdfast_resp::reply::Reply;
 use holdfast_resp::{reply, write};
@@ -146,7 +146,7 @@ fn a_primary_counts_what_its_replicas_are_sent() {
     let (replica, client) = (t.connect(), t.connect());
     t.ex.followers.adopt_stream(&mut t.ex.core, start());
     t.ex.encode_effects();
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.send(client, "SET k v\n");
     t.read(client);
     let sent = t.ex.core.conns[replica].out.pending_bytes();
@@ -216,7 +216,7 @@ fn hello_lists_the_module_for_scripts() {
 fn a_replicas_connection_is_not_reset() {
     let mut t = Test::new(false);
     let replica = t.connect();
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.send(replica, "RESET\n");
     let refused = "-ERR can only reset normal client connections\n";
     assert_eq!(t.read(replica), refused);

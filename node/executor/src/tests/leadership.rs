@@ -2,7 +2,7 @@
 
 use super::Test;
 use crate::durable::journal::{GroupCell, QuorumJournal};
-use crate::durable::played::{Group, ME};
+use crate::durable::mock_group::{Group, ME};
 use crate::journal::AsyncJournal;
 use holdfast_ids::ShardId;
 use holdfast_raft_log::{Leadership, LeadershipId};

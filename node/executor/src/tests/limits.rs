@@ -2,7 +2,7 @@
 
 use super::Test;
 use crate::connection::AcceptInfo;
-use crate::followers::Stage;
+use crate::replica_feed::Stage;
 
 /// Otherwise the kernel would kill the process, losing all data that exists nowhere else.
 #[test]

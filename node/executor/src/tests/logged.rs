@@ -1,16 +1,16 @@
 //! Tests of a durable shard's leader that replicates from an external primary
-//! ([`crate::following`]).
+//! ([`crate::upstream`]).
 
 use super::Test;
 use crate::config;
 use crate::connection::{Close, ConnId};
 use crate::core::files::Loaded;
 use crate::durable::journal::QuorumJournal;
-use crate::followers::Stage;
-use crate::following::{Stage as LinkStage, StreamStart, Taken};
 use crate::migrate::exec::PauseId;
 use crate::persist::load::SyncEnd;
+use crate::replica_feed::Stage;
 use crate::routing::{Endpoint, Routing};
+use crate::upstream::{Stage as LinkStage, StreamStart, Taken};
 use holdfast_engine::{LoadBatch, LoadHead};
 use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotRanges};
 use holdfast_raft_log::{Committed, Leadership, LeadershipId};
@@ -170,7 +170,7 @@ fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
 /// The log rejected a proposal, and this node starts a new leadership in the same term. The parts
 /// already logged are void, so without logging them again the sync would never finish.
 #[test]
-fn a_long_value_is_logged_anew_in_another_leadership() {
+fn a_long_value_is_logged_again_in_another_leadership() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     let starts = [0, t.ex.core.shard.journal.position().0];

@@ -4,7 +4,7 @@
 use super::Test;
 use crate::connection::State;
 use crate::core::control::DeferredToken;
-use crate::migrate::command::Hindrance;
+use crate::migrate::command::MigrateFailure;
 use crate::migrate::exec::PauseId;
 use crate::migrate::stream::KeyForm;
 use crate::routing::Routing;
@@ -57,7 +57,7 @@ fn a_migrate_that_began_without_leadership_deletes_nothing() {
     let token = DeferredToken { conn: a, seq: 7 };
     let keys = [b"k".to_vec()];
     let sent = t.ex.collect_keys(token, 0, &keys);
-    assert_eq!(sent, Err(Hindrance::NotLeading));
+    assert_eq!(sent, Err(MigrateFailure::NotLeading));
     t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.entries();
     t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
@@ -94,7 +94,7 @@ fn a_migrate_sends_nothing_without_a_lease() {
     let keys = [b"k".to_vec()];
     t.lease.store(false, Ordering::Relaxed);
     let sent = t.ex.collect_keys(token, 0, &keys);
-    assert_eq!(sent, Err(Hindrance::NotLeading));
+    assert_eq!(sent, Err(MigrateFailure::NotLeading));
     t.lease.store(true, Ordering::Relaxed);
     let sent = t.ex.collect_keys(token, 0, &keys);
     assert_eq!(sent.map(|sent| sent.len()), Ok(1));
@@ -112,7 +112,7 @@ fn a_key_is_sent_by_one_migrate_at_a_time() {
     let sent = t.ex.collect_keys(first, 0, &keys);
     assert_eq!(sent.map(|sent| sent.len()), Ok(1));
     let sent = t.ex.collect_keys(second, 0, &keys);
-    assert_eq!(sent, Err(Hindrance::Paused));
+    assert_eq!(sent, Err(MigrateFailure::Paused));
     t.ex.finish_migrate(first, 0, &keys, b"+OK\r\n");
     assert_eq!(t.ex.collect_keys(second, 0, &keys), Ok(Vec::new()));
 }
@@ -129,11 +129,11 @@ fn a_migrate_waits_while_writes_do() {
     let job = PauseId::Job(JobId([1; 20]));
     t.ex.pause_slots(job, &SlotRanges::single(key_slot(b"k")));
     let sent = t.ex.collect_keys(token, 0, &keys);
-    assert_eq!(sent, Err(Hindrance::Paused));
+    assert_eq!(sent, Err(MigrateFailure::Paused));
     t.ex.resume_slots(job);
     t.send(a, "CLIENT PAUSE 1000 WRITE\n");
     let sent = t.ex.collect_keys(token, 0, &keys);
-    assert_eq!(sent, Err(Hindrance::Paused));
+    assert_eq!(sent, Err(MigrateFailure::Paused));
     t.pass(1001);
     assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
 
@@ -156,7 +156,7 @@ fn a_migrate_sends_no_key_whose_slot_has_moved() {
     t.ex.core.shard.routing = Some(Arc::new(Routing::empty(NodeId([1; 20]))));
     let token = DeferredToken { conn: a, seq: 7 };
     let sent = t.ex.collect_keys(token, 0, &[b"k".to_vec()]);
-    assert_eq!(sent, Err(Hindrance::Moved));
+    assert_eq!(sent, Err(MigrateFailure::Moved));
 }
 
 /// Other clients may have changed the key since, which would make the transfer stale.

@@ -5,12 +5,12 @@ use super::Test;
 use crate::connection::{ConnId, State};
 use crate::core::Ending;
 use crate::core::control::DeferredToken;
-use crate::followers;
-use crate::following::StreamStart;
 use crate::migrate::exec::PauseId;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
+use crate::replica_feed;
 use crate::upkeep::shutdown::ShutdownOptions;
+use crate::upstream::StreamStart;
 use holdfast_engine::{StrValue, Value, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 use holdfast_slot_migration::LinkMessage;
@@ -177,7 +177,7 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
                 offset: 100,
             },
         );
-        t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+        t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
         t.ex.on_follower_ack(replica, 0, None);
         t.ex.migrate.send_on_import(
             &mut t.ex.core,

@@ -4,10 +4,10 @@
 use super::Test;
 use crate::connection::ConnId;
 use crate::durable::journal::QuorumJournal;
-use crate::following::StreamFacts;
 use crate::journal::{JournalPos, ReplicaView};
+use crate::mailbox::ToExecutor;
 use crate::routing::{NO_QUORUM, NO_QUORUM_READ};
-use crate::seam::ToExecutor;
+use crate::upstream::StreamFacts;
 use holdfast_config::NodeMode;
 use holdfast_engine::ApplyState;
 use holdfast_ids::{MemberId, NodeId, SLOTS, ShardId, ShardRole};

@@ -1,11 +1,11 @@
-//! Tests of scripts replayed from a primary's stream or an append-only file ([`crate::following`]).
+//! Tests of scripts replayed from a primary's stream or an append-only file ([`crate::upstream`]).
 
 use super::Test;
 use super::replication::File;
 use crate::core::files::{Loaded, LogOut, SyncPolicy};
-use crate::following::{FileEnd, FileStream, SCRIPT_FIELD, StreamStart};
 use crate::persist::load::Purpose;
 use crate::scripts::hex;
+use crate::upstream::{FileEnd, FileStream, SCRIPT_FIELD, StreamStart};
 use holdfast_resp::write;
 use holdfast_script::sha1;
 use std::io;

@@ -5,12 +5,12 @@ use crate::connection::{Close, ConnId};
 use crate::core::Ending;
 use crate::core::control::{ToControl, control_queue};
 use crate::core::files::{Loaded, RdbIn};
-use crate::followers;
-use crate::following::{FileStream, Stage, StreamFacts, StreamStart};
+use crate::mailbox::ToExecutor;
 use crate::persist::load::{Purpose, SyncLoad};
+use crate::replica_feed;
 use crate::routing::Routing;
-use crate::seam::ToExecutor;
 use crate::upkeep::shutdown::ShutdownOptions;
+use crate::upstream::{FileStream, Stage, StreamFacts, StreamStart};
 use bytes::Bytes;
 use holdfast_engine::types::HashValue;
 use holdfast_engine::{LoadBatch, LoadHead, StrValue, TypeLimits, Value, key_slot};
@@ -146,7 +146,7 @@ fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
         let mut t = Test::new(false);
         let (replica, client) = (t.connect(), t.connect());
         adopt_stream(&mut t);
-        t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+        t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
         t.ex.on_follower_ack(replica, 100, None);
         t.send(client, "FAILOVER\n");
         let end = t.ex.core.shard.journal.position().0;
@@ -171,7 +171,7 @@ fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     let (replica, client) = (t.connect(), t.connect());
     adopt_stream(&mut t);
     t.ex.encode_effects();
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.ex.on_follower_ack(replica, 90, None);
     t.send(client, "FAILOVER\n");
     let end = t.ex.core.shard.journal.position().0;
@@ -191,7 +191,7 @@ fn failover_is_checked_before_the_next_ping() {
     let (replica, client) = (t.connect(), t.connect());
     adopt_stream(&mut t);
     t.ex.encode_effects();
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.ex.on_follower_ack(replica, 90, None);
     t.send(client, "FAILOVER\n");
     let end = t.ex.core.shard.journal.position().0;
@@ -207,7 +207,7 @@ fn clients_are_redirected_once_the_next_primary_has_accepted() {
     let mut t = Test::new(false);
     let (replica, client, reader) = (t.connect(), t.connect(), t.connect());
     adopt_stream(&mut t);
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.ex.on_follower_ack(replica, 100, None);
     t.send(client, "CLIENT CAPA REDIRECT\nFAILOVER\n");
     t.send(reader, "CLIENT CAPA REDIRECT\nREADONLY\n");
@@ -232,7 +232,7 @@ fn wait_covers_the_pop_of_a_blocking_command() {
     let (replica, client, other) = (t.connect(), t.connect(), t.connect());
     adopt_stream(&mut t);
     t.ex.encode_effects();
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.ex.on_follower_ack(replica, 100, None);
     t.send(client, "BLPOP list 0\n");
     t.send(other, "RPUSH list a\n");
@@ -252,7 +252,7 @@ fn many_wait_commands_are_answered_incrementally() {
     let replica = t.connect();
     adopt_stream(&mut t);
     t.ex.encode_effects();
-    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Online;
     t.ex.on_follower_ack(replica, 100, None);
     let clients: Vec<ConnId> = (0..3000).map(|_| t.connect()).collect();
     for id in &clients {
@@ -295,7 +295,7 @@ fn replica_that_hangs_after_the_rdb_transfer_times_out() {
         let mut t = Test::with(false, &[("repl-timeout", "5")]);
         let replica = t.connect();
         adopt_stream(&mut t);
-        t.ex.followers.handshake(replica).stage = followers::Stage::Ending(100);
+        t.ex.followers.handshake(replica).stage = replica_feed::Stage::Ending(100);
         for _ in 0..10 {
             t.pass(1000);
             if is_loading {
@@ -309,7 +309,7 @@ fn replica_that_hangs_after_the_rdb_transfer_times_out() {
 /// Writes made since the RDB transfer started may exist nowhere else.
 #[test]
 fn shutdown_waits_for_a_loading_replica() {
-    for stage in [followers::Stage::Ending, followers::Stage::Loading] {
+    for stage in [replica_feed::Stage::Ending, replica_feed::Stage::Loading] {
         let mut t = Test::new(false);
         let replica = t.connect();
         adopt_stream(&mut t);
@@ -330,7 +330,7 @@ fn client_resumes_after_an_aborted_shutdown() {
     let mut t = Test::new(false);
     let (replica, a, b) = (t.connect(), t.connect(), t.connect());
     adopt_stream(&mut t);
-    t.ex.followers.handshake(replica).stage = followers::Stage::Loading(100);
+    t.ex.followers.handshake(replica).stage = replica_feed::Stage::Loading(100);
     t.send(a, "SHUTDOWN\nPING\n");
     assert_eq!(t.read(a), "");
     t.send(b, "SHUTDOWN ABORT\n");
@@ -348,7 +348,7 @@ fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
     adopt_stream(&mut t);
     t.ex.encode_effects();
     let follower = t.ex.followers.handshake(replica);
-    (follower.stage, follower.version) = (followers::Stage::Online, 9 << 16);
+    (follower.stage, follower.version) = (replica_feed::Stage::Online, 9 << 16);
     let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
     let (upto, count) = t.ex.send_setslot(&argv).expect("the stream goes on");
     assert_eq!((upto > 100, count), (true, 1));

@@ -2,9 +2,9 @@
 
 use super::Test;
 use crate::core::control::DeferredToken;
+use crate::mailbox::ToExecutor;
 use crate::migrate::exec::PauseId;
 use crate::routing::{Endpoint, Routing};
-use crate::seam::ToExecutor;
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 use std::ops::Range;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ fn a_transaction_with_a_refused_command_is_not_routed() {
 }
 
 #[test]
-fn a_slot_that_comes_back_is_counted_anew() {
+fn a_slot_that_comes_back_is_counted_again() {
     let mut t = in_cluster();
     let client = t.connect();
     let bytes_in = |t: &mut Test| {

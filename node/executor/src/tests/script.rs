@@ -3,7 +3,7 @@
 use super::{Test, logged};
 use crate::connection::ConnId;
 use crate::journal::AsyncJournal;
-use crate::seam::ToExecutor;
+use crate::mailbox::ToExecutor;
 use holdfast_config::NodeMode;
 use holdfast_engine::catalog::Kind;
 use holdfast_ids::ShardRole;

@@ -65,13 +65,13 @@ impl Executor {
         if (goes_on || self.listeners.waiting.is_serving()) && self.core.may_go_on() {
             at = self.core.now.mono_ms();
         }
-        if self.passing.is_active()
-            && let Some(due) = self.passing.deadline_ms(&self.core)
+        if self.forwarding.is_active()
+            && let Some(due) = self.forwarding.deadline_ms(&self.core)
         {
             at = at.min(due);
         }
         if self.fan_outs.is_active()
-            && let Some(due) = self.fan_outs.deadline_ms(&self.passing)
+            && let Some(due) = self.fan_outs.deadline_ms(&self.forwarding)
         {
             at = at.min(due.max(self.core.now.mono_ms()));
         }
@@ -139,7 +139,7 @@ impl Executor {
     fn run_due_work(&mut self) {
         self.core.stats.turns += 1;
         self.upkeep.set_done(false);
-        if self.passing.is_active() {
+        if self.forwarding.is_active() {
             self.process_loopback();
         }
         if self.scripts.is_paused() && !self.script_turn() {
@@ -293,8 +293,8 @@ impl Executor {
         if self.core.settings.mode.is_durable() && !self.core.settings.mode.is_cluster() {
             self.explain_outage();
         }
-        if self.passing.is_active() {
-            self.passing.expire_unsent(&mut self.core, &self.migrate);
+        if self.forwarding.is_active() {
+            self.forwarding.expire_unsent(&mut self.core, &self.migrate);
         }
         self.check_clients();
         self.memory.watch(&self.core);

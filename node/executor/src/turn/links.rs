@@ -1,22 +1,22 @@
-//! Executes what arrives over the links between nodes. See [`crate::passing`].
+//! Executes what arrives over the links between nodes. See [`crate::forwarding`].
 
-use crate::connection::guest::LinkId;
+use crate::connection::forwarded_client::LinkId;
 use crate::connection::{ConnId, Connection, Multi, OwnedArgv};
 use crate::executor::Executor;
-use crate::passing::frames;
-use crate::passing::frames::{Invalid, Kind};
-use crate::passing::guests::{admit_again, on_room};
-use crate::passing::lines::{OWN_ENDS, known_primary};
-use crate::passing::messages::{FromLinks, Links};
-use crate::passing::scripts::on_script;
-use crate::sessions::ahead::{READS_MAX, Read};
+use crate::forwarding::forwarded_clients::{admit_again, on_room};
+use crate::forwarding::frames;
+use crate::forwarding::frames::{Invalid, Kind};
+use crate::forwarding::links::{OWN_ENDS, known_primary};
+use crate::forwarding::messages::{FromLinks, Links};
+use crate::forwarding::scripts::on_script;
+use crate::sessions::parse_ahead::{READS_MAX, Read};
 use holdfast_ids::NodeId;
 use holdfast_resp::{Limits, Parse, RequestParser};
 
 impl Executor {
     /// Processes the data on the loopback links. Called before the turn's effects are logged.
     pub(crate) fn process_loopback(&mut self) {
-        for (link, bytes) in self.passing.take_own() {
+        for (link, bytes) in self.forwarding.take_own() {
             self.on_link_bytes(link, bytes);
         }
     }
@@ -27,91 +27,98 @@ impl Executor {
         if self.core.settings.mode.is_durable_server() {
             self.share_state();
         }
-        self.passing.wake_held_up(&mut self.core);
-        if self.passing.guests() > 0 {
-            let is_guest = |c: &Connection| c.is_guest();
-            for id in self.core.dirty.take_some(&mut self.core.conns, is_guest) {
-                if self.passing.send_guest(&mut self.core, id) {
-                    self.drop_guest(id);
+        self.forwarding.wake_held_up(&mut self.core);
+        if self.forwarding.forwarded_clients() > 0 {
+            let is_forwarded_client = |c: &Connection| c.is_forwarded_client();
+            for id in self
+                .core
+                .dirty
+                .take_some(&mut self.core.conns, is_forwarded_client)
+            {
+                if self.forwarding.send_forwarded_client(&mut self.core, id) {
+                    self.drop_forwarded_client(id);
                 }
             }
         }
         self.tend_lines();
-        self.passing.confirm_owed(&mut self.core);
+        self.forwarding.confirm_owed(&mut self.core);
         // Request events before sending commands, which may cause some.
-        let asks = self.core.passes_on() && self.listeners.channels.may_match_events();
-        self.passing.ask_for_events(asks);
-        for id in self.passing.take_listed() {
-            self.passing
-                .send_passed(&mut self.core, &self.access, &self.migrate, id);
+        let asks = self.core.forwards_commands() && self.listeners.channels.may_match_events();
+        self.forwarding.ask_for_events(asks);
+        for id in self.forwarding.take_listed() {
+            self.forwarding
+                .send_forwarded(&mut self.core, &self.access, &self.migrate, id);
         }
-        self.passing.send();
+        self.forwarding.send();
     }
 
     /// Sends the other nodes of a durable server the state that they need to act as one server.
     fn share_state(&mut self) {
-        self.passing.share_scripts(&mut self.scripts.cache);
-        self.passing.tend_peers(&self.core);
-        self.passing.finish_gathers(&mut self.core);
+        self.forwarding.share_scripts(&mut self.scripts.cache);
+        self.forwarding.tend_peers(&self.core);
+        self.forwarding.finish_gathers(&mut self.core);
         let is_due = self.upkeep.is_done() && self.core.leads();
         let keyspace = is_due.then(|| self.keyspace_lines());
         let channels = &mut self.listeners.channels;
-        (self.passing).feed_watchers(&mut self.core, channels, keyspace.as_deref());
+        (self.forwarding).feed_watchers(&mut self.core, channels, keyspace.as_deref());
     }
 
     /// Dials the primary of a durable server in advance, and closes links that are no longer
     /// needed.
     fn tend_lines(&mut self) {
         let primary = known_primary(&self.core);
-        self.passing.reach_primary(primary, self.core.now.mono_ms());
-        if !self.passing.has_sessions(None) {
+        self.forwarding
+            .reach_primary(primary, self.core.now.mono_ms());
+        if !self.forwarding.has_sessions(None) {
             self.close_line(None);
         }
-        for (to, is_late) in self.passing.replaced_lines(&self.core, primary) {
-            if is_late || !self.passing.has_sessions(to) {
+        for (to, is_late) in self.forwarding.replaced_lines(&self.core, primary) {
+            if is_late || !self.forwarding.has_sessions(to) {
                 self.close_line(to);
             }
         }
     }
 
     fn close_line(&mut self, to: Option<NodeId>) {
-        if !self.passing.remove_line(&mut self.core, to) {
+        if !self.forwarding.remove_line(&mut self.core, to) {
             return;
         }
         if to.is_none() {
-            OWN_ENDS.into_iter().for_each(|end| self.drop_guests(end));
+            OWN_ENDS
+                .into_iter()
+                .for_each(|end| self.drop_forwarded_clients(end));
         }
-        self.passing.end_sessions(&mut self.core, to);
+        self.forwarding.end_sessions(&mut self.core, to);
     }
 
-    pub(crate) fn on_passing(&mut self, news: FromLinks) {
+    pub(crate) fn on_forwarding(&mut self, news: FromLinks) {
         match news {
             FromLinks::Open { link } => {
                 let settings = &self.core.settings;
-                let takes_clients = !settings.mode.is_cluster() || settings.passes_on;
-                self.passing.open(link, takes_clients);
+                let takes_clients = !settings.mode.is_cluster() || settings.forwards_commands;
+                self.forwarding.open(link, takes_clients);
             }
             FromLinks::Bytes { link, bytes } => self.on_link_bytes(link, bytes),
             FromLinks::Lost { link } => self.on_link_lost(link, false),
             FromLinks::Refused { link } => {
                 self.on_link_lost(link, true);
-                self.passing.expire_unsent(&mut self.core, &self.migrate);
+                self.forwarding.expire_unsent(&mut self.core, &self.migrate);
             }
         }
     }
 
     fn on_link_lost(&mut self, link: LinkId, has_refused: bool) {
         let now_ms = self.core.now.mono_ms();
-        self.passing.lose_asking(link, has_refused, now_ms);
-        let to = self.passing.lose_link(&mut self.core, link, has_refused);
-        self.drop_guests(link);
+        self.forwarding.lose_asking(link, has_refused, now_ms);
+        let to = self.forwarding.lose_link(&mut self.core, link, has_refused);
+        self.drop_forwarded_clients(link);
         if let Some(to) = to {
-            self.passing.end_sessions(&mut self.core, to);
+            self.forwarding.end_sessions(&mut self.core, to);
         }
     }
 
     fn on_link_bytes(&mut self, link: LinkId, bytes: Vec<u8>) {
-        let Some(bytes) = self.passing.append_to_partial_frame(link, bytes) else {
+        let Some(bytes) = self.forwarding.append_to_partial_frame(link, bytes) else {
             return;
         };
         let read = match link {
@@ -119,10 +126,10 @@ impl Executor {
             LinkId::Accepted(_) => self.on_requests_of(link, &bytes),
         };
         match read {
-            Ok(read) => self.passing.keep_rest(link, bytes, read),
+            Ok(read) => self.forwarding.keep_rest(link, bytes, read),
             Err(Invalid) => {
                 tracing::warn!("Cannot parse a command forwarding message from another node");
-                self.passing.hang_up(link);
+                self.forwarding.hang_up(link);
                 self.on_link_lost(link, false);
             }
         }
@@ -136,14 +143,16 @@ impl Executor {
             let rest = &bytes[frame.rest.clone()];
             match frame.kind {
                 Some(Kind::Event) => self.on_event(rest)?,
-                Some(Kind::ShareScripts) => self.passing.on_share_scripts(link),
+                Some(Kind::ShareScripts) => self.forwarding.on_share_scripts(link),
                 Some(Kind::Script) => on_script(&mut self.scripts, link, rest)?,
                 Some(Kind::FlushScripts) => drop(self.scripts.forget_scripts()),
                 _ if link.is_for_watching() => {
-                    (self.passing.peers).on_frame(&mut self.core, link, &frame, rest)?;
+                    (self.forwarding.peers).on_frame(&mut self.core, link, &frame, rest)?;
                 }
-                _ if link.is_for_asking() => self.passing.on_asked_answer(link, &frame, rest),
-                _ => self.passing.on_answer(&mut self.core, link, &frame, rest),
+                _ if link.is_for_asking() => self.forwarding.on_asked_answer(link, &frame, rest),
+                _ => self
+                    .forwarding
+                    .on_answer(&mut self.core, link, &frame, rest),
             }
         }
         Ok(at)
@@ -156,11 +165,11 @@ impl Executor {
         let mut reads: Vec<Read> = Vec::new();
         while let Some(frame) = frames::next(bytes, at)? {
             at = frame.rest.end;
-            let guest = self.passing.guest(link, frame.session);
-            if let Some(id) = guest {
+            let forwarded_client = self.forwarding.forwarded_client(link, frame.session);
+            if let Some(id) = forwarded_client {
                 admit_again(&mut self.core, &self.access, id);
             }
-            if let (Some(Kind::Commands), Some(conn)) = (frame.kind, guest) {
+            if let (Some(Kind::Commands), Some(conn)) = (frame.kind, forwarded_client) {
                 if reads.len() == READS_MAX || reads.iter().any(|read| read.conn == conn) {
                     self.on_reads(&std::mem::take(&mut reads), bytes);
                 }
@@ -172,8 +181,8 @@ impl Executor {
                 self.on_reads(&std::mem::take(&mut reads), bytes);
             }
             let rest = &bytes[frame.rest];
-            match (frame.kind, guest) {
-                (Some(Kind::Open), _) => self.passing.open_guest(
+            match (frame.kind, forwarded_client) {
+                (Some(Kind::Open), _) => self.forwarding.open_forwarded_client(
                     &mut self.core,
                     &self.access,
                     link,
@@ -186,12 +195,12 @@ impl Executor {
                     self.core.mark_dirty(id);
                 }
                 (Some(Kind::Unblock), Some(id)) => {
-                    self.unblock_guest(id, frames::number(rest) == 1)
+                    self.unblock_forwarded_client(id, frames::number(rest) == 1)
                 }
-                (Some(Kind::Close), Some(id)) => self.drop_guest(id),
+                (Some(Kind::Close), Some(id)) => self.drop_forwarded_client(id),
                 (Some(Kind::Room), Some(id)) => on_room(&mut self.core, id, frames::number(rest)),
                 (Some(Kind::WantEvents), _) => {
-                    self.passing.on_asked_for_events(
+                    self.forwarding.on_asked_for_events(
                         &mut self.core,
                         link,
                         frames::number(rest) == 1,
@@ -200,12 +209,12 @@ impl Executor {
                 // The remaining kinds are for durable servers. A cluster node has its own scripts,
                 // subscribers and clients.
                 _ if !self.core.settings.mode.is_durable_server() => {}
-                (Some(Kind::ShareScripts), _) => self.passing.on_share_scripts(link),
+                (Some(Kind::ShareScripts), _) => self.forwarding.on_share_scripts(link),
                 (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,
-                (Some(Kind::Watch), _) => self.passing.on_watch(link, frames::number(rest) == 1),
+                (Some(Kind::Watch), _) => self.forwarding.on_watch(link, frames::number(rest) == 1),
                 (Some(Kind::Request), _) => {
                     let response = self.execute_for_peer(rest)?;
-                    self.passing.respond(link, frame.session, &response);
+                    self.forwarding.respond(link, frame.session, &response);
                 }
                 _ => {}
             }
@@ -216,7 +225,7 @@ impl Executor {
         Ok(at)
     }
 
-    fn unblock_guest(&mut self, id: ConnId, with_error: bool) {
+    fn unblock_forwarded_client(&mut self, id: ConnId, with_error: bool) {
         match with_error {
             true => {
                 self.listeners
@@ -269,14 +278,14 @@ impl Executor {
     }
 
     /// Closes all forwarded clients of a link.
-    pub(crate) fn drop_guests(&mut self, link: LinkId) {
-        for id in self.passing.guests_of(link) {
-            self.drop_guest(id);
+    pub(crate) fn drop_forwarded_clients(&mut self, link: LinkId) {
+        for id in self.forwarding.forwarded_clients_of(link) {
+            self.drop_forwarded_client(id);
         }
     }
 
     /// Sets the channel to the link driver.
     pub fn set_links(&mut self, links: Links) {
-        self.passing.use_links(links);
+        self.forwarding.use_links(links);
     }
 }

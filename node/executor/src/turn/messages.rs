@@ -6,9 +6,9 @@ use crate::core::Ending;
 use crate::core::host::Now;
 use crate::durable::exec::own_slots;
 use crate::executor::Executor;
+use crate::mailbox::ToExecutor;
 use crate::path::leadership::role_name;
 use crate::routing::Routing;
-use crate::seam::ToExecutor;
 use crate::upkeep::shutdown::ShutdownOptions;
 
 impl Executor {
@@ -42,7 +42,7 @@ impl Executor {
                 self.core.shard.routing = Some(table);
                 own_slots(&mut self.core);
                 if self.core.settings.mode.is_cluster() {
-                    self.fan_outs.on_routing(&self.core, &mut self.passing);
+                    self.fan_outs.on_routing(&self.core, &mut self.forwarding);
                 }
                 if role_name(self) != role {
                     self.show_role();
@@ -87,7 +87,7 @@ impl Executor {
                 self.flush_effects();
                 visit(self);
             }
-            ToExecutor::Passing(news) => self.on_passing(news),
+            ToExecutor::Forwarding(news) => self.on_forwarding(news),
             ToExecutor::Shutdown { interrupted } => {
                 let words = self.core.config.get(match interrupted {
                     true => "shutdown-on-sigint",
@@ -112,7 +112,7 @@ impl Executor {
             | ToExecutor::Durable { .. }
             | ToExecutor::Publish { .. }
             | ToExecutor::Reply { .. }
-            | ToExecutor::Passing(_)
+            | ToExecutor::Forwarding(_)
             | ToExecutor::Exit => return Some(message),
             // The final save must not happen in the middle of a script. Kill the script if it has
             // not written.
@@ -146,7 +146,7 @@ impl Executor {
     /// exist.
     pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
         into.clear();
-        if self.passing.is_active() {
+        if self.forwarding.is_active() {
             self.send_over_links();
         }
         self.core.dirty.take(&mut self.core.conns, into);

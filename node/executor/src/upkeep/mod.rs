@@ -2,7 +2,7 @@
 
 pub(crate) mod defrag;
 pub(crate) mod deriving;
-pub(crate) mod gathering;
+pub(crate) mod group_commit;
 pub(crate) mod huge_values;
 pub(crate) mod memory;
 pub(crate) mod shutdown;

@@ -25,9 +25,9 @@ mod reload;
 pub mod session;
 
 #[cfg(madsim)]
-mod absent;
+mod stub;
 #[cfg(madsim)]
-pub use absent::{Prepared, Tls};
+pub use stub::{Prepared, Tls};
 
 #[cfg(not(madsim))]
 pub use handle::{Prepared, Tls};

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::net::{TcpSocket, lookup_host};
 
 #[cfg(madsim)]
-type Socket = holdfast_raft_log::breaks::FaultyStream;
+type Socket = holdfast_raft_log::connection_faults::FaultyStream;
 #[cfg(not(madsim))]
 type Socket = TcpStream;
 

@@ -39,14 +39,14 @@ const KEEP_BYTES: usize = 64 * 1024;
 /// Wakes a thread that is sleeping in `epoll`.
 #[derive(Debug)]
 pub(super) struct Sleeper {
-    pub bell: WakeFlag,
+    pub wake_flag: WakeFlag,
     pub waker: Arc<Waker>,
 }
 
 impl Sleeper {
     /// Wakes the thread if it is asleep. Call this after pushing to one of its queues.
     pub fn wake(&self) {
-        if self.bell.must_wake()
+        if self.wake_flag.must_wake()
             && let Err(e) = self.waker.wake()
         {
             // The thread would otherwise sleep forever.
@@ -73,7 +73,7 @@ impl Seen {
     pub fn stats(&self, used: bool) -> IoThreadStats {
         IoThreadStats {
             used,
-            active: !self.sleeper.bell.is_asleep(),
+            active: !self.sleeper.wake_flag.is_asleep(),
             cpu_us: match self.pthread.load(Ordering::Acquire) {
                 0 => 0,
                 pthread => cpu_us_of(pthread as libc::pthread_t),
@@ -140,9 +140,9 @@ impl IoThread {
     ) -> io::Result<(IoThread, Arc<Seen>)> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
-        let bell = WakeFlag::default();
+        let wake_flag = WakeFlag::default();
         let seen = Arc::new(Seen {
-            sleeper: Sleeper { bell, waker },
+            sleeper: Sleeper { wake_flag, waker },
             pthread: AtomicU64::new(0),
             framing: RwLock::new(framing),
             framing_version: AtomicU64::new(0),
@@ -186,7 +186,7 @@ impl IoThread {
             let timeout = if busy {
                 Some(Duration::ZERO)
             } else {
-                self.seen.sleeper.bell.lie_down();
+                self.seen.sleeper.wake_flag.lie_down();
                 match (self.from_executor.is_empty(), self.unsent.is_empty()) {
                     (false, _) => Some(Duration::ZERO),
                     (true, false) => Some(FULL_PAUSE),
@@ -195,7 +195,7 @@ impl IoThread {
             };
             let polled = self.poll.poll(&mut events, timeout);
             if !busy {
-                self.seen.sleeper.bell.get_up();
+                self.seen.sleeper.wake_flag.get_up();
             }
             match polled {
                 Ok(()) => {}

@@ -3,8 +3,8 @@
 //! all at once, and no other thread is woken up for it.
 
 use holdfast_control::forwarding::{Ends, Made};
-use holdfast_executor::passing::{FromLinks, LinkId, ToLinks};
-use holdfast_executor::seam::CountedBytes;
+use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
+use holdfast_executor::mailbox::CountedBytes;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::Carried;
 use mio::unix::SourceFd;
@@ -42,7 +42,7 @@ pub(super) struct Links {
 impl Links {
     /// Creates the link set. Also returns the sender to give to the executor, and the control
     /// thread's endpoints.
-    pub fn new() -> (Links, holdfast_executor::passing::Links, Ends) {
+    pub fn new() -> (Links, holdfast_executor::forwarding::Links, Ends) {
         let (to_links, asked) = mpsc::unbounded_channel();
         let (wanted, wanted_there) = mpsc::unbounded_channel();
         let (made_there, made) = threads::channel();

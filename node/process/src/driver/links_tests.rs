@@ -1,6 +1,6 @@
 use super::*;
 use holdfast_executor::config;
-use holdfast_executor::seam::LinkBytes;
+use holdfast_executor::mailbox::LinkBytes;
 use holdfast_net::tls::{Link as Use, Tls};
 use mio::{Events, Poll as Epoll};
 use tokio::net::{TcpListener, TcpStream};
@@ -13,7 +13,7 @@ const LONG: Duration = Duration::from_secs(10);
 struct End {
     poll: Epoll,
     links: Links,
-    asks: holdfast_executor::passing::Links,
+    asks: holdfast_executor::forwarding::Links,
     ends: Ends,
     queued: LinkBytes,
     is_open: bool,

@@ -17,7 +17,7 @@ use super::stream::Stream;
 use super::wire::{Framing, Wire};
 use holdfast_control::forwarding::Ends;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Ending, Executor, READS_MAX, Read};
-use holdfast_executor::seam::{ExecutorHandle, ExecutorInbox, ToExecutor, Wake, executor_queue};
+use holdfast_executor::mailbox::{ExecutorHandle, ExecutorInbox, ToExecutor, Wake, executor_queue};
 use holdfast_net::tls::{HANDSHAKE_LIMIT, Tls};
 use holdfast_os::proc_title::ProcTitle;
 use holdfast_os::resources::thread_cpu_us;
@@ -104,7 +104,7 @@ pub struct Parts {
     inbox: ExecutorInbox,
     waker: Arc<Waker>,
     links: Links,
-    to_links: holdfast_executor::passing::Links,
+    to_links: holdfast_executor::forwarding::Links,
 }
 
 impl std::fmt::Debug for Parts {
@@ -176,7 +176,7 @@ impl MioDriver {
             handshakes: VecDeque::new(),
             links: parts.links,
             remotes: Remotes::new(Arc::new(Sleeper {
-                bell: WakeFlag::default(),
+                wake_flag: WakeFlag::default(),
                 waker: parts.waker,
             })),
             remote_events: Vec::new(),
@@ -283,11 +283,11 @@ impl MioDriver {
             if woken {
                 self.inbox.on_woken();
                 let executor = &mut self.executor;
-                let tell = |news| executor.on_message(ToExecutor::Passing(news));
+                let tell = |news| executor.on_message(ToExecutor::Forwarding(news));
                 self.links.take_made(self.poll.registry(), tell);
                 // Handle at most one queue's worth of messages, so that senders cannot starve
                 // clients.
-                for _ in 0..holdfast_executor::seam::TO_EXECUTOR_MAX {
+                for _ in 0..holdfast_executor::mailbox::TO_EXECUTOR_MAX {
                     let Some(message) = self.inbox.try_next() else {
                         break;
                     };
@@ -299,11 +299,11 @@ impl MioDriver {
                 self.accept();
             }
             let executor = &mut self.executor;
-            let tell = |news| executor.on_message(ToExecutor::Passing(news));
+            let tell = |news| executor.on_message(ToExecutor::Forwarding(news));
             (self.links).read_peers(self.poll.registry(), &mut self.buffer, tell);
             self.read_all();
             let executor = &mut self.executor;
-            let tell = |news| executor.on_message(ToExecutor::Passing(news));
+            let tell = |news| executor.on_message(ToExecutor::Forwarding(news));
             (self.links).read(self.poll.registry(), &mut self.buffer, tell);
             self.execute_remote();
             if self.executor.has_background_work() {

@@ -232,13 +232,13 @@ impl Remotes {
 
     /// Announces that this thread is about to sleep. Returns whether there is work to do instead.
     pub fn lie_down(&mut self) -> bool {
-        self.me.bell.lie_down();
+        self.me.wake_flag.lie_down();
         self.has_work()
     }
 
     /// Announces that this thread is awake again.
     pub fn get_up(&mut self) {
-        self.me.bell.get_up();
+        self.me.wake_flag.get_up();
     }
 
     /// Returns whether any batch or message is waiting to be handled.

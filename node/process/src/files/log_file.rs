@@ -10,8 +10,8 @@
 //! would read as parts of values. Valkey also refuses to load a file with trailing zeros.
 
 use super::file::end_process;
+use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
 use holdfast_executor::persist::{LogIn, LogOut, SyncPolicy};
-use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
 use holdfast_raft_log::disk::is_full;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};

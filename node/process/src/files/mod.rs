@@ -2,8 +2,8 @@
 
 mod commands;
 pub mod file;
-#[cfg(test)]
-mod forms_tests;
 pub mod log_file;
+#[cfg(test)]
+mod round_trip_tests;
 #[cfg(test)]
 mod sync_tests;

@@ -3,7 +3,7 @@
 use holdfast_control::migration::exec::MigrationStats;
 use holdfast_executor::commands::info_text;
 use holdfast_executor::executor::{Executor, Histogram, SlotTraffic};
-use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
+use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -159,7 +159,7 @@ fn head(ex: &Executor) -> Notes {
         role: holdfast_executor::commands::role_name(ex),
         cluster: (ex.core.shard.routing.as_ref())
             .filter(|_| ex.core.settings.mode.is_cluster())
-            .map(|it| (it.is_well, it.slots_assigned())),
+            .map(|it| (it.is_healthy, it.slots_assigned())),
         dir: match ex.core.settings.mode.is_durable() {
             true => ex.core.config.raft_dir(),
             false => ex.core.config.dir(),

@@ -9,7 +9,7 @@ mod text;
 
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::Executor;
-use holdfast_executor::seam::ExecutorHandle;
+use holdfast_executor::mailbox::ExecutorHandle;
 use holdfast_net::listen::listen_all;
 use holdfast_raft_log::Condition;
 use std::io;

@@ -68,8 +68,8 @@ fn servers(module: &str) -> Vec<Server> {
         .into_iter()
         .find(|(name, ..)| *name == module)
         .expect("the module has a row");
-    let folder = |variable: &str| std::env::var_os(variable).map(PathBuf::from);
-    let stack = folder("HOLDFAST_REDIS_STACK").unwrap_or_else(|| "/opt/redis-stack".into());
+    let directory = |variable: &str| std::env::var_os(variable).map(PathBuf::from);
+    let stack = directory("HOLDFAST_REDIS_STACK").unwrap_or_else(|| "/opt/redis-stack".into());
     let mut all = vec![Server {
         name: "holdfast",
         program: support::harness::cluster::server_program(),
@@ -84,7 +84,7 @@ fn servers(module: &str) -> Vec<Server> {
         (
             "valkey",
             valkey_server(),
-            folder("HOLDFAST_VALKEY_MODULES")
+            directory("HOLDFAST_VALKEY_MODULES")
                 .unwrap_or_default()
                 .join(valkey_file),
         ),

@@ -70,8 +70,8 @@ fn start(cluster: &mut Cluster) -> Vec<Server> {
 
 impl Server {
     fn client(&self) -> Client {
-        let patience = Duration::from_secs(120);
-        Client::connect_within(self.port, patience).expect("a client")
+        let time_limit = Duration::from_secs(120);
+        Client::connect_within(self.port, time_limit).expect("a client")
     }
 
     /// Sends `commands` at pipeline depth 16 and returns the CPU time that the server used.

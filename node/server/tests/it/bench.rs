@@ -349,8 +349,8 @@ fn tls_with_values_of_any_size() {
     }
     assert!(calls(&cluster, node, "get") > 2500);
 
-    let stranger = output_text(&format!("{trust} --sni example.org -n 1 -q PING"));
-    assert!(stranger.contains("certificate"), "{stranger}");
+    let outsider = output_text(&format!("{trust} --sni example.org -n 1 -q PING"));
+    assert!(outsider.contains("certificate"), "{outsider}");
     let anyone = output_text(&format!("-p {port} --tls --insecure -n 50 -q PING"));
     assert!(anyone.contains("50 commands in"), "{anyone}");
 }

@@ -8,7 +8,7 @@ use crate::harness::client::words;
 use crate::harness::{Cluster, Load, NodeRef};
 use crate::tools;
 
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIME_LIMIT: Duration = Duration::from_secs(240);
 
 fn cli() -> Option<PathBuf> {
     let found = tools::find("valkey-cli");
@@ -20,7 +20,7 @@ fn cli() -> Option<PathBuf> {
 
 /// Runs `valkey-cli`, which must succeed, and returns its output.
 fn valkey_cli(cli: &Path, args: &[&str]) -> String {
-    let (success, output) = tools::run(Command::new(cli).args(args), PATIENCE);
+    let (success, output) = tools::run(Command::new(cli).args(args), TIME_LIMIT);
     assert!(success, "valkey-cli {}:\n{output}", args.join(" "));
     output
 }
@@ -53,7 +53,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
     );
 
     let load = Load::start(&cluster, "cli", 2);
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
 
     // Add an empty fourth shard, reshard a few slots to it, then rebalance it to a small weight.
     let fourth = cluster.add_node(&["durability quorum"]);
@@ -88,7 +88,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
         ],
     );
     wait_checked(&mut cluster, &cli, fourth);
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
 
     // Remove the shard again: move all its slots to the first node, then delete the node.
     let slots = cluster.client(fourth).ask("CLUSTER NODES");
@@ -116,7 +116,7 @@ fn a_cluster_made_and_changed_by_valkey_cli() {
         &[&reshard[..], &["--cluster-slots", &own, "--cluster-yes"]].concat(),
     );
     wait_checked(&mut cluster, &cli, nodes[0]);
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     let report = load.finish();
     valkey_cli(&cli, &["--cluster", "del-node", &addresses[0], &to]);
     cluster.kill(fourth);
@@ -132,7 +132,7 @@ fn wait_checked(cluster: &mut Cluster, cli: &Path, node: NodeRef) {
     cluster.wait("valkey-cli --cluster check to pass", |_| {
         let (success, output) = tools::run(
             Command::new(cli).args(["--cluster", "check", &address]),
-            PATIENCE,
+            TIME_LIMIT,
         );
         success && output.contains("All 16384 slots covered") && !output.contains("[ERR]")
     });
@@ -264,7 +264,7 @@ fn following_redirections_with_dash_c() {
     let moved = (0..64).map(|n| {
         let (_, output) = tools::run(
             Command::new(&cli).args(["-p", &port, "get", &format!("key{n}")]),
-            PATIENCE,
+            TIME_LIMIT,
         );
         output
     });
@@ -291,7 +291,7 @@ fn valkey_benchmark_runs_through() {
     let args = [
         "-p", &port, "-q", "-n", "5000", "-c", "50", "-P", "4", "-t", tests,
     ];
-    let (success, output) = tools::run(Command::new(benchmark).args(args), PATIENCE);
+    let (success, output) = tools::run(Command::new(benchmark).args(args), TIME_LIMIT);
     assert!(success && !output.contains("rror"), "{output}");
     assert!(output.contains("MSET"), "{output}");
 }
@@ -329,7 +329,7 @@ fn a_shard_is_removed_to_its_last_node() {
 fn form(cluster: &Cluster) -> (bool, String) {
     let addresses: Vec<String> = cluster.nodes().map(|n| address(cluster, n)).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-    tools::run(command.arg("form").args(addresses), PATIENCE)
+    tools::run(command.arg("form").args(addresses), TIME_LIMIT)
 }
 
 /// `deploy/compose.yaml` runs `holdfast form` on every start. A node that has lost its disk looks
@@ -396,9 +396,9 @@ fn a_durable_shard_is_backed_up_and_restored() {
     }
     client.run("RPUSH list a b c");
     let load = Load::start(&cluster, "backup", 2);
-    load.wait_for(100, PATIENCE);
-    let folder = cluster.dir().join("backup");
-    std::fs::create_dir_all(&folder).expect("a folder");
+    load.wait_for(100, TIME_LIMIT);
+    let directory = cluster.dir().join("backup");
+    std::fs::create_dir_all(&directory).expect("a folder");
     let mut files = Vec::new();
     for node in [a, b] {
         let mut client = cluster.client(node);
@@ -411,7 +411,7 @@ fn a_durable_shard_is_backed_up_and_restored() {
         let dir = client.run("CONFIG GET dir");
         let dir = words(&dir).replacen("dir ", "", 1);
         files.push(Path::new(&dir).join("dump.rdb"));
-        let file = folder.join(format!("of-{}.rdb", cluster.port(node)));
+        let file = directory.join(format!("of-{}.rdb", cluster.port(node)));
         let port = cluster.port(node).to_string();
         valkey_cli(&cli, &["-p", &port, "--rdb", &file.to_string_lossy()]);
         files.push(file);
@@ -419,9 +419,9 @@ fn a_durable_shard_is_backed_up_and_restored() {
     let at = address(&cluster, primary);
     valkey_cli(
         &cli,
-        &["--cluster", "backup", &at, &folder.to_string_lossy()],
+        &["--cluster", "backup", &at, &directory.to_string_lossy()],
     );
-    let made = std::fs::read_dir(&folder).expect("listed").flatten();
+    let made = std::fs::read_dir(&directory).expect("listed").flatten();
     let made = made.map(|entry| entry.path());
     let of_cluster =
         made.filter(|path| path.extension().is_some_and(|e| e == "rdb") && !files.contains(path));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Cluster, Router};
 use crate::tools;
 
@@ -28,7 +28,7 @@ fn through_a_failover(name: &str, mut command: Command) {
         .expect("the client starts");
     let said = || std::fs::read_to_string(&log).unwrap_or_default();
     let mut killed = false;
-    let deadline = Instant::now() + 2 * PATIENCE;
+    let deadline = Instant::now() + 2 * TIME_LIMIT;
     let status = loop {
         if let Some(status) = child.try_wait().expect("waitpid") {
             break status;
@@ -64,7 +64,7 @@ pub fn python_with(module: &str) -> Result<PathBuf, String> {
         ));
     }
     let import = format!("import {module}");
-    match tools::run(Command::new(&python).args(["-c", &import]), PATIENCE) {
+    match tools::run(Command::new(&python).args(["-c", &import]), TIME_LIMIT) {
         (true, _) => Ok(python),
         (false, why) => Err(format!("{module} cannot be imported: {}", why.trim())),
     }
@@ -171,7 +171,7 @@ fn the_suite_of_valkey_py() {
         "tests/test_lock.py",
         "tests/test_commands.py",
     ]);
-    let (passes, said) = tools::run(&mut command, 3 * PATIENCE);
+    let (passes, said) = tools::run(&mut command, 3 * TIME_LIMIT);
     assert!(passes, "{said}");
 }
 
@@ -224,7 +224,7 @@ fn redis_rs() {
             break;
         }
         assert!(
-            begin.elapsed() < 2 * PATIENCE,
+            begin.elapsed() < 2 * TIME_LIMIT,
             "{} acknowledged, {before_the_kill:?} of them before the kill, {errors} errors",
             acknowledged.len()
         );

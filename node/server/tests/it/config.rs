@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::{PATIENCE, server_program};
+use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, text};
 use crate::tools;
 
@@ -395,7 +395,7 @@ fn a_file_that_a_node_may_not_write_is_named() {
     let mut command = cluster.command(node);
     // The test's user may be able to write any file, so put a directory in the file's place.
     std::fs::create_dir(cluster.node_dir(node).join("holdfast.lock")).expect("a folder");
-    let (success, output) = tools::run(&mut command, PATIENCE);
+    let (success, output) = tools::run(&mut command, TIME_LIMIT);
     assert!(!success && output.contains("holdfast.lock: "), "{output}");
 }
 
@@ -409,7 +409,7 @@ fn plain_nodes_may_share_a_directory_but_not_a_cluster_file() {
     cluster.start_all();
     cluster.meet_all();
     let third = cluster.add_node(&[&dir]);
-    let (success, output) = tools::run(&mut cluster.command(third), PATIENCE);
+    let (success, output) = tools::run(&mut cluster.command(third), TIME_LIMIT);
     let named = output.contains("nodes.conf") && output.contains("cluster-config-file");
     assert!(!success && named, "{output}");
 }
@@ -431,10 +431,10 @@ fn a_new_node_keeps_its_log_in_its_own_directory() {
 /// systemd and rolling restarts wait for this readiness notification.
 #[test]
 fn a_durable_node_is_ready_once_it_has_read_its_log() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let path = folder.path().join("notify");
+    let directory = tempfile::tempdir().expect("a temporary folder");
+    let path = directory.path().join("notify");
     let manager = UnixDatagram::bind(&path).expect("a socket");
-    manager.set_read_timeout(Some(PATIENCE)).expect("a limit");
+    manager.set_read_timeout(Some(TIME_LIMIT)).expect("a limit");
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["durability quorum", "supervised systemd"]);
     let mut command = cluster.command(node);
@@ -451,7 +451,7 @@ fn a_durable_node_is_ready_once_it_has_read_its_log() {
 
     // The node does not start without its log.
     std::fs::remove_dir_all(cluster.node_dir(node).join("raft")).expect("removed");
-    let (success, output) = tools::run(&mut command, PATIENCE);
+    let (success, output) = tools::run(&mut command, TIME_LIMIT);
     assert!(!success && output.contains("its log is gone"), "{output}");
     manager.set_nonblocking(true).expect("set");
     assert!(manager.recv(&mut said).is_err(), "it was never ready");
@@ -468,7 +468,7 @@ fn a_witness_of_no_shard_does_not_start_as_a_data_node() {
     cluster.wait("the witness to note its name", |_| name.exists());
     cluster.kill(witness);
     cluster.configure(witness, "witness no");
-    let (success, output) = tools::run(&mut cluster.command(witness), PATIENCE);
+    let (success, output) = tools::run(&mut cluster.command(witness), TIME_LIMIT);
     let is_told = output.contains("start it with 'witness yes'");
     assert!(!success && is_told, "{output}");
 }
@@ -478,7 +478,7 @@ fn a_witness_of_no_shard_does_not_start_as_a_data_node() {
 #[test]
 fn both_programs_say_their_version_and_that_of_valkey() {
     for program in [server_program(), env!("CARGO_BIN_EXE_holdfast").into()] {
-        let (success, said) = tools::run(Command::new(program).arg("--version"), PATIENCE);
+        let (success, said) = tools::run(Command::new(program).arg("--version"), TIME_LIMIT);
         assert!(success, "{said}");
         assert!(
             said.contains(&format!("Holdfast/{} ", holdfast_executor::VERSION)),
@@ -523,7 +523,7 @@ fn a_server_in_the_background_listens_before_the_command_returns() {
         command
             .arg(dir.path())
             .args(["--pidfile", "pid", "--daemonize", "yes"]);
-        tools::run(command.args(more), PATIENCE)
+        tools::run(command.args(more), TIME_LIMIT)
     };
     let (success, said) = start(&["--save", ""]);
     assert!(success, "{said}");

@@ -2,7 +2,7 @@
 //! success for incomplete or stale data.
 
 use crate::harness::client::Reply;
-use crate::harness::cluster::{PATIENCE, free_port};
+use crate::harness::cluster::{TIME_LIMIT, free_port};
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 use rustix::process::{Pid, Signal, kill_process};
@@ -56,13 +56,13 @@ fn address(port: u16) -> String {
 fn restore(port: u16, paths: &[&Path], options: &[&str]) -> Outcome {
     let mut command = holdfast("restore");
     command.args(paths).args(["--to", &address(port)]);
-    tools::run(command.args(options), PATIENCE)
+    tools::run(command.args(options), TIME_LIMIT)
 }
 
 fn migrate(from: u16, to: u16, options: &[&str]) -> Outcome {
     let mut command = holdfast("migrate");
     command.args(["--from", &address(from), "--to", &address(to), "--yes"]);
-    tools::run(command.args(options), PATIENCE)
+    tools::run(command.args(options), TIME_LIMIT)
 }
 
 fn make_durable_command(cluster: &Cluster, node: NodeRef, options: &[&str]) -> Command {
@@ -73,13 +73,16 @@ fn make_durable_command(cluster: &Cluster, node: NodeRef, options: &[&str]) -> C
 }
 
 fn make_durable(cluster: &Cluster, node: NodeRef, options: &[&str]) -> Outcome {
-    tools::run(&mut make_durable_command(cluster, node, options), PATIENCE)
+    tools::run(
+        &mut make_durable_command(cluster, node, options),
+        TIME_LIMIT,
+    )
 }
 
 fn make_cluster(port: u16, options: &[&str]) -> Outcome {
     let mut command = holdfast("make-cluster");
     command.args(["--node", &address(port)]).args(options);
-    tools::run(&mut command, PATIENCE)
+    tools::run(&mut command, TIME_LIMIT)
 }
 
 /// Starts a non-durable standalone server. Returns the node and a connection to it.
@@ -119,7 +122,7 @@ fn valkey_cli(args: &[&str], path: &Path) -> bool {
         return false;
     };
     let mut command = Command::new(program);
-    succeeds(tools::run(command.args(args).arg(path), PATIENCE), &[]);
+    succeeds(tools::run(command.args(args).arg(path), TIME_LIMIT), &[]);
     true
 }
 

@@ -75,7 +75,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
 
     let load = Load::start(&cluster, "k", 2);
     let mut router = cluster.router();
-    router.patience = Duration::from_secs(5);
+    router.time_limit = Duration::from_secs(5);
     let big = vec![b'x'; 64 * 1024];
     let mut refusal = None;
     for n in 0..2000 {

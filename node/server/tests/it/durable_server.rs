@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, Load, NodeRef};
 use crate::tools;
 
@@ -67,13 +67,13 @@ fn the_primary_is_killed_under_load_and_nothing_is_lost() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let load = Load::start(&cluster, "k", 4);
     for _ in 0..3 {
-        load.wait_for(200, PATIENCE);
+        load.wait_for(200, TIME_LIMIT);
         let primary = cluster.primary();
         cluster.kill(primary);
         load.wait_for(200, FAILOVER_MAX);
         cluster.start(primary);
     }
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     let report = load.finish();
     report.assert_nothing_lost(&mut cluster.router());
     cluster.wait("equal digests", |cluster| {
@@ -124,8 +124,8 @@ fn plain_sync_streams_later_writes() {
     let (mut cluster, _) = Cluster::durable_server();
     let primary = cluster.primary();
     let mut follower = TcpStream::connect(("127.0.0.1", cluster.port(primary))).expect("a server");
-    let patience = follower.set_read_timeout(Some(PATIENCE));
-    patience.expect("a connection that can wait");
+    let time_limit = follower.set_read_timeout(Some(TIME_LIMIT));
+    time_limit.expect("a connection that can wait");
     follower.write_all(b"SYNC\r\n").expect("it is sent");
     let (mut bytes, mut seen) = ([0; 4096], Vec::<u8>::new());
     while !seen.windows(4).any(|word| word == b"INCR") {
@@ -165,7 +165,7 @@ fn forms_once_all_nodes_are_up() {
     cluster.spawn(a);
     let mut loading = String::new();
     cluster.wait("a node to answer that it waits", |cluster| {
-        let Ok(mut client) = Client::connect_within(cluster.port(a), PATIENCE) else {
+        let Ok(mut client) = Client::connect_within(cluster.port(a), TIME_LIMIT) else {
             return false;
         };
         loading = words(&client.run("SET k v"));
@@ -257,7 +257,7 @@ fn one_password_is_enough() {
     }
     cluster.wait("a write through each data node", |cluster| {
         nodes[..2].iter().all(|node| {
-            let client = Client::connect_within(cluster.port(*node), PATIENCE);
+            let client = Client::connect_within(cluster.port(*node), TIME_LIMIT);
             client.is_ok_and(|mut client| {
                 client.ok("AUTH secret");
                 words(&client.run("SET k v")) == "OK"
@@ -342,7 +342,7 @@ fn a_plain_server_becomes_durable_with_its_data() {
         .dir()
         .join(format!("node-{}.conf", cluster.port(node)));
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-    let (is_done, said) = tools::run(command.arg("make-durable").arg(config), PATIENCE);
+    let (is_done, said) = tools::run(command.arg("make-durable").arg(config), TIME_LIMIT);
     assert!(is_done, "{said}");
 
     cluster.configure(node, "appendonly no");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::{PATIENCE, tail};
+use crate::harness::cluster::{TIME_LIMIT, tail};
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, Load, NodeRef};
 
@@ -14,7 +14,7 @@ const FAILOVER_MAX: Duration = Duration::from_secs(20);
 fn survives_the_kill_of(pick: impl Fn(&mut Cluster, [NodeRef; 3]) -> NodeRef) {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
     let load = Load::start(&cluster, "k", 8);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
 
     let victim = pick(&mut cluster, nodes);
     cluster.kill(victim);
@@ -22,7 +22,7 @@ fn survives_the_kill_of(pick: impl Fn(&mut Cluster, [NodeRef; 3]) -> NodeRef) {
 
     // The node rejoins automatically, after which the shard can tolerate another failure.
     cluster.start(victim);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     let report = load.finish();
     report.assert_nothing_lost(&mut cluster.router());
     wait_until_in_sync(&mut cluster, nodes);
@@ -64,7 +64,7 @@ fn one_primary_after_the_other_is_killed() {
         load.wait_for(200, FAILOVER_MAX);
         cluster.start(primary);
     }
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
     wait_until_in_sync(&mut cluster, nodes);
 }
@@ -75,7 +75,7 @@ fn a_node_that_lost_its_disk_is_replaced() {
     // Add the node now, so that the writers know its port, but start it later.
     let replacement = cluster.add_node(&["durability quorum"]);
     let load = Load::start(&cluster, "k", 4);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
 
     let lost = cluster.primary_of(0);
     let lost_id = cluster.id(lost);
@@ -97,7 +97,7 @@ fn a_node_that_lost_its_disk_is_replaced() {
         });
     }
     cluster.wait_voters(&[survivor], 3);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
 
     // The replacement is a full member: the shard keeps working without the survivor.
     cluster.kill(survivor);
@@ -111,7 +111,7 @@ fn a_node_that_lost_its_disk_is_replaced() {
 fn all_are_killed_at_once_and_come_back_with_the_data() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
     let load = Load::start(&cluster, "k", 8);
-    load.wait_for(1000, PATIENCE);
+    load.wait_for(1000, TIME_LIMIT);
     for node in nodes {
         cluster.kill(node);
     }
@@ -126,7 +126,7 @@ fn all_are_killed_at_once_and_come_back_with_the_data() {
 fn all_are_stopped_and_come_back_with_the_data() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
     let load = Load::start(&cluster, "k", 2);
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     let report = load.finish();
     for node in nodes {
         let status = cluster.stop(node);
@@ -235,7 +235,7 @@ fn a_primary_that_was_paused_does_not_answer_stale_reads() {
             .filter(|p| *p != cluster.port(old))
             .collect();
         let mut others = crate::harness::Router::new(ports);
-        others.patience = Duration::from_secs(1);
+        others.time_limit = Duration::from_secs(1);
         others.run("SET k new");
         cluster.pause(old, false);
         // The old primary either does not know its successor yet or redirects to it.

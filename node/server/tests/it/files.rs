@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 fn alone(config: &[&str]) -> (Cluster, NodeRef) {
     let mut cluster = Cluster::new();
@@ -67,7 +67,7 @@ fn two_files_with_different_data_stop_the_start() {
     cluster.client(node).ok("SET b 2");
     cluster.stop(node);
     cluster.configure(node, "appendonly yes");
-    let (success, output) = tools::run(&mut cluster.command(node), PATIENCE);
+    let (success, output) = tools::run(&mut cluster.command(node), TIME_LIMIT);
     let named = output.contains("dump.rdb") && output.contains("appendonlydir");
     assert!(!success && named, "{output}");
     let saved = cluster.node_dir(node).join("dump.rdb");
@@ -87,7 +87,7 @@ fn corrupt_rdb_does_not_seed_the_append_only_file() {
     cluster.configure(node, "appendonly yes");
     for damaged in [&whole[..whole.len() - 12], &[]] {
         fs::write(&path, damaged).expect("written");
-        let (success, output) = tools::run(&mut cluster.command(node), PATIENCE);
+        let (success, output) = tools::run(&mut cluster.command(node), TIME_LIMIT);
         let named = output.contains(&*path.to_string_lossy());
         assert!(!success && named, "{output}");
         assert_eq!(fs::read(&path).expect("a file"), damaged);

@@ -1,7 +1,7 @@
 //! Tests a durable shard that replicates from a plain primary (`REPLICAOF`) and then replaces it.
 
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, Load, NodeRef, Router};
 use crate::replication::write;
 use crate::tools;
@@ -388,7 +388,7 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     if let Some(sentinel) = sentinel {
         watch(&mut cluster, sentinel, plain, leader);
     }
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
 
     if let Some(sentinel) = sentinel {
         cluster.client(sentinel).ok("SENTINEL REMOVE main");
@@ -399,7 +399,7 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     // The old server now rejects writes.
     follow(&cluster, plain, leader);
     old.ok("CLIENT UNPAUSE");
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     cluster.wait("the old server to copy the shard", |cluster| {
         let link = cluster
             .client(plain)
@@ -427,7 +427,7 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
     new.ok("CLUSTER DELSLOTSRANGE 0 16383");
     old.ok("REPLICAOF NO ONE");
     new.ok("CLIENT UNPAUSE");
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     let report = load.finish();
     let mut router = Router::new(vec![cluster.port(plain)]);
     assert!(report.assert_nothing_lost(&mut router) > 1000);

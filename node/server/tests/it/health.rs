@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::{PATIENCE, free_port};
+use crate::harness::cluster::{TIME_LIMIT, free_port};
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::metrics::scrape;
 
@@ -14,7 +14,9 @@ fn http(port: u16, method: &str, path: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
         return String::new();
     };
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream
+        .set_read_timeout(Some(TIME_LIMIT))
+        .expect("a timeout");
     write!(stream, "{method} {path} HTTP/1.1\r\n\r\n").expect("the request is sent");
     let mut reply = String::new();
     stream.read_to_string(&mut reply).expect("a reply");

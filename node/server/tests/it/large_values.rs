@@ -198,9 +198,9 @@ fn node_with(directives: &[&str]) -> (Cluster, NodeRef) {
 
 fn connect(port: u16) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
-    let patience = Some(Duration::from_secs(30));
+    let time_limit = Some(Duration::from_secs(30));
     stream
-        .set_read_timeout(patience)
+        .set_read_timeout(time_limit)
         .expect("a socket takes it");
     stream
 }

@@ -11,7 +11,7 @@ use crate::harness::cluster::{free_port, server_program};
 use crate::harness::{Client, Cluster, Router};
 use crate::tools;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIME_LIMIT: Duration = Duration::from_secs(90);
 
 /// A node as listed in the JSON output.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ fn start_program(program: &Path, dir: &Path, port: u16, more: &[&str]) -> Runnin
         .stderr(File::create(&err).expect("a file"))
         .spawn()
         .expect("started");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     loop {
         let line = std::fs::read_to_string(&out).unwrap_or_default();
         if line.ends_with('\n') {
@@ -87,22 +87,22 @@ fn start_program(program: &Path, dir: &Path, port: u16, more: &[&str]) -> Runnin
 /// A `local-server` run by the server binary in an otherwise empty directory.
 struct LocalServer {
     child: Child,
-    folder: std::path::PathBuf,
+    directory: std::path::PathBuf,
     /// The JSON line that it printed.
     line: String,
 }
 
 impl LocalServer {
-    fn start(folder: &Path, port: &str) -> LocalServer {
-        let [out, err] = ["out", "err"].map(|name| folder.with_extension(name));
+    fn start(directory: &Path, port: &str) -> LocalServer {
+        let [out, err] = ["out", "err"].map(|name| directory.with_extension(name));
         let mut command = Command::new(server_program());
         command.args(["local-server", "--json", "--port", port]);
-        command.current_dir(folder).stdin(Stdio::null());
+        command.current_dir(directory).stdin(Stdio::null());
         command.stdout(File::create(&out).expect("a file"));
         command.stderr(File::create(&err).expect("a file"));
         let mut server = LocalServer {
             child: command.spawn().expect("started"),
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             line: String::new(),
         };
         server.wait("it is not ready", || {
@@ -113,12 +113,12 @@ impl LocalServer {
     }
 
     fn wait(&mut self, what: &str, mut is_done: impl FnMut() -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         while !is_done() {
             let ended = self.child.try_wait().expect("waitpid");
-            let said = std::fs::read_to_string(self.folder.with_extension("err"));
-            let is_well = ended.is_none() && Instant::now() < deadline;
-            assert!(is_well, "{what}:\n{}", said.unwrap_or_default());
+            let said = std::fs::read_to_string(self.directory.with_extension("err"));
+            let is_healthy = ended.is_none() && Instant::now() < deadline;
+            assert!(is_healthy, "{what}:\n{}", said.unwrap_or_default());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -154,10 +154,10 @@ fn field(line: &str, name: &str) -> String {
 #[test]
 fn local_server_survives_primary_loss_and_restarts() {
     let parent = tempfile::tempdir().expect("a temporary folder");
-    let folder = parent.path().join("folder");
-    std::fs::create_dir(&folder).expect("made");
+    let directory = parent.path().join("folder");
+    std::fs::create_dir(&directory).expect("made");
     let port = base_port().to_string();
-    let mut server = LocalServer::start(&folder, &port);
+    let mut server = LocalServer::start(&directory, &port);
     let primary = server.primary();
     let mut client = Client::connect(primary).expect("it answers");
     client.ok("SELECT 7");
@@ -170,7 +170,7 @@ fn local_server_survives_primary_loss_and_restarts() {
     let pid = pid.and_then(Pid::from_raw).expect("a process");
     kill_process(pid, Signal::KILL).expect("it runs");
     let lost = format!("local-server/node-{primary}");
-    std::fs::remove_dir_all(folder.join(lost)).expect("its folder");
+    std::fs::remove_dir_all(directory.join(lost)).expect("its folder");
     // The node restarts empty and gets all data from the other one.
     server.wait("the lost node is not back", || {
         let Ok(mut client) = Client::connect(primary) else {
@@ -182,7 +182,7 @@ fn local_server_survives_primary_loss_and_restarts() {
     });
     server.interrupt();
 
-    let again = LocalServer::start(&folder, &port);
+    let again = LocalServer::start(&directory, &port);
     let mut client = Client::connect(again.primary()).expect("it answers");
     client.ok("SELECT 7");
     assert_eq!(client.ask("GET b"), "2");
@@ -284,7 +284,7 @@ impl Running {
 
     fn interrupt(mut self) {
         kill_process(Pid::from_child(&self.child), Signal::INT).expect("SIGINT");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("waitpid") {
                 break status;
@@ -359,7 +359,7 @@ fn forms_survives_a_kill_stops_and_comes_back() {
     for n in 0..100 {
         router.run(&format!("SET key:{n} again-{n}"));
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     while Client::connect_within(victim.port, Duration::from_secs(1)).is_err() {
         assert!(Instant::now() < deadline, "it was not started again");
         std::thread::sleep(Duration::from_millis(50));
@@ -470,7 +470,7 @@ fn a_node_that_cannot_start_is_tried_again() {
     let pid = Pid::from_raw(replica.pid as i32).expect("a process id");
     kill_process(pid, Signal::KILL).expect("SIGKILL");
 
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let wait = |what: &str, is_done: &dyn Fn(&str) -> bool| loop {
         let said = std::fs::read_to_string(dir.with_extension("err")).unwrap_or_default();
         if is_done(&said) {
@@ -490,7 +490,7 @@ fn a_node_that_cannot_start_is_tried_again() {
 
 fn refusal(args: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-    let (success, output) = tools::run(command.arg("local-cluster").args(args), PATIENCE);
+    let (success, output) = tools::run(command.arg("local-cluster").args(args), TIME_LIMIT);
     assert!(!success, "{output}");
     assert!(!output.contains("panicked"), "{output}");
     output

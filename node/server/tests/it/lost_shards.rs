@@ -3,7 +3,7 @@
 //!
 //! Held keys are keys that a node stores but does not serve, because they may be the only copy.
 
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, NodeRef, text};
 use crate::migration::flat;
 use crate::rebuild::rebuild;
@@ -643,7 +643,7 @@ fn setslot_without_a_quorum_times_out() {
     let mut client = cluster.client(nodes[1]);
     cluster.pause(replica, true);
     let take = format!("CLUSTER SETSLOT 3300 NODE {target}");
-    let patient = Client::connect_within(cluster.port(nodes[1]), PATIENCE);
+    let patient = Client::connect_within(cluster.port(nodes[1]), TIME_LIMIT);
     let told = patient.expect("a connection").error(&take);
     assert!(told.starts_with("UNCERTAIN "), "{told}");
     cluster.pause(replica, false);

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use crate::harness::client::words;
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Cluster, Load, NodeRef};
 use crate::tools;
 
@@ -45,9 +45,9 @@ fn a_durable_server_becomes_a_cluster_and_grows_without_losing_a_write() {
     let (mut cluster, nodes) = Cluster::durable_server();
     let [a, b, witness] = nodes;
     let load = Load::start(&cluster, "k", 4);
-    load.wait_for(100, PATIENCE);
+    load.wait_for(100, TIME_LIMIT);
     lead_over(&mut cluster, &nodes);
-    load.wait_for(100, PATIENCE);
+    load.wait_for(100, TIME_LIMIT);
 
     let new = cluster.add_node(&["durability quorum"]);
     cluster.start(new);
@@ -62,7 +62,7 @@ fn a_durable_server_becomes_a_cluster_and_grows_without_losing_a_write() {
     cluster.wait("the slots to be there", |cluster| {
         cluster.primary_of(0) == new && cluster.primary_of(16383) == from
     });
-    load.wait_for(100, PATIENCE);
+    load.wait_for(100, TIME_LIMIT);
     let report = load.finish();
     report.assert_nothing_lost(&mut cluster.router());
 
@@ -110,7 +110,7 @@ fn dry_run_lists_cluster_incompatibilities() {
     let loaded = c.try_call(&[b"FUNCTION", b"LOAD", library]);
     assert_eq!(words(&loaded.expect("an answer")), "l");
     let mut command = make_cluster(&cluster, a);
-    let (is_done, said) = tools::run(command.arg("--dry-run"), PATIENCE);
+    let (is_done, said) = tools::run(command.arg("--dry-run"), TIME_LIMIT);
     assert!(is_done, "{said}");
     for told in [
         "database 5 has 1 keys",

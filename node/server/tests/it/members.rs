@@ -292,7 +292,7 @@ fn unknown_peers_cannot_exhaust_the_cluster_port() {
     let mut head = b"RCmb".to_vec();
     head.extend((1_u32 << 20).to_be_bytes());
     head.extend([0, 1, 0, 0, 0, 0, 0, 0]);
-    let strangers: Vec<TcpStream> = (0..600)
+    let outsiders: Vec<TcpStream> = (0..600)
         .map(|_| {
             let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
             stream.write_all(&head).expect("written");
@@ -307,7 +307,7 @@ fn unknown_peers_cannot_exhaust_the_cluster_port() {
     cluster.wait("most of the strangers to be gone", |_| open() < 400);
     // The data buffered for unknown peers is limited too.
     let body = vec![0; 512 << 10];
-    for mut stream in &strangers {
+    for mut stream in &outsiders {
         let _ = stream.set_write_timeout(Some(Duration::from_millis(200)));
         let _ = stream.write_all(&body);
     }

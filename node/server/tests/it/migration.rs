@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::client::Reply;
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, Load, NodeRef, text};
 
@@ -57,7 +57,7 @@ fn a_slot_moves_under_load() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
     let slot = slot_of(TAG.as_bytes());
     let load = Load::start_fast(&cluster, TAG, 4);
-    load.wait_for(2000, PATIENCE);
+    load.wait_for(2000, TIME_LIMIT);
     let source = cluster.primary_of(slot);
     let target = shards
         .iter()
@@ -68,7 +68,7 @@ fn a_slot_moves_under_load() {
     cluster.wait("the slot to be on the target", |cluster| {
         cluster.primary_of(slot) == target
     });
-    load.wait_for(1000, PATIENCE);
+    load.wait_for(1000, TIME_LIMIT);
     let report = load.finish();
     // Writes are delayed during the hand-off, and then either executed or redirected.
     assert_eq!(report.unknown(), 0, "{}", report.last_refusal());
@@ -165,7 +165,7 @@ fn survives_a_kill_of(pick: impl Fn(NodeRef, NodeRef) -> NodeRef) {
     let (mut cluster, ..) = Cluster::durable_shards(2);
     let slot = slot_of(TAG.as_bytes());
     let load = Load::start(&cluster, TAG, 4);
-    load.wait_for(1000, PATIENCE);
+    load.wait_for(1000, TIME_LIMIT);
     for after in [0, 30, 150] {
         let (mut source, mut target) = (NodeRef(0), NodeRef(0));
         cluster.wait("a move to begin", |cluster| {
@@ -183,10 +183,10 @@ fn survives_a_kill_of(pick: impl Fn(NodeRef, NodeRef) -> NodeRef) {
         std::thread::sleep(Duration::from_millis(after));
         let victim = pick(source, target);
         cluster.kill(victim);
-        load.wait_for(200, PATIENCE);
+        load.wait_for(200, TIME_LIMIT);
         cluster.start(victim);
         wait_settled(&mut cluster, slot);
-        load.wait_for(200, PATIENCE);
+        load.wait_for(200, TIME_LIMIT);
     }
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
@@ -206,7 +206,7 @@ fn a_move_can_be_cancelled() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
     let slot = slot_of(TAG.as_bytes());
     let load = Load::start(&cluster, TAG, 2);
-    load.wait_for(300, PATIENCE);
+    load.wait_for(300, TIME_LIMIT);
     let source = cluster.primary_of(slot);
     let target = shards
         .iter()
@@ -233,7 +233,7 @@ fn a_move_can_be_cancelled() {
     });
     cluster.pause(target, false);
     assert_eq!(wait_settled(&mut cluster, slot), source);
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
@@ -407,7 +407,7 @@ fn keys_leave_under_writes(config: &[&str]) {
     let stop = std::sync::atomic::AtomicBool::new(false);
     let port = cluster.port(target);
     let (mut gone, written) = (0, std::sync::atomic::AtomicI64::new(0));
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     std::thread::scope(|scope| {
         for _ in 0..3 {
             let mut writer = cluster.client(source);
@@ -415,7 +415,7 @@ fn keys_leave_under_writes(config: &[&str]) {
             scope.spawn(move || {
                 // The scope joins the writers even after a panic, so they need a deadline.
                 while !stop.load(std::sync::atomic::Ordering::Relaxed)
-                    && Instant::now() < deadline + PATIENCE
+                    && Instant::now() < deadline + TIME_LIMIT
                 {
                     writer.run("INCR counter");
                     written.fetch_add(1, std::sync::atomic::Ordering::Relaxed);

@@ -19,7 +19,7 @@ const ALONE: [&str; 4] = [
     "repl-diskless-sync-delay 0",
 ];
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Builds the `holdfast migrate` command from the old server to the new one.
 fn command(cluster: &Cluster, [old, new]: [NodeRef; 2], options: &[&str]) -> Command {
@@ -33,7 +33,7 @@ fn command(cluster: &Cluster, [old, new]: [NodeRef; 2], options: &[&str]) -> Com
 
 /// Runs `holdfast migrate` and returns whether it succeeded, and its output.
 fn migrate(cluster: &Cluster, nodes: [NodeRef; 2], options: &[&str]) -> (bool, String) {
-    tools::run(&mut command(cluster, nodes, options), PATIENCE)
+    tools::run(&mut command(cluster, nodes, options), TIME_LIMIT)
 }
 
 /// Starts `holdfast migrate` and waits for its confirmation prompt. The answer is read from
@@ -122,7 +122,7 @@ impl Counters {
 
     /// Waits until another 100 increments are acknowledged.
     fn wait(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let goal = self.acknowledged.load(Ordering::Relaxed) + 100;
         while self.acknowledged.load(Ordering::Relaxed) < goal {
             assert!(Instant::now() < deadline, "clients are not served");

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::clients::script;
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 
@@ -307,7 +307,7 @@ fn bullmq_adds_flows_after_a_failover_and_finds_all_workers() {
     let mut command = Command::new(node);
     command.arg(script("bullmq_flow.js"));
     command.args(nodes.map(|node| cluster.port(node).to_string()));
-    let (passed, output) = tools::run(command.env("NODE_PATH", modules), 2 * PATIENCE);
+    let (passed, output) = tools::run(command.env("NODE_PATH", modules), 2 * TIME_LIMIT);
     assert!(passed, "{output}");
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::harness::client::{Reply, text};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::router::slot_of;
 use crate::harness::{Client, Cluster, Load, NodeRef};
 use crate::tools;
@@ -70,7 +70,7 @@ fn failover_force_works_with_a_healthy_primary() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
     let load = Load::start(&cluster, "k", 4);
     for _ in 0..4 {
-        load.wait_for(100, PATIENCE);
+        load.wait_for(100, TIME_LIMIT);
         let primary = cluster.primary_of(0);
         let replica = if primary == a { b } else { a };
         cluster.wait("the replica to take the command", |cluster| {
@@ -81,7 +81,7 @@ fn failover_force_works_with_a_healthy_primary() {
             cluster.client(replica).info("replication", "role") == Some("master".into())
         });
     }
-    load.wait_for(100, PATIENCE);
+    load.wait_for(100, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
@@ -102,7 +102,8 @@ fn a_primary_that_is_busy_for_long_does_not_fight_its_successor() {
     };
     let primary = cluster.primary_of(0);
     let before = epoch(&cluster);
-    let mut client = Client::connect_within(cluster.port(primary), PATIENCE).expect("a connection");
+    let mut client =
+        Client::connect_within(cluster.port(primary), TIME_LIMIT).expect("a connection");
     let busy = std::thread::spawn(move || client.try_run("DEBUG SLEEP 15"));
     let successor = if primary == a { b } else { a };
     cluster.wait("the replica to lead", |cluster| {
@@ -401,7 +402,7 @@ fn a_node_does_not_start_with_the_nodes_conf_of_another_member() {
     cluster.kill(b);
     let [wrong, own] = [a, b].map(|node| cluster.node_dir(node).join("nodes.conf"));
     std::fs::copy(wrong, own).expect("copied");
-    let (success, output) = tools::run(&mut cluster.command(b), PATIENCE);
+    let (success, output) = tools::run(&mut cluster.command(b), TIME_LIMIT);
     assert!(
         !success && output.contains("it belongs to node"),
         "{output}"
@@ -739,7 +740,7 @@ fn a_witness_that_one_shard_needs_stays_in_all() {
     for id in &ids[1..] {
         cluster.client(witness).ok(&format!("CLUSTER FORGET {id}"));
     }
-    let patient = Client::connect_within(cluster.port(witness), PATIENCE);
+    let patient = Client::connect_within(cluster.port(witness), TIME_LIMIT);
     patient.expect("a connection").error("CLUSTER RESET");
     assert_eq!(count_logs(&cluster, witness), 2);
     let voters = cluster
@@ -812,7 +813,7 @@ fn a_primary_that_executes_nothing_hands_its_leadership_over() {
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
     let load = Load::start(&cluster, "k", 4);
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     let mut sleeper = cluster.client(primary);
     let since = Instant::now();
     sleeper.send(&[b"DEBUG", b"SLEEP", b"20"]).expect("sent");
@@ -821,14 +822,14 @@ fn a_primary_that_executes_nothing_hands_its_leadership_over() {
     });
     let took = since.elapsed();
     assert!(took < Duration::from_secs(15), "took {took:?}");
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     cluster.wait("the old primary to follow", |cluster| {
         let client =
             crate::harness::Client::connect_within(cluster.port(primary), Duration::from_secs(1));
         let role = client.ok().and_then(|mut c| c.info("replication", "role"));
         role == Some("slave".into())
     });
-    load.wait_for(200, PATIENCE);
+    load.wait_for(200, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
     cluster.wait("equal digests on both data nodes", |cluster| {
         let digest = |node| cluster.client(node).ask("DEBUG DIGEST");
@@ -846,11 +847,11 @@ fn a_long_command_does_not_silence_the_bus() {
     let [a, b, _] = cluster.add_durable_shard();
     let primary = cluster.primary_of(0);
     let replica = if primary == a { b } else { a };
-    let stranger = cluster.add_node(&["durability quorum"]);
-    cluster.start(stranger);
-    cluster.meet(stranger, replica);
+    let outsider = cluster.add_node(&["durability quorum"]);
+    cluster.start(outsider);
+    cluster.meet(outsider, replica);
     cluster.wait_all_connected();
-    let (id, gone) = (cluster.id(replica), cluster.id(stranger));
+    let (id, gone) = (cluster.id(replica), cluster.id(outsider));
     let mut forgetter = cluster.client(replica);
     let mut sleeper = cluster.client(replica);
     forgetter

@@ -2,7 +2,7 @@
 //! nodes.
 
 use crate::elections::{fail_over, three_shards};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::router::slot_of;
 use crate::harness::{Cluster, Load, NodeRef};
 use crate::migration::flat;
@@ -46,19 +46,19 @@ fn a_slot_moves_there_and_back_under_load() {
     let (mut cluster, shards) = three_shards(None);
     let slot = slot_of(TAG.as_bytes());
     let load = Load::start(&cluster, TAG, 4);
-    load.wait_for(1000, PATIENCE);
+    load.wait_for(1000, TIME_LIMIT);
     let source = cluster.primary_of(slot);
     let others = shards.iter().filter(|shard| shard[0] != source);
     for [target, replica] in others.copied().collect::<Vec<_>>() {
         move_to(&mut cluster, target);
-        load.wait_for(500, PATIENCE);
+        load.wait_for(500, TIME_LIMIT);
         // The imported keys must have reached the replica through the target's replication stream.
         fail_over(&mut cluster, replica, target);
-        load.wait_for(500, PATIENCE);
+        load.wait_for(500, TIME_LIMIT);
         fail_over(&mut cluster, target, replica);
     }
     move_to(&mut cluster, source);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
     for [primary, replica] in shards {
         wait_equal(&mut cluster, primary, replica);
@@ -71,7 +71,7 @@ fn a_slot_moves_there_and_back_under_load() {
 fn a_slot_moves_to_a_node_that_has_just_started() {
     let (mut cluster, shards) = three_shards(None);
     let load = Load::start(&cluster, TAG, 2);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     let source = cluster.primary_of(slot_of(TAG.as_bytes()));
     let other = shards.iter().find(|shard| shard[0] != source);
     let [target, _] = *other.expect("three shards");
@@ -79,7 +79,7 @@ fn a_slot_moves_to_a_node_that_has_just_started() {
     cluster.start(target);
     cluster.wait_healthy();
     move_to(&mut cluster, target);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
@@ -116,13 +116,13 @@ fn slots_move_between_valkey_and_holdfast_nodes() {
     };
     fail_over(&mut cluster, ours, old);
     let load = Load::start(&cluster, TAG, 4);
-    load.wait_for(1000, PATIENCE);
+    load.wait_for(1000, TIME_LIMIT);
     if cluster.primary_of(slot_of(TAG.as_bytes())) == ours {
         move_to(&mut cluster, other);
     }
     for target in [ours, other, ours] {
         move_to(&mut cluster, target);
-        load.wait_for(500, PATIENCE);
+        load.wait_for(500, TIME_LIMIT);
     }
     load.finish().assert_nothing_lost(&mut cluster.router());
     wait_equal(&mut cluster, ours, old);
@@ -160,7 +160,7 @@ fn slots_move_both_ways_at_once() {
             [owners[1], owners[0]]
         );
         for load in &loads {
-            load.wait_for(100, PATIENCE);
+            load.wait_for(100, TIME_LIMIT);
         }
     }
     for load in loads {

@@ -13,7 +13,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use crate::harness::client::words;
-use crate::harness::cluster::{PATIENCE, server_program};
+use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, NodeRef};
 use crate::tools;
 
@@ -40,7 +40,7 @@ fn unpack(release: &str) -> TempDir {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut tar = Command::new("tar");
     tar.arg("-xJf").arg(data(&format!("{release}.tar.xz")));
-    let (unpacked, output) = tools::run(tar.arg("-C").arg(dir.path()), PATIENCE);
+    let (unpacked, output) = tools::run(tar.arg("-C").arg(dir.path()), TIME_LIMIT);
     assert!(unpacked, "{output}");
     dir
 }

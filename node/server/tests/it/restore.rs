@@ -13,14 +13,14 @@ const ALONE: [&str; 3] = [
     "enable-debug-command yes",
 ];
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 /// Runs `holdfast restore`. Returns whether it succeeded, and its output.
 fn restore(cluster: &Cluster, to: NodeRef, files: &[&Path], options: &[&str]) -> (bool, String) {
     let to = format!("127.0.0.1:{}", cluster.port(to));
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.arg("restore").args(files).args(["--to", &to]);
-    tools::run(command.args(options), PATIENCE)
+    tools::run(command.args(options), TIME_LIMIT)
 }
 
 /// Like [`restore`], but asserts success and returns the output.
@@ -148,8 +148,8 @@ fn a_durable_cluster_gets_all_keys_although_a_primary_dies() {
     cluster.start(old);
     let mut client = cluster.client(old);
     client.ok(&format!("DEBUG POPULATE {KEYS} key 100"));
-    let folder = cluster.dir().join("backup");
-    fs::create_dir(&folder).expect("a folder");
+    let directory = cluster.dir().join("backup");
+    fs::create_dir(&directory).expect("a folder");
     saved(&cluster, old, "backup/a.rdb");
     // A cluster's backup consists of several files.
     client.ok("FLUSHALL");
@@ -159,11 +159,11 @@ fn a_durable_cluster_gets_all_keys_although_a_primary_dies() {
     let [first, _] = shards[0];
     let to = shards[1][0];
     let restoring = {
-        let (to, folder) = (cluster.port(to), folder.clone());
+        let (to, directory) = (cluster.port(to), directory.clone());
         std::thread::spawn(move || {
             let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
-            command.arg("restore").arg(folder).arg("--to");
-            tools::run(command.arg(format!("127.0.0.1:{to}")), PATIENCE)
+            command.arg("restore").arg(directory).arg("--to");
+            tools::run(command.arg(format!("127.0.0.1:{to}")), TIME_LIMIT)
         })
     };
     cluster.wait("the first keys", |c| c.client(first).ask("DBSIZE") != "0");

@@ -1,7 +1,7 @@
 //! Tests for search indexes across restarts, replication and failover, and for query limits.
 
 use crate::harness::client::words;
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 use std::process::Command;
@@ -173,7 +173,7 @@ fn a_durable_server_answers_at_any_node_and_after_a_failover() {
 #[test]
 fn a_query_waits_for_the_backfill_and_transactions_see_their_writes() {
     let (cluster, [node]) = alone(&[]);
-    let mut c = Client::connect_within(cluster.port(node), PATIENCE).expect("a connection");
+    let mut c = Client::connect_within(cluster.port(node), TIME_LIMIT).expect("a connection");
     // More documents than a query would index inline.
     fill(&mut c, 12_000);
     c.ok("FT.CREATE items SCHEMA name TEXT");

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::clients::script;
 use crate::harness::Cluster;
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::tools;
 
 #[test]
@@ -27,6 +27,6 @@ fn redisvl_caches_answers_by_meaning() {
         .env("FASTEMBED_CACHE_PATH", models)
         .env("HF_HUB_OFFLINE", "1")
         .env("ORT_DISABLE_TELEMETRY", "1");
-    let (passed, said) = tools::run(&mut command, 2 * PATIENCE);
+    let (passed, said) = tools::run(&mut command, 2 * TIME_LIMIT);
     assert!(passed, "{said}");
 }

@@ -1,7 +1,7 @@
 //! Search in a cluster of several shards.
 
 use crate::harness::client::words;
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 use holdfast_resp::reply::Reply;
@@ -255,7 +255,7 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
 /// migrating to it.
 fn first_info(cluster: &Cluster, node: NodeRef, index: &str) -> String {
     let mut c = cluster.client(node);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIME_LIMIT;
     loop {
         c.ok("MULTI");
         c.run("EXISTS item:1");

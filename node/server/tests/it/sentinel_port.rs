@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::clients::{python_with, script};
 use crate::harness::client::{Reply, words};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 
@@ -112,7 +112,7 @@ fn through_a_failover(name: &str, mut command: Command) {
         .expect("the client starts");
     let said = || std::fs::read_to_string(&log).unwrap_or_default();
     let mut killed = false;
-    let deadline = Instant::now() + 2 * PATIENCE;
+    let deadline = Instant::now() + 2 * TIME_LIMIT;
     let status = loop {
         if let Some(status) = child.try_wait().expect("waitpid") {
             break status;

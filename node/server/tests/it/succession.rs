@@ -2,7 +2,7 @@
 //! clients write.
 
 use crate::following::pause_until_copied;
-use crate::harness::cluster::{PATIENCE, server_program};
+use crate::harness::cluster::{TIME_LIMIT, server_program};
 use crate::harness::{Cluster, Load, NodeRef};
 use crate::tools;
 use std::path::PathBuf;
@@ -71,7 +71,7 @@ fn moves_into_durable_shards(program: PathBuf) {
         witness,
     } = mixed(program);
     let load = Load::start(&cluster, "key", 4);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     for (n, (shard, old)) in (0u16..).zip(durable.iter().zip(&plain)) {
         let mut leader = shard[0];
         cluster.replicate(leader, *old);
@@ -83,12 +83,12 @@ fn moves_into_durable_shards(program: PathBuf) {
             cluster.start(first);
             leader = second;
         }
-        load.wait_for(100, PATIENCE);
+        load.wait_for(100, TIME_LIMIT);
         cluster.client(leader).ok("CLUSTER FAILOVER");
         cluster.wait("the old primary to give way", |cluster| {
             cluster.primary_of(n * (16384 / 3)) == leader
         });
-        load.wait_for(100, PATIENCE);
+        load.wait_for(100, TIME_LIMIT);
     }
 
     // The old primary is now a replica of the shard that replaced it, and can read that shard's
@@ -106,7 +106,7 @@ fn moves_into_durable_shards(program: PathBuf) {
         }
     }
     cluster.wait_healthy();
-    load.wait_for(100, PATIENCE);
+    load.wait_for(100, TIME_LIMIT);
     let report = load.finish();
     assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
     // No write had to wait for a client pause to time out.
@@ -141,7 +141,7 @@ fn moves_out_of_a_durable_shard(program: PathBuf) {
     cluster.meet(first, plain);
     cluster.wait_all_connected();
     let load = Load::start(&cluster, "key", 4);
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     let leader = cluster.primary_of(0);
     cluster.replicate(plain, leader);
     wait_linked(&mut cluster, plain, leader);
@@ -156,7 +156,7 @@ fn moves_out_of_a_durable_shard(program: PathBuf) {
         own.is_some_and(|line| !line.contains("myself"))
     });
     client.ok("CLIENT UNPAUSE");
-    load.wait_for(500, PATIENCE);
+    load.wait_for(500, TIME_LIMIT);
     let report = load.finish();
     assert!(report.assert_nothing_lost(&mut cluster.router()) > 1000);
 }

@@ -293,7 +293,7 @@ fn incomplete_handshake_times_out() {
 #[test]
 fn client_certificates_are_required_as_configured() {
     let authority = Authority::new();
-    let stranger = Authority::new();
+    let outsider = Authority::new();
     let (cluster, node) = one_node(&authority, &[]);
     let port = cluster.tls_port(node);
     let mut plain = cluster.client(node);
@@ -303,8 +303,8 @@ fn client_certificates_are_required_as_configured() {
     let known = || authority.client(true, &TLS13);
     let unknown = || {
         // Trusts the server's CA, but presents a certificate from another CA.
-        std::fs::copy(stranger.path("client.crt"), authority.path("other.crt")).expect("copied");
-        let key = rustls::pki_types::PrivateKeyDer::from_pem_file(stranger.path("client.key"));
+        std::fs::copy(outsider.path("client.crt"), authority.path("other.crt")).expect("copied");
+        let key = rustls::pki_types::PrivateKeyDer::from_pem_file(outsider.path("client.key"));
         let mut roots = rustls::RootCertStore::empty();
         roots
             .add(certificate(&authority.path("ca.crt")))
@@ -316,7 +316,7 @@ fn client_certificates_are_required_as_configured() {
         .expect("versions")
         .with_root_certificates(roots)
         .with_client_auth_cert(
-            vec![certificate(&stranger.path("client.crt"))],
+            vec![certificate(&outsider.path("client.crt"))],
             key.expect("a key"),
         )
         .expect("a certificate")

@@ -47,9 +47,9 @@ pub fn redis(what: &str) -> Option<PathBuf> {
     None
 }
 
-/// Runs a command to completion, killing it after `patience`. Returns whether it succeeded, and its
+/// Runs a command to completion, killing it after `time_limit`. Returns whether it succeeded, and its
 /// combined stdout and stderr.
-pub fn run(command: &mut Command, patience: Duration) -> (bool, String) {
+pub fn run(command: &mut Command, time_limit: Duration) -> (bool, String) {
     let output = tempfile::tempfile().expect("a temporary file");
     let mut child = command
         .stdin(Stdio::null())
@@ -57,7 +57,7 @@ pub fn run(command: &mut Command, patience: Duration) -> (bool, String) {
         .stderr(output.try_clone().expect("a third handle"))
         .spawn()
         .unwrap_or_else(|e| panic!("{command:?}: {e}"));
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + time_limit;
     let status = loop {
         if let Some(status) = child.try_wait().expect("waitpid") {
             break Some(status);
@@ -79,7 +79,7 @@ pub fn run(command: &mut Command, patience: Duration) -> (bool, String) {
         text.push_str(&String::from_utf8_lossy(&bytes));
     }
     if status.is_none() {
-        text.push_str(&format!("\n(killed after {patience:?})"));
+        text.push_str(&format!("\n(killed after {time_limit:?})"));
     }
     (status.is_some_and(|s| s.success()), text)
 }

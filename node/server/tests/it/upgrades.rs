@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::harness::client::Reply;
-use crate::harness::cluster::{PATIENCE, tail};
+use crate::harness::cluster::{TIME_LIMIT, tail};
 use crate::harness::*;
 use crate::migration::flat;
 
@@ -63,7 +63,7 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
     let (mut cluster, nodes @ [a, b, _]) = shard_of_level_1();
     let load = Load::start(&cluster, "k", 3);
     for node in nodes {
-        load.wait_for(100, PATIENCE);
+        load.wait_for(100, TIME_LIMIT);
         wait_for_level(&mut cluster, &[a, b], "1");
         let refused = set_large(&mut cluster, "{t}large");
         let Reply::Error(text) = refused else {
@@ -81,7 +81,7 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
     assert!(set_large(&mut cluster, "{t}large").is_ok());
     let primary = cluster.primary_of(0);
     patient(&cluster, primary).ok("JSON.SET {t}document . 1");
-    load.wait_for(100, PATIENCE);
+    load.wait_for(100, TIME_LIMIT);
     load.finish().assert_nothing_lost(&mut cluster.router());
     wait_for_equal_data(&mut cluster, [a, b]);
 }
@@ -101,16 +101,16 @@ fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
 #[test]
 fn older_node_stops_without_affecting_the_shard() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
-    let stranger = cluster.add_node(&["durability quorum", OLDER]);
-    cluster.start(stranger);
-    cluster.meet(a, stranger);
+    let outsider = cluster.add_node(&["durability quorum", OLDER]);
+    cluster.start(outsider);
+    cluster.meet(a, outsider);
     cluster.wait_all_connected();
     wait_for_level(&mut cluster, &[a, b], NEWEST_LEVEL);
     let load = Load::start(&cluster, "k", 3);
 
     // An older node cannot join. Otherwise the shard would count on a member that cannot run.
     let shard = cluster.id(a);
-    let refused = patient(&cluster, stranger).error(&format!("CLUSTER REPLICATE {shard}"));
+    let refused = patient(&cluster, outsider).error(&format!("CLUSTER REPLICATE {shard}"));
     assert!(
         refused.contains(&format!("format level {NEWEST_LEVEL}")),
         "{refused}"
@@ -130,7 +130,7 @@ fn older_node_stops_without_affecting_the_shard() {
         let log = cluster.log(primary);
         let says = "start this node with the version that the other nodes of its shard have";
         assert!(log.contains(says), "{}", tail(&log));
-        load.wait_for(100, PATIENCE);
+        load.wait_for(100, TIME_LIMIT);
         cluster.kill(primary);
         cluster.configure(primary, NEWEST);
         cluster.start(primary);

@@ -9,7 +9,7 @@ use holdfast_bench::plan::Plan;
 use holdfast_bench::run::{self, Watcher};
 
 use super::harness::Client;
-use super::harness::cluster::PATIENCE;
+use super::harness::cluster::TIME_LIMIT;
 
 /// Delay between a reply and the next `PING`.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -24,7 +24,7 @@ pub fn while_pinged<T, const N: usize>(
     work: impl FnOnce() -> T,
 ) -> (T, [Duration; N]) {
     let is_over = &AtomicBool::new(false);
-    let clients = ports.map(|port| Client::connect_within(port, PATIENCE).expect("a connection"));
+    let clients = ports.map(|port| Client::connect_within(port, TIME_LIMIT).expect("a connection"));
     scope(|scope| {
         let threads = clients.map(|client| scope.spawn(move || longest_ping(client, is_over)));
         let end = End(is_over);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 use crate::harness::load::Report;
 use crate::harness::router::slot_of;
 use crate::harness::{Cluster, Load, NodeRef, text};
@@ -71,11 +71,11 @@ impl Shard {
         self.kills += 1;
         let prefix = format!("{}round{}", self.key_prefix, self.kills);
         let load = Load::start_fast(&self.cluster, &prefix, WRITERS);
-        load.wait_for(2000, PATIENCE);
+        load.wait_for(2000, TIME_LIMIT);
         let primary = self.cluster.primary_of(0);
         let at = Instant::now();
         self.cluster.kill(primary);
-        load.wait_for(1000, PATIENCE);
+        load.wait_for(1000, TIME_LIMIT);
         std::thread::sleep(Duration::from_millis(500));
         let report = load.finish();
         let gap = report.gap_around(at).expect("writes before and after");

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use crate::harness::client::{Client, Reply, encode};
-use crate::harness::cluster::PATIENCE;
+use crate::harness::cluster::TIME_LIMIT;
 
 /// A deterministic xorshift pseudo-random number generator.
 pub struct Numbers(pub u64);
@@ -28,7 +28,7 @@ pub struct Pipe {
 impl Pipe {
     pub fn connect(port: u16) -> Pipe {
         Pipe {
-            client: Client::connect_within(port, PATIENCE).expect("the server listens"),
+            client: Client::connect_within(port, TIME_LIMIT).expect("the server listens"),
             out: Vec::new(),
             waiting: 0,
         }

@@ -36,9 +36,9 @@ impl Valkey {
         let port = ports::free_port(&[]);
         let number = port.to_string();
         let name = format!("valkey-{}-{port}", std::process::id());
-        let folder = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&folder).expect("a folder");
-        let dir = folder.to_string_lossy();
+        let directory = std::env::temp_dir().join(name);
+        std::fs::create_dir_all(&directory).expect("a folder");
+        let dir = directory.to_string_lossy();
         let ours = [
             ("port", &*number),
             ("bind", "127.0.0.1"),
@@ -64,7 +64,7 @@ impl Valkey {
                 let mut valkey = Valkey {
                     child,
                     port,
-                    dir: folder,
+                    dir: directory,
                     link,
                 };
                 if valkey.version() < [9, 1, 0] {

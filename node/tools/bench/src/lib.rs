@@ -12,7 +12,6 @@
 
 pub mod app;
 pub mod chart;
-mod clockwork;
 pub mod command_line;
 pub mod compare;
 mod connection;
@@ -22,6 +21,7 @@ pub mod live;
 pub mod named;
 pub mod net;
 pub mod options;
+mod pacer;
 pub mod plan;
 pub mod random;
 pub mod report;

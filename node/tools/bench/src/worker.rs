@@ -17,9 +17,9 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::time::Timespec;
 
 use crate::Failure;
-use crate::clockwork::Pacer;
 use crate::connection::{Connection, Waiting};
 use crate::net::Address;
+use crate::pacer::Pacer;
 use crate::plan::{Pace, Plan, Ready, Until};
 use crate::random::{KeyNumbers, Numbers};
 use crate::skim::Outcome;

@@ -73,7 +73,7 @@ impl NodeLine {
     }
 
     /// Returns whether the queried node considers this node healthy.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let ill = ["fail", "fail?", "handshake", "noaddr"];
         !ill.iter().any(|flag| self.has(flag)) && (self.connected || self.has("myself"))
     }
@@ -88,13 +88,13 @@ mod tests {
         let line = "07c3 127.0.0.1:7000@17000,,shard-id=ab myself,master - 0 1426238317239 2 connected 0-99 105 [93->-ef]";
         let node = NodeLine::parse(line).expect("a node");
         assert_eq!((&*node.id, &*node.address), ("07c3", "127.0.0.1:7000"));
-        assert!(node.has("myself") && node.has("master") && node.is_well());
+        assert!(node.has("myself") && node.has("master") && node.is_healthy());
         assert_eq!(node.primary, None);
         assert_eq!(node.slots, [(0, 99), (105, 105)]);
         let line = "e7d1 127.0.0.1:7001@17001 slave,fail? 07c3 0 1426238316232 2 connected";
         let node = NodeLine::parse(line).expect("a node");
         assert_eq!(node.primary.as_deref(), Some("07c3"));
-        assert!(!node.is_well());
+        assert!(!node.is_healthy());
         assert_eq!(NodeLine::parse("too short"), None);
     }
 

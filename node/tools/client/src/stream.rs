@@ -19,17 +19,17 @@ impl Stream {
     ///
     /// # Errors
     /// Returns any error from the operating system.
-    pub(crate) fn set_timeouts(&self, patience: Duration) -> io::Result<()> {
+    pub(crate) fn set_timeouts(&self, time_limit: Duration) -> io::Result<()> {
         let tcp = match self {
             Stream::Tcp(stream) => stream,
             Stream::Tls(stream) => stream.socket(),
             Stream::Unix(stream) => {
-                stream.set_read_timeout(Some(patience))?;
-                return stream.set_write_timeout(Some(patience));
+                stream.set_read_timeout(Some(time_limit))?;
+                return stream.set_write_timeout(Some(time_limit));
             }
         };
-        tcp.set_read_timeout(Some(patience))?;
-        tcp.set_write_timeout(Some(patience))
+        tcp.set_read_timeout(Some(time_limit))?;
+        tcp.set_write_timeout(Some(time_limit))
     }
 
     /// Puts the stream into non-blocking mode.

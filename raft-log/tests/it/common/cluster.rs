@@ -253,7 +253,7 @@ impl Cluster {
                     let to = TcpStream::connect(to).await?;
                     let ((mut from, mut back), (mut answers, mut to)) =
                         (from.into_split(), to.into_split());
-                    let passing = async {
+                    let forwarding = async {
                         let mut bytes = vec![0; 64 << 10];
                         loop {
                             let len = from.read(&mut bytes).await?;
@@ -267,7 +267,7 @@ impl Cluster {
                         }
                     };
                     tokio::select! {
-                        end = passing => end,
+                        end = forwarding => end,
                         end = tokio::io::copy(&mut answers, &mut back) => end,
                     }
                 });

@@ -81,8 +81,8 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
         // Nor can they make a new member discard the log that b relies on.
         let d = cluster.start(3, Role::Data).await;
         d.group.join(&[name(1)]).await.unwrap();
-        let stranger = [name(0)];
-        let nowhere = d.group.join(&stranger);
+        let outsider = [name(0)];
+        let nowhere = d.group.join(&outsider);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
         assert!(b.write("with d").await);
@@ -99,7 +99,7 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
         // The same holds once b has died and d has the only remaining copy.
         b.stop().await;
         until("d hears nobody", LONG, || !d.group.status().is_led()).await;
-        let nowhere = d.group.join(&stranger);
+        let nowhere = d.group.join(&outsider);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
         // It also holds after d restarts, with no member left to inform it.
@@ -107,7 +107,7 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
         d.stop().await;
         let d = cluster.start(3, Role::Data).await;
         assert_eq!(d.group.lines(), lines);
-        let nowhere = d.group.join(&stranger);
+        let nowhere = d.group.join(&outsider);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
         // No node is left to tell the restarted a that it was excluded. c still knows, and does not

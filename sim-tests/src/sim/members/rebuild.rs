@@ -72,7 +72,7 @@ impl Operator<'_> {
         let gone = all.into_iter().zip(ids);
         let gone: Vec<(usize, String)> = gone.filter(|(machine, _)| *machine != kept).collect();
         for (machine, _) in &gone {
-            self.name_anew(*machine).await?;
+            self.name_again(*machine).await?;
         }
         for (machine, lost) in gone {
             let shards = match machine == witness {

@@ -120,7 +120,7 @@ impl Clients {
         })
     }
 
-    /// Sends commands over a client's connection and waits up to `patience` for all replies.
+    /// Sends commands over a client's connection and waits up to `time_limit` for all replies.
     ///
     /// # Errors
     ///
@@ -129,10 +129,10 @@ impl Clients {
         &self,
         number: usize,
         commands: &[Words],
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Vec<Reply>, NoReply> {
         let mut client = self.take(number);
-        let replies = client.call(commands, patience).await;
+        let replies = client.call(commands, time_limit).await;
         self.idle().insert(number, client);
         replies
     }
@@ -208,7 +208,7 @@ impl Client {
     async fn call(
         &mut self,
         commands: &[Words],
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Vec<Reply>, NoReply> {
         let mut conn = match self.conn.take() {
             Some(conn) => conn,
@@ -224,13 +224,13 @@ impl Client {
             sleep(Duration::from_micros(self.rng.range(0, 8_000))).await;
             return Err(NoReply::Sent);
         }
-        let mut replies = conn.call(&all, patience).await?;
+        let mut replies = conn.call(&all, time_limit).await?;
         self.conn = Some(conn);
         if let Some(echo) = last {
-            self.judge_echo(&echo, replies.pop());
+            self.check_echo(&echo, replies.pop());
         }
         if let Some(echo) = first {
-            self.judge_echo(&echo, Some(replies.remove(0)));
+            self.check_echo(&echo, Some(replies.remove(0)));
         }
         Ok(replies)
     }
@@ -247,7 +247,7 @@ impl Client {
         }
     }
 
-    fn judge_echo(&self, echo: &Words, reply: Option<Reply>) {
+    fn check_echo(&self, echo: &Words, reply: Option<Reply>) {
         let (Some(word), Some(reply)) = (echo.last(), reply) else {
             return;
         };

@@ -133,11 +133,11 @@ impl Jobs {
                 }
             };
             // Occasionally use a short timeout, so that the client disconnects while blocked.
-            let patience = match rng.below(20) {
+            let time_limit = match rng.below(20) {
                 0 => Duration::from_millis(100),
                 _ => REPLY_TIMEOUT,
             };
-            let told = self.clients.call(client, &[words], patience).await;
+            let told = self.clients.call(client, &[words], time_limit).await;
             let is_open = match told.as_deref() {
                 Ok([reply]) => {
                     self.take(client, reply);

@@ -1,8 +1,8 @@
 //! Tests of the simulated persistence files under crashes and interrupted transfers.
 
 use holdfast_control::sync_files::{Kept, SyncFiles};
+use holdfast_executor::mailbox::{Wake, executor_queue};
 use holdfast_executor::persist::SyncPolicy;
-use holdfast_executor::seam::{Wake, executor_queue};
 use holdfast_sim_tests::disk::{Faults, SimDisk};
 use holdfast_sim_tests::rng::Rng;
 use holdfast_sim_tests::sim::files::Files;

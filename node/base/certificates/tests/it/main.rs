@@ -166,9 +166,9 @@ fn v1_certificate_is_trusted_if_valid_and_signed_by_ca() {
     let namesake = make("authority", v3(vec![ca(None)]), None);
     let foreign = make("node", v1(), Some(&namesake));
     refused("BadSignature", verify(&trusted, &[&foreign]));
-    let stranger = make("stranger", v3(vec![ca(None)]), None);
-    let foreign = make("node", v1(), Some(&stranger));
-    refused("UnknownIssuer", verify(&trusted, &[&foreign, &stranger]));
+    let outsider = make("stranger", v3(vec![ca(None)]), None);
+    let foreign = make("node", v1(), Some(&outsider));
+    refused("UnknownIssuer", verify(&trusted, &[&foreign, &outsider]));
     let own = make("node", v1(), None);
     refused("UnknownIssuer", verify(&trusted, &[&own]));
     // A version 1 certificate must not have extensions.
@@ -261,8 +261,8 @@ fn leaf_with_ca_flag_is_verified_by_signature() {
     let authority = make("authority", v3(vec![ca(None)]), None);
     let node = make("node", v3(vec![ca(None)]), Some(&authority));
     assert_eq!(verify(&trusting(&[&authority]), &[&node]), Ok(()));
-    let stranger = make("authority", v3(vec![ca(None)]), None);
-    refused("BadSignature", verify(&trusting(&[&stranger]), &[&node]));
+    let outsider = make("authority", v3(vec![ca(None)]), None);
+    refused("BadSignature", verify(&trusting(&[&outsider]), &[&node]));
 }
 
 #[test]

@@ -60,8 +60,8 @@ fn all_arrive_in_order() {
 fn no_wakeup_is_lost() {
     loom::model(|| {
         let (mut p, mut c) = ring(2);
-        let bell = Arc::new((WakeFlag::default(), Eventfd::default()));
-        let ringing = bell.clone();
+        let wake_flag = Arc::new((WakeFlag::default(), Eventfd::default()));
+        let ringing = wake_flag.clone();
         let sender = loom::thread::spawn(move || {
             for i in 0..2 {
                 p.push(i).unwrap();
@@ -76,11 +76,11 @@ fn no_wakeup_is_lost() {
                 got.push(n);
             }
             if got.len() < 2 {
-                bell.0.lie_down();
+                wake_flag.0.lie_down();
                 if c.is_empty() {
-                    bell.1.sleep();
+                    wake_flag.1.sleep();
                 }
-                bell.0.get_up();
+                wake_flag.0.get_up();
             }
         }
         assert_eq!(got, [0, 1]);
@@ -94,9 +94,9 @@ fn no_wakeup_is_lost() {
 fn wakeup_driven_consumer_receives_everything() {
     loom::model(|| {
         let (mut p, mut c) = ring(2);
-        let bell = Arc::new((WakeFlag::default(), Eventfd::default()));
-        bell.0.lie_down();
-        let ringing = bell.clone();
+        let wake_flag = Arc::new((WakeFlag::default(), Eventfd::default()));
+        wake_flag.0.lie_down();
+        let ringing = wake_flag.clone();
         let sender = loom::thread::spawn(move || {
             for i in 0..2 {
                 p.push(i).unwrap();
@@ -107,8 +107,8 @@ fn wakeup_driven_consumer_receives_everything() {
         });
         let mut got = Vec::new();
         while got.len() < 2 {
-            bell.1.sleep();
-            bell.0.lie_down();
+            wake_flag.1.sleep();
+            wake_flag.0.lie_down();
             while let Some(n) = c.pop() {
                 got.push(n);
             }
@@ -125,13 +125,13 @@ fn two_queues_share_one_wake_flag() {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);
     model.check(|| {
-        let bell = Arc::new((WakeFlag::default(), Eventfd::default()));
+        let wake_flag = Arc::new((WakeFlag::default(), Eventfd::default()));
         let mut consumers = Vec::new();
         let mut senders = Vec::new();
         for i in 0..2 {
             let (mut p, c) = ring(1);
             consumers.push(c);
-            let ringing = bell.clone();
+            let ringing = wake_flag.clone();
             senders.push(loom::thread::spawn(move || {
                 p.push(i).unwrap();
                 if ringing.0.must_wake() {
@@ -145,11 +145,11 @@ fn two_queues_share_one_wake_flag() {
             if got == 2 {
                 break;
             }
-            bell.0.lie_down();
+            wake_flag.0.lie_down();
             if consumers.iter_mut().all(|c| c.is_empty()) {
-                bell.1.sleep();
+                wake_flag.1.sleep();
             }
-            bell.0.get_up();
+            wake_flag.0.get_up();
         }
         senders.into_iter().for_each(|s| s.join().unwrap());
     });
@@ -161,13 +161,13 @@ fn two_queues_share_one_wake_flag() {
 fn waiter_or_writer_observes_the_other() {
     loom::model(|| {
         let done = Arc::new(AtomicBool::new(false));
-        let bell = Arc::new(WakeFlag::default());
-        let (d, b) = (done.clone(), bell.clone());
+        let wake_flag = Arc::new(WakeFlag::default());
+        let (d, b) = (done.clone(), wake_flag.clone());
         let writer = loom::thread::spawn(move || {
             d.store(true, Ordering::Release);
             b.must_wake()
         });
-        bell.lie_down();
+        wake_flag.lie_down();
         let seen = done.load(Ordering::Acquire);
         let told = writer.join().unwrap();
         assert!(seen || told);

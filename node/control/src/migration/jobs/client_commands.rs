@@ -5,7 +5,7 @@ use super::questions::new_job_id;
 use super::{OLDER_MEMBER, PendingCommand, Task};
 use crate::migration::commands;
 use bytes::Bytes;
-use holdfast_executor::seam::DeferredToken;
+use holdfast_executor::mailbox::DeferredToken;
 use holdfast_ids::{NodeId, SlotEpoch};
 use holdfast_resp::Proto;
 use holdfast_slot_migration::{

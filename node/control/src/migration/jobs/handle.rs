@@ -3,8 +3,8 @@
 use super::{Input, MigrationContext, Task};
 use crate::migration::peer::Credentials;
 use bytes::Bytes;
+use holdfast_executor::mailbox::DeferredToken;
 use holdfast_executor::requests::HearMigrations;
-use holdfast_executor::seam::DeferredToken;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use holdfast_slot_migration::Limits;
@@ -23,7 +23,7 @@ impl Migration {
     /// Fails if the executor has exited.
     pub async fn start(
         context: MigrationContext,
-    ) -> Result<Migration, holdfast_executor::seam::ExecutorGone> {
+    ) -> Result<Migration, holdfast_executor::mailbox::ExecutorGone> {
         let (tx, rx) = mpsc::unbounded_channel();
         let events = tx.clone();
         let executor = context.executor.clone();
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
     use crate::migration::directory::SharedDirectory;
     use holdfast_executor::executor::ConnId;
-    use holdfast_executor::seam::{ExecutorHandle, ToExecutor, Wake, executor_queue};
+    use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor, Wake, executor_queue};
     use std::time::Duration;
 
     fn context(executor: ExecutorHandle) -> MigrationContext {

@@ -6,7 +6,7 @@ use crate::migration::commands;
 use crate::migration::held::claimed;
 use holdfast_executor::requests::{BeginImport, CloseImport, ProposeStage, SendOnImport};
 use holdfast_ids::JobId;
-use holdfast_raft_log::planted::planted;
+use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{JobOutcome, LinkMessage, Request, SlotRecord, TargetAction};
 
 /// The reason why a job stays in doubt even though its source does not know it.
@@ -55,7 +55,7 @@ impl Task {
             }
             TargetAction::Send(message) => {
                 if matches!(message, LinkMessage::RequestFailover(_))
-                    && planted("target_adopts_too_early")
+                    && injected("target_adopts_too_early")
                 {
                     self.propose(SlotRecord::Adopt { job }).await;
                 }

@@ -3,10 +3,10 @@
 use super::{Content, LoadBatch, LoadCounts, LoadError, LoadKey, LoadMode, Placer, ShowKey};
 use crate::engine::{BadPayload, Engine};
 use crate::evict;
+use crate::injected::injected;
 use crate::keyspace::Place;
 use crate::keyspace::entry::Entry;
 use crate::keyspace::table::Table;
-use crate::planted::planted;
 use crate::value::{Type, ValueRef};
 use holdfast_ids::SLOTS;
 
@@ -253,7 +253,7 @@ impl Engine {
         };
         evict::noted(&self.config.eviction, item.access, how.now_ms, &mut entry);
         self.dbs[usize::from(db)].insert(place, entry, &mut self.slabs);
-        if !(planted("index_misses_slot") && self.is_hidden(place.slot)) {
+        if !(injected("index_misses_slot") && self.is_hidden(place.slot)) {
             self.feed.loaded(db, key);
         }
         Ok(())

@@ -32,7 +32,7 @@ pub mod stream_commands;
 pub mod stream_entries;
 pub mod stream_group;
 pub mod stream_group_commands;
-mod stream_group_rows;
+mod stream_group_specs;
 pub mod stream_id;
 pub mod stream_info_commands;
 pub mod stream_node;

@@ -3,7 +3,7 @@
 
 use super::StreamValue;
 use super::stream_group::{Pending, StreamGroup, UNKNOWN_READ};
-use super::stream_group_rows as rows;
+use super::stream_group_specs as rows;
 use super::stream_id::{StreamId, parse, parse_end, parse_start, parse_strict};
 use super::stream_reply as reply;
 use crate::spec::Command;

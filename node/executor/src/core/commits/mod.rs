@@ -117,7 +117,7 @@ impl Commits {
 mod tests {
     use crate::connection::State;
     use crate::journal::JournalPos;
-    use crate::seam::ToExecutor;
+    use crate::mailbox::ToExecutor;
     use crate::tests::Test;
 
     /// Returns a leader whose first write is uncommitted and that throttles further writes.

@@ -314,9 +314,9 @@ pub(crate) fn secret_arguments(entry: &Entry, argv: &[&[u8]]) -> Vec<usize> {
 mod tests {
     use super::*;
     use crate::connection::batch::Batch;
-    use crate::followers::Stage;
-    use crate::following::{self, FileStream, StreamStart};
+    use crate::replica_feed::Stage;
     use crate::tests::Test;
+    use crate::upstream::{self, FileStream, StreamStart};
     use holdfast_resp::{Limits, Parse, RequestParser};
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -566,7 +566,7 @@ mod tests {
         );
         let link = t.ex.following.last_link();
         t.ex.following
-            .note_link(&t.ex.core, link, following::Stage::Connected);
+            .note_link(&t.ex.core, link, upstream::Stage::Connected);
         for (stream, ns) in [(&set, 100), (&transaction, 200)] {
             // The stream may arrive in chunks.
             let (begin, end) = stream.split_at(stream.len() / 2);

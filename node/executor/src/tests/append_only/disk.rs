@@ -2,7 +2,7 @@
 
 use crate::core::files::{LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy};
 use crate::core::host::Host;
-use crate::persist::log::LogState;
+use crate::persist::aof::LogState;
 use crate::tests::Test;
 use holdfast_rdb::Draft;
 use std::collections::BTreeMap;

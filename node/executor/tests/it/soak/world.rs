@@ -5,7 +5,7 @@ use holdfast_engine::Rng;
 use holdfast_executor::config::Config;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Ending, Executor, Host, Now, Read};
 use holdfast_executor::journal::{Journal, JournalPos};
-use holdfast_executor::seam::ControlOut;
+use holdfast_executor::mailbox::ControlOut;
 use holdfast_ids::ShardRole;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::reply;

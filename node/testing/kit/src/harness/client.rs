@@ -19,9 +19,11 @@ impl Client {
         Client::connect_within(port, Duration::from_secs(10))
     }
 
-    pub fn connect_within(port: u16, patience: Duration) -> io::Result<Client> {
+    pub fn connect_within(port: u16, time_limit: Duration) -> io::Result<Client> {
         let target = Target::plain(Address::Tcp("127.0.0.1".to_owned(), port));
-        let mut connection = target.connect_within(patience).map_err(io::Error::other)?;
+        let mut connection = target
+            .connect_within(time_limit)
+            .map_err(io::Error::other)?;
         // Tests read values that are larger than the limit for tools.
         connection.set_reply_bytes_max(usize::MAX);
         Ok(Client { connection })

@@ -18,7 +18,7 @@ const TLS: u16 = 3_000;
 const SENTINEL: u16 = 6_000;
 
 /// Timeout for cluster operations, generous enough for a slow and busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns the path of the server binary under test.
 pub fn server_program() -> PathBuf {
@@ -430,7 +430,7 @@ impl Cluster {
     /// Waits for a node that is shutting down and returns its exit status.
     pub fn wait_end(&mut self, node: NodeRef) -> ExitStatus {
         let mut child = self.nodes[node.0].child.take().expect("the node runs");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         loop {
             if let Some(status) = child.try_wait().expect("waitpid") {
                 return status;
@@ -439,7 +439,7 @@ impl Cluster {
                 let _ = child.kill();
                 let _ = child.wait();
                 panic!(
-                    "did not stop within {PATIENCE:?}:\n{}",
+                    "did not stop within {TIME_LIMIT:?}:\n{}",
                     tail(&self.log(node))
                 );
             }
@@ -558,7 +558,7 @@ impl Cluster {
             running.iter().all(|node| {
                 let nodes = cluster.client(*node).ask("CLUSTER NODES");
                 let nodes = NodeLine::parse_all(&nodes);
-                nodes.iter().filter(|line| line.is_well()).count() >= running.len()
+                nodes.iter().filter(|line| line.is_healthy()).count() >= running.len()
             })
         });
     }
@@ -617,10 +617,10 @@ impl Cluster {
         found.expect("found")
     }
 
-    /// Polls until `done` returns `true`. Panics after [`PATIENCE`].
+    /// Polls until `done` returns `true`. Panics after [`TIME_LIMIT`].
     #[track_caller]
     pub fn wait(&mut self, what: &str, mut done: impl FnMut(&mut Cluster) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let mut pause = Duration::from_millis(2);
         while !done(self) {
             if Instant::now() > deadline {
@@ -633,7 +633,7 @@ impl Cluster {
                     );
                 }
                 panic!(
-                    "waited {PATIENCE:?} for {what}; the logs are in {}",
+                    "waited {TIME_LIMIT:?} for {what}; the logs are in {}",
                     self.dir.display()
                 );
             }

@@ -30,7 +30,7 @@ pub struct Router {
     clients: BTreeMap<u16, Client>,
     next_seed: usize,
     /// Timeout for one reply.
-    pub patience: Duration,
+    pub time_limit: Duration,
 }
 
 const REDIRECTIONS_MAX: usize = 8;
@@ -43,7 +43,7 @@ impl Router {
             slots: BTreeMap::new(),
             clients: BTreeMap::new(),
             next_seed: 0,
-            patience: Duration::from_secs(10),
+            time_limit: Duration::from_secs(10),
         }
     }
 
@@ -63,7 +63,7 @@ impl Router {
             if !self.clients.contains_key(&port) {
                 match Client::connect_within(port, Duration::from_secs(2)) {
                     Ok(mut client) => {
-                        client.set_timeout(self.patience);
+                        client.set_timeout(self.time_limit);
                         self.clients.insert(port, client);
                     }
                     Err(error) => {
@@ -146,19 +146,19 @@ impl Router {
             for at in &some {
                 encode(&mut request, &[b"GET", keys[*at].as_bytes()]);
             }
-            let mut is_well = client.socket().write_all(&request).is_ok();
+            let mut is_healthy = client.socket().write_all(&request).is_ok();
             for at in some {
-                if !is_well {
+                if !is_healthy {
                     break;
                 }
                 match client.receive() {
                     // The key is retried individually below, following redirects.
                     Ok(Reply::Error(_)) => {}
                     Ok(reply) => replies[at] = Some(reply),
-                    Err(_) => is_well = false,
+                    Err(_) => is_healthy = false,
                 }
             }
-            if !is_well {
+            if !is_healthy {
                 self.forget(port);
             }
         }

@@ -218,7 +218,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
     wait(watch, "every node to know every other", || {
         for node in nodes.iter_mut() {
             let (others, _) = node.nodes()?;
-            let well = others.iter().filter(|node| node.is_well()).count();
+            let well = others.iter().filter(|node| node.is_healthy()).count();
             if well < count {
                 return Ok(Some(format!(
                     "{} knows {well} of {count} nodes",

@@ -13,7 +13,7 @@ const PING_PERIOD: &str = "repl-ping-replica-period";
 const PINGS_HELD: &str = "86400";
 
 /// Reply timeout for fast commands.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// Delay between attempts, and the shortest timeout for a reply.
 const TICK: Duration = Duration::from_millis(200);
@@ -84,16 +84,16 @@ impl Peer {
         }
     }
 
-    /// Sends a command and waits up to `patience` for its reply.
+    /// Sends a command and waits up to `time_limit` for its reply.
     ///
     /// # Errors
     /// Any [`PeerError`].
     pub fn call_within<A: AsRef<[u8]>>(
         &mut self,
         args: &[A],
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Reply, PeerError> {
-        match self.exchange(args, Instant::now() + patience) {
+        match self.exchange(args, Instant::now() + time_limit) {
             Ok(Reply::Error(text)) => Err(PeerError::Refused(lossy(&text))),
             Ok(reply) => Ok(reply),
             Err(reason) => {
@@ -108,7 +108,7 @@ impl Peer {
     /// # Errors
     /// Any [`PeerError`].
     pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, PeerError> {
-        self.call_within(args, PATIENCE)
+        self.call_within(args, TIME_LIMIT)
     }
 
     /// Like [`Peer::call`], for commands that reply with a string.
@@ -323,12 +323,12 @@ impl Peer {
         Facts::read(self.place.clone(), &info, databases).map_err(PeerError::Refused)
     }
 
-    /// Like [`Peer::facts`], but retries for up to `patience` while the server does not respond.
+    /// Like [`Peer::facts`], but retries for up to `time_limit` while the server does not respond.
     ///
     /// # Errors
     /// Any [`PeerError`].
-    pub fn facts_within(&mut self, patience: Duration) -> Result<Facts, PeerError> {
-        let deadline = Instant::now() + patience;
+    pub fn facts_within(&mut self, time_limit: Duration) -> Result<Facts, PeerError> {
+        let deadline = Instant::now() + time_limit;
         loop {
             match self.facts() {
                 Err(PeerError::Silent(_)) if Instant::now() < deadline => sleep(TICK),

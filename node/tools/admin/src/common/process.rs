@@ -106,14 +106,14 @@ impl Drop for Process {
     }
 }
 
-/// Sends `SIGTERM` to all processes, waits up to `patience`, and kills those that are still
+/// Sends `SIGTERM` to all processes, waits up to `time_limit`, and kills those that are still
 /// running. Returns the number killed.
-pub fn stop_all(processes: impl Iterator<Item = Process>, patience: Duration) -> usize {
+pub fn stop_all(processes: impl Iterator<Item = Process>, time_limit: Duration) -> usize {
     let mut left: Vec<Process> = processes.collect();
     for process in &left {
         process.terminate();
     }
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + time_limit;
     loop {
         left.retain_mut(|process| matches!(process.ended(), Ok(None)));
         if left.is_empty() || Instant::now() >= deadline {

@@ -155,7 +155,7 @@ fn data_node_health(client: &mut Connection, quorum: bool) -> Result<Health, Cli
     let with_slots = nodes.iter().filter(|node| !node.slots.is_empty());
     let silent: Vec<String> = with_slots
         .clone()
-        .filter(|node| !node.is_well())
+        .filter(|node| !node.is_healthy())
         .map(|node| format!("{} with slots {}", node.name(), ranges(&node.slots)))
         .collect();
     if !silent.is_empty() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 /// Timeout for each reply from a node.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// The error returned by [`start`].
 #[derive(Debug, thiserror::Error)]
@@ -55,5 +55,5 @@ pub fn target(node: &NodePlan) -> Target {
 
 /// Connects to a node and authenticates if it has a password.
 pub fn connect(node: &NodePlan) -> Result<Connection, ClientError> {
-    target(node).connect_within(PATIENCE)
+    target(node).connect_within(TIME_LIMIT)
 }

@@ -30,7 +30,9 @@ impl Role {
 /// flagged `noaddr` once its peers find a new node at its address.
 pub fn lost_id(nodes: &[NodeLine], port: u16) -> Option<&str> {
     let address = format!("127.0.0.1:{port}");
-    let lost = nodes.iter().find(|n| n.address == address && !n.is_well());
+    let lost = nodes
+        .iter()
+        .find(|n| n.address == address && !n.is_healthy());
     let mut nowhere = nodes.iter().filter(|n| n.has("noaddr"));
     let only = nowhere.next().filter(|_| nowhere.next().is_none());
     lost.or(only).map(|node| node.id.as_str())

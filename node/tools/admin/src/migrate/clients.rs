@@ -35,18 +35,18 @@ pub fn connected(peer: &mut Peer) -> Result<Vec<String>, PeerError> {
     Ok(clients)
 }
 
-/// Disconnects all clients and waits for `patience` to see whether they reconnect. Returns the
+/// Disconnects all clients and waits for `time_limit` to see whether they reconnect. Returns the
 /// number of connections made in the meantime, which catches clients that connect per command, and
 /// the clients connected at the end.
 ///
 /// # Errors
 /// Any [`PeerError`].
-pub fn come_back(peer: &mut Peer, patience: Duration) -> Result<(u64, Vec<String>), PeerError> {
+pub fn come_back(peer: &mut Peer, time_limit: Duration) -> Result<(u64, Vec<String>), PeerError> {
     let before = peer.facts()?.connections;
     for kind in TYPES {
         peer.call(&["CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes"])?;
     }
-    sleep(patience);
+    sleep(time_limit);
     let made = peer.facts()?.connections.saturating_sub(before);
     Ok((made, connected(peer)?))
 }

@@ -5,7 +5,7 @@
 //! many servers disable it. The fallback compares key counts and a sample of keys, and requires
 //! that the replica has not rejected any command from its primary.
 
-use super::baggage::modules;
+use super::config_check::modules;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
 use holdfast_client::Reply;

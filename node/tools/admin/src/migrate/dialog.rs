@@ -1,7 +1,7 @@
 //! Questions and explanations for the user, including the output of `--dry-run`.
 
 use super::Move;
-use super::baggage::Preflight;
+use super::config_check::Preflight;
 use super::step::{Step, Wait};
 use crate::common::facts::{Facts, Role};
 use crate::common::screen::bytes;

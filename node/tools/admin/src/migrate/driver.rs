@@ -5,7 +5,7 @@ use super::step::{self, Obstacle, Step, Wait};
 use super::switch::PAUSE;
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
-use crate::common::peer::PATIENCE;
+use crate::common::peer::TIME_LIMIT;
 use crate::common::screen::bytes;
 use crate::common::waits::{CopyError, CopyWatch, Stall};
 use std::thread::sleep;
@@ -107,7 +107,7 @@ impl Move {
         if self.signals.have_come() {
             return Err("interrupted. Run the same command to resume".to_owned());
         }
-        let [from, to] = &self.look(PATIENCE)?;
+        let [from, to] = &self.look(TIME_LIMIT)?;
         let step = self.next_step(from, to)?;
         self.check_sentinels(&step, to.has_quorum)?;
         self.preflight(&step, from, to)?;

@@ -72,9 +72,9 @@
 //!   `from` has executed none since, that looks as if clients had moved to `to`. All that was
 //!   deleted there would be deleted at `from` as well. So the user has to say whom clients use.
 
-mod baggage;
 mod clients;
 mod compare;
+mod config_check;
 mod dialog;
 mod driver;
 mod eviction;
@@ -190,9 +190,9 @@ impl Move {
         Ok(step)
     }
 
-    /// Queries both servers, retrying an unresponsive one for up to `patience`.
-    fn look(&mut self, patience: Duration) -> Result<[Facts; 2], String> {
-        let ask = |peer: &mut Peer| match peer.facts_within(patience) {
+    /// Queries both servers, retrying an unresponsive one for up to `time_limit`.
+    fn look(&mut self, time_limit: Duration) -> Result<[Facts; 2], String> {
+        let ask = |peer: &mut Peer| match peer.facts_within(time_limit) {
             Err(PeerError::Refused(reason)) if reason.starts_with("NOAUTH") => Err(format!(
                 "{} wants a password (--from-password, --to-password)",
                 peer.place

@@ -4,7 +4,7 @@
 use super::Move;
 use super::eviction::{check_cannot_evict, check_never_evicted};
 use crate::common::facts::{Facts, Link, Role};
-use crate::common::peer::{PATIENCE, Peer, PeerError};
+use crate::common::peer::{Peer, PeerError, TIME_LIMIT};
 use holdfast_client::Place;
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -56,7 +56,7 @@ impl Move {
         old.prepare_to_follow(new).map_err(failed)?;
         let leader = new.place.clone();
         old.follow(&leader).map_err(failed)?;
-        old.facts_within(PATIENCE).map(drop).map_err(failed)
+        old.facts_within(TIME_LIMIT).map(drop).map_err(failed)
     }
 }
 

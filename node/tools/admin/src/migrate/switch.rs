@@ -4,21 +4,21 @@ use super::compare::{self, Verdict};
 use super::step::{self, Step};
 use super::{Move, TRIES, clients};
 use crate::common::facts::{Facts, Role};
-use crate::common::peer::{PATIENCE, PeerError};
+use crate::common::peer::{PeerError, TIME_LIMIT};
 use crate::common::screen::bytes;
 use holdfast_raft_log::Clock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Maximum duration of the write pause. Longer than three reply timeouts ([`PATIENCE`]).
+/// Maximum duration of the write pause. Longer than three reply timeouts ([`TIME_LIMIT`]).
 pub(super) const PAUSE: Duration = Duration::from_secs(20);
 
-const _: () = assert!(PAUSE.as_secs() > 3 * PATIENCE.as_secs());
+const _: () = assert!(PAUSE.as_secs() > 3 * TIME_LIMIT.as_secs());
 
 /// Returns whether a pause requested `asked_since` ago will still be in effect when one more
 /// command arrives.
 fn still_lasts(asked_since: Duration) -> bool {
-    asked_since + PATIENCE < PAUSE
+    asked_since + TIME_LIMIT < PAUSE
 }
 
 /// How long `to` may take to catch up while writes are paused.
@@ -141,7 +141,7 @@ impl Move {
                     self.to.place
                 ));
             }
-            Err(PeerError::Silent(reason)) => match self.to.facts_within(PATIENCE) {
+            Err(PeerError::Silent(reason)) => match self.to.facts_within(TIME_LIMIT) {
                 Ok(facts) if facts.role == Role::Primary => {}
                 _ => return Err(format!("{} does not answer: {reason}", self.to.place)),
             },
@@ -293,8 +293,8 @@ mod tests {
     #[test]
     fn possibly_expired_pause_is_not_relied_on() {
         // Three commands each took just under the reply timeout.
-        assert!(still_lasts(PATIENCE * 3 - Duration::from_millis(1)));
-        assert!(!still_lasts(PAUSE - PATIENCE));
+        assert!(still_lasts(TIME_LIMIT * 3 - Duration::from_millis(1)));
+        assert!(!still_lasts(PAUSE - TIME_LIMIT));
         assert!(!still_lasts(Duration::from_secs(3600)));
     }
 }

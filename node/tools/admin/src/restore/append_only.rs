@@ -4,7 +4,7 @@
 //! values and deleted keys.
 
 use super::selection::{entries, has_suffix};
-use holdfast_executor::persist::log::{Manifest, Saved};
+use holdfast_executor::persist::aof::{Manifest, Saved};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;

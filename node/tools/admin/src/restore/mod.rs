@@ -23,7 +23,7 @@ mod tally;
 
 use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
-use crate::common::peer::{PATIENCE, Peer, PeerError};
+use crate::common::peer::{Peer, PeerError, TIME_LIMIT};
 use crate::common::screen::Screen;
 use batch::{Aim, Batch, Entry};
 use definitions::Definitions;
@@ -96,7 +96,7 @@ impl Restore {
         let mut selection = selection::select(&options.files)?;
         let mut peer = Peer::new(options.to.clone());
         let failed = |trouble: PeerError| format!("{}: {trouble}", options.to.place);
-        let facts = peer.facts_within(PATIENCE).map_err(failed)?;
+        let facts = peer.facts_within(TIME_LIMIT).map_err(failed)?;
         let codec = codec_for(&facts)?;
         let longest = peer.directive("proto-max-bulk-len").map_err(failed)?;
         let longest = longest.and_then(|bytes| bytes.parse().ok());

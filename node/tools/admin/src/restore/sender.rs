@@ -194,9 +194,9 @@ impl<'a> Sender<'a> {
             return Err(format!("no connection to {node}"));
         };
         let bytes: usize = entries.iter().map(Entry::payload_bytes).sum();
-        let patience = IO_TIMEOUT + IO_TIMEOUT_PER_MB * (bytes >> 20) as u32;
+        let time_limit = IO_TIMEOUT + IO_TIMEOUT_PER_MB * (bytes >> 20) as u32;
         let mut write = || -> Result<(), ClientError> {
-            link.set_timeout(patience)?;
+            link.set_timeout(time_limit)?;
             let mut out = BufWriter::with_capacity(WRITE_BYTES, link.stream());
             for entry in entries {
                 entry.write(self.to.aim, &mut out)?;

@@ -4,7 +4,7 @@ use super::append_only::{ADVICE, starts_with_commands};
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{AccessNote, Value, ValueRef};
-use holdfast_executor::persist::log::LOG_END_FIELD;
+use holdfast_executor::persist::aof::LOG_END_FIELD;
 use holdfast_executor::persist::provenance::{SHARD_FIELD, SLOTS_FIELD};
 use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_rdb::{Event, RdbReader, ReadOptions};

@@ -59,7 +59,7 @@ impl Pair {
             &mut self.rng,
             &mut self.fx,
         );
-        self.pass_on();
+        self.forward();
         reply
     }
 
@@ -74,12 +74,12 @@ impl Pair {
         let more = self
             .engine
             .active_expire_step(self.now_ms, budget, &mut self.fx);
-        self.pass_on();
+        self.forward();
         more
     }
 
     /// Applies the accumulated effects to the replica.
-    fn pass_on(&mut self) {
+    fn forward(&mut self) {
         let effects = self.fx.take_bytes();
         // Skew the replica's clock to verify that applying effects does not depend on it.
         let now_ms = self.now_ms * 2;

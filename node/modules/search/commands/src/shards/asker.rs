@@ -147,8 +147,8 @@ impl Coordinator {
         };
         let usual_ms = State::with(engine, |state, _| state.settings.timeout_ms);
         let limit_ms = match options.map_or(0, |it| it.timeout_ms.unwrap_or(usual_ms)) {
-            0 if is_lenient => at.patience_ms,
-            0 => BUILD_MS + at.patience_ms,
+            0 if is_lenient => at.time_limit_ms,
+            0 => BUILD_MS + at.time_limit_ms,
             timeout_ms => timeout_ms.saturating_add(GRACE_MS),
         };
         self.manner = RoundOptions {

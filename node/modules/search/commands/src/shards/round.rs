@@ -218,7 +218,7 @@ impl Round {
                 continue;
             }
             let end_ms = match asked.is_dispensable {
-                true => self.manner.end_ms.min(self.asked_ms + at.patience_ms / 2),
+                true => self.manner.end_ms.min(self.asked_ms + at.time_limit_ms / 2),
                 false => self.manner.end_ms,
             };
             let owns = |it: &Shard| it.primary == asked.node && !it.slots.is_empty();
@@ -283,7 +283,7 @@ impl Round {
     }
 
     fn is_late(&self, at: &Progress<'_>) -> bool {
-        let is_long = |since_ms| at.now_ms >= since_ms + at.patience_ms;
+        let is_long = |since_ms| at.now_ms >= since_ms + at.time_limit_ms;
         at.now_ms >= self.manner.end_ms || self.first_failure_ms.is_some_and(is_long)
     }
 

@@ -1,0 +1,413 @@
+//! The wire format of the links that carry forwarded commands.
+//!
+//! ```text
+//! payload length and kind (8 bytes) | session (8 bytes) | payload
+//! ```
+//!
+//! Numbers are little-endian. Frames of unknown kind and bytes after the known fields are skipped,
+//! so later versions can extend the protocol. "Up" is from the dialling node to the accepting node,
+//! and "down" is the reverse.
+
+use crate::connection::DurabilityChoice;
+use crate::connection::forwarded_client::{End, Session};
+use holdfast_ids::NodeId;
+use holdfast_resp::Proto;
+use std::ops::Range;
+
+const HEAD: usize = 16;
+/// Bit offset of the kind in the first header field.
+const KIND_SHIFT: u32 = 56;
+/// Maximum payload of a frame that carries commands or replies. Longer data is split into several
+/// frames.
+pub const PIECE_BYTES: usize = 1 << 20;
+/// The session number of frames that belong to no client.
+pub const NO_CLIENT: Session = Session(0);
+/// Maximum valid payload length. It is large because a transaction is sent in a single frame.
+const REST_BYTES_MAX: u64 = 1 << 40;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Kind {
+    /// Up: opens a session or changes its settings. The payload is a [`Choices`].
+    Open = 1,
+    /// Up: commands in RESP, split at arbitrary points.
+    Commands = 2,
+    /// Up: the commands of a transaction, ending with `EXEC`.
+    Transaction = 3,
+    /// Up: the client has closed its sending side.
+    InputOver = 4,
+    /// Up: unblocks the client. The payload is 1 if it gets an error reply.
+    Unblock = 5,
+    /// Up: closes the session, because the client has disconnected or starts a new one.
+    Close = 6,
+    /// Up: flow control. The payload is the number of reply bytes delivered to the client.
+    Room = 7,
+    /// Down: reply bytes.
+    Replies = 8,
+    /// Down: the sender has ended the session. The payload is an [`End`]. Unanswered commands will
+    /// never be answered.
+    Ended = 9,
+    /// Down: close the client's connection after the replies sent so far.
+    Closed = 10,
+    /// Up, no session: 1 if keyspace events are wanted, otherwise 0.
+    WantEvents = 11,
+    /// Down, no session: a keyspace event. The payload is the channel name's length (4 bytes), the
+    /// name, and the message.
+    Event = 12,
+    /// Both directions: the sender shares its [scripts](super::scripts). Its whole cache follows.
+    ShareScripts = 13,
+    /// Both directions: one script.
+    Script = 14,
+    /// Down: `SCRIPT FLUSH` was executed.
+    FlushScripts = 15,
+    /// Up: marks a [peer link](super::peers), with payload 1 if `MONITOR` lines are wanted. Down:
+    /// the confirmation.
+    Watch = 16,
+    /// Down: the number of [subscribers](super::subscribers) of one channel or pattern.
+    Subscribers = 17,
+    /// Down: the primary's `INFO keyspace` lines.
+    Keyspace = 18,
+    /// Down: one line of `MONITOR`.
+    Monitored = 19,
+    /// Up: a [request](super::gather) about the node's clients. The session field is the request
+    /// number.
+    Request = 20,
+    /// Down: the response to a request.
+    Response = 21,
+}
+
+impl Kind {
+    fn of(byte: u8) -> Option<Kind> {
+        use Kind::*;
+        let all = [
+            Open,
+            Commands,
+            Transaction,
+            InputOver,
+            Unblock,
+            Close,
+            Room,
+            Replies,
+            Ended,
+            Closed,
+            WantEvents,
+            Event,
+            ShareScripts,
+            Script,
+            FlushScripts,
+            Watch,
+            Subscribers,
+            Keyspace,
+            Monitored,
+            Request,
+            Response,
+        ];
+        all.into_iter().find(|kind| *kind as u8 == byte)
+    }
+}
+
+/// Appends a frame whose payload is written by `write`.
+pub fn put(out: &mut Vec<u8>, kind: Kind, session: Session, write: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend_from_slice(&[0; 8]);
+    out.extend_from_slice(&session.0.to_le_bytes());
+    write(out);
+    let rest = (out.len() - start - HEAD) as u64;
+    let head = rest | (kind as u64) << KIND_SHIFT;
+    out[start..start + 8].copy_from_slice(&head.to_le_bytes());
+}
+
+/// Appends a frame whose payload is a number. Frames without a value use 0.
+pub fn put_number(out: &mut Vec<u8>, kind: Kind, session: Session, number: u64) {
+    put(out, kind, session, |out| {
+        out.extend_from_slice(&number.to_le_bytes());
+    });
+}
+
+/// Appends a byte stream, split into as many frames as needed.
+pub fn put_stream(out: &mut Vec<u8>, kind: Kind, session: Session, bytes: &[u8]) {
+    for piece in bytes.chunks(PIECE_BYTES) {
+        put(out, kind, session, |out| out.extend_from_slice(piece));
+    }
+}
+
+/// Decodes a numeric payload. Returns 0 if the payload is too short.
+pub fn number(rest: &[u8]) -> u64 {
+    rest.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
+/// The other node violated the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Invalid;
+
+/// A frame located in a receive buffer.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Frame {
+    /// `None` if this version does not know the kind.
+    pub kind: Option<Kind>,
+    pub session: Session,
+    /// The range of the payload in the buffer.
+    pub rest: Range<usize>,
+}
+
+/// Returns the frame that starts at `at`, or `None` if it is incomplete.
+///
+/// # Errors
+/// Fails if the payload length is invalid.
+pub fn next(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
+    let Some((head, session)) = bytes.get(at..at + HEAD).map(|head| head.split_at(8)) else {
+        return Ok(None);
+    };
+    let (head, session) = (number(head), number(session));
+    let rest = head & ((1 << KIND_SHIFT) - 1);
+    if rest > REST_BYTES_MAX {
+        return Err(Invalid);
+    }
+    let begin = at + HEAD;
+    let end = begin + usize::try_from(rest).map_err(|_| Invalid)?;
+    let frame = Frame {
+        kind: Kind::of((head >> KIND_SHIFT) as u8),
+        session: Session(session),
+        rest: begin..end,
+    };
+    Ok((end <= bytes.len()).then_some(frame))
+}
+
+/// Wire codes for how a session ended, used in an [`End`].
+const REFUSED: u64 = 1;
+const COMMITTED: u64 = 2;
+
+/// The session settings of a client that affect how its commands execute.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Choices {
+    pub db: u16,
+    pub proto: Proto,
+    pub durability: DurabilityChoice,
+    pub no_touch: bool,
+    pub wants_flat_search: bool,
+    pub import_source: bool,
+    /// Whether the client has written before, so that `WAIT` must cover those writes too.
+    pub has_written: bool,
+    /// Whether the last write was or may have been lost. If so, `WAIT` counts no replicas for it.
+    pub has_lost: bool,
+    /// Whether this opens the session. Otherwise the frame is ignored if the session has already
+    /// ended.
+    pub is_new: bool,
+    /// Whether the user needs no password on the client's own node.
+    pub is_free: bool,
+    /// Whether the next command runs as if after `ASKING`, because its slot is migrating to the
+    /// receiver.
+    pub is_asking: bool,
+    /// Time that the first command has already been blocked elsewhere.
+    pub waited_ms: u64,
+    pub user: Box<[u8]>,
+    /// The name set by `CLIENT SETNAME`.
+    pub name: Box<[u8]>,
+    /// The client's address as text. Empty for a Unix socket.
+    pub peer: Box<[u8]>,
+    /// If not empty, the command is a fan-out [part](holdfast_engine::fanout::Part) with this note.
+    pub note: Vec<u8>,
+    /// Whether the fan-out part is exempt from the user's ACL rules.
+    pub is_internal: bool,
+}
+
+impl Choices {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let durability = match self.durability {
+            DurabilityChoice::Server => 0,
+            DurabilityChoice::Async => 1,
+            DurabilityChoice::Quorum => 2,
+        };
+        let flags = [
+            self.no_touch,
+            self.has_written,
+            self.is_new,
+            self.is_free,
+            self.is_asking,
+            self.has_lost,
+            self.import_source,
+            self.is_internal,
+        ];
+        let flags =
+            (flags.into_iter().zip(0..)).fold(0, |all, (is_set, at)| all | u8::from(is_set) << at);
+        out.extend_from_slice(&self.db.to_le_bytes());
+        out.extend_from_slice(&[
+            u8::from(self.proto == Proto::Resp3),
+            durability,
+            flags,
+            u8::from(self.wants_flat_search),
+            0,
+            0,
+        ]);
+        out.extend_from_slice(&self.waited_ms.to_le_bytes());
+        for text in [&self.user[..], &self.name, &self.peer, &self.note] {
+            out.extend_from_slice(&(text.len() as u32).to_le_bytes());
+            out.extend_from_slice(text);
+        }
+    }
+
+    /// Decodes the payload of an `Open` frame.
+    ///
+    /// # Errors
+    /// Fails if the payload is truncated.
+    pub fn decode(mut rest: &[u8]) -> Result<Choices, Invalid> {
+        let fixed: [u8; 8] = *rest
+            .split_off(..8)
+            .and_then(<[u8]>::first_chunk)
+            .ok_or(Invalid)?;
+        let waited_ms = number(rest.split_off(..8).ok_or(Invalid)?);
+        let mut text = || {
+            let len = rest
+                .split_off(..4)
+                .and_then(<[u8]>::first_chunk)
+                .ok_or(Invalid)?;
+            let len = u32::from_le_bytes(*len) as usize;
+            rest.split_off(..len).map(Box::from).ok_or(Invalid)
+        };
+        let [db_low, db_high, proto, durability, flags, is_flat, ..] = fixed;
+        Ok(Choices {
+            db: u16::from_le_bytes([db_low, db_high]),
+            proto: match proto {
+                0 => Proto::Resp2,
+                _ => Proto::Resp3,
+            },
+            durability: match durability {
+                0 => DurabilityChoice::Server,
+                1 => DurabilityChoice::Async,
+                _ => DurabilityChoice::Quorum,
+            },
+            no_touch: flags & 1 != 0,
+            wants_flat_search: is_flat != 0,
+            has_written: flags & 2 != 0,
+            is_new: flags & 4 != 0,
+            is_free: flags & 8 != 0,
+            is_asking: flags & 16 != 0,
+            has_lost: flags & 32 != 0,
+            import_source: flags & 64 != 0,
+            waited_ms,
+            user: text()?,
+            name: text()?,
+            peer: text()?,
+            // Earlier versions send no note.
+            note: text().map(Vec::from).unwrap_or_default(),
+            is_internal: flags & 128 != 0,
+        })
+    }
+}
+
+impl End {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.begun.to_le_bytes());
+        let how = match self.is_refused {
+            true => REFUSED,
+            false if self.is_committed => COMMITTED,
+            false => 0,
+        };
+        out.extend_from_slice(&how.to_le_bytes());
+        out.extend(self.asked.iter().flat_map(|node| node.0));
+    }
+
+    pub fn decode(rest: &[u8]) -> End {
+        let (begun, rest) = rest.split_at(rest.len().min(8));
+        let (how, asked) = rest.split_at(rest.len().min(8));
+        End {
+            begun: number(begun),
+            is_refused: number(how) == REFUSED,
+            is_committed: number(how) == COMMITTED,
+            asked: asked.first_chunk().copied().map(NodeId),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_round_trip() {
+        let choices = Choices {
+            db: 700,
+            proto: Proto::Resp3,
+            durability: DurabilityChoice::Quorum,
+            no_touch: true,
+            wants_flat_search: true,
+            import_source: true,
+            has_written: false,
+            has_lost: true,
+            is_new: true,
+            is_free: false,
+            is_asking: true,
+            waited_ms: 1 << 40,
+            user: b"alice"[..].into(),
+            name: Box::default(),
+            peer: b"10.0.0.1:5"[..].into(),
+            note: Vec::new(),
+            is_internal: true,
+        };
+        let mut bytes = Vec::new();
+        put(&mut bytes, Kind::Open, Session(1 << 40), |out| {
+            choices.encode(out)
+        });
+        let first = bytes.len();
+        put_number(&mut bytes, Kind::Ended, Session(2), 7);
+        put_stream(
+            &mut bytes,
+            Kind::Replies,
+            Session(3),
+            &vec![b'x'; PIECE_BYTES + 1],
+        );
+        for end in [0, HEAD - 1, HEAD, first - 1] {
+            assert_eq!(next(&bytes[..end], 0), Ok(None), "{end}");
+        }
+        let mut at = 0;
+        let mut read = || {
+            let frame = next(&bytes, at).expect("a frame").expect("all of it");
+            at = frame.rest.end;
+            (frame.kind, frame.session.0, &bytes[frame.rest])
+        };
+        let (kind, session, rest) = read();
+        assert_eq!((kind, session), (Some(Kind::Open), 1 << 40));
+        assert_eq!(Choices::decode(rest).as_ref(), Ok(&choices));
+        let without_note = &rest[..rest.len() - 4];
+        assert_eq!(Choices::decode(without_note), Ok(choices));
+        assert_eq!(Choices::decode(&rest[..rest.len() - 5]), Err(Invalid));
+        let (kind, session, rest) = read();
+        assert_eq!((kind, session, number(rest)), (Some(Kind::Ended), 2, 7));
+        assert_eq!((read().2.len(), read().2.len()), (PIECE_BYTES, 1));
+        assert_eq!(next(&bytes, at), Ok(None));
+    }
+
+    #[test]
+    fn end_decodes_shorter_format_of_earlier_versions() {
+        let node = NodeId([7; 20]);
+        let committed = End {
+            begun: 3,
+            is_committed: true,
+            ..End::default()
+        };
+        let mut bytes = Vec::new();
+        committed.encode(&mut bytes);
+        assert_eq!(End::decode(&bytes), committed);
+        let end = End {
+            begun: 3,
+            is_refused: true,
+            asked: Some(node),
+            ..End::default()
+        };
+        bytes.clear();
+        end.encode(&mut bytes);
+        assert_eq!(End::decode(&bytes), end);
+        let asked = None;
+        assert_eq!(End::decode(&bytes[..16]), End { asked, ..end });
+    }
+
+    #[test]
+    fn unknown_frame_kind_is_skipped() {
+        let mut bytes = Vec::new();
+        put_number(&mut bytes, Kind::Close, Session(2), 7);
+        bytes[7] = 200;
+        let frame = next(&bytes, 0).expect("a frame").expect("all of it");
+        assert_eq!((frame.kind, frame.rest.end), (None, bytes.len()));
+        assert_eq!(next(&[0xff; 64], 0), Err(Invalid));
+    }
+}

@@ -1,0 +1,144 @@
+//! Commands that every node of a durable server applies to its own clients, such as `CLIENT LIST`.
+//!
+//! The client's command is parked while the [peers](super::peers) are asked. When all have
+//! responded, or after [`TIMEOUT_MS`], it is executed here and adds their responses to its reply.
+//!
+//! ```text
+//! request:  the subcommand and its arguments, in RESP
+//! response: number of affected clients (8 bytes) | text
+//! ```
+
+use super::frames::{self, Invalid, Kind};
+use super::links::Forwarding;
+use crate::connection::forwarded_client::{LinkId, Session};
+use crate::connection::{ConnId, State};
+use crate::core::Core;
+use holdfast_resp::write;
+use std::collections::BTreeMap;
+
+/// How long a command waits for peers. A peer that misses the deadline is skipped until it responds
+/// again.
+const TIMEOUT_MS: u64 = 1000;
+
+/// The result of a command at one node, or the sum over several.
+#[derive(Debug, Default)]
+pub(crate) struct Response {
+    pub count: u64,
+    pub text: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct Gather {
+    request: Session,
+    awaited: Vec<LinkId>,
+    deadline_ms: u64,
+    sum: Response,
+}
+
+/// Commands that are waiting for peers or have their responses, by client.
+#[derive(Debug, Default)]
+pub(super) struct Gathers {
+    begun: u64,
+    waiting: BTreeMap<ConnId, Gather>,
+    finished: BTreeMap<ConnId, Response>,
+}
+
+impl Gathers {
+    pub fn deadline_ms(&self) -> Option<u64> {
+        self.waiting.values().map(|it| it.deadline_ms).min()
+    }
+
+    pub fn stop_awaiting(&mut self, link: LinkId) {
+        for gather in self.waiting.values_mut() {
+            gather.awaited.retain(|it| *it != link);
+        }
+    }
+
+    pub fn on_response(
+        &mut self,
+        link: LinkId,
+        request: Session,
+        rest: &[u8],
+    ) -> Result<(), Invalid> {
+        let (count, text) = rest.split_first_chunk().ok_or(Invalid)?;
+        if let Some(gather) = self.waiting.values_mut().find(|it| it.request == request) {
+            gather.awaited.retain(|it| *it != link);
+            gather.sum.count += u64::from_le_bytes(*count);
+            gather.sum.text.extend_from_slice(text);
+        }
+        Ok(())
+    }
+}
+
+impl Forwarding {
+    /// Sends a request to the peers, unless the client already waits for one. Returns whether the
+    /// client has to wait.
+    pub(crate) fn gather(&mut self, id: ConnId, words: &[&[u8]], now_ms: u64) -> bool {
+        let gathers = &mut self.peers.gathers;
+        if gathers.waiting.contains_key(&id) {
+            return true;
+        }
+        gathers.begun += 1;
+        let request = Session(gathers.begun);
+        let mut awaited = Vec::new();
+        let peers = self.peers.nodes.values().filter(|peer| peer.is_responsive);
+        for link in peers.filter_map(|peer| peer.link) {
+            if let Some(port) = self.ports.get_mut(&link).filter(|port| port.has_room()) {
+                frames::put(&mut port.out, Kind::Request, request, |out| {
+                    write::command(out, words);
+                });
+                awaited.push(link);
+            }
+        }
+        if awaited.is_empty() {
+            return false;
+        }
+        let gather = Gather {
+            request,
+            awaited,
+            deadline_ms: now_ms + TIMEOUT_MS,
+            sum: Response::default(),
+        };
+        gathers.waiting.insert(id, gather);
+        true
+    }
+
+    /// Resumes the clients whose peers have all responded, or are late.
+    pub(crate) fn finish_gathers(&mut self, core: &mut Core) {
+        let (gathers, now_ms) = (&mut self.peers.gathers, core.now.mono_ms());
+        let is_parked = |id: &ConnId| {
+            let state = core.conns.get(*id).map(|c| &c.state);
+            matches!(state, Some(State::Parked(_)))
+        };
+        gathers.finished.retain(|id, _| is_parked(id));
+        let is_over = |it: &Gather| it.awaited.is_empty() || now_ms >= it.deadline_ms;
+        for (id, gather) in gathers.waiting.extract_if(.., |_, it| is_over(it)) {
+            for peer in self.peers.nodes.values_mut() {
+                peer.is_responsive &= peer.link.is_none_or(|it| !gather.awaited.contains(&it));
+            }
+            gathers.finished.insert(id, gather.sum);
+            core.retry_later(id);
+        }
+    }
+
+    /// Whether the responses for a client's parked command are complete.
+    pub(crate) fn has_gathered(&self, id: ConnId) -> bool {
+        self.peers.gathers.finished.contains_key(&id)
+    }
+
+    /// Takes the combined responses of the peers, if any were requested for the client's current
+    /// command.
+    pub(crate) fn take_gathered(&mut self, id: ConnId) -> Option<Response> {
+        self.peers.gathers.finished.remove(&id)
+    }
+
+    /// Responds to a peer's request.
+    pub(crate) fn respond(&mut self, link: LinkId, request: Session, response: &Response) {
+        if let Some(port) = self.ports.get_mut(&link) {
+            frames::put(&mut port.out, Kind::Response, request, |out| {
+                out.extend_from_slice(&response.count.to_le_bytes());
+                out.extend_from_slice(&response.text);
+            });
+        }
+    }
+}

@@ -1,0 +1,532 @@
+//! Forwarding links between nodes: their lifecycle and buffers, and the choice of the node that
+//! gets a client's commands.
+
+use super::asking::{self, Asking};
+use super::messages::{Links, ToLinks};
+use super::peers::{Peers, Watcher};
+use super::scripts::Sharing;
+use crate::connection::ConnId;
+use crate::connection::forward_queue::ForwardQueue;
+use crate::connection::forwarded_client::{LinkId, Session};
+use crate::core::Core;
+use crate::core::control::LinkBytes;
+use crate::migrate::exec::ExecMigrations;
+use crate::routing::Endpoint;
+use holdfast_ids::{NodeId, ShardRole};
+use holdfast_raft_log::GroupStatus;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+/// The loopback link. If this node is elected while a client has forwarded commands outstanding,
+/// the client uses this link until all are answered.
+const OWN: u64 = 0;
+/// The two ends of the loopback link.
+pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];
+/// Limit on a link's queued bytes. At the limit, no more commands or replies are sent over it.
+pub(super) const LINK_BYTES_MAX: u64 = 64 << 20;
+
+/// Delay before redialling a link that was lost or failed to connect.
+const REDIAL_MS: u64 = 50;
+/// Delay before redialling a node that refused the link.
+const REFUSED_MS: u64 = 1000;
+/// Poll interval while waiting for link capacity or a timeout.
+const POLL_MS: u64 = 2;
+/// Poll interval while waiting for clients to read their replies.
+const READ_POLL_MS: u64 = 20;
+/// Grace period in which a replaced primary can report which commands it has started.
+const REPLACED_GRACE_MS: u64 = 100;
+
+/// Events dropped since the last warning.
+#[derive(Debug, Default)]
+pub(super) struct Dropped {
+    pub count: u64,
+    pub said_ms: Option<u64>,
+}
+
+/// An outgoing link over which client commands can be forwarded.
+#[derive(Debug)]
+pub(super) struct Line {
+    link: LinkId,
+    is_open: bool,
+    /// Version of the routing table that was last checked for the node's slots.
+    table: Option<u64>,
+    /// Whether the node has owned slots since the link was made. `has_slots` says whether it does
+    /// now.
+    had_slots: bool,
+    has_slots: bool,
+    /// When this node learned that the other node has been replaced.
+    replaced_since_ms: Option<u64>,
+}
+
+/// A node that is temporarily not dialled.
+#[derive(Debug)]
+struct Barred {
+    until_ms: u64,
+    /// Whether the node refused to accept forwarded commands.
+    has_refused: bool,
+}
+
+/// The buffers of a link.
+#[derive(Debug, Default)]
+pub(super) struct Port {
+    /// The start of an incomplete frame.
+    input: Vec<u8>,
+    pub out: Vec<u8>,
+    /// Whether the dialling end has requested keyspace events.
+    pub has_asked: bool,
+    /// Whether the link accepts any command, rather than only fan-out parts.
+    pub takes_clients: bool,
+    /// Bytes that the driver has yet to send.
+    pub queued: LinkBytes,
+    /// Forwarded clients whose replies wait for link capacity.
+    pub held_up: Vec<ConnId>,
+    pub scripts: Sharing,
+    /// Set if the other end watches this node as a peer.
+    pub watcher: Option<Watcher>,
+}
+
+impl Port {
+    /// Whether the link has capacity for more data.
+    pub fn has_room(&self) -> bool {
+        self.queued.get() < LINK_BYTES_MAX
+    }
+}
+
+/// A callback that returns the status of this node's shard from its log.
+pub struct ShardView(Box<dyn Fn() -> Option<GroupStatus> + Send>);
+
+impl ShardView {
+    pub fn new(ask: impl Fn() -> Option<GroupStatus> + Send + 'static) -> ShardView {
+        ShardView(Box::new(ask))
+    }
+}
+
+impl fmt::Debug for ShardView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ShardView")
+    }
+}
+
+/// The executor's forwarding state: links, and the clients whose commands travel over them.
+#[derive(Debug, Default)]
+pub(crate) struct Forwarding {
+    /// Whether this node belongs to a durable server.
+    is_on: bool,
+    pub(super) links: Option<Links>,
+    pub asking: Asking,
+    pub peers: Peers,
+    /// Whether the primary has announced on the current link that it shares its scripts.
+    pub(super) primary_shares_scripts: bool,
+    /// Access to the shard's status. A witness needs this, because its executor has no journal for
+    /// the shard's log.
+    shard: Option<ShardView>,
+    dialled: u64,
+    /// Forwarding links by destination. `None` is this node.
+    lines: BTreeMap<Option<NodeId>, Line>,
+    barred: BTreeMap<NodeId, Barred>,
+    /// Whether any primary has been known since startup.
+    has_known_primary: bool,
+    /// The error returned to clients while the server is not ready to serve them.
+    pub(super) awaited: Option<Arc<str>>,
+    /// Clients that have something to send.
+    pub(super) listed: Vec<ConnId>,
+    /// Local clients with an open session, by destination and session number.
+    pub(super) sessions: BTreeMap<(Option<NodeId>, Session), ConnId>,
+    /// Number of sessions opened so far.
+    pub(super) sessions_begun: u64,
+    /// Clients that must read their replies before the primary gets an acknowledgement.
+    pub(super) owing: Vec<ConnId>,
+    pub(super) forwarded_clients: BTreeMap<(LinkId, Session), ConnId>,
+    pub(super) ports: BTreeMap<LinkId, Port>,
+    /// Data sent over the loopback links and not yet processed.
+    own: Vec<(LinkId, Vec<u8>)>,
+    pub(super) dropped: Dropped,
+}
+
+impl Forwarding {
+    /// Creates the state without any links.
+    pub fn new(is_on: bool) -> Forwarding {
+        Forwarding {
+            is_on,
+            ..Forwarding::default()
+        }
+    }
+
+    /// Whether there may be forwarding work to do.
+    #[inline]
+    pub fn is_active(&self) -> bool {
+        self.is_on || !self.ports.is_empty() || !self.lines.is_empty() || !self.listed.is_empty()
+    }
+
+    /// Whether any primary has been known since startup.
+    pub fn knows_primary(&self) -> bool {
+        self.has_known_primary
+    }
+
+    /// Returns the status of this node's shard, if it belongs to a durable server.
+    pub fn shard(&self) -> Option<GroupStatus> {
+        self.shard.as_ref().and_then(|shard| (shard.0)())
+    }
+
+    /// Returns the number of forwarded clients.
+    pub fn forwarded_clients(&self) -> usize {
+        self.forwarded_clients.len()
+    }
+
+    /// Returns the output buffer of the open link to a node.
+    pub(super) fn line_out(&mut self, to: Option<NodeId>) -> Option<&mut Vec<u8>> {
+        let line = self.lines.get(&to).filter(|line| line.is_open)?;
+        Some(&mut self.ports.get_mut(&line.link)?.out)
+    }
+
+    /// Whether a node has refused to accept forwarded commands.
+    pub(crate) fn is_refused_by(&self, node: &NodeId) -> bool {
+        self.barred.get(node).is_some_and(|it| it.has_refused)
+    }
+
+    /// Returns whether there is an open link to a node with capacity for more data. If there is no
+    /// link, dials one unless a redial delay is pending.
+    pub(super) fn reaches(&mut self, to: Option<NodeId>) -> bool {
+        if !self.lines.contains_key(&to)
+            && to.is_none_or(|node| !self.barred.contains_key(&node))
+            && let Some(line) = self.dial(to)
+        {
+            self.lines.insert(to, line);
+        }
+        let line = self.lines.get(&to).filter(|line| line.is_open);
+        let port = line.and_then(|line| self.ports.get(&line.link));
+        port.is_some_and(Port::has_room)
+    }
+
+    fn dial(&mut self, to: Option<NodeId>) -> Option<Line> {
+        let line = |link, is_open| Line {
+            link,
+            is_open,
+            table: None,
+            had_slots: false,
+            has_slots: false,
+            replaced_since_ms: None,
+        };
+        let Some(node) = to else {
+            self.open(LinkId::Accepted(OWN), true);
+            self.ports.insert(LinkId::Dialled(OWN), Port::default());
+            return Some(line(LinkId::Dialled(OWN), true));
+        };
+        self.dialled += 1;
+        let link = self.dialled;
+        let dial = ToLinks::Dial { link, node };
+        self.links.as_ref()?.send(dial).ok()?;
+        Some(line(LinkId::Dialled(link), false))
+    }
+
+    /// Returns the destination of `link`, if it is a forwarding link.
+    pub(super) fn end_of(&self, link: LinkId) -> Option<Option<NodeId>> {
+        let mut lines = self.lines.iter();
+        lines.find_map(|(to, line)| (line.link == link).then_some(*to))
+    }
+
+    pub(crate) fn has_sessions(&self, to: Option<NodeId>) -> bool {
+        let all = (to, Session(0))..=(to, Session(u64::MAX));
+        self.sessions.range(all).next().is_some()
+    }
+
+    pub(crate) fn hang_up(&mut self, link: LinkId) {
+        self.ports.remove(&link);
+        if let Some(links) = &self.links {
+            // If the link driver has stopped, the link is closed anyway.
+            let _ = links.send(ToLinks::Close { link });
+        }
+    }
+
+    /// Passes all buffered output to the link driver or the loopback queue.
+    pub(crate) fn send(&mut self) {
+        for (link, port) in &mut self.ports {
+            if port.out.is_empty() {
+                continue;
+            }
+            let bytes = std::mem::take(&mut port.out);
+            let other_end = match link {
+                LinkId::Dialled(own @ (OWN | asking::OWN)) => Some(LinkId::Accepted(*own)),
+                LinkId::Accepted(own @ (OWN | asking::OWN)) => Some(LinkId::Dialled(*own)),
+                _ => None,
+            };
+            if let Some(link) = other_end {
+                self.own.push((link, bytes));
+            } else if let Some(links) = &self.links {
+                let counted = port.queued.count(bytes.len());
+                // If the link driver has stopped, the link is lost and its clients are notified of
+                // that.
+                let _ = links.send(ToLinks::Send {
+                    link: *link,
+                    bytes,
+                    counted,
+                });
+            }
+        }
+    }
+
+    /// Returns the error for clients while the server is not ready to serve them.
+    pub fn awaited(&self) -> Option<Arc<str>> {
+        self.awaited.clone()
+    }
+
+    /// Takes the data sent over the loopback links.
+    pub fn take_own(&mut self) -> Vec<(LinkId, Vec<u8>)> {
+        std::mem::take(&mut self.own)
+    }
+
+    /// Takes the list of clients that have something to send.
+    pub fn take_listed(&mut self) -> Vec<ConnId> {
+        std::mem::take(&mut self.listed)
+    }
+
+    /// Marks forwarded clients as dirty if their replies waited for link capacity that is now
+    /// available.
+    pub fn wake_held_up(&mut self, core: &mut Core) {
+        for port in self.ports.values_mut() {
+            if !port.held_up.is_empty() && port.has_room() {
+                port.held_up.drain(..).for_each(|id| core.mark_dirty(id));
+            }
+        }
+    }
+
+    /// Dials the primary of a durable server before the link is needed.
+    pub fn reach_primary(&mut self, primary: Option<Option<NodeId>>, now_ms: u64) {
+        self.barred.retain(|_, it| now_ms < it.until_ms);
+        if let Some(to) = primary.filter(|_| self.is_on) {
+            self.has_known_primary = true;
+            if to.is_some() {
+                self.reaches(to);
+            }
+        }
+    }
+
+    /// Closes the link to a node. Returns whether there was one.
+    pub fn remove_line(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
+        let Some(line) = self.lines.remove(&to) else {
+            return false;
+        };
+        match to {
+            Some(_) => self.hang_up(line.link),
+            None => self.ports.retain(|link, _| !OWN_ENDS.contains(link)),
+        }
+        self.note_interest(core);
+        true
+    }
+
+    /// Handles a link that has opened.
+    pub fn open(&mut self, link: LinkId, takes_clients: bool) {
+        if link.is_for_asking() {
+            return self.open_asking(link);
+        }
+        let line = self.lines.values_mut().find(|line| line.link == link);
+        let is_wanted = line.map(|line| line.is_open = true).is_some();
+        if is_wanted || matches!(link, LinkId::Accepted(_)) || self.peers.has_link(link) {
+            let mut port = Port {
+                takes_clients,
+                ..Port::default()
+            };
+            if is_wanted && self.is_on {
+                (port.scripts, self.primary_shares_scripts) = (Sharing::Behind, false);
+            }
+            self.ports.insert(link, port);
+        }
+    }
+
+    /// Returns `bytes` appended to the link's buffered partial frame, or `None` if the link is
+    /// closed.
+    pub fn append_to_partial_frame(&mut self, link: LinkId, bytes: Vec<u8>) -> Option<Vec<u8>> {
+        let port = self.ports.get_mut(&link)?;
+        if port.input.is_empty() {
+            return Some(bytes);
+        }
+        let mut begun = std::mem::take(&mut port.input);
+        begun.extend_from_slice(&bytes);
+        Some(begun)
+    }
+
+    /// Buffers the partial frame that follows the complete frames, which end at `read`.
+    pub fn keep_rest(&mut self, link: LinkId, mut bytes: Vec<u8>, read: usize) {
+        if read < bytes.len()
+            && let Some(port) = self.ports.get_mut(&link)
+        {
+            bytes.drain(..read);
+            port.input = bytes;
+        }
+    }
+
+    /// Sets the channel to the link driver.
+    pub fn use_links(&mut self, links: Links) {
+        self.links = Some(links);
+    }
+
+    /// Sets the callback that returns the shard's status.
+    pub(crate) fn set_shard_view(&mut self, view: ShardView) {
+        self.shard = Some(view);
+    }
+
+    /// Sets the explanation in the `LOADING` error. `None` restores the default, which says that
+    /// data is being loaded.
+    pub fn await_server(&mut self, what: Option<&str>) {
+        self.awaited = what.map(|what| format!("LOADING {what}").into());
+    }
+
+    /// Returns the monotonic time at which forwarding needs the next turn.
+    pub(crate) fn deadline_ms(&self, core: &Core) -> Option<u64> {
+        let forwarding = self;
+        let now_ms = core.now.mono_ms();
+        if !forwarding.own.is_empty() {
+            return Some(now_ms);
+        }
+        let is_replaced = |line: &Line| line.replaced_since_ms.is_some();
+        let polls = !forwarding.listed.is_empty()
+            || forwarding.lines.values().any(is_replaced)
+            || forwarding.has_incomplete_feed();
+        let reads = !forwarding.owing.is_empty()
+            || forwarding
+                .ports
+                .values()
+                .any(|port| !port.held_up.is_empty());
+        let poll_ms = match (polls, reads) {
+            (true, _) => Some(now_ms + POLL_MS),
+            (false, true) => Some(now_ms + READ_POLL_MS),
+            (false, false) => None,
+        };
+        let peers_ms = forwarding.peers_deadline_ms().map(|at| at.max(now_ms));
+        poll_ms.into_iter().chain(peers_ms).min()
+    }
+
+    /// Whether the loopback links have unprocessed data.
+    #[cfg(test)]
+    pub(crate) fn has_loopback_data(&self) -> bool {
+        !self.own.is_empty()
+    }
+
+    /// Returns the destinations that have been replaced by another node, each with whether its
+    /// grace period is over.
+    pub(crate) fn replaced_lines(
+        &mut self,
+        core: &Core,
+        primary: Option<Option<NodeId>>,
+    ) -> Vec<(Option<NodeId>, bool)> {
+        let now_ms = core.now.mono_ms();
+        let Some(routing) = core.shard.routing.clone() else {
+            return Vec::new();
+        };
+        let is_server = core.settings.mode.is_durable_server();
+        let mut ended = Vec::new();
+        for (to, line) in &mut self.lines {
+            let Some(node) = to else { continue };
+            if line.table != Some(routing.version) {
+                line.table = Some(routing.version);
+                line.has_slots = routing.has_slots(node);
+                line.had_slots |= line.has_slots;
+            }
+            let is_ours = is_server || routing.shard.contains(node);
+            let is_replaced = match is_ours {
+                true => primary.is_some_and(|primary| primary != *to),
+                false => line.had_slots && !line.has_slots,
+            };
+            if !is_replaced {
+                line.replaced_since_ms = None;
+                continue;
+            }
+            let since_ms = *line.replaced_since_ms.get_or_insert(now_ms);
+            ended.push((*to, now_ms >= since_ms + REPLACED_GRACE_MS));
+        }
+        ended
+    }
+
+    /// Removes a lost link. Returns its destination if it was a forwarding link.
+    pub(crate) fn lose_link(
+        &mut self,
+        core: &mut Core,
+        link: LinkId,
+        has_refused: bool,
+    ) -> Option<Option<NodeId>> {
+        self.ports.remove(&link);
+        self.peers.on_lost(link, core.now.mono_ms());
+        let to = self.end_of(link);
+        if let Some(to) = to {
+            self.lines.remove(&to);
+        }
+        if let Some(Some(node)) = to {
+            let barred_ms = match has_refused {
+                true => REFUSED_MS,
+                false => REDIAL_MS,
+            };
+            let until_ms = core.now.mono_ms() + barred_ms;
+            let barred = Barred {
+                until_ms,
+                has_refused,
+            };
+            self.barred.insert(node, barred);
+        }
+        self.note_interest(core);
+        to
+    }
+}
+
+/// Returns the primary that gets forwarded commands, if known. `Some(None)` is this node.
+pub(crate) fn known_primary(core: &Core) -> Option<Option<NodeId>> {
+    if core.leads() {
+        return Some(None);
+    }
+    let routing = core.shard.routing.as_deref()?;
+    // A witness learns of the primary only from the cluster bus.
+    let listed = || {
+        routing
+            .owner(0)
+            .filter(|_| routing.role == ShardRole::Witness)
+    };
+    let node = core
+        .shard
+        .leadership
+        .other_leader()
+        .or_else(|| listed().map(|owner| owner.node));
+    node.filter(|node| *node != routing.me).map(Some)
+}
+
+/// Returns the primary's client endpoint, if the primary is another node.
+pub(super) fn primary_of_clients(core: &Core) -> Option<&Endpoint> {
+    let node = known_primary(core)??;
+    let endpoint = core.shard.routing.as_deref()?.endpoint(&node)?;
+    Some(endpoint).filter(|endpoint| !endpoint.is_nowhere())
+}
+
+/// Returns the node that serves `slot`, if known. `Some(None)` is this node. Without a slot,
+/// returns the primary of this node's shard.
+pub(crate) fn primary_of(
+    core: &Core,
+    migrate: &ExecMigrations,
+    slot: Option<u16>,
+) -> Option<Option<NodeId>> {
+    let Some(slot) = slot else {
+        return known_primary(core);
+    };
+    // The shard's log learns of elections and slot moves before the routing table does.
+    if core.standing_to(slot).is_some_and(|it| it.owned) {
+        return known_primary(core);
+    }
+    let routing = core.shard.routing.as_deref()?;
+    let listed = routing.owner(slot)?.node;
+    let gone_to = migrate.gone_to(slot).filter(|_| listed == routing.me);
+    let node = gone_to.unwrap_or(listed);
+    Some((node != routing.me).then_some(node))
+}
+
+/// Returns the destination of a client's next command, if known.
+pub(crate) fn next_destination(
+    core: &Core,
+    migrate: &ExecMigrations,
+    passed: &ForwardQueue,
+) -> Option<Option<NodeId>> {
+    match passed.session {
+        Some(opened) if passed.sent > 0 => Some(opened.to),
+        _ => {
+            let primary = || primary_of(core, migrate, passed.queue.front()?.slot);
+            passed.asked.or_else(primary)
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Messages between the executor and the link driver.
+
+use crate::connection::forwarded_client::LinkId;
+use crate::core::control::CountedBytes;
+use holdfast_ids::NodeId;
+use tokio::sync::mpsc;
+
+/// Dialled links from this number up to [`FIRST_ASKING_LINK`] are [peer links](super::peers).
+pub(super) const FIRST_PEER_LINK: u64 = 1 << 47;
+/// Dialled links from this number on carry [questions for shards](super::asking).
+pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
+
+impl LinkId {
+    /// Whether this node forwards its clients' commands over this link.
+    pub fn is_for_forwarding(self) -> bool {
+        matches!(self, LinkId::Dialled(..FIRST_PEER_LINK))
+    }
+
+    /// Whether this node watches a peer over this link.
+    pub fn is_for_watching(self) -> bool {
+        matches!(self, LinkId::Dialled(FIRST_PEER_LINK..FIRST_ASKING_LINK))
+    }
+
+    /// Whether this node sends fan-out questions over this link. Every cluster node accepts such
+    /// links.
+    pub fn is_for_asking(self) -> bool {
+        matches!(self, LinkId::Dialled(number) if number >= FIRST_ASKING_LINK)
+    }
+}
+
+/// A request from the executor to the link driver.
+#[derive(Debug)]
+pub enum ToLinks {
+    /// Connects to a node. Followed by [`FromLinks::Open`] or [`FromLinks::Lost`].
+    Dial { link: u64, node: NodeId },
+    /// Sends bytes, in request order. They are silently dropped if the link is closed.
+    Send {
+        link: LinkId,
+        bytes: Vec<u8>,
+        /// Must be dropped once the bytes are written to the socket.
+        counted: CountedBytes,
+    },
+    /// Closes the link after flushing earlier data. There is no response.
+    Close { link: LinkId },
+}
+
+/// An event from the link driver to the executor.
+#[derive(Debug)]
+pub enum FromLinks {
+    /// A dialled or accepted link has opened.
+    Open { link: LinkId },
+    /// Bytes were received. They may end in the middle of a frame.
+    Bytes { link: LinkId, bytes: Vec<u8> },
+    /// The link was closed or failed to connect. No further events follow for it.
+    Lost { link: LinkId },
+    /// The node refused to accept forwarded commands. No further events follow for the link.
+    Refused { link: LinkId },
+}
+
+/// The channel to the link driver. The executor itself limits how much it queues.
+pub type Links = mpsc::UnboundedSender<ToLinks>;

@@ -1,0 +1,45 @@
+//! Command forwarding. A node of a durable server forwards client commands to the primary and
+//! relays the replies. With `cluster-pass-on`, a cluster node does the same for commands whose keys
+//! are on another node.
+//!
+//! ```text
+//! client ─► connection on this node ═══ one link for all clients ═══► forwarded client on the primary
+//! ```
+//!
+//! - [`placement`]: which commands the primary executes.
+//! - [`relay`]: unanswered commands, their replies, and what happens to them when the primary
+//!   changes.
+//! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a socket.
+//! - [`links`]: the links and their destinations.
+//! - [`events`]: keyspace events for subscribers on other nodes.
+//! - [`scripts`]: the script cache, which all nodes of a durable server share.
+//! - [`peers`]: links between all nodes of a durable server, for [`subscribers`] and for commands
+//!   that [`gather`] results from each node.
+//! - [`asking`]: the per-shard parts of commands that span all shards of a cluster.
+//! - [`frames`]: the wire format.
+//!
+//! A client's session settings stay on its own node, which sends them to the primary. Transactions
+//! are also queued there until `EXEC`. Only watches and blocking state live on the primary. A
+//! command that executes locally waits until all earlier forwarded commands are answered, so the
+//! two nodes never have to agree on an order.
+//!
+//! The link driver treats the data as an opaque byte stream and does not preserve message
+//! boundaries.
+
+pub(crate) mod asking;
+pub(crate) mod events;
+pub(crate) mod forwarded_clients;
+pub(crate) mod frames;
+pub(crate) mod gather;
+pub(crate) mod links;
+pub(crate) mod messages;
+pub(crate) mod peers;
+pub(crate) mod placement;
+pub(crate) mod relay;
+pub(crate) mod scripts;
+pub(crate) mod sending;
+pub(crate) mod subscribers;
+
+pub use crate::connection::forwarded_client::LinkId;
+pub use links::ShardView;
+pub use messages::{FromLinks, Links, ToLinks};

@@ -1,0 +1,258 @@
+//! Peer links, over which the nodes of a durable server share information about their clients.
+//!
+//! Each node dials every other node and sends [`Kind::Watch`]. The other node then streams its
+//! subscriber counts, its `INFO keyspace` lines if it is the primary, and on request its `MONITOR`
+//! lines. Commands read the local copy of this data and never wait for a peer. The copy is
+//! discarded with the link, so the subscribers of a lost node are not counted. Nodes of earlier
+//! versions ignore these frames.
+//!
+//! A node writes to its links before it writes to its clients. A new count is therefore in flight
+//! before the subscriber receives its confirmation.
+
+use super::frames::{self, Frame, Invalid, Kind, NO_CLIENT};
+use super::gather::Gathers;
+use super::links::{Forwarding, LINK_BYTES_MAX, Port, known_primary};
+use super::messages::{FIRST_PEER_LINK, ToLinks};
+use super::subscribers::{Counts, Feed};
+use crate::connection::forwarded_client::LinkId;
+use crate::core::Core;
+use crate::listeners::pubsub::Channels;
+use crate::routing::Routing;
+use holdfast_ids::{NodeId, ShardRole};
+use std::collections::BTreeMap;
+
+/// Delay before a lost link is dialled again. It doubles with each failure, up to the maximum.
+const REDIAL_MS_MIN: u64 = 50;
+const REDIAL_MS_MAX: u64 = 500;
+/// Link backlog at which `MONITOR` lines are dropped, so that they cannot crowd out subscriber
+/// counts.
+const MONITOR_BYTES_MAX: u64 = LINK_BYTES_MAX / 2;
+
+/// Another node of this server, seen from the dialling end of a link.
+#[derive(Debug, Default)]
+pub(super) struct Peer {
+    pub link: Option<LinkId>,
+    /// Earliest time of the next dial, by the monotonic clock.
+    dial_at_ms: u64,
+    redial_ms: u64,
+    /// Whether the routing table lists the peer as failed.
+    has_failed: bool,
+    /// Whether the last [`Kind::Watch`] requested `MONITOR` lines. `None` if none was sent yet.
+    requested: Option<bool>,
+    /// Whether the peer has confirmed the watch and has not missed a request deadline since.
+    pub is_responsive: bool,
+    pub counts: Counts,
+    keyspace: Option<String>,
+}
+
+/// Another node that watches this one, seen from the accepting end of a link.
+#[derive(Debug, Default)]
+pub(super) struct Watcher {
+    feed: Feed,
+    wants_monitor: bool,
+    /// The `INFO keyspace` lines last sent to the watcher.
+    keyspace: Option<String>,
+}
+
+/// The dialling ends of all peer links.
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    pub(super) nodes: BTreeMap<NodeId, Peer>,
+    dialled: u64,
+    /// Version of the routing table that was seen last.
+    routing_version: u64,
+    pub(super) gathers: Gathers,
+}
+
+impl Peers {
+    /// The subscriber counts of each other node.
+    pub fn counts(&self) -> impl Iterator<Item = &Counts> {
+        self.nodes.values().map(|peer| &peer.counts)
+    }
+
+    /// On a witness: the primary's `INFO keyspace` lines, if they are known.
+    pub fn primary_keyspace(&self, core: &Core) -> Option<&str> {
+        let routing = core.shard.routing.as_deref()?;
+        let is_witness = routing.role == ShardRole::Witness;
+        let primary = known_primary(core).filter(|_| is_witness)??;
+        self.nodes.get(&primary)?.keyspace.as_deref()
+    }
+
+    /// Cancels the redial delays, because a node may have just started or joined.
+    fn redial_now(&mut self) {
+        for peer in self.nodes.values_mut() {
+            (peer.dial_at_ms, peer.redial_ms) = (0, 0);
+        }
+    }
+
+    fn by_link(&mut self, link: LinkId) -> Option<&mut Peer> {
+        self.nodes.values_mut().find(|peer| peer.link == Some(link))
+    }
+
+    /// Whether `link` is a peer link that is connecting or open.
+    pub(super) fn has_link(&self, link: LinkId) -> bool {
+        self.nodes.values().any(|peer| peer.link == Some(link))
+    }
+
+    /// Discards everything that was received over a link.
+    pub(super) fn on_lost(&mut self, link: LinkId, now_ms: u64) {
+        self.gathers.stop_awaiting(link);
+        if let Some(peer) = self.by_link(link) {
+            let redial_ms = (peer.redial_ms * 2).clamp(REDIAL_MS_MIN, REDIAL_MS_MAX);
+            *peer = Peer {
+                dial_at_ms: now_ms + redial_ms,
+                redial_ms,
+                has_failed: peer.has_failed,
+                ..Peer::default()
+            };
+        }
+    }
+
+    /// Handles a frame from a watched node.
+    pub fn on_frame(
+        &mut self,
+        core: &mut Core,
+        link: LinkId,
+        frame: &Frame,
+        rest: &[u8],
+    ) -> Result<(), Invalid> {
+        let Some(peer) = self.by_link(link) else {
+            return Ok(());
+        };
+        (peer.is_responsive, peer.redial_ms) = (true, 0);
+        match frame.kind {
+            Some(Kind::Subscribers) => peer.counts.apply(rest)?,
+            Some(Kind::Keyspace) => peer.keyspace = Some(String::from_utf8_lossy(rest).into()),
+            Some(Kind::Monitored) => core.show_monitor_line(rest.to_vec()),
+            Some(Kind::Response) => self.gathers.on_response(link, frame.session, rest)?,
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the other nodes of the server. Witnesses are added explicitly, because the routing table
+/// lists them in a separate shard.
+fn members(routing: &Routing) -> impl Iterator<Item = NodeId> {
+    let all = routing.endpoints().iter().chain(&routing.witnesses);
+    all.map(|it| it.node).filter(|node| *node != routing.me)
+}
+
+impl Forwarding {
+    /// Keeps a link to each other node of the server.
+    pub(crate) fn tend_peers(&mut self, core: &Core) {
+        let Some(routing) = core.shard.routing.as_deref() else {
+            return;
+        };
+        let now_ms = core.now.mono_ms();
+        if std::mem::replace(&mut self.peers.routing_version, routing.version) != routing.version {
+            self.peers.redial_now();
+        }
+        let mut stale = Vec::new();
+        self.peers.nodes.retain(|node, peer| {
+            let is_member = members(routing).any(|it| it == *node);
+            // Close the link to a peer that has just failed, because a frozen process keeps its
+            // connection open. A new link opens only once the process runs again.
+            let had_failed = std::mem::replace(&mut peer.has_failed, routing.failed.contains(node));
+            if !is_member || peer.has_failed && !had_failed {
+                stale.extend(peer.link);
+            }
+            is_member
+        });
+        for link in stale {
+            self.hang_up(link);
+            self.peers.on_lost(link, now_ms);
+        }
+        let Some(links) = &self.links else {
+            return;
+        };
+        let wants_monitor = core.observer.has_own_monitors();
+        for node in members(routing) {
+            let peer = self.peers.nodes.entry(node).or_default();
+            if peer.link.is_none() && now_ms >= peer.dial_at_ms {
+                let link = FIRST_PEER_LINK + self.peers.dialled;
+                self.peers.dialled += 1;
+                peer.link = Some(LinkId::Dialled(link));
+                // The driver is gone only when the process ends.
+                let _ = links.send(ToLinks::Dial { link, node });
+            }
+            if peer.requested != Some(wants_monitor)
+                && let Some(port) = peer.link.and_then(|link| self.ports.get_mut(&link))
+            {
+                peer.requested = Some(wants_monitor);
+                frames::put_number(&mut port.out, Kind::Watch, NO_CLIENT, wants_monitor.into());
+            }
+        }
+    }
+
+    /// Handles a `Watch` frame: another node starts watching this one, or changes its request for
+    /// `MONITOR` lines.
+    pub(crate) fn on_watch(&mut self, link: LinkId, wants_monitor: bool) {
+        let Some(port) = self.ports.get_mut(&link) else {
+            return;
+        };
+        if port.watcher.is_none() {
+            frames::put_number(&mut port.out, Kind::Watch, NO_CLIENT, 0);
+            self.peers.redial_now();
+        }
+        port.watcher.get_or_insert_default().wants_monitor = wants_monitor;
+    }
+
+    /// Sends this turn's changes to the watchers. `keyspace` is the current `INFO keyspace` text.
+    pub(crate) fn feed_watchers(
+        &mut self,
+        core: &mut Core,
+        channels: &mut Channels,
+        keyspace: Option<&str>,
+    ) {
+        let watchers = || self.ports.values().filter_map(|it| it.watcher.as_ref());
+        let changed = channels.take_changed(watchers().next().is_some());
+        let lines = (core.observer).take_monitor_lines(watchers().any(|it| it.wants_monitor));
+        let mut overrun = Vec::new();
+        for (link, port) in &mut self.ports {
+            let has_room = port.has_room();
+            let Port {
+                watcher: Some(watcher),
+                out,
+                queued,
+                ..
+            } = port
+            else {
+                continue;
+            };
+            if !has_room {
+                // Disconnect the watcher. It receives all counts again when it reconnects.
+                overrun.push(*link);
+                continue;
+            }
+            watcher.feed.send(out, queued.get(), channels, &changed);
+            if let Some(text) = keyspace.filter(|text| watcher.keyspace.as_deref() != Some(text)) {
+                watcher.keyspace = Some(text.into());
+                frames::put(out, Kind::Keyspace, NO_CLIENT, |out| {
+                    out.extend_from_slice(text.as_bytes());
+                });
+            }
+            if watcher.wants_monitor && queued.get() < MONITOR_BYTES_MAX {
+                for line in &lines {
+                    frames::put(out, Kind::Monitored, NO_CLIENT, |out| {
+                        out.extend_from_slice(line);
+                    });
+                }
+            }
+        }
+        overrun.into_iter().for_each(|link| self.hang_up(link));
+    }
+
+    /// Whether a watcher has yet to receive a part of the initial counts.
+    pub(super) fn has_incomplete_feed(&self) -> bool {
+        let mut watchers = self.ports.values().filter_map(|it| it.watcher.as_ref());
+        watchers.any(|watcher| !watcher.feed.is_complete())
+    }
+
+    /// Returns the monotonic time of the next redial or request deadline.
+    pub(super) fn peers_deadline_ms(&self) -> Option<u64> {
+        let unlinked = self.peers.nodes.values().filter(|it| it.link.is_none());
+        let dials = unlinked.map(|peer| peer.dial_at_ms);
+        dials.chain(self.peers.gathers.deadline_ms()).min()
+    }
+}

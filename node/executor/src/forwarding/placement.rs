@@ -1,0 +1,265 @@
+//! Decides which client commands are forwarded and which are executed locally.
+
+use super::links::primary_of_clients;
+use crate::connection::forward_queue::ForwardQueue;
+use crate::connection::side::Side;
+use crate::connection::{ConnId, Connection, Multi};
+use crate::core::Core;
+use crate::scripts::Scripts;
+use crate::table::{Entry, Run, Special, Table};
+use holdfast_engine::{Flags, Group, Key, key_slot};
+use smallvec::SmallVec;
+
+/// What to do next with a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Execute it locally, if this node is allowed to.
+    Here,
+    /// Queue it in the open transaction, wherever that will be executed.
+    Queue,
+    /// Nothing: it was forwarded, parked or refused.
+    Done,
+}
+
+/// Where a command received by a cluster node is executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    Here,
+    /// On the primary of this slot or, without a slot, on the primary of this node's shard.
+    Primary(Option<u16>),
+    /// The command is refused or has to wait.
+    Nowhere,
+}
+
+/// Returns whether a command needs the data or other state that only the primary has.
+fn needs_primary(table: &Table, entry: &Entry) -> bool {
+    let spec = entry.spec;
+    if spec.group == Group::Cluster {
+        return false;
+    }
+    let is_key = |flags: Key| !flags.has(Key::NOT_KEY);
+    let container = entry.parent.map(|parent| table.entry(parent).spec.name);
+    matches!(entry.run, Run::Data(_))
+        || entry.runs_scripts
+        || spec.flags.has(Flags::WRITE)
+        || spec.group == Group::Scripting
+        || spec.keys.iter().any(|keys| is_key(keys.flags))
+        || matches!(
+            (container, spec.name),
+            (None, "wait" | "waitaof") | (Some("client"), "pause" | "unpause")
+        )
+}
+
+/// Returns whether a command may change data. Such a command is never sent twice.
+pub(crate) fn may_write(entry: &Entry, flags: Flags) -> bool {
+    flags.has(Flags::WRITE) || entry.runs_scripts && flags.has(Flags::MAY_REPLICATE)
+}
+
+/// Returns whether a command may be forwarded as part of a transaction. With `is_server` (a durable
+/// server), this includes commands that report on the data or on all nodes.
+pub(crate) fn may_forward_in_transaction(table: &Table, entry: &Entry, is_server: bool) -> bool {
+    let plain = [
+        "select", "ping", "echo", "time", "publish", "spublish", "unwatch",
+    ];
+    let name = entry.parent.map_or(entry, |it| table.entry(it)).spec.name;
+    needs_primary(table, entry)
+        || plain.contains(&name)
+        || is_server && ["info", "memory", "pubsub"].contains(&name)
+}
+
+/// Returns whether a queued command has the same effect if the client's own node executes it after
+/// the primary's part of the transaction. `is_last` means that no command for the primary follows
+/// it.
+pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bool {
+    match &entry.full_name[..] {
+        // Messages and invalidations would be missed during the delay.
+        "subscribe" | "psubscribe" | "ssubscribe" => false,
+        "client|tracking" | "client|caching" => false,
+        // This setting applies to the reply of the whole transaction.
+        "client|durability" => false,
+        "hello" if argv.len() == 1 => true,
+        // These change how later commands are executed.
+        "auth" | "hello" | "client|no-touch" | "client|import-source" => is_last,
+        _ => true,
+    }
+}
+
+/// Whether a command ends the client's transaction, and with it the watches. `UNWATCH` can still be
+/// queued or refused at this point, so it ends the watches itself.
+pub(crate) fn ends_watches(c: &Connection, entry: &Entry) -> bool {
+    match entry.spec.name {
+        "reset" => true,
+        "exec" | "discard" => c.transaction.is_open(),
+        _ => false,
+    }
+}
+
+/// Whether a command becomes part of an open transaction.
+pub(crate) fn is_queued(entry: &Entry) -> bool {
+    matches!(entry.special, Special::None | Special::Subscriber)
+}
+
+/// Returns whether this cluster node forwards the client's commands instead of redirecting them.
+/// Clients that have shown themselves to be cluster-aware are redirected.
+pub(crate) fn forwards_for(core: &Core, c: &Connection) -> bool {
+    core.settings.forwards_commands
+        && !c.options.readonly()
+        && !c.options.asking()
+        && !c.options.knows_slots()
+        && !c.is_forwarded_client()
+}
+
+/// Returns the slot in which a client watches keys. All its commands must use that slot, since a
+/// single node has to validate the transaction.
+pub(crate) fn watched_slot(core: &Core, id: ConnId) -> Option<u16> {
+    let c = core.conns.get(id).filter(|c| forwards_for(core, c))?;
+    let is_over = c.transaction.is_doomed();
+    let here = || {
+        c.transaction
+            .watched()
+            .keys()
+            .next()
+            .map(|(_, key)| key_slot(key))
+    };
+    let elsewhere = || c.passed().and_then(ForwardQueue::watched_slot);
+    here().or_else(elsewhere).filter(|_| !is_over)
+}
+
+/// Returns the primary's address if the client can be redirected there (`CLIENT CAPA redirect`).
+pub(crate) fn redirection_of(core: &Core, id: ConnId) -> Option<(String, u16)> {
+    let c = core.conns.get(id)?;
+    let may_go = c.options.capa_redirect() && !c.awaits_primary();
+    let primary = may_go.then(|| primary_of_clients(core))??;
+    let (host, port) = primary.place_for(c.info.reach());
+    Some((host.to_owned(), port))
+}
+
+pub(crate) fn goes_to_primary(
+    core: &Core,
+    scripts: &Scripts,
+    id: ConnId,
+    entry: &Entry,
+    argv: &[&[u8]],
+) -> bool {
+    let Some(c) = core.conns.get(id) else {
+        return false;
+    };
+    if entry.special != Special::Exec {
+        return must_go(core, scripts, id, entry, argv);
+    }
+    let Some(multi) = c.transaction.multi() else {
+        return false;
+    };
+    let watches = matches!(c.forwarding.as_deref(), Some(Side::Client(it)) if it.watches());
+    !multi.aborted
+        && !c.transaction.is_watch_broken()
+        && (watches || any_must_go(core, scripts, id, multi))
+}
+
+fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> bool {
+    multi.queue.iter().any(|argv| {
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let entry = core.table.find(&argv);
+        entry.is_some_and(|entry| must_go(core, scripts, id, entry, &argv))
+    })
+}
+
+/// Returns whether only the primary can execute a command for this client. A `READONLY` client
+/// reads locally if this node has data.
+pub(crate) fn must_go(
+    core: &Core,
+    scripts: &Scripts,
+    id: ConnId,
+    entry: &Entry,
+    argv: &[&[u8]],
+) -> bool {
+    let reads_here = || {
+        let has_data = core.shard.journal.slots().is_some();
+        let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;
+        has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
+    };
+    let is_reader = core.conns.get(id).is_some_and(|c| c.options.readonly());
+    // `SCRIPT KILL` and similar commands refer to the locally running script, if there is one.
+    let controls_script = || {
+        let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);
+        scripts.is_paused() && entry.spec.group == Group::Scripting && is_control
+    };
+    if matches!(entry.spec.name, "publish" | "spublish") {
+        let passed = core.conns.get(id).and_then(Connection::passed);
+        return passed.is_some_and(|it| it.publishes_at_primary);
+    }
+    needs_primary(core.table, entry) && !(is_reader && reads_here()) && !controls_script()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_commands_need_primary() {
+        let table = Table::shared();
+        let goes = |words: &str| {
+            let argv: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
+            needs_primary(table, table.find(&argv).expect(words))
+        };
+        for words in [
+            "get",
+            "set",
+            "blpop",
+            "eval",
+            "fcall_ro",
+            "script load",
+            "function list",
+            "watch",
+            "wait",
+            "keys",
+            "scan",
+            "dbsize",
+            "flushall",
+            "swapdb",
+            "object encoding",
+            "memory usage",
+            "migrate",
+            "sort_ro",
+            "client pause",
+        ] {
+            assert!(goes(words), "{words}");
+        }
+        for words in [
+            "ping",
+            "echo",
+            "hello",
+            "auth",
+            "select",
+            "reset",
+            "quit",
+            "multi",
+            "discard",
+            "client id",
+            "client tracking",
+            "info",
+            "role",
+            "config get",
+            "acl list",
+            "command",
+            "slowlog get",
+            "latency reset",
+            "monitor",
+            "debug",
+            "shutdown",
+            "time",
+            "bgsave",
+            "replicaof",
+            "psync",
+            "subscribe",
+            "publish",
+            "ssubscribe",
+            "spublish",
+            "cluster forget",
+            "memory stats",
+            "unwatch",
+        ] {
+            assert!(!goes(words), "{words}");
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Keeps the script caches of a durable server's nodes in sync.
+//!
+//! Some clients, such as ioredis, send a script once per connection and use its hash from then on.
+//! Connections stay open during a failover, so the next primary has to know the script.
+//!
+//! Scripts travel over the link that carries commands, which gives two ordering guarantees:
+//!
+//! 1. The primary sends a new script before any reply. A client's own node thus has every script
+//!    that the client has seen accepted.
+//! 2. On a new link, a node sends all its scripts before any command. The new primary thus has them
+//!    before the next `EVALSHA`, even if it has just started.
+//!
+//! The payload of a script frame:
+//!
+//! ```text
+//! 1 if it came with SCRIPT LOAD (1 byte) | SHA-1 (20 bytes) | text
+//! ```
+
+use super::frames::{self, Invalid, Kind, NO_CLIENT};
+use super::links::Forwarding;
+use crate::connection::forwarded_client::LinkId;
+use crate::scripts::{Cache, Change, Scripts};
+use crate::table::Entry;
+use holdfast_script::sha1;
+
+/// What the other end of a link has received of this node's scripts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Sharing {
+    /// The link carries no scripts.
+    #[default]
+    Off,
+    /// The other end needs all scripts, because the link is new or had no capacity for an update.
+    Behind,
+    Current,
+}
+
+fn put_script(out: &mut Vec<u8>, cache: &Cache, sha: &[u8; 20]) {
+    // The script may have been evicted or flushed in the same turn.
+    if let Some(body) = cache.body(sha) {
+        frames::put(out, Kind::Script, NO_CLIENT, |out| {
+            out.push(cache.is_pinned(sha).into());
+            out.extend_from_slice(sha);
+            out.extend_from_slice(body);
+        });
+    }
+}
+
+impl Forwarding {
+    /// Sends the changes of the cache. Must precede the turn's commands and replies.
+    pub(crate) fn share_scripts(&mut self, cache: &mut Cache) {
+        let changes = cache.take_changes();
+        for (link, port) in &mut self.ports {
+            match port.scripts {
+                Sharing::Off => {}
+                Sharing::Current if changes.is_empty() => {}
+                _ if !port.has_room() => port.scripts = Sharing::Behind,
+                Sharing::Behind => {
+                    port.scripts = Sharing::Current;
+                    frames::put_number(&mut port.out, Kind::ShareScripts, NO_CLIENT, 0);
+                    for sha in cache.by_last_use() {
+                        put_script(&mut port.out, cache, &sha);
+                    }
+                }
+                Sharing::Current => {
+                    for change in &changes {
+                        match (change, link) {
+                            (Change::Script(sha), _) => put_script(&mut port.out, cache, sha),
+                            (Change::Flush, LinkId::Accepted(_)) => {
+                                frames::put_number(&mut port.out, Kind::FlushScripts, NO_CLIENT, 0);
+                            }
+                            // Only the primary executes `SCRIPT FLUSH`.
+                            (Change::Flush, LinkId::Dialled(_)) => {}
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Handles the announcement that the other end of a link shares its scripts.
+    pub(crate) fn on_share_scripts(&mut self, link: LinkId) {
+        if let LinkId::Dialled(_) = link {
+            self.primary_shares_scripts = true;
+        } else if let Some(port) = self.ports.get_mut(&link)
+            && port.scripts == Sharing::Off
+        {
+            port.scripts = Sharing::Behind;
+        }
+    }
+
+    /// Caches the script of a forwarded command if the primary's version does not share scripts.
+    /// The failover that ends a rolling upgrade depends on this.
+    pub(crate) fn keep_forwarded_script(&self, cache: &mut Cache, entry: &Entry, argv: &[&[u8]]) {
+        if self.primary_shares_scripts {
+            return;
+        }
+        match (&entry.full_name[..], argv) {
+            ("eval" | "eval_ro", [_, body, ..]) => cache.store(sha1(body), body, false, false),
+            ("script|load", [_, _, body]) => cache.store(sha1(body), body, true, false),
+            _ => {}
+        }
+    }
+}
+
+/// Stores a script of another node. The primary relays it to the remaining nodes.
+pub(crate) fn on_script(scripts: &mut Scripts, link: LinkId, rest: &[u8]) -> Result<(), Invalid> {
+    let (is_pinned, rest) = rest.split_first().ok_or(Invalid)?;
+    let (sha, body) = rest.split_first_chunk().ok_or(Invalid)?;
+    let relays = matches!(link, LinkId::Accepted(_));
+    scripts.cache.store(*sha, body, *is_pinned == 1, relays);
+    Ok(())
+}

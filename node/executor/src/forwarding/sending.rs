@@ -1,0 +1,324 @@
+//! Encodes client commands and sends them to the node that executes them.
+
+use super::frames;
+use super::frames::{Choices, Kind};
+use super::links::{Forwarding, next_destination};
+use super::placement::may_write;
+use crate::connection::forward_queue::{Chosen, Command, ForwardQueue, LOST, Opened};
+use crate::connection::forwarded_client::{End, Session};
+use crate::connection::side::Side;
+use crate::connection::{ConnId, Connection, DurabilityChoice, ReplyMode};
+use crate::core::Core;
+use crate::journal::JournalPos;
+use crate::migrate::exec::ExecMigrations;
+use crate::scripts::{Cache, Scripts, sha_of};
+use crate::sessions::access::Access;
+use crate::table::{Entry, Special};
+use holdfast_engine::Flags;
+use holdfast_ids::NodeId;
+use holdfast_resp::write;
+use smallvec::SmallVec;
+
+/// Encodes a command for forwarding. `EVALSHA` becomes `EVAL` if the script is in `scripts`, since
+/// the other node may not have it.
+fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
+    let is_named = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
+    let name = match argv {
+        [_, _, ..] if is_named(b"evalsha") => Some(&b"EVAL"[..]),
+        [_, _, ..] if is_named(b"evalsha_ro") => Some(&b"EVAL_RO"[..]),
+        _ => None,
+    };
+    let body = name.and_then(|_| scripts?.body(&sha_of(argv[1])?));
+    match name.zip(body) {
+        Some((name, body)) => {
+            let argv: SmallVec<[&[u8]; 16]> = [name, body]
+                .into_iter()
+                .chain(argv[2..].iter().copied())
+                .collect();
+            write::command(out, &argv);
+        }
+        None => write::command(out, argv),
+    }
+}
+
+/// Writes the frames for the first `upto` commands of a client's queue, except those already sent.
+fn write_commands(
+    out: &mut Vec<u8>,
+    passed: &mut ForwardQueue,
+    upto: usize,
+    (to, session): (Option<NodeId>, Session),
+    durability: DurabilityChoice,
+    last_write: &mut JournalPos,
+) {
+    let mut from = passed.start + passed.sent_bytes;
+    let mut at = from;
+    for command in passed.queue.range(passed.sent..upto) {
+        if command.writes {
+            let is_async = durability == DurabilityChoice::Async;
+            passed.async_write_at = is_async.then_some(to);
+            // Writes without replies keep the loss pending, so that `CLIENT REPLY ON` can report
+            // it.
+            if *last_write == LOST && !command.is_silent {
+                *last_write = JournalPos(0);
+            }
+        }
+        if command.is_exec {
+            frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+            let rest = &passed.bytes[at..at + command.len];
+            frames::put(out, Kind::Transaction, session, |out| {
+                out.extend_from_slice(rest)
+            });
+            from = at + command.len;
+        }
+        at += command.len;
+    }
+    frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+    (passed.sent, passed.sent_bytes) = (upto, at - passed.start);
+}
+
+impl Chosen {
+    fn of(c: &Connection, asks: bool) -> Chosen {
+        Chosen {
+            asks,
+            db: c.db,
+            proto: c.proto,
+            durability: c.options.durability(),
+            no_touch: c.options.no_touch(),
+            wants_flat_search: c.options.wants_flat_search(),
+            import_source: c.options.import_source(),
+            user: c.auth.user(),
+        }
+    }
+}
+
+impl Forwarding {
+    /// Queues a command for the primary of `slot`. It is sent at the end of the turn and kept until
+    /// it is answered. `read` lists keys to invalidate in the client's cache after the reply.
+    pub(crate) fn keep_command(
+        &mut self,
+        core: &mut Core,
+        scripts: &Scripts,
+        id: ConnId,
+        (entry, argv): (&'static Entry, &[&[u8]]),
+        slot: Option<u16>,
+        read: &[Box<[u8]>],
+    ) {
+        let now_ms = core.now.mono_ms();
+        let is_exec = entry.special == Special::Exec;
+        let is_watch = entry.spec.name == "watch";
+        let mut writes = may_write_there(core, scripts, entry, argv, slot);
+        // Like a write, a published message must not be sent twice.
+        let mut says = entry.spec.flags.has(Flags::PUBSUB);
+        let mut runs_script = entry.runs_scripts;
+        let queue = match is_exec {
+            true => core.conns.get_mut(id).and_then(|c| c.transaction.take()),
+            false => None,
+        };
+
+        for argv in queue.iter().flat_map(|multi| &multi.queue) {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            if let Some(entry) = core.table.find(&argv) {
+                writes |= may_write_there(core, scripts, entry, &argv, slot);
+                says |= entry.spec.flags.has(Flags::PUBSUB);
+                runs_script |= entry.runs_scripts;
+            }
+        }
+
+        let Some(c) = core.conns.get_mut(id) else {
+            return;
+        };
+        c.activity.count_commands(1);
+        let since_ms = c.waits_since_ms.unwrap_or(now_ms);
+        let is_silent = c.reply != ReplyMode::On;
+        let is_tracking = c.tracking.is_some();
+        let db = c.db;
+        let side = c
+            .forwarding
+            .get_or_insert_with(|| Box::new(Side::Client(ForwardQueue::default())));
+        let Side::Client(passed) = &mut **side else {
+            return;
+        };
+        passed.publishes_at_primary |= says || runs_script;
+        let before = passed.bytes.len();
+        // A durable server's primary has all loaded scripts, whereas each cluster node has its own
+        // cache.
+        let scripts = (!core.settings.mode.is_durable_server()).then_some(&scripts.cache);
+        for argv in queue.iter().flat_map(|multi| &multi.queue) {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            write_command(&mut passed.bytes, &argv, scripts);
+        }
+        write_command(&mut passed.bytes, argv, scripts);
+        if passed.sent == passed.queue.len() {
+            passed.unsent_since_ms = now_ms;
+        }
+        passed.queue.push_back(Command {
+            len: passed.bytes.len() - before,
+            since_ms,
+            writes,
+            is_once: writes || says,
+            blocks: entry.spec.flags.has(Flags::BLOCKING),
+            is_exec,
+            is_watch,
+            has_watches: is_exec && passed.watches(),
+            losses: 0,
+            is_silent,
+            is_cached: is_tracking && (is_exec || !writes),
+            selects: queue.map(|multi| multi.db).filter(|next| *next != db),
+            slot,
+            behind: None,
+        });
+        read.iter().for_each(|key| passed.note_stale(Some(key)));
+        if writes {
+            passed.wrote = Some(slot);
+        }
+        if is_watch {
+            passed.watch(db, &argv[1..], slot);
+        } else if is_exec {
+            passed.unwatch();
+        }
+        self.list_sender(core, id);
+    }
+
+    /// Sends a client's queued commands to their destination, unless they have to wait.
+    pub(crate) fn send_forwarded(
+        &mut self,
+        core: &mut Core,
+        access: &Access,
+        migrate: &ExecMigrations,
+        id: ConnId,
+    ) {
+        let now_ms = core.now.mono_ms();
+        if let Some(passed) = core
+            .conns
+            .get_mut(id)
+            .and_then(Connection::forward_queue_mut)
+        {
+            passed.is_listed = false;
+        }
+        let Some(passed) = core.conns.get(id).and_then(Connection::passed) else {
+            return;
+        };
+        let Some(first) = passed.queue.front() else {
+            return;
+        };
+        let (is_idle, has_watches) = (passed.sent == 0, first.has_watches);
+        let (opened, again) = (passed.session, passed.again.filter(|_| is_idle));
+        let waits = |to| again.is_some_and(|(node, until_ms)| node == to && now_ms < until_ms);
+        let to = next_destination(core, migrate, passed).filter(|to| !waits(*to));
+        let Some(to) = to.filter(|to| self.reaches(*to)) else {
+            return self.list_sender(core, id);
+        };
+        if opened.is_none_or(|it| it.to != to) {
+            self.leave_others(core, id, to);
+            if has_watches {
+                // The transaction's keys were watched on another node, so it must abort.
+                return self.on_session_over(core, id, End::default());
+            }
+        }
+        let leads = core.leads();
+        let Some(c) = core.conns.get_mut(id) else {
+            return;
+        };
+        let asks = c.passed().is_some_and(|passed| passed.asked.is_some());
+        let (chosen, peer) = (Chosen::of(c, asks), c.info.peer);
+        let (name, input_over) = (c.identity.name(), c.input.is_over());
+        let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
+            return;
+        };
+        let upto = match asks {
+            true => 1,
+            false => passed.queue.len(),
+        };
+        let known = passed.session;
+        let session = known.map_or_else(
+            || {
+                self.sessions_begun += 1;
+                let session = Session(self.sessions_begun);
+                self.sessions.insert((to, session), id);
+                session
+            },
+            |it| it.session,
+        );
+        let Some(out) = self.line_out(to) else {
+            return;
+        };
+        if passed.sent < upto && known.is_none_or(|it| it.chosen != chosen) {
+            let user = access.users.get(chosen.user);
+            let is_written_elsewhere = passed.async_write_at.is_some_and(|at| at != to);
+            // A primary's uncommitted writes are lost when it is deposed.
+            let is_lost =
+                c.last_write == LOST || !leads && c.last_write > core.shard.journal.durable();
+            let first = passed
+                .queue
+                .front()
+                .filter(|it| it.blocks && known.is_none());
+            let choices = Choices {
+                db: chosen.db,
+                proto: chosen.proto,
+                durability: chosen.durability,
+                no_touch: chosen.no_touch,
+                wants_flat_search: chosen.wants_flat_search,
+                import_source: chosen.import_source,
+                has_written: passed.wrote.is_some() || c.last_write > JournalPos(0),
+                has_lost: is_written_elsewhere || is_lost,
+                is_new: known.is_none(),
+                is_free: user.is_some_and(|user| user.needs_no_password()),
+                is_asking: asks,
+                waited_ms: first.map_or(0, |it| now_ms.saturating_sub(it.since_ms)),
+                user: user.map(|user| user.name().into()).unwrap_or_default(),
+                name: name.into(),
+                peer: peer
+                    .map(|peer| peer.to_string().into_bytes().into())
+                    .unwrap_or_default(),
+                ..Choices::default()
+            };
+            frames::put(out, Kind::Open, session, |out| choices.encode(out));
+            // `ASKING` applies to only one command.
+            let chosen = Chosen {
+                asks: false,
+                ..chosen
+            };
+            passed.session = Some(Opened {
+                to,
+                session,
+                chosen,
+            });
+        }
+        write_commands(
+            out,
+            passed,
+            upto,
+            (to, session),
+            chosen.durability,
+            &mut c.last_write,
+        );
+        if is_idle {
+            passed.sent_since_ms = now_ms;
+        }
+        if input_over && !std::mem::replace(&mut passed.is_over_told, true) {
+            frames::put_number(out, Kind::InputOver, session, 0);
+        }
+    }
+}
+
+/// Returns whether a command may change data on the shard that owns `slot`. Each shard has its own
+/// functions, so the flags of a local function say nothing about another shard's.
+fn may_write_there(
+    core: &Core,
+    scripts: &Scripts,
+    entry: &Entry,
+    argv: &[&[u8]],
+    slot: Option<u16>,
+) -> bool {
+    let is_function = entry.spec.name.starts_with("fcall");
+    let flags = match is_function && !is_of_shard(core, slot) {
+        true => entry.spec.flags,
+        false => scripts.flags_of(core, entry, argv),
+    };
+    may_write(entry, flags)
+}
+
+/// Returns whether this node's shard owns `slot`. Commands without a slot belong to this shard too.
+pub(crate) fn is_of_shard(core: &Core, slot: Option<u16>) -> bool {
+    slot.is_none_or(|slot| core.standing_to(slot).is_some_and(|it| it.owned))
+}

@@ -1,0 +1,510 @@
+//! The primary's side of Valkey's replication protocol. A follower (replica connection) receives an
+//! RDB file and then the stream of effects, the replicable commands that writes produce.
+//!
+//! The stream consists of the bytes that `Executor::flush_effects` hands to the journal, and their
+//! count is the replication offset. The most recent bytes are kept in a [`Backlog`], so that a
+//! follower can resume after a brief disconnect. With no followers and no backlog, effects are not
+//! encoded at all.
+//!
+//! The leader of a durable shard can also have followers, which are servers outside the shard. They
+//! receive only committed effects, and need a full resync after a leader change.
+
+mod backlog;
+mod cluster;
+mod cron;
+mod dual_channel;
+mod feed;
+pub(crate) mod listing;
+mod stream;
+mod sync;
+pub(crate) mod transfer;
+
+pub(crate) use transfer::Transfer;
+
+use crate::connection::{Close, ConnId};
+use crate::core::Core;
+use crate::journal::JournalPos;
+use crate::sinks::{Piece, Sink, SinkContext};
+use crate::upstream::StreamStart;
+use backlog::Backlog;
+use dual_channel::Expected;
+use holdfast_ids::NodeId;
+use listing::address;
+use std::collections::{BTreeMap, VecDeque};
+
+/// A follower's synchronization stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The connection has only sent `REPLCONF` so far.
+    Handshake,
+    /// Waiting for an RDB transfer to start.
+    Waiting,
+    /// Receiving the RDB file. The stream continues from this offset.
+    Receiving(u64),
+    /// The whole file has been sent. The stream continues once the follower acknowledges it.
+    Ending(u64),
+    /// Receiving the file on another connection. The stream has been sent up to this offset.
+    Loading(u64),
+    /// Synchronized and receiving the stream.
+    Online,
+}
+
+/// A replica connection, possibly still in its handshake.
+#[derive(Debug, Clone)]
+pub(crate) struct Follower {
+    pub stage: Stage,
+    /// The 1-based order in which this follower started replicating.
+    pub number: u64,
+    /// The offset sent so far, while an online follower is catching up from the backlog.
+    given: Option<u64>,
+    /// The last acknowledged offset. `acked_at_s` is its time in Unix seconds.
+    pub acked: u64,
+    pub acked_at_s: u64,
+    /// This and `address` are set by `REPLCONF listening-port` and `ip-address`.
+    pub port: u16,
+    pub address: Option<String>,
+    /// The offset that the follower has synced to disk, if it reports one (`says_synced`).
+    pub synced: u64,
+    pub says_synced: bool,
+    /// This and `takes_new_id` are set by `REPLCONF capa eof` and `capa psync2`.
+    pub takes_eof_mark: bool,
+    pub takes_new_id: bool,
+    /// The follower supports dual-channel synchronization.
+    pub takes_dual_channel: bool,
+    /// `REPLCONF version`, as `major << 16 | minor << 8 | patch`.
+    pub version: u32,
+    /// Set by `REPLCONF set-cluster-node-id`.
+    pub node: Option<NodeId>,
+    /// `REPLCONF rdb-only`: send only the RDB file, without the stream.
+    pub rdb_only: bool,
+    /// `REPLCONF rdb-filter-only`: omit the keys from the RDB file.
+    pub without_keys: bool,
+    /// The follower used `SYNC` and sends no acknowledgements.
+    pub silent: bool,
+    /// `REPLCONF rdb-channel`: this connection carries only the file, and another one carries the
+    /// stream.
+    pub is_file_channel: bool,
+    /// `REPLCONF set-rdb-client-id`: the client ID of this replica's file channel.
+    pub file_client: Option<u64>,
+}
+
+impl Follower {
+    fn new() -> Self {
+        Follower {
+            stage: Stage::Handshake,
+            number: 0,
+            given: None,
+            acked: 0,
+            acked_at_s: 0,
+            port: 0,
+            address: None,
+            synced: 0,
+            says_synced: false,
+            takes_eof_mark: false,
+            takes_new_id: false,
+            takes_dual_channel: false,
+            version: 0,
+            node: None,
+            rdb_only: false,
+            without_keys: false,
+            silent: false,
+            is_file_channel: false,
+            file_client: None,
+        }
+    }
+
+    /// Returns the offset from which the backlog must be retained for this follower, if any.
+    fn kept_from(&self) -> Option<u64> {
+        match self.stage {
+            Stage::Loading(from) => Some(from),
+            Stage::Online => self.given,
+            _ if self.rdb_only => None,
+            Stage::Receiving(from) | Stage::Ending(from) => Some(from),
+            Stage::Handshake | Stage::Waiting => None,
+        }
+    }
+
+    /// Returns whether this is a real replica, rather than a tool that only wants the file or never
+    /// acknowledges.
+    fn is_replica(&self) -> bool {
+        self.is_file_channel || !self.silent && !self.rdb_only
+    }
+
+    /// Returns whether the follower must send a heartbeat every second. One that does not is
+    /// disconnected, since the stream is being retained for it.
+    fn must_send_heartbeats(&self) -> bool {
+        match self.stage {
+            Stage::Online => !self.silent,
+            Stage::Ending(_) => !self.silent && !self.rdb_only,
+            _ => false,
+        }
+    }
+
+    /// Returns the stage name as shown in `INFO`.
+    pub fn state(&self) -> &'static str {
+        match self.stage {
+            Stage::Handshake | Stage::Waiting => "wait_bgsave",
+            // Valkey also reports a diskless transfer this way, since the file is generated while
+            // it is sent.
+            Stage::Receiving(_) if self.takes_eof_mark => "wait_bgsave",
+            Stage::Ending(_) if self.rdb_only => "rdb_transmitted",
+            Stage::Receiving(_) | Stage::Ending(_) => "send_bulk",
+            Stage::Loading(_) => "bg_transfer",
+            Stage::Online => "online",
+        }
+    }
+
+    /// Returns the connection type as shown in `INFO`.
+    pub fn channel(&self) -> &'static str {
+        match self.stage {
+            _ if self.is_file_channel => "rdb-channel",
+            Stage::Loading(_) => "main-channel",
+            _ => "replica",
+        }
+    }
+}
+
+/// All followers and the state of the replication stream.
+pub struct Followers {
+    all: BTreeMap<ConnId, Follower>,
+    /// Number of followers that have started replicating so far.
+    begun: u64,
+    backlog: Option<Backlog>,
+    /// No offset of this stream has been announced to a follower yet.
+    is_new: bool,
+    /// Under `durability quorum`, the uncommitted effects with the end position of each entry.
+    uncommitted: VecDeque<(JournalPos, Vec<u8>)>,
+    id: String,
+    /// The previous replication ID and the offset up to which it is valid.
+    before: Option<StreamStart>,
+    /// The stream's selected database at startup. Cleared when the replication history changes.
+    selected_before: Option<u16>,
+    transfer: Option<Transfer>,
+    /// Dual-channel replicas that have yet to request the stream, keyed by the client ID of their
+    /// file channel.
+    expected: BTreeMap<u64, Expected>,
+    /// Seconds for which such a replica may delay its request after receiving the file.
+    grace_s: u64,
+    /// When to next feed lagging followers from the backlog, on the monotonic clock.
+    feeds_at_ms: Option<u64>,
+    /// `DEBUG PAUSE-AFTER-FORK`: the process stops itself during each dual-channel synchronization.
+    pauses: bool,
+    /// Connections whose replies are delayed until after that stop.
+    unanswered: Vec<ConnId>,
+    /// Cached number of shard members within the lag limit, for `min-replicas-to-write` under
+    /// `durability quorum`.
+    near_members: usize,
+    /// A client is waiting for acknowledgements (`WAIT`).
+    wants_acks: bool,
+    pinged_at_ms: u64,
+    /// When the last keepalive was sent to followers waiting for a file.
+    keepalive_at_ms: u64,
+    none_since_ms: u64,
+    full: u64,
+    partial: u64,
+    refused: u64,
+}
+
+impl Followers {
+    /// Resets the synchronization counters.
+    pub(crate) fn reset_stats(&mut self) {
+        self.full = 0;
+        self.partial = 0;
+        self.refused = 0;
+    }
+
+    /// Creates the state with no followers and the replication ID `id`.
+    pub(crate) fn new(id: String) -> Self {
+        Followers {
+            all: BTreeMap::new(),
+            begun: 0,
+            backlog: None,
+            is_new: false,
+            uncommitted: VecDeque::new(),
+            id,
+            before: None,
+            selected_before: None,
+            transfer: None,
+            expected: BTreeMap::new(),
+            grace_s: dual_channel::GRACE_S,
+            feeds_at_ms: None,
+            pauses: false,
+            unanswered: Vec::new(),
+            near_members: 0,
+            wants_acks: false,
+            pinged_at_ms: 0,
+            keepalive_at_ms: 0,
+            none_since_ms: 0,
+            full: 0,
+            partial: 0,
+            refused: 0,
+        }
+    }
+
+    /// Iterates over the followers that are past the handshake, in connection ID order.
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (ConnId, &Follower)> + Clone {
+        self.all
+            .iter()
+            .filter(|(_, f)| f.stage != Stage::Handshake)
+            .map(|(id, f)| (*id, f))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.iter().count()
+    }
+
+    /// Returns whether the backlog exists, so that effects are retained and sent.
+    pub(crate) fn is_active(&self) -> bool {
+        self.backlog.is_some()
+    }
+
+    /// Returns the state of a connection that is using `REPLCONF`, creating it if necessary.
+    pub(crate) fn handshake(&mut self, id: ConnId) -> &mut Follower {
+        self.all.entry(id).or_insert_with(Follower::new)
+    }
+
+    /// Registers a connection as a follower. The caller must set its stage.
+    fn begin(&mut self, id: ConnId) -> &mut Follower {
+        self.begun += 1;
+        let number = self.begun;
+        let follower = self.handshake(id);
+        follower.number = number;
+        follower
+    }
+
+    /// Restricts a `SYNC` client to the RDB file, which may be all that it wants:
+    /// `valkey-cli --cluster backup` sends a bare `SYNC`. Returns `false` if the follower already
+    /// has the file or needs the stream.
+    fn limit_to_file(&mut self, id: ConnId) -> bool {
+        let has_yet_to_get_it = |stage| matches!(stage, Stage::Waiting | Stage::Receiving(_));
+        let follower = self.all.get_mut(&id);
+        let backup = follower.filter(|f| f.silent && has_yet_to_get_it(f.stage));
+        backup.map(|f| f.rdb_only = true).is_some()
+    }
+
+    /// Returns the follower for a connection, if it is past the handshake.
+    pub(crate) fn get_mut(&mut self, id: ConnId) -> Option<&mut Follower> {
+        self.all
+            .get_mut(&id)
+            .filter(|f| f.stage != Stage::Handshake)
+    }
+
+    /// Returns the backlog's memory usage beyond the last `most` bytes of the stream.
+    pub(crate) fn bytes_beyond(&self, most: usize) -> usize {
+        let backlog = self.backlog.as_ref();
+        backlog.map_or(0, |b| b.memory() - b.len().min(most))
+    }
+
+    /// Appends a chunk to the backlog and sends it to all caught-up followers. The others get it
+    /// from the backlog later.
+    fn feed(&mut self, bytes: &[u8], end: JournalPos, around: &mut SinkContext<'_>) {
+        let Some(backlog) = &mut self.backlog else {
+            return;
+        };
+        if backlog.len() == 0 {
+            for client in self.expected.keys() {
+                tracing::debug!(
+                    "Dual channel replication: Attach replica rdb client {client} to repl buf block"
+                );
+            }
+        }
+        backlog.push(bytes);
+        debug_assert_eq!(backlog.end(), end.0);
+        self.trim(around.settings.backlog_bytes);
+        for (id, f) in &self.all {
+            if f.stage == Stage::Online
+                && f.given.is_none()
+                && let Some(c) = around.conns.get_mut(*id)
+            {
+                c.out.buf.extend_from_slice(bytes);
+                around.stats.streamed_out += bytes.len() as u64;
+                around.dirty.add(c);
+            }
+        }
+    }
+
+    /// Trims the backlog to its last `most` bytes, keeping whatever followers still need.
+    fn trim(&mut self, most: usize) {
+        let Some(backlog) = &mut self.backlog else {
+            return;
+        };
+        let lacking = self.all.values().filter_map(Follower::kept_from);
+        let expected = self.expected.values().map(|it| it.from);
+        backlog.trim(most, lacking.chain(expected).min());
+    }
+
+    /// Returns the backlog's first offset, 1-based as in the protocol, and its length.
+    pub(crate) fn backlog(&self) -> Option<(u64, usize)> {
+        let b = self.backlog.as_ref()?;
+        Some((b.start() + 1, b.len()))
+    }
+
+    /// Reports the CPU time of the turn's background work, for pacing the transfer.
+    pub(crate) fn learn(&mut self, cpu_us: u64) {
+        if let Some(transfer) = &mut self.transfer {
+            transfer.learn(cpu_us);
+        }
+    }
+
+    /// Returns the replication ID.
+    pub(crate) fn id(&self) -> &str {
+        &self.id
+    }
+
+    pub(crate) fn before(&self) -> Option<&StreamStart> {
+        self.before.as_ref()
+    }
+
+    pub(crate) fn selected_before(&self) -> Option<u16> {
+        self.selected_before
+    }
+
+    /// Returns the RDB transfer in progress, if any.
+    pub(crate) fn transfer(&self) -> Option<&Transfer> {
+        self.transfer.as_ref()
+    }
+
+    pub(crate) fn feeds_at_ms(&self) -> Option<u64> {
+        self.feeds_at_ms
+    }
+
+    /// Returns the number of full resyncs, for `INFO`.
+    pub(crate) fn full(&self) -> u64 {
+        self.full
+    }
+
+    /// Returns the number of accepted partial resyncs.
+    pub(crate) fn partial(&self) -> u64 {
+        self.partial
+    }
+
+    /// Returns the number of rejected partial resyncs.
+    pub(crate) fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    /// Requests acknowledgements from all followers at the end of the turn.
+    pub(crate) fn ask_for_acks(&mut self) {
+        self.wants_acks = true;
+    }
+
+    /// Applies `DEBUG PAUSE-AFTER-FORK`.
+    pub(crate) fn set_pauses(&mut self, pauses: bool) {
+        self.pauses = pauses;
+    }
+
+    /// Applies `DEBUG DELAY-RDB-CLIENT-FREE-SECONDS`.
+    pub(crate) fn set_grace(&mut self, seconds: u64) {
+        self.grace_s = seconds;
+    }
+
+    /// Returns whether a connection is a follower that is past the handshake.
+    pub(crate) fn is_follower(&self, id: ConnId) -> bool {
+        self.all
+            .get(&id)
+            .is_some_and(|f| f.stage != Stage::Handshake)
+    }
+
+    /// Returns whether a connection is an online follower.
+    pub(crate) fn is_online(&self, id: ConnId) -> bool {
+        let follower = self.all.get(&id);
+        follower.is_some_and(|f| f.stage == Stage::Online)
+    }
+
+    /// Returns whether every replica has acknowledged the whole stream.
+    ///
+    /// A replica that is still receiving or loading its RDB file has not, and writes since the
+    /// snapshot may exist only on this node. Always `true` in a durable shard, whose followers
+    /// resync with the next leader.
+    pub(crate) fn followers_are_caught_up(&self, core: &Core) -> bool {
+        let end = core.shard.journal.position().0;
+        let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
+        let mut replicas = self.iter().filter(|(_, f)| f.is_replica());
+        core.settings.mode.is_durable()
+            || self.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
+    }
+
+    /// Returns whether some online replica has acknowledged `upto`, or there are no online
+    /// replicas.
+    pub(crate) fn is_on_follower(&self, upto: JournalPos) -> bool {
+        let online = self.all.values();
+        let online = online.filter(|f| f.stage == Stage::Online && !f.silent);
+        let furthest = online.map(|f| f.acked).max();
+        furthest.is_none_or(|acked| acked >= upto.0)
+    }
+
+    /// Returns whether fewer replicas are within the lag limit than `min-replicas-to-write`
+    /// requires.
+    pub(crate) fn lacks_followers(&self, core: &Core) -> bool {
+        self.good_followers(core) < core.settings.replicas_min
+    }
+
+    /// Returns the number of replicas that count for `min-replicas-to-write`. In a durable shard,
+    /// these are the other data nodes.
+    pub(crate) fn good_followers(&self, core: &Core) -> usize {
+        if core.settings.mode.is_durable() {
+            return self.near_members;
+        }
+        let now_s = core.now.unix_us / 1_000_000;
+        let near = |f: &&Follower| {
+            f.stage == Stage::Online
+                && now_s.saturating_sub(f.acked_at_s) <= core.settings.replica_lag_max_s
+        };
+        self.all.values().filter(near).count()
+    }
+
+    /// Returns the follower at this address, if any, as a failover target.
+    pub(crate) fn follower_at(&self, core: &Core, host: &str, port: u16) -> Option<ConnId> {
+        let here = |(id, f): &(ConnId, &crate::replica_feed::Follower)| {
+            f.port == port && address(core, *id, f).eq_ignore_ascii_case(host)
+        };
+        self.iter().find(here).map(|(id, _)| id)
+    }
+
+    /// Returns the number of followers that have synced the stream to disk up to `upto`.
+    pub(crate) fn count_synced(&self, upto: JournalPos) -> usize {
+        let others = self
+            .iter()
+            .filter(|(_, f)| f.synced >= upto.0 && f.says_synced);
+        others.count()
+    }
+}
+
+impl Sink for Followers {
+    fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>) {
+        if piece.stream.is_empty() || !self.is_active() {
+            return;
+        }
+        match around.settings.mode.is_durable() {
+            true => {
+                let effects = (piece.end, piece.stream.to_vec());
+                self.uncommitted.push_back(effects);
+            }
+            false => self.feed(piece.stream, piece.end, around),
+        }
+    }
+
+    fn on_durable(&mut self, upto: JournalPos, around: &mut SinkContext<'_>) {
+        let is_committed = |(end, _): &(JournalPos, Vec<u8>)| *end <= upto;
+        while self.uncommitted.front().is_some_and(is_committed) {
+            if let Some((end, bytes)) = self.uncommitted.pop_front() {
+                self.feed(&bytes, end, around);
+            }
+        }
+    }
+
+    /// Disconnects replicas, which need a full resync. Backup transfers continue.
+    fn on_break(&mut self, around: &mut SinkContext<'_>) {
+        self.uncommitted.clear();
+        self.backlog = None;
+        let all = self.iter().filter(|(_, f)| !f.rdb_only);
+        for id in all.map(|(id, _)| id).collect::<Vec<ConnId>>() {
+            if !self.limit_to_file(id)
+                && let Some(c) = around.conns.get_mut(id)
+            {
+                c.close_when(Close::Now);
+                around.dirty.add(c);
+            }
+        }
+    }
+}

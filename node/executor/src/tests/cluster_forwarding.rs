@@ -1,0 +1,435 @@
+//! Tests of command forwarding between cluster nodes, which works as in a durable server.
+//!
+//! The slots of the keys `b`, `k` and `a` are in the first, second and last third of the slot
+//! range.
+
+use super::forwarding::{Server, endpoints, name};
+use crate::connection::forwarded_client::EndReason;
+use crate::mailbox::ToExecutor;
+use crate::routing::Routing;
+use holdfast_ids::{SLOTS, ShardRole};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+const SLOT_OF_K: u16 = 7629;
+const CROSSSLOT: &str = "-CROSSSLOT Keys in request don't hash to the same slot\n";
+
+fn third_of(slot: u16) -> usize {
+    usize::from(slot / (SLOTS / 3 + 1))
+}
+
+/// Returns a cluster in which each node owns a third of the slots.
+fn cluster() -> Server {
+    let mut cluster = Server::of(&[("cluster-enabled", "yes"), ("cluster-pass-on", "yes")]);
+    show(&mut cluster, 1, |_| {});
+    cluster
+}
+
+/// Installs a routing table with the given version on all nodes.
+fn show(cluster: &mut Server, version: u64, change: impl Fn(&mut Routing)) {
+    show_owners(cluster, version, third_of, change);
+}
+
+fn show_owners(
+    cluster: &mut Server,
+    version: u64,
+    owner: fn(u16) -> usize,
+    change: impl Fn(&mut Routing),
+) {
+    for (i, node) in cluster.nodes.iter_mut().enumerate() {
+        let owned = (0..SLOTS).map(|slot| (slot, owner(slot)));
+        let mut routing = Routing::new(name(i), endpoints(), owned);
+        (routing.version, routing.state_ok) = (version, true);
+        change(&mut routing);
+        node.t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+    }
+    cluster.run();
+}
+
+/// Starts a manual migration of the slot of `k` from the second node to the third.
+fn open_slot(cluster: &mut Server) {
+    show(cluster, 2, |routing| {
+        if routing.me == name(1) {
+            routing.migrating.insert(SLOT_OF_K, endpoints().remove(2));
+        } else if routing.me == name(2) {
+            routing.importing.insert(SLOT_OF_K, name(1));
+        }
+    });
+}
+
+/// Withholds all confirmations on `node`, so that its replies are held.
+fn hold_answers(cluster: &mut Server, node: usize) {
+    cluster.commits = false;
+    cluster.nodes[node].t.lease.store(false, Ordering::Relaxed);
+}
+
+#[test]
+fn a_client_of_one_node_reaches_all_keys() {
+    for piece in [1, usize::MAX] {
+        let mut cluster = cluster();
+        cluster.piece = piece;
+        let (client, other) = (cluster.connect(0), cluster.connect(2));
+        let lines =
+            "SET k 1\nSET a 2\nSET b 3\nPING\nGET k\nGET b\nGET a\nMGET k a\nINCR k\nINCR k\n";
+        let told = cluster.ask(client, lines);
+        let expected = "+OK\n+OK\n+OK\n+PONG\n$1\n1\n$1\n3\n$1\n2\n";
+        assert_eq!(told, format!("{expected}{CROSSSLOT}:2\n:3\n"), "{piece}");
+        assert_eq!(cluster.ask(other, "GET k\nGET b\n"), "$1\n3\n$1\n3\n");
+        assert_eq!(cluster.ask(client, "BLPOP {k}l 0\nGET a\n"), "");
+        assert_eq!(cluster.ask(other, "RPUSH {k}l v\n"), ":1\n");
+        assert_eq!(cluster.read(client), "*2\n$4\n{k}l\n$1\nv\n$1\n2\n");
+    }
+}
+
+#[test]
+fn a_transaction_is_about_one_slot() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    let queued = "+OK\n+QUEUED\n+QUEUED\n";
+    for (lines, told) in [
+        ("INCR k\nGET k", "*2\n:1\n$1\n1\n"),
+        ("INCR b\nGET b", "*2\n:1\n$1\n1\n"),
+        ("INCR k\nGET a", CROSSSLOT),
+        ("INCR b\nGET k", CROSSSLOT),
+    ] {
+        let told_all = cluster.ask(client, &format!("MULTI\n{lines}\nEXEC\n"));
+        assert_eq!(told_all, format!("{queued}{told}"), "{lines}");
+    }
+    let told = cluster.ask(client, "MULTI\nWATCH k\nDISCARD\n");
+    assert_eq!(
+        told,
+        "+OK\n-ERR Command 'watch' not allowed inside a transaction\n+OK\n"
+    );
+    let told = cluster.ask(client, "MULTI\nMGET k a\nINCR k\nEXEC\nGET k\n");
+    let aborted = "+QUEUED\n-EXECABORT Transaction discarded because of previous errors.\n$1\n1\n";
+    assert_eq!(told, format!("+OK\n{CROSSSLOT}{aborted}"));
+}
+
+#[test]
+fn a_watch_holds_wherever_its_key_is() {
+    let mut cluster = cluster();
+    let (client, other) = (cluster.connect(0), cluster.connect(2));
+    for key in ["k", "b"] {
+        let exec = format!("MULTI\nINCR {key}\nEXEC\n");
+        let done = |n: u8| format!("+OK\n+QUEUED\n*1\n:{n}\n");
+        // While keys are watched, other slots are rejected, whichever node owns them.
+        let told = cluster.ask(client, &format!("WATCH {key}\nGET a\nWATCH a\nGET {key}\n"));
+        assert_eq!(told, format!("+OK\n{CROSSSLOT}{CROSSSLOT}$-1\n"));
+        assert_eq!(cluster.ask(client, &exec), done(1));
+        cluster.ask(client, &format!("WATCH {key}\n"));
+        cluster.ask(other, &format!("INCR {key}\n"));
+        assert_eq!(cluster.ask(client, &exec), "+OK\n+QUEUED\n*-1\n");
+        assert_eq!(cluster.ask(client, &exec), done(3));
+        cluster.ask(client, &format!("WATCH {key}\nUNWATCH\n"));
+        assert_eq!(cluster.ask(client, "GET a\n"), "$-1\n");
+    }
+    // After the slot has moved, the watched key's state is unknown, so the transaction aborts.
+    cluster.ask(client, "WATCH k\n");
+    show_owners(&mut cluster, 2, |_| 0, |_| {});
+    let told = cluster.ask(client, "MULTI\nPING\nEXEC\nMULTI\nPING\nEXEC\n");
+    assert_eq!(told, "+OK\n+QUEUED\n*-1\n+OK\n+QUEUED\n*1\n+PONG\n");
+}
+
+/// Each shard has its own script cache.
+#[test]
+fn script_loaded_on_one_node_runs_on_all_shards() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    let told = cluster.ask(
+        client,
+        "SCRIPT LOAD \"return redis.call('incr', KEYS[1])\"\n",
+    );
+    let sha = told.lines().nth(1).expect("a hash").to_owned();
+    let run = |key: &str| format!("EVALSHA {sha} 1 {key}\n");
+    let lines = format!("{}{}MULTI\n{}EXEC\n", run("b"), run("k"), run("a"));
+    let told = cluster.ask(client, &lines);
+    assert_eq!(told, ":1\n:1\n+OK\n+QUEUED\n*1\n:1\n");
+}
+
+#[test]
+fn a_full_node_takes_transactions_for_other_shards() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.ask(client, "SETRANGE b 99999 x\nCONFIG SET maxmemory 1\n");
+    let told = cluster.ask(client, "SET b 2\n");
+    assert!(told.starts_with("-OOM "), "{told}");
+    let told = cluster.ask(client, "MULTI\nSET k 1\nEXEC\n");
+    assert_eq!(told, "+OK\n+QUEUED\n*1\n+OK\n");
+}
+
+#[test]
+fn a_message_about_a_moved_channel_does_not_part_a_reply() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.ask(client, "HELLO 3\nSSUBSCRIBE b\n");
+    let len = 3 << 20;
+    cluster.ask(client, &format!("SETRANGE k {} x\n", len - 1));
+    cluster.send(client, "GET k\n");
+    cluster.run();
+    show_owners(&mut cluster, 2, |slot| third_of(slot).max(1), |_| {});
+    let mut told = String::new();
+    for _ in 0..100 {
+        told += &cluster.read(client);
+        cluster.pass(2);
+    }
+    let (value, message) = told.split_at(told.len().min(len + "$3145728\n\n".len()));
+    assert!(value.ends_with("x\n"), "{} bytes", told.len());
+    assert_eq!(message, ">3\n$12\nsunsubscribe\n$1\nb\n:0\n");
+}
+
+/// Time spent blocked on the other node does not count towards the timeout for finding a primary.
+#[test]
+fn a_client_that_waits_for_a_key_goes_on_when_its_slot_moves() {
+    let mut cluster = cluster();
+    let (client, other) = (cluster.connect(0), cluster.connect(2));
+    cluster.ask(client, "BLPOP {k}l 0\n");
+    cluster.pass(5000);
+    let there = &mut cluster.nodes[1].t.ex;
+    let forwarded_client = there
+        .core
+        .conns
+        .iter()
+        .find(|c| c.is_forwarded_client())
+        .expect("a guest");
+    let forwarded_client = forwarded_client.conn;
+    there.end_forwarded_client(forwarded_client, EndReason::Elsewhere(None));
+    cluster.run();
+    let ex = &mut cluster.nodes[0].t.ex;
+    ex.forwarding.expire_unsent(&mut ex.core, &ex.migrate);
+    cluster.pass(30);
+    assert_eq!(cluster.ask(other, "RPUSH {k}l v\n"), ":1\n");
+    assert_eq!(cluster.read(client), "*2\n$4\n{k}l\n$1\nv\n");
+}
+
+#[test]
+fn clients_that_know_clusters_are_sent_to_the_right_node() {
+    let mut cluster = cluster();
+    let moved = "-MOVED 7629 127.0.0.1:7001\n";
+    for first in ["READONLY\n", "ASKING\n"] {
+        let client = cluster.connect(0);
+        assert_eq!(
+            cluster.ask(client, &format!("{first}GET k\n")),
+            format!("+OK\n{moved}")
+        );
+    }
+    // An older version does not accept forwarded commands.
+    cluster.nodes[1].refuses = true;
+    let client = cluster.connect(0);
+    let told = cluster.ask(client, "GET k\nPING\n");
+    assert_eq!(told, format!("{moved}+PONG\n"));
+    assert_eq!(
+        cluster.ask(client, "GET k\nGET a\n"),
+        format!("{moved}$-1\n")
+    );
+    cluster.nodes[1].refuses = false;
+    cluster.pass(1001);
+    assert_eq!(cluster.ask(client, "GET k\n"), "$-1\n");
+    show(&mut cluster, 2, |_| {});
+}
+
+#[test]
+fn keys_are_found_while_their_slot_moves_by_hand() {
+    let mut cluster = cluster();
+    let clients = [0, 1, 2].map(|node| cluster.connect(node));
+    cluster.ask(clients[0], "SET k 1\n");
+    open_slot(&mut cluster);
+    for client in clients {
+        let told = cluster.ask(client, "GET k\nSET {k}new 2\nGET {k}new\nGET k\nGET b\n");
+        assert_eq!(told, "$1\n1\n+OK\n$1\n2\n$1\n1\n$-1\n");
+    }
+    let there = &mut cluster.nodes[2].t.ex;
+    assert!(there.core.key_exists(0, b"{k}new"));
+}
+
+#[test]
+fn what_a_dead_primary_has_begun_is_not_sent_to_the_next_one() {
+    let mut cluster = cluster();
+    let (a, b, c) = (cluster.connect(0), cluster.connect(0), cluster.connect(0));
+    cluster.commits = false;
+    cluster.ask(a, "CLIENT DURABILITY quorum\nINCR k\n");
+    cluster.ask(b, "INCR k\n");
+    cluster.kill(1);
+    cluster.commits = true;
+    cluster.run();
+    let told = cluster.read(a);
+    assert!(told.starts_with("-UNCERTAIN "), "{told}");
+    assert!(cluster.is_closed(b));
+    // A new command waits for the next primary.
+    assert_eq!(cluster.ask(c, "INCR k\nGET a\n"), "");
+    cluster.pass(500);
+    show_owners(
+        &mut cluster,
+        2,
+        |slot| third_of(slot).div_ceil(2) * 2,
+        |_| {},
+    );
+    cluster.pass(60);
+    assert_eq!(cluster.read(c), ":1\n$-1\n");
+}
+
+/// This node is not notified of changes in other shards, so it invalidates forwarded reads
+/// immediately.
+#[test]
+fn keys_of_other_shards_are_invalidated_immediately() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    let told = cluster.ask(client, "HELLO 3\nCLIENT TRACKING ON\nGET k\n");
+    assert!(
+        told.ends_with("+OK\n_\n>2\n$10\ninvalidate\n*1\n$1\nk\n"),
+        "{told}"
+    );
+}
+
+#[test]
+fn a_watch_holds_when_its_slot_begins_to_move() {
+    let mut cluster = cluster();
+    let (client, other) = (cluster.connect(1), cluster.connect(0));
+    cluster.ask(client, "WATCH k\n");
+    open_slot(&mut cluster);
+    assert_eq!(cluster.ask(other, "SET k other\n"), "+OK\n");
+    let told = cluster.ask(client, "MULTI\nSET k mine\nEXEC\nGET k\nGET a\n");
+    assert_eq!(told, "+OK\n+QUEUED\n*-1\n$5\nother\n$-1\n");
+}
+
+/// A failed `WATCH` leaves no state that affects later commands.
+#[test]
+fn a_client_can_go_on_after_a_watch_that_failed() {
+    let next = "GET b\nMULTI\nGET b\nEXEC\n";
+    let done = "$-1\n+OK\n+QUEUED\n*1\n$-1\n";
+    // The other node does not know the user.
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    cluster.ask(
+        client,
+        "ACL SETUSER alice on nopass ~* +@all\nAUTH alice any\n",
+    );
+    let told = cluster.ask(client, "WATCH k\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+    assert_eq!(cluster.ask(client, next), done);
+    // An aborted transaction clears its watches.
+    let client = cluster.connect(0);
+    let told = cluster.ask(client, "WATCH k\nMULTI\nCLIENT ID\nGET k\nEXEC\n");
+    assert!(told.contains("-EXECABORT "), "{told}");
+    assert_eq!(cluster.ask(client, next), done);
+    // The slot's owner is unreachable.
+    cluster.kill(1);
+    assert_eq!(cluster.ask(client, "WATCH k\n"), "");
+    cluster.pass(1100);
+    let told = cluster.read(client);
+    assert!(told.starts_with("-LOADING "), "{told}");
+    assert_eq!(cluster.ask(client, next), done);
+}
+
+#[test]
+fn what_may_have_been_done_is_not_done_again() {
+    for line in ["SPUBLISH k m\n", "FCALL f 1 k\n"] {
+        let mut cluster = cluster();
+        // Each shard has its own functions, possibly with different flags.
+        for (node, flags) in [(0, "flags={'no-writes'},"), (1, "")] {
+            let client = cluster.connect(node);
+            let body = "callback=function(keys) return redis.call('get',keys[1]) end";
+            let code = format!("redis.register_function{{function_name='f',{flags}{body}}}");
+            let told = cluster.ask(
+                client,
+                &format!("FUNCTION LOAD \"#!lua name=l\\n{code}\"\n"),
+            );
+            assert_eq!(told, "$1\nl\n");
+        }
+        hold_answers(&mut cluster, 1);
+        let client = cluster.connect(0);
+        assert_eq!(cluster.ask(client, &format!("GET k\n{line}")), "");
+        cluster.kill(1);
+        cluster.run();
+        assert!(cluster.is_closed(client), "{line}");
+    }
+}
+
+/// The read may be what crashed those primaries.
+#[test]
+fn a_read_is_not_sent_to_one_primary_after_the_other() {
+    let mut cluster = cluster();
+    let client = cluster.connect(0);
+    hold_answers(&mut cluster, 1);
+    hold_answers(&mut cluster, 2);
+    cluster.ask(client, "GET k\n");
+    cluster.kill(1);
+    show_owners(
+        &mut cluster,
+        2,
+        |slot| third_of(slot).div_ceil(2) * 2,
+        |_| {},
+    );
+    cluster.pass(60);
+    assert_eq!(cluster.read(client), "");
+    cluster.kill(2);
+    cluster.run();
+    let unread = "-LOADING The primary has changed before the read was confirmed\n";
+    assert_eq!(cluster.read(client), unread);
+}
+
+/// Keys that the source no longer has are either on the target or do not exist.
+#[test]
+fn a_command_waits_while_its_keys_are_on_two_nodes() {
+    let mut cluster = cluster();
+    let (client, other) = (cluster.connect(0), cluster.connect(2));
+    cluster.ask(other, "SET {k}2 2\n");
+    open_slot(&mut cluster);
+    cluster.ask(other, "SET {k}1 1\n");
+    assert_eq!(cluster.ask(client, "MGET {k}1 {k}2\n"), "");
+    cluster.pass(30);
+    cluster.ask(other, "DEL {k}2\n");
+    cluster.pass(30);
+    assert_eq!(cluster.read(client), "*2\n$1\n1\n$-1\n");
+    let told = cluster.ask(client, "MSET {k}2 2 {k}3 3\nMGET {k}1 {k}3\n");
+    assert_eq!(told, "+OK\n*2\n$1\n1\n$1\n3\n");
+}
+
+#[test]
+fn clients_are_sent_once_to_a_node_that_is_about_to_get_a_slot() {
+    let mut cluster = cluster();
+    let clients = [0, 1].map(|node| cluster.connect(node));
+    cluster.ask(clients[0], "SET k 1\n");
+    open_slot(&mut cluster);
+    cluster.nodes[2].refuses = true;
+    for client in clients {
+        let told = cluster.ask(client, "GET {k}new\nGET k\n");
+        assert_eq!(told, "-ASK 7629 127.0.0.1:7002\n$1\n1\n");
+    }
+}
+
+/// The first node is a replica of the second.
+#[test]
+fn replica_rejects_writes_if_its_primary_refuses_forwarding() {
+    let mut cluster = cluster();
+    let ex = &mut cluster.nodes[0].t.ex;
+    ex.core.note_leader(false, Some(name(1)));
+    ex.on_role(ShardRole::Replica, 1);
+    let owner = |slot| third_of(slot).max(1);
+    show_owners(&mut cluster, 2, owner, |routing| {
+        if routing.me != name(2) {
+            routing.shard = [0, 1].map(name).into();
+        }
+        if routing.me == name(0) {
+            (routing.role, routing.primary) = (ShardRole::Replica, Some(name(1)));
+        }
+    });
+    let client = cluster.connect(0);
+    assert_eq!(
+        cluster.ask(client, "SET k 1\nFLUSHALL\nGET k\n"),
+        "+OK\n+OK\n$-1\n"
+    );
+    // The replica's script cache is separate from the primary's.
+    let script = "#!lua\\nreturn redis.call('incr','k')";
+    let told = cluster.ask(client, &format!("SCRIPT LOAD \"{script}\"\n"));
+    let sha = told.lines().nth(1).expect("a hash").to_owned();
+    assert_eq!(cluster.ask(client, &format!("EVALSHA {sha} 0\n")), ":1\n");
+    cluster.kill(1);
+    cluster.nodes[1].is_alive = true;
+    cluster.nodes[1].refuses = true;
+    cluster.pass(60);
+    let refused = "-READONLY You can't write against a read only replica.\n";
+    assert_eq!(
+        cluster.ask(client, "FLUSHALL\nFLUSHALL\n"),
+        refused.repeat(2)
+    );
+}

@@ -1,0 +1,916 @@
+//! Tests of command forwarding between the nodes of a durable server. The nodes run in one process,
+//! and the test delivers their messages in chunks of any size.
+
+use super::Test;
+use crate::connection::ConnId;
+use crate::connection::forwarded_client::LinkId;
+use crate::forwarding::messages::{FromLinks, ToLinks};
+use crate::mailbox::ToExecutor;
+use crate::routing::{Endpoint, Routing};
+use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole};
+use holdfast_slot_migration::ShardSlots;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::mpsc;
+
+pub(crate) fn name(node: usize) -> NodeId {
+    NodeId([node as u8 + 1; 20])
+}
+
+pub(crate) fn endpoints() -> Vec<Endpoint> {
+    let endpoint = |node| Endpoint {
+        node: name(node),
+        ip: "127.0.0.1".into(),
+        host: "127.0.0.1".into(),
+        host_v6: "::1".into(),
+        port: 7000 + node as u16,
+        tls_port: 0,
+    };
+    (0..3).map(endpoint).collect()
+}
+
+pub(crate) struct Node {
+    pub t: Test,
+    links: mpsc::UnboundedReceiver<ToLinks>,
+    pub is_alive: bool,
+    /// Whether the node rejects incoming links.
+    pub refuses: bool,
+}
+
+/// The two ends of a link, each as a node index and that node's link id.
+type Wire = [(usize, LinkId); 2];
+
+pub(crate) struct Server {
+    pub nodes: Vec<Node>,
+    wires: Vec<Wire>,
+    accepted: u64,
+    /// Size of the chunks in which bytes are delivered.
+    pub piece: usize,
+    /// Whether writes are committed immediately.
+    pub commits: bool,
+}
+
+impl Server {
+    /// Creates three nodes, with the first as leader.
+    fn new() -> Server {
+        let mut server = Server::starting();
+        server.elect(0);
+        server.run();
+        server
+    }
+
+    /// Creates three nodes that do not know a primary yet.
+    fn starting() -> Server {
+        let mut server = Server::of(&[("durable-nodes", "a:1 b:1 c:1")]);
+        for node in &mut server.nodes {
+            node.t.ex.on_role(ShardRole::Replica, 0);
+        }
+        server
+    }
+
+    /// Creates three nodes with the given directives, each the leader of its own shard.
+    pub fn of(directives: &[(&str, &str)]) -> Server {
+        let node = |_| {
+            let common = [("durability", "quorum"), ("durability-timeout", "1000")];
+            let mut t = Test::with(true, &[&common[..], directives].concat());
+            let (tx, links) = mpsc::unbounded_channel();
+            t.ex.set_links(tx);
+            Node {
+                t,
+                links,
+                is_alive: true,
+                refuses: false,
+            }
+        };
+        Server {
+            nodes: (0..3).map(node).collect(),
+            wires: Vec::new(),
+            accepted: 0,
+            piece: usize::MAX,
+            commits: true,
+        }
+    }
+
+    /// Notifies all live nodes that `leader` is the leader.
+    fn elect(&mut self, leader: usize) {
+        for (i, node) in self.nodes.iter_mut().enumerate() {
+            if !node.is_alive {
+                continue;
+            }
+            let owned = (0..SLOTS).map(|slot| (slot, leader));
+            let mut routing = Routing::new(name(i), endpoints(), owned);
+            (routing.state_ok, routing.shard) = (true, (0..3).map(name).collect());
+            let ex = &mut node.t.ex;
+            ex.core
+                .note_leader(i == leader, (i != leader).then(|| name(leader)));
+            let role = match i == leader {
+                true => ShardRole::Primary,
+                false => ShardRole::Replica,
+            };
+            ex.on_role(role, 1);
+            ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+        }
+    }
+
+    /// Simulates the death of a node's process.
+    pub fn kill(&mut self, node: usize) {
+        self.nodes[node].is_alive = false;
+        for wire in self.wires.clone() {
+            if wire.iter().any(|(end, _)| *end == node) {
+                self.cut(wire);
+            }
+        }
+    }
+
+    fn cut(&mut self, wire: Wire) {
+        self.wires.retain(|other| *other != wire);
+        for (node, link) in wire {
+            self.tell(node, FromLinks::Lost { link });
+        }
+    }
+
+    fn tell(&mut self, node: usize, news: FromLinks) {
+        let node = &mut self.nodes[node];
+        if node.is_alive {
+            node.t.ex.on_message(ToExecutor::Forwarding(news));
+        }
+    }
+
+    fn end_of(&self, node: usize, link: LinkId) -> Option<(Wire, (usize, LinkId))> {
+        let wire = self
+            .wires
+            .iter()
+            .find(|wire| wire.contains(&(node, link)))?;
+        let other = wire.iter().find(|end| **end != (node, link))?;
+        Some((*wire, *other))
+    }
+
+    /// Runs turns on all nodes until no message is in flight.
+    pub fn run(&mut self) {
+        for _ in 0..1000 {
+            let mut is_done = true;
+            for i in 0..self.nodes.len() {
+                let node = &mut self.nodes[i];
+                if !node.is_alive {
+                    continue;
+                }
+                node.t.pass(0);
+                if self.commits && node.t.ex.core.leads() {
+                    node.t.commit_all();
+                    node.t.pass(0);
+                }
+                node.t.ex.take_dirty(&mut Vec::new());
+                while let Ok(message) = self.nodes[i].links.try_recv() {
+                    is_done = false;
+                    self.carry(i, message);
+                }
+                is_done &= !self.nodes[i].t.ex.forwarding.has_loopback_data();
+            }
+            if is_done {
+                return;
+            }
+        }
+        panic!("there is no end");
+    }
+
+    fn carry(&mut self, from: usize, message: ToLinks) {
+        match message {
+            ToLinks::Dial { link, node } => {
+                let link = LinkId::Dialled(link);
+                let to = (0..3).find(|i| name(*i) == node).expect("a node");
+                if !self.nodes[to].is_alive {
+                    return self.tell(from, FromLinks::Lost { link });
+                }
+                if self.nodes[to].refuses {
+                    return self.tell(from, FromLinks::Refused { link });
+                }
+                self.accepted += 1;
+                let wire = [(from, link), (to, LinkId::Accepted(self.accepted))];
+                self.wires.push(wire);
+                for (node, link) in wire {
+                    self.tell(node, FromLinks::Open { link });
+                }
+            }
+            ToLinks::Send { link, bytes, .. } => {
+                if let Some((_, (node, link))) = self.end_of(from, link) {
+                    for piece in bytes.chunks(self.piece) {
+                        let bytes = piece.to_vec();
+                        self.tell(node, FromLinks::Bytes { link, bytes });
+                    }
+                }
+            }
+            ToLinks::Close { link } => {
+                if let Some((wire, (node, link))) = self.end_of(from, link) {
+                    self.wires.retain(|other| *other != wire);
+                    self.tell(node, FromLinks::Lost { link });
+                }
+            }
+        }
+    }
+
+    pub fn pass(&mut self, ms: u64) {
+        for node in self.nodes.iter_mut().filter(|node| node.is_alive) {
+            node.t.pass(ms);
+        }
+        self.run();
+    }
+
+    pub fn connect(&mut self, node: usize) -> (usize, ConnId) {
+        (node, self.nodes[node].t.connect())
+    }
+
+    pub fn send(&mut self, (node, id): (usize, ConnId), lines: &str) {
+        let ex = &mut self.nodes[node].t.ex;
+        ex.on_bytes(id, lines.replace('\n', "\r\n").as_bytes());
+    }
+
+    pub fn read(&mut self, (node, id): (usize, ConnId)) -> String {
+        self.nodes[node].t.read(id)
+    }
+
+    /// Sends commands and returns their replies.
+    pub fn ask(&mut self, client: (usize, ConnId), lines: &str) -> String {
+        self.send(client, lines);
+        self.run();
+        self.read(client)
+    }
+
+    pub fn is_closed(&self, (node, id): (usize, ConnId)) -> bool {
+        let c = self.nodes[node].t.ex.core.conns.get(id);
+        c.is_none_or(|c| c.close != crate::connection::Close::Open)
+    }
+}
+
+#[test]
+fn forwarded_commands_are_answered_in_order_for_any_chunk_size() {
+    for piece in [1, 7, 64, usize::MAX] {
+        let mut server = Server::new();
+        server.piece = piece;
+        let (a, b) = (server.connect(1), server.connect(2));
+        let lines = "SET a 1\nGET a\nNOSUCH\nPING\nGET\nSELECT 1\nGET a\nSET a other\nSELECT 0\nGET a\n\
+                     ECHO x\nLPUSH l 1 2\nLRANGE l 0 -1\n";
+        let told = server.ask(a, lines);
+        let expected = "+OK\n$1\n1\n-ERR unknown command 'NOSUCH', with args beginning with: \n+PONG\n\
+                        -ERR wrong number of arguments for 'get' command\n+OK\n$-1\n+OK\n+OK\n$1\n1\n$1\nx\n:2\n\
+                        *2\n$1\n2\n$1\n1\n";
+        assert_eq!(told, expected, "in pieces of {piece}");
+        assert_eq!(
+            server.ask(b, "GET a\nHELLO 3\nHGETALL no\n").lines().last(),
+            Some("%0")
+        );
+        let forwarded_clients = server.nodes[0].t.ex.forwarding.forwarded_clients();
+        assert_eq!(
+            (
+                forwarded_clients,
+                server.nodes[0].t.ex.core.engine.dbsize(1)
+            ),
+            (2, 1)
+        );
+        // The primary is notified when the client disconnects.
+        server.nodes[1].t.ex.on_closed(a.1);
+        server.run();
+        assert_eq!(server.nodes[0].t.ex.forwarding.forwarded_clients(), 1);
+    }
+}
+
+#[test]
+fn a_transaction_is_kept_until_it_is_whole() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(0));
+    let told = server.ask(a, "MULTI\nSET k 1\nINCR k\nEXEC\n");
+    assert_eq!(told, "+OK\n+QUEUED\n+QUEUED\n*2\n+OK\n:2\n");
+    server.ask(a, "MULTI\nINCR k\n");
+    assert_eq!(server.ask(b, "GET k\n"), "$1\n2\n");
+    assert_eq!(server.ask(a, "DISCARD\nGET k\n"), "+OK\n$1\n2\n");
+    let told = server.ask(a, "MULTI\nNOSUCH\nSET k 3\nEXEC\nGET k\n");
+    assert!(
+        told.contains("\n-EXECABORT ") && told.ends_with("\n$1\n2\n"),
+        "{told}"
+    );
+    let told = server.ask(a, "MULTI\nSELECT 3\nSET k other\nEXEC\nGET k\n");
+    assert!(told.ends_with("*2\n+OK\n+OK\n$5\nother\n"), "{told}");
+    assert_eq!(
+        server.ask(a, "GET k\nSELECT 0\nGET k\n"),
+        "$5\nother\n+OK\n$1\n2\n"
+    );
+    server.ask(a, "MULTI\nSELECT 3\nEXEC\n");
+    assert_eq!(server.ask(a, "SELECT 0\nGET k\n"), "+OK\n$1\n2\n");
+}
+
+/// Otherwise the clients would split into two alternating groups, each needing its own log entry.
+#[test]
+fn the_primary_waits_for_clients_of_other_nodes_that_it_has_answered_together() {
+    let mut server = Server::new();
+    server.commits = false;
+    let clients = [(); 4].map(|()| server.connect(1));
+    let write = |server: &mut Server, some: &[(usize, ConnId)]| {
+        for client in some {
+            server.send(*client, "INCR n\n");
+        }
+        server.run();
+        server.pass(0);
+        server.nodes[0].t.entries().len()
+    };
+    let commit = |server: &mut Server| {
+        server.nodes[0].t.commit_all();
+        server.run();
+    };
+    write(&mut server, &clients);
+    commit(&mut server);
+    assert_eq!(write(&mut server, &clients[..2]), 0, "others may write");
+    assert_eq!(write(&mut server, &clients[2..]), 1, "all have");
+    commit(&mut server);
+    assert_eq!(write(&mut server, &clients[..2]), 0);
+    server.pass(2);
+    assert_eq!(server.nodes[0].t.entries().len(), 1, "not for long");
+    commit(&mut server);
+    assert_eq!(write(&mut server, &clients[..1]), 1, "they may be slow");
+}
+
+#[test]
+fn watched_keys_are_watched_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(2));
+    let exec = "MULTI\nGET k\nEXEC\n";
+    assert_eq!(server.ask(a, "WATCH k\n"), "+OK\n");
+    server.ask(b, "SET k 1\n");
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*-1\n");
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*1\n$1\n1\n");
+    let shown = server.ask(a, "WATCH k j\nWATCH k\nCLIENT INFO\n");
+    assert!(shown.contains(" watch=2 "), "{shown}");
+    let shown = server.ask(a, "UNWATCH\nCLIENT INFO\n");
+    assert!(shown.contains(" watch=0 "), "{shown}");
+    let nested = server.ask(a, "MULTI\nWATCH k\nDISCARD\n");
+    assert!(nested.starts_with("+OK\n-ERR "), "{nested}");
+    for ends in ["UNWATCH\n", "MULTI\nDISCARD\n", "RESET\n"] {
+        server.ask(a, "WATCH k\n");
+        server.ask(b, "INCR k\n");
+        server.ask(a, ends);
+        assert!(server.ask(a, exec).contains("*1\n"), "{ends}");
+    }
+    // After a failover the watched key's state is unknown, so the transaction aborts.
+    server.ask(a, "WATCH k\n");
+    server.kill(0);
+    server.elect(2);
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*-1\n");
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*1\n$-1\n");
+}
+
+#[test]
+fn clients_wait_for_keys_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(2));
+    assert_eq!(server.ask(a, "BLPOP l 0\nGET k\nPING\n"), "");
+    server.ask(b, "RPUSH l v\n");
+    assert_eq!(server.read(a), "*2\n$1\nl\n$1\nv\n$-1\n+PONG\n");
+    server.ask(a, "BLPOP l 1\n");
+    server.pass(900);
+    assert_eq!(server.read(a), "");
+    server.pass(200);
+    assert_eq!(server.read(a), "*-1\n");
+    // A client that disconnects pops nothing.
+    server.ask(a, "BLPOP l 0\n");
+    assert!(!server.nodes[1].t.ex.on_input_over(a.1));
+    server.run();
+    assert!(server.nodes[1].t.ex.is_over(a.1));
+    assert_eq!(server.ask(b, "RPUSH l w\nLLEN l\n"), ":1\n:1\n");
+}
+
+#[test]
+fn a_waiting_client_can_be_unblocked_at_its_own_node() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    let id = server.ask(a, "CLIENT ID\n");
+    let id = id.trim().trim_start_matches(':');
+    for (reason, told) in [("TIMEOUT", "*-1\n"), ("ERROR", "-UNBLOCKED ")] {
+        let unblock = format!("CLIENT UNBLOCK {id} {reason}\n");
+        assert_eq!(server.ask(b, &unblock), ":0\n");
+        server.ask(a, "BLPOP l 0\n");
+        let shown = server.ask(b, "INFO clients\n");
+        assert!(shown.contains("\nblocked_clients:1\n"), "{shown}");
+        assert_eq!(server.ask(b, &unblock), ":1\n");
+        let answer = server.read(a);
+        assert!(answer.starts_with(told), "{answer}");
+    }
+}
+
+#[test]
+fn half_closed_client_gets_all_forwarded_replies() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.send(a, "SET k 1\nGET k\nPING\nGET k\n");
+    assert!(!server.nodes[1].t.ex.on_input_over(a.1));
+    server.run();
+    assert!(!server.nodes[1].t.ex.is_over(a.1));
+    assert_eq!(server.read(a), "+OK\n$1\n1\n+PONG\n$1\n1\n");
+    assert!(server.nodes[1].t.ex.is_over(a.1));
+    // Send more commands than are forwarded at once.
+    let a = server.connect(1);
+    server.send(a, &"INCR n\n".repeat(3000));
+    server.nodes[1].t.ex.on_input_over(a.1);
+    server.run();
+    assert!(server.read(a).ends_with("\n:3000\n"));
+    assert!(server.nodes[1].t.ex.is_over(a.1));
+}
+
+#[test]
+fn client_reply_off_applies_to_forwarded_commands() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(
+        a,
+        "CLIENT REPLY OFF\nSET k 1\nGET k\nCLIENT REPLY ON\nCLIENT REPLY SKIP\nINCR k\nGET k\n",
+    );
+    assert_eq!(told, "+OK\n$1\n2\n");
+}
+
+/// A write that the old primary may have started is never retried.
+#[test]
+fn primary_death_retries_only_commands_that_are_safe() {
+    let uncertain = "-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\n";
+    let unread = "-LOADING The primary has changed before the read was confirmed\n";
+    for (lines, told) in [
+        ("SET k 1\n", uncertain.to_owned()),
+        (
+            "MULTI\nINCR k\nEXEC\n",
+            format!("+OK\n+QUEUED\n{uncertain}"),
+        ),
+        ("GET k\n", "$-1\n".into()),
+        (
+            "GET k\nINCR k\nGET k\n",
+            format!("{unread}{uncertain}$-1\n"),
+        ),
+        ("INCR k\nPING\nINCR k\n", format!("{uncertain}+PONG\n:1\n")),
+    ] {
+        let mut server = Server::new();
+        // Neither writes nor reads are confirmed.
+        server.commits = false;
+        server.nodes[0].t.lease.store(false, Ordering::Relaxed);
+        let (a, b) = (server.connect(1), server.connect(1));
+        server.ask(a, "CLIENT DURABILITY quorum\n");
+        let early = server.ask(a, lines);
+        server.ask(b, lines);
+        server.kill(0);
+        server.commits = true;
+        server.run();
+        server.elect(2);
+        server.pass(30);
+        assert_eq!(early + &server.read(a), told, "{lines}");
+        // Clients without `CLIENT DURABILITY` do not know `-UNCERTAIN`, so their connection is
+        // closed instead.
+        assert_eq!(server.is_closed(b), told.contains("-UNCERTAIN "));
+    }
+}
+
+/// The link to a partitioned primary is closed in the same turn in which the next command arrives.
+#[test]
+fn an_unanswered_write_is_not_sent_again_with_the_next_command() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.commits = false;
+    server.ask(a, "INCR k\n");
+    server.nodes[0].is_alive = false;
+    server.commits = true;
+    server.elect(2);
+    server.run();
+    server.send(a, "INCR k\n");
+    server.pass(100);
+    assert!(server.is_closed(a));
+    assert!(!server.nodes[2].t.ex.core.key_exists(0, b"k"));
+}
+
+#[test]
+fn wait_returns_zero_for_a_write_that_may_be_lost() {
+    let write = "CLIENT DURABILITY async\nSET k v\n";
+    for elected in [1, 2] {
+        let mut server = Server::new();
+        let clients = [0, 1, 1].map(|node| server.connect(node));
+        server.commits = false;
+        for client in clients {
+            assert_eq!(server.ask(client, write), "+OK\n+OK\n");
+        }
+        let [own, idle, waiting] = clients;
+        assert_eq!(server.ask(waiting, "WAIT 1 0\n"), "");
+        if elected == 1 {
+            // A live old primary would report that it has been deposed.
+            server.nodes[0].is_alive = false;
+        }
+        server.elect(elected);
+        assert_eq!(server.ask(idle, "WAIT 1 0\n"), ":0\n", "{elected}");
+        if elected == 2 {
+            assert_eq!(server.ask(own, "WAIT 1 0\n"), ":0\n");
+        }
+        server.pass(130);
+        assert_eq!(server.read(waiting), ":0\n", "{elected}");
+        // `WAIT` applies to the next write again, and blocks because this test has no replicas.
+        assert_eq!(server.ask(idle, "SET k v\nWAIT 1 0\n"), "+OK\n");
+    }
+}
+
+#[test]
+fn a_committed_write_is_not_in_doubt_after_a_planned_failover() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "CLIENT DURABILITY async\nSET k v\n");
+    server.elect(2);
+    server.pass(30);
+    // `WAIT` blocks, because this test has no replicas.
+    assert_eq!(server.ask(a, "WAIT 1 0\n"), "");
+}
+
+#[test]
+fn a_client_without_replies_is_told_once_that_a_write_may_be_lost() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "CLIENT DURABILITY quorum\nCLIENT REPLY OFF\n");
+    server.commits = false;
+    server.ask(a, "SET k 1\n");
+    server.kill(0);
+    server.commits = true;
+    server.elect(2);
+    server.pass(60);
+    let told = server.ask(a, "CLIENT REPLY ON\n");
+    assert!(told.starts_with("-UNCERTAIN "), "{told}");
+    let told = server.ask(a, "SET k 2\nCLIENT REPLY OFF\nCLIENT REPLY ON\n");
+    assert_eq!(told, "+OK\n+OK\n");
+}
+
+/// The old primary reports which commands it has started. All others, including writes, are retried
+/// on the next primary.
+#[test]
+fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
+    let mut server = Server::new();
+    let (a, b, c) = (server.connect(1), server.connect(1), server.connect(2));
+    server.ask(a, "BLPOP l 10\n");
+    server.ask(b, "CLIENT DURABILITY quorum\n");
+    server.commits = false;
+    server.ask(b, "SET k 1\n");
+    server.elect(2);
+    server.commits = true;
+    server.pass(30);
+    assert!(server.read(b).starts_with("-UNCERTAIN "));
+    assert_eq!(server.ask(b, "SET k 2\n"), "+OK\n");
+    assert_eq!(server.nodes[0].t.ex.forwarding.forwarded_clients(), 0);
+    assert_eq!(server.ask(c, "RPUSH l v\n"), ":1\n");
+    assert_eq!(
+        server.read(a),
+        "*2\n$1\nl\n$1\nv\n",
+        "it waits at the next primary"
+    );
+    // The failover does not extend the timeout.
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    server.elect(0);
+    server.pass(30);
+    server.pass(4100);
+    assert_eq!(server.read(a), "*-1\n");
+    // The shortened timeout does not carry over to the next command.
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    server.elect(2);
+    server.send(c, "RPUSH l v\n");
+    server.pass(30);
+    assert_eq!(server.read(a), "*2\n$1\nl\n$1\nv\n");
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    assert_eq!(server.read(a), "");
+}
+
+#[test]
+fn forwarding_a_blocked_command_keeps_its_deadline() {
+    let mut server = Server::new();
+    let a = server.connect(0);
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    server.elect(2);
+    server.pass(30);
+    assert_eq!(server.read(a), "");
+    server.pass(4100);
+    assert_eq!(server.read(a), "*-1\n");
+}
+
+/// It is unknown whether an element was popped, and an error reply might terminate a worker.
+#[test]
+fn client_blocked_at_a_dead_primary_is_closed() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "BLPOP l 0\n");
+    server.kill(0);
+    server.run();
+    assert!(server.is_closed(a));
+}
+
+#[test]
+fn commands_wait_for_the_next_primary_as_long_as_they_may() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(2));
+    server.kill(0);
+    assert_eq!(
+        server.ask(a, "SET k 1\nGET k\n") + &server.ask(b, "GET none\n"),
+        ""
+    );
+    server.pass(900);
+    server.elect(2);
+    server.pass(30);
+    assert_eq!(
+        (server.read(a), server.read(b)),
+        ("+OK\n$1\n1\n".into(), "$-1\n".into())
+    );
+    server.kill(2);
+    assert_eq!(server.ask(a, "GET k\nPING\n"), "");
+    server.pass(1200);
+    let told = server.read(a);
+    assert!(
+        told.starts_with("-LOADING No primary ") && told.ends_with("\n+PONG\n"),
+        "{told}"
+    );
+}
+
+/// Load balancers send clients to a node as soon as it has restarted.
+#[test]
+fn commands_wait_until_a_node_that_starts_finds_the_primary() {
+    let mut server = Server::starting();
+    let (a, b) = (server.connect(1), server.connect(1));
+    assert_eq!(server.ask(a, "MULTI\nSET k 1\nEXEC\n"), "+OK\n+QUEUED\n");
+    assert!(server.ask(b, "PING\n").starts_with("-LOADING "));
+    server.elect(0);
+    server.pass(30);
+    assert_eq!(server.read(a), "*1\n+OK\n");
+    assert_eq!(server.ask(b, "PING\nGET k\n"), "+PONG\n$1\n1\n");
+
+    let mut server = Server::starting();
+    server.nodes[1]
+        .t
+        .ex
+        .forwarding
+        .await_server(Some("One node is missing"));
+    let a = server.connect(1);
+    server.ask(a, "MULTI\nSET k 1\nEXEC\n");
+    server.pass(1200);
+    assert_eq!(server.read(a), "-LOADING One node is missing\n");
+    // The next command waits only briefly, since the remaining delay is unknown.
+    assert_eq!(server.ask(a, "GET k\n"), "");
+    server.pass(100);
+    assert_eq!(server.read(a), "-LOADING One node is missing\n");
+}
+
+/// The primary generates no events without subscribers.
+#[test]
+fn keyspace_events_go_to_the_nodes_that_have_subscribers() {
+    let mut server = Server::new();
+    let (subscriber, other) = (server.connect(1), server.connect(2));
+    let writers = [server.connect(0), server.connect(2)];
+    for writer in writers {
+        server.ask(writer, "CONFIG SET notify-keyspace-events KEA\n");
+    }
+    server.ask(subscriber, "SUBSCRIBE news\n");
+    server.ask(other, "SUBSCRIBE __keyevent@0__:del\n");
+    server.ask(other, "UNSUBSCRIBE\n");
+    assert!(!server.nodes[0].t.ex.forwarding.sends_events());
+    server.ask(subscriber, "SUBSCRIBE __keyevent@0__:set\n");
+    for (primary, writer) in [0, 2].into_iter().zip(writers) {
+        server.elect(primary);
+        server.pass(200);
+        assert!(server.nodes[primary].t.ex.forwarding.sends_events());
+        server.ask(writer, "SET k v\n");
+        let event = "*3\n$7\nmessage\n$18\n__keyevent@0__:set\n$1\nk\n";
+        assert_eq!(server.read(subscriber), event);
+    }
+}
+
+/// The new leader's clients have commands in flight to the previous primary.
+#[test]
+fn a_node_that_is_elected_goes_on_with_its_clients() {
+    let mut server = Server::new();
+    let (a, b, c) = (server.connect(1), server.connect(1), server.connect(1));
+    server.ask(a, "BLPOP l 0\n");
+    server.ask(b, "CLIENT DURABILITY quorum\n");
+    server.commits = false;
+    server.ask(b, "SET k 1\n");
+    server.elect(1);
+    server.commits = true;
+    server.pass(30);
+    assert!(server.read(b).starts_with("-UNCERTAIN "));
+    assert_eq!(server.ask(c, "SET k 2\nRPUSH l v\n"), "+OK\n:1\n");
+    assert_eq!(server.ask(a, "GET k\n"), "*2\n$1\nl\n$1\nv\n$1\n2\n");
+    assert_eq!(server.nodes[1].t.ex.forwarding.forwarded_clients(), 0);
+}
+
+#[test]
+fn a_client_that_does_not_read_holds_nobody_up() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    let len = 5 << 20;
+    server.ask(a, &format!("SETRANGE big {} x\n", len - 1));
+    server.send(a, "GET big\nGET big\n");
+    server.run();
+    let unread = server.nodes[1].t.ex.core.conns[a.1].out.pending_bytes();
+    assert!(unread <= 1 << 20, "{unread}");
+    assert_eq!(server.ask(b, "STRLEN big\n"), format!(":{len}\n"));
+    let mut read = 0;
+    for _ in 0..100 {
+        read += server.read(a).len();
+        server.pass(2);
+    }
+    assert_eq!(read, 2 * (len + "$5242880\n\n".len()));
+}
+
+/// The primary stops executing when replies fill the flow-control window. Without quorum
+/// confirmation those replies become short errors, which must reopen the window.
+#[test]
+fn commands_after_unconfirmed_replies_are_executed() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "SETRANGE big 299999 x\n");
+    let lease = server.nodes[0].t.lease.clone();
+    lease.store(false, Ordering::Relaxed);
+    assert_eq!(server.ask(a, &"GET big\n".repeat(5)), "");
+    for _ in 0..11 {
+        server.pass(100);
+    }
+    lease.store(true, Ordering::Relaxed);
+    server.pass(100);
+    let told = server.read(a);
+    assert_eq!(told.lines().filter(|line| line.starts_with('-')).count(), 4);
+    assert!(told.ends_with("x\n"), "{} bytes", told.len());
+}
+
+#[test]
+fn messages_come_while_a_client_waits_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    server.ask(a, "HELLO 3\nSUBSCRIBE c\nBLPOP l 0\n");
+    assert_eq!(server.ask(b, "PUBLISH c m\n"), ":1\n");
+    assert_eq!(server.read(a), ">3\n$7\nmessage\n$1\nc\n$1\nm\n");
+    // A local error waits for its turn in the reply order, as do the replies after it.
+    server.send(a, "NOSUCH\nPING\n");
+    server.ask(b, "PUBLISH c m\n");
+    assert!(server.read(a).ends_with("$1\nm\n"));
+    server.ask(b, "RPUSH l v\n");
+    let told = server.read(a);
+    assert!(
+        told.starts_with("*2\n$1\nl\n$1\nv\n-ERR ") && told.ends_with("+PONG\n"),
+        "{told}"
+    );
+}
+
+#[test]
+fn readonly_client_reads_locally() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.nodes[1].t.journal().slots = Some(ShardSlots::new(ShardId([9; 20])));
+    server.ask(a, "SET k 1\nREADONLY\n");
+    // Data is not replicated in this test, so a local read finds nothing.
+    assert_eq!(server.ask(a, "GET k\nSET k 2\nGET k\n"), "$-1\n+OK\n$-1\n");
+    assert_eq!(server.ask(a, "READWRITE\nGET k\n"), "+OK\n$1\n2\n");
+}
+
+/// This node may learn of a change before an older forwarded reply arrives. Without a second
+/// invalidation, the client would cache the old value forever.
+#[test]
+fn stale_forwarded_reply_is_followed_by_an_invalidation() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(0));
+    server.ask(b, "SET k 1\n");
+    server.ask(a, "HELLO 3\nCLIENT TRACKING ON\n");
+    let forgets = ">2\n$10\ninvalidate\n*1\n$1\nk\n";
+    for (is_late, told) in [
+        (false, "$1\n1\n".to_owned()),
+        (true, format!("{forgets}$1\n1\n{forgets}")),
+    ] {
+        server.send(a, "GET k\n");
+        if is_late {
+            let ex = &mut server.nodes[1].t.ex;
+            ex.core.fx.set_track_touched(true);
+            ex.core.execute_quietly(0, &[b"SET", b"k", b"2"]);
+            ex.after_effects();
+        }
+        server.run();
+        assert_eq!(server.read(a), told);
+    }
+    // A script may read any key that it declares.
+    let script = "EVAL_RO \"return redis.call('GET', KEYS[1])\" 1 k\n";
+    assert_eq!(server.ask(a, script), "$1\n1\n");
+    let ex = &mut server.nodes[1].t.ex;
+    ex.core.execute_quietly(0, &[b"SET", b"k", b"3"]);
+    ex.after_effects();
+    server.run();
+    assert_eq!(server.read(a), forgets);
+}
+
+/// Subscriptions live on the client's own node, so they cannot be part of a forwarded transaction.
+#[test]
+fn subscribe_is_rejected_in_a_forwarded_transaction() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(a, "MULTI\nSUBSCRIBE c\nGET k\nEXEC\nGET k\n");
+    assert!(
+        told.contains("-EXECABORT ") && told.ends_with("\n$-1\n"),
+        "{told}"
+    );
+    let told = server.ask(a, "MULTI\nSUBSCRIBE c\nEXEC\n");
+    assert!(
+        told.ends_with("*1\n*3\n$9\nsubscribe\n$1\nc\n:1\n"),
+        "{told}"
+    );
+}
+
+#[test]
+fn clients_with_the_redirect_capability_are_redirected() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(a, "CLIENT CAPA redirect\nGET k\nPING\nMULTI\nGET k\nEXEC\n");
+    let redirect = "-REDIRECT 127.0.0.1:7000\n";
+    assert!(
+        told.starts_with(&format!("+OK\n{redirect}+PONG\n+OK\n+QUEUED\n")),
+        "{told}"
+    );
+    assert!(told.ends_with(redirect), "{told}");
+}
+
+/// The primary has no quorum, or learns of its own election later than the other nodes.
+#[test]
+fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.nodes[0].t.ex.on_role(ShardRole::Replica, 1);
+    server.send(a, "SET k 1\n");
+    for _ in 0..60 {
+        server.pass(20);
+    }
+    assert!(server.read(a).starts_with("-LOADING "));
+}
+
+/// The primary's refusal crosses in flight with this node's next messages for the same client.
+#[test]
+fn what_a_primary_has_given_up_is_not_executed_later() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    assert_eq!(server.ask(a, "INCR x\nSELECT 0\n"), ":1\n+OK\n");
+    let primary = &mut server.nodes[0].t.ex;
+    primary.on_role(ShardRole::Replica, 1);
+    // The primary regains leadership before it receives any message.
+    primary.on_role(ShardRole::Primary, 2);
+    server.ask(a, "CLIENT NO-TOUCH on\nINCR x\n");
+    server.pass(30);
+    assert_eq!(server.read(a), ":2\n");
+}
+
+#[test]
+fn a_client_that_imports_data_does_so_at_the_primary() {
+    let mut server = Server::new();
+    let [source, other] = [1, 0].map(|node| server.connect(node));
+    for client in [source, other] {
+        server.ask(client, "CONFIG SET import-mode yes\n");
+    }
+    let told = server.ask(source, "CLIENT IMPORT-SOURCE on\nSET k v PX 1\n");
+    assert_eq!(told, "+OK\n+OK\n");
+    server.pass(10);
+    assert_eq!(server.ask(source, "GET k\n"), "$1\nv\n");
+    assert_eq!(server.ask(other, "GET k\n"), "$-1\n");
+}
+
+#[test]
+fn databases_that_the_primary_does_not_show_are_kept_apart() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.nodes[1].t.ex.core.settings.databases = 32;
+    let told = server.ask(
+        a,
+        "SELECT 15\nSET k 15\nSELECT 20\nSET k 20\nSELECT 15\nGET k\n",
+    );
+    assert!(told.ends_with("$2\n15\n"), "{told}");
+}
+
+#[test]
+fn a_client_has_its_users_rights_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(0));
+    let user = "ACL SETUSER alice on nopass ~a* +@all\n";
+    server.ask(a, "ACL SETUSER alice on nopass ~* +@all\n");
+    server.ask(a, "AUTH alice any\n");
+    let told = server.ask(a, "GET a\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+    server.ask(b, user);
+    // The primary has a different rule for this key.
+    let told = server.ask(a, "GET b\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+    assert_eq!(server.ask(a, "GET a\n"), "$-1\n");
+    let told = server.ask(a, "EVAL \"return redis.call('get','b')\" 0\n");
+    assert!(told.contains("No permissions"), "{told}");
+    // The default user needs a password only on the primary.
+    server.ask(b, "CONFIG SET requirepass secret\n");
+    let c = server.connect(1);
+    let told = server.ask(c, "GET a\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+}
+
+/// Debugger input is not made of commands, so it cannot be forwarded.
+#[test]
+fn scripts_are_debugged_at_the_primary_only() {
+    let mut server = Server::new();
+    let [primary, other] = [0, 1].map(|node| server.connect(node));
+    let refused = server.ask(other, "SCRIPT DEBUG SYNC\n");
+    assert!(refused.contains("at the primary"), "{refused}");
+    assert_eq!(server.ask(primary, "SCRIPT DEBUG SYNC\n"), "+OK\n");
+}
