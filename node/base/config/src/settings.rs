@@ -72,6 +72,8 @@ impl Observed {
 }
 
 /// Typed values of the directives that are read during command execution.
+///
+/// This is a flat record with one field per directive: there is no invariant by which to split it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The maximum number of clients (`maxclients`).

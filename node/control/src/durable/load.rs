@@ -130,16 +130,7 @@ pub async fn load(
                     emptied = Some(slots);
                 }
                 Event::Aux { name, value } if name == AUX_LEVEL.as_bytes() => {
-                    let needs = number(&value)
-                        .and_then(|n| u32::try_from(n).ok())
-                        .ok_or_else(|| corrupt(info, reader.offset(), "format level"))?;
-                    let needs = Level(needs);
-                    if needs > knows {
-                        let what = EntryError::TooNew { needs, knows };
-                        let text = format!("snapshot {}: {what}", info.path.display());
-                        return Err(io::Error::other(text));
-                    }
-                    level = level.max(needs);
+                    level = level.max(required_level(info, reader.offset(), &value, knows)?);
                 }
                 Event::Aux { name, value } if name == AUX_SLOTS.as_bytes() => {
                     let bytes = from_hex(&value)
@@ -162,11 +153,8 @@ pub async fn load(
     let position = position.ok_or_else(|| corrupt(info, offset, "missing log position"))?;
     let slots = slots.ok_or_else(|| corrupt(info, offset, "missing shard slots"))?;
     if slots.shard() != shard {
-        return Err(corrupt(
-            info,
-            offset,
-            &format!("it belongs to shard {}", slots.shard()),
-        ));
+        let what = format!("it belongs to shard {}", slots.shard());
+        return Err(corrupt(info, offset, &what));
     }
     let mut replica = Replica::restored(me, slots, JournalPos(position), Some(info.last))
         .at_level(level)
@@ -181,6 +169,23 @@ pub async fn load(
     }
     hide_staged(&mut engine, &replica);
     Ok((engine, replica))
+}
+
+/// Parses the format level that a snapshot requires, and fails if this node does not support it.
+fn required_level(
+    info: &SnapshotInfo,
+    offset: u64,
+    text: &[u8],
+    knows: Level,
+) -> io::Result<Level> {
+    let needs = number(text).and_then(|n| u32::try_from(n).ok());
+    let needs = Level(needs.ok_or_else(|| corrupt(info, offset, "format level"))?);
+    if needs > knows {
+        let what = EntryError::TooNew { needs, knows };
+        let text = format!("snapshot {}: {what}", info.path.display());
+        return Err(io::Error::other(text));
+    }
+    Ok(needs)
 }
 
 /// Drops the keys of all slots that the shard does not own. Used for snapshots from older versions,

@@ -44,6 +44,7 @@ mod operations;
 mod persistence;
 mod plain_migration;
 mod rebuild;
+mod reference;
 mod released;
 mod replacement;
 mod replication;
