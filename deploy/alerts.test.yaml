@@ -1,7 +1,7 @@
 # Tests of alerts.yaml: promtool test rules deploy/alerts.test.yaml
 rule_files: [alerts.yaml]
 tests:
-  - name: a dead node is reported, and other programs are not
+  - name: a node that is down fires an alert, but unrelated targets do not
     interval: 1m
     input_series:
       - {series: 'up{job="cache",instance="dead"}', values: "1 0x30"}
@@ -16,7 +16,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="HoldfastNodeIsDown",instance="dead"}', value: 1}
           - {labels: '{alertname="HoldfastNodeIsDown",instance="never"}', value: 1}
-  - name: one voter matters only with slots
+  - name: a single voter fires an alert only if the shard owns slots
     interval: 1m
     input_series:
       - {series: 'holdfast_durability_leading{instance="serving"}', values: "1x30"}
@@ -30,7 +30,7 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="HoldfastShardHasOneVoter",instance="serving"}', value: 1}
-  - name: disks
+  - name: low disk space and log failures fire their alerts
     interval: 1m
     input_series:
       - {series: 'holdfast_disk_size_bytes{instance="low"}', values: "100x30"}

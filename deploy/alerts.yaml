@@ -9,19 +9,19 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: the node does not answer Prometheus"
+          summary: "{{ $labels.instance }}: the node is not responding to scrapes"
       - alert: HoldfastNodeIsNotReady
         expr: holdfast_durability_ready == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the node is not ready; /readyz says why"
+          summary: "{{ $labels.instance }}: the node is not ready; see /readyz for the cause"
       - alert: HoldfastShardHasLostItsQuorum
         expr: holdfast_durability_leading == 1 and holdfast_durability_voters_reachable <= holdfast_durability_voters / 2
         for: 5s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: no write is acknowledged until enough voters of the shard are back"
+          summary: "{{ $labels.instance }}: the shard has lost its quorum; no writes are acknowledged until enough voters return"
       # The primary is down, and too few voters remain to elect another. A primary that has lost its
       # quorum also reports no leader, but the previous alert covers it.
       - alert: HoldfastShardHasNoLeader
@@ -29,20 +29,20 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: hears no leader of its shard, or was removed from it"
+          summary: "{{ $labels.instance }}: the node has no contact with a leader, or was removed from its shard"
       # A voter is not ready to take over, or there are too few. The next rule covers one voter.
       - alert: HoldfastShardCanLoseNoVoter
         expr: holdfast_durability_leading == 1 and holdfast_durability_voters_to_spare == 0 and holdfast_durability_voters > 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: writes stop when the shard loses one more voter"
+          summary: "{{ $labels.instance }}: writes will stop if the shard loses one more voter"
       - alert: HoldfastShardHasOneVoter
         expr: holdfast_durability_leading == 1 and holdfast_durability_voters == 1 and holdfast_durability_slots > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the shard has slots and one voter, so its data is on one disk"
+          summary: "{{ $labels.instance }}: the shard owns slots but has only one voter, so its data is on a single disk"
       # Every node reports this, even if cluster_state is ok because other shards are serving. Nodes
       # that have not joined a cluster have no assigned slots and are excluded.
       - alert: HoldfastClusterIsNotWhole
@@ -50,7 +50,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: a shard serves nobody, or slots have no owner"
+          summary: "{{ $labels.instance }}: a shard is unavailable, or some slots have no owner"
       # With cluster-require-full-coverage no, unassigned slots do not trigger the previous alert.
       - alert: HoldfastSlotsHaveNoOwner
         expr: holdfast_cluster_slots_assigned > 0 and holdfast_cluster_slots_assigned < 16384
@@ -63,18 +63,18 @@ groups:
         expr: rate(holdfast_durability_failed_replies[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: clients are told that writes were not confirmed in time"
+          summary: "{{ $labels.instance }}: clients are receiving errors because writes were not committed in time"
       - alert: HoldfastWritesWaitLong
         expr: histogram_quantile(0.99, rate(holdfast_durability_commit_duration_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: one write in a hundred waits longer than 100 ms for the shard's quorum"
+          summary: "{{ $labels.instance }}: the 99th percentile of commit latency is above 100 ms"
       - alert: HoldfastLogHasFailed
         expr: holdfast_durability_log_ok == 0 unless holdfast_durability_witness_shards > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: the shard's log has failed or waits for room on the disk"
+          summary: "{{ $labels.instance }}: the shard's log has failed or is waiting for disk space"
       # The witness keeps serving its other shards, so clients are unaffected until a data node
       # fails.
       - alert: HoldfastWitnessCannotWrite
@@ -87,7 +87,7 @@ groups:
         expr: holdfast_durability_damaged_files > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the node has found damaged files since its start; check its disk"
+          summary: "{{ $labels.instance }}: the node has detected damaged files since it started; check its disk"
       # A new snapshot is written before the previous one is deleted. Raise the threshold if the
       # data takes up much of the disk.
       - alert: HoldfastDiskSpaceIsLow
@@ -101,15 +101,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: member {{ $labels.member }} does not catch up"
+          summary: "{{ $labels.instance }}: member {{ $labels.member }} is more than 10000 log entries behind"
       - alert: HoldfastCertificateExpires
         expr: min by (instance) ({__name__=~"holdfast_tls_(server|client|ca)_cert_expires_in_seconds"}) < 14 * 24 * 3600
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: one of its TLS certificates expires within two weeks, or that of an authority"
+          summary: "{{ $labels.instance }}: a TLS server, client or CA certificate expires within two weeks"
       - alert: HoldfastMemoryIsFull
         expr: holdfast_maxmemory > 0 and holdfast_used_memory > 0.95 * holdfast_maxmemory
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: maxmemory is nearly reached"
+          summary: "{{ $labels.instance }}: memory usage is above 95% of maxmemory"
