@@ -339,8 +339,8 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
         Some("master")
     );
 
-    // No limit is large enough to rule evictions out.
-    target.ok("CONFIG SET maxmemory 100mb");
+    // The data fit, but the first clients and buffers would cause evictions.
+    target.ok("CONFIG SET maxmemory 20mb");
     for options in [&[][..], &["--dry-run"]] {
         fails(
             migrate(from, to, options),
@@ -353,6 +353,9 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
     fails(migrate(from, to, &[]), &["would delete them too"]);
     let accepted = migrate(from, to, &["--ignore-maxmemory"]);
     succeeds(accepted, &["also deletes the keys that are evicted"]);
+    target.ok("CONFIG SET maxmemory 200mb");
+    let cache = migrate(from, to, &[]);
+    succeeds(cache, &["also deletes the keys that are evicted"]);
     source.ok("CONFIG SET maxmemory 6mb");
     fails(migrate(from, to, &["--back"]), &["refuse writes"]);
     for client in [&mut source, &mut target] {
@@ -370,7 +373,7 @@ fn migrate_checks_every_node_of_a_durable_server_for_evictions() {
     let replica = if primary == a { b } else { a };
     let [from, to, successor] = [old, primary, replica].map(|node| cluster.port(node));
     let mut client = cluster.client(replica);
-    client.ok("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru");
+    client.ok("CONFIG SET maxmemory 30mb maxmemory-policy allkeys-lru");
     let evicts = format!("{} evicts keys", address(successor));
     fails(migrate(from, to, &[]), &[&evicts]);
     assert_eq!(source.info("stats", "sync_full").as_deref(), Some("0"));

@@ -119,7 +119,9 @@ impl Move {
     /// Reports the completed switch and asks the user what to do next.
     pub(super) fn choose(&mut self, from: &Facts, to: &Facts) -> Choice {
         let state = match from.reads_copies() {
-            _ if self.ignores_maxmemory => "follows it, and also deletes the keys that are evicted",
+            _ if self.ignores_maxmemory || self.may_evict => {
+                "follows it, and also deletes the keys that are evicted"
+            }
             true => "follows it: going back loses nothing",
             false => "follows it: going back loses nothing while its replication link stays up",
         };

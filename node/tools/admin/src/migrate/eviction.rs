@@ -1,21 +1,26 @@
 //! Keeps evictions at one server from deleting keys at the other.
 //!
-//! After the switch the old server is a replica, and replicates evictions as deletions. No estimate
-//! can rule them out, because the memory of the new server grows with its clients and its log. So
-//! there is no switch while any node that could become the primary is configured to evict.
+//! After the switch the old server is a replica, and replicates evictions as deletions. A server
+//! whose limit only just fits the data starts to evict at once, because its memory grows with its
+//! clients and its log. So every node that could become the primary must either be unable to evict,
+//! or have room for the data to double. In the second case it is a cache that evicts only because
+//! of later writes, and the command says that the old server will lose those keys too.
 
 use super::Move;
 use crate::common::facts::Facts;
 use crate::common::peer::Peer;
-use crate::common::screen::Screen;
+use crate::common::screen::{Screen, bytes};
 use holdfast_client::Place;
+
+/// The memory that an evicting node must have for buffers, in addition to twice its data.
+const BUFFER_BYTES: u64 = 16 << 20;
 
 impl Move {
     /// Checks every data node of `to` before a copy or a switch. `needed`: the size of the data in
     /// bytes. An unreachable node delays this, so it must not run while writes are paused.
     ///
     /// # Errors
-    /// A node could evict keys or is too small. On the way back also: `from` has evicted keys.
+    /// A node could evict keys soon or is too small. On the way back also: `from` has evicted keys.
     pub(super) fn check_nodes(
         &mut self,
         from: &Facts,
@@ -32,23 +37,24 @@ impl Move {
             }
         }
         for node in data_nodes(&mut self.to, to, &mut self.screen)? {
-            check_cannot_evict(&node, &from.place).map_err(stay)?;
+            check_room_to_grow(&node, &from.place, needed).map_err(stay)?;
             node.memory.check_fits(&node.place, needed).map_err(stay)?;
         }
         Ok(())
     }
 
-    /// Checks, after the switch, that `from` will not replicate evictions.
+    /// Checks, after the switch, that `from` is not about to replicate evictions.
     ///
     /// # Errors
-    /// A node of `to` could evict keys.
+    /// A node of `to` could evict keys soon.
     pub(super) fn check_way_back(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
         if self.ignores_maxmemory {
             return Ok(());
         }
         let nodes = data_nodes(&mut self.to, to, &mut self.screen)?;
-        let mut nodes = nodes.iter();
-        let checked = nodes.try_for_each(|node| check_cannot_evict(node, &from.place));
+        self.may_evict = nodes.iter().any(|node| node.memory.can_evict());
+        let check = |node| check_room_to_grow(node, &from.place, to.memory.dataset);
+        let checked = nodes.iter().try_for_each(check);
         checked.map_err(|reason| format!("{reason}. Clients use {} already", to.place))
     }
 }
@@ -72,14 +78,21 @@ fn data_nodes(peer: &mut Peer, primary: &Facts, screen: &mut Screen) -> Result<V
 }
 
 /// # Errors
-/// `node` is configured to evict keys, which `replica` would delete too.
-pub(super) fn check_cannot_evict(node: &Facts, replica: &Place) -> Result<(), String> {
-    match node.memory.can_evict() {
+/// With `data_bytes` of data, `node` could soon evict keys, which `replica` would delete too.
+pub(super) fn check_room_to_grow(
+    node: &Facts,
+    replica: &Place,
+    data_bytes: u64,
+) -> Result<(), String> {
+    let ample = data_bytes.saturating_mul(2).saturating_add(BUFFER_BYTES);
+    match node.memory.can_evict() && node.memory.limit < ample {
         true => Err(format!(
             "{} evicts keys at its maxmemory, and {replica} would delete them too as its replica. \
-             Set 'maxmemory-policy noeviction' or 'maxmemory 0' on each node until the move is \
-             finished (--finish), or accept evictions on both servers with --ignore-maxmemory",
-            node.place
+             Raise maxmemory to {}, or set 'maxmemory-policy noeviction' on each node until the \
+             move is finished (--finish), or accept evictions on both servers with \
+             --ignore-maxmemory",
+            node.place,
+            bytes(ample)
         )),
         false => Ok(()),
     }

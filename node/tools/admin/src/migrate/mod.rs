@@ -132,6 +132,8 @@ struct Move {
     /// Whether the new server must have an AOF if the old one does.
     needs_log: bool,
     ignores_maxmemory: bool,
+    /// Whether a node of the server that clients have moved to is configured to evict keys.
+    may_evict: bool,
     /// How long a wait may last without progress.
     timeout: Duration,
     /// The address of `to` and its evicted-key count at the start of this run's switch.
@@ -163,6 +165,7 @@ impl Move {
             compares: options.compare,
             needs_log: options.needs_log,
             ignores_maxmemory: options.ignore_maxmemory,
+            may_evict: false,
             timeout: options.timeout,
             evicted_before: None,
             serving: None,

@@ -2,7 +2,7 @@
 //! following the former primary.
 
 use super::Move;
-use super::eviction::{check_cannot_evict, check_never_evicted};
+use super::eviction::{check_never_evicted, check_room_to_grow};
 use crate::common::facts::{Facts, Link, Role};
 use crate::common::peer::{Peer, PeerError, TIME_LIMIT};
 use holdfast_client::Place;
@@ -46,7 +46,7 @@ impl Move {
         if !self.ignores_maxmemory {
             check_never_evicted(present, &old.place)?;
             if !self.is_back {
-                check_cannot_evict(present, &old.place)?;
+                check_room_to_grow(present, &old.place, present.memory.dataset)?;
             }
         }
         self.screen.line(&format!(
