@@ -47,8 +47,8 @@
 //! A relay can make a caller retry without encryption, as described next. The retry still contains
 //! the offer, so a receiver that understands the offer rejects it.
 //!
-//! The oldest versions do not encrypt, and do not recognize any purpose with the [`ENCRYPTS`] bit set.
-//! While the shard may have such a member, a caller retries without the bit if it is not
+//! The oldest versions do not encrypt, and do not recognize any purpose with the [`ENCRYPTS`] bit
+//! set. While the shard may have such a member, a caller retries without the bit if it is not
 //! understood. One minute after the shard's log shows that all members support the level
 //! [`SEALED`](crate::channel::SEALED), connections without the bit are rejected and the remaining
 //! ones are closed. The delay lets the last such member learn of its removal, if it was removed. A

@@ -607,7 +607,8 @@ mod tests {
         });
     }
 
-    /// The disk is slow, so the member gives up on its first greeting and retries.
+    /// The first call is cancelled during a slow disk sync. Its retry must still persist the other
+    /// member's incarnation before acknowledging it.
     #[test]
     fn incarnation_is_persisted_before_it_is_acknowledged() {
         run(async {

@@ -70,7 +70,7 @@
 //! - `scrub`, `repair`: detection of damaged files, and their repair from other members.
 //! - `rebuild`: offline recovery from one node's files after the permanent loss of a majority.
 //! - `drive`: leadership, leases, snapshots and the witness. `members`: joining, leaving and
-//!   leadership transfer. `succeed`: elections after the leader's process has died.
+//!   leadership transfer. `failover`: elections after the leader's process has died.
 //! - [`ticks`]: the shared schedule for periodic work.
 //!
 //! # Why a lease is safe

@@ -1,9 +1,9 @@
 //! Membership changes: joining and leaving a group. Leadership transfer is in [`handover`].
 //!
 //! Adding or removing one voter takes one log entry. A learner that takes over another member's
-//! vote ([`promotion`]) needs two: a joint configuration, and the final one. The current leader drives
-//! multi-entry changes from the log's contents ([`tend`]), so a new leader completes them. The
-//! requesting node is only notified of the result.
+//! vote ([`promotion`]) needs two: a joint configuration, and the final one. The current leader
+//! drives multi-entry changes from the log's contents ([`tend`]), so a new leader completes them.
+//! The requesting node is only notified of the result.
 
 mod absence;
 mod changes;
@@ -275,9 +275,9 @@ impl Core {
             || heard.is_some_and(|at| self.clock.now().since(at) < self.config.election_max * 2)
     }
 
-    /// Waits up to [`LIVENESS_TIMEOUT`] for a member to respond to a new request, and returns whether it did.
-    /// Earlier responses are not conclusive: there are none from a newly admitted member, and none
-    /// at all right after an election. Leader only.
+    /// Waits up to [`LIVENESS_TIMEOUT`] for a member to respond to a new request, and returns
+    /// whether it did. Earlier responses are not conclusive: there are none from a newly admitted
+    /// member, and none at all right after an election. Leader only.
     async fn runs(&self, member: &MemberId) -> bool {
         let began = self.clock.now();
         while self.clock.now().since(began) < LIVENESS_TIMEOUT {
@@ -819,9 +819,9 @@ impl Core {
         matches!(answer, Ok(Err(ChangeError::Removed)))
     }
 
-    /// Like [`Core::is_rejected_by_leader`], for a node that has no contact with a leader. All members
-    /// named in its log may be gone, so it also asks the nodes that the cluster lists for this
-    /// shard.
+    /// Like [`Core::is_rejected_by_leader`], for a node that has no contact with a leader. All
+    /// members named in its log may be gone, so it also asks the nodes that the cluster lists for
+    /// this shard.
     ///
     /// Greetings are not enough. If the leader that admitted this node was lost before replicating
     /// that entry to the others, they have no newer membership to report.

@@ -55,8 +55,8 @@ pub const MESSAGE_MAX: usize = (64 << 20) + (1 << 20);
 /// HTTP/2 flow-control window, enough for a few in-flight batches of entries. A slow receiver
 /// buffers this much per connection, and a witness has a connection for every shard.
 pub const WINDOW: u32 = 1 << 20;
-/// Connect timeout for each of a node's addresses, including authentication. [`Context::time_limit`]
-/// extends it on high-latency networks.
+/// Connect timeout for each of a node's addresses, including authentication.
+/// [`Context::time_limit`] extends it on high-latency networks.
 pub const CONNECT_TIMEOUT_PER_ADDRESS: Duration = Duration::from_secs(1);
 /// How long unencrypted connections are still accepted after the last member without encryption
 /// support was removed, so that it can learn of its removal.
@@ -203,9 +203,9 @@ impl Context {
     }
 
     /// Returns a predicate that tells whether encryption is required. It becomes true once,
-    /// according to this node's log, all members have supported encryption for [`UNENCRYPTED_GRACE`]. The
-    /// predicate is called for every unencrypted connection, so it can track when the last member
-    /// without support was seen.
+    /// according to this node's log, all members have supported encryption for
+    /// [`UNENCRYPTED_GRACE`]. The predicate is called for every unencrypted connection, so it can
+    /// track when the last member without support was seen.
     #[cfg(not(madsim))]
     pub fn all_seal(&self) -> AllSeal {
         let (metrics, clock) = (self.metrics.get().cloned(), self.clock);

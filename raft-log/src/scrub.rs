@@ -20,7 +20,7 @@ use crate::group::Core;
 use crate::log::{Extent, IDENTITY_FILE, Verifier};
 use crate::{incarnations, promises, rebuild, secret, skipped};
 
-/// The files for which [`sealed`] keeps a backup copy.
+/// The files for which [`checksummed`] keeps a backup copy.
 const SMALL_FILES: [&str; 7] = [
     IDENTITY_FILE,
     incarnations::FILE,

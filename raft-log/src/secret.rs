@@ -288,7 +288,8 @@ mod tests {
         assert!(parse_ended(&text[..text.len() / 2]).is_err());
     }
 
-    /// Otherwise the file would exceed the size limit at the next startup.
+    /// The oldest secrets are dropped after many rebuilds. Otherwise the file would exceed the size
+    /// limit at the next startup.
     #[test]
     fn a_shard_that_was_rebuilt_often_forgets_its_first_secrets() {
         let present = Secret([99; 32]);

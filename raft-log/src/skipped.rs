@@ -101,7 +101,8 @@ mod tests {
         assert!(parse(checksummed::seal(TITLE, "entry x\n").as_bytes()).is_err());
     }
 
-    /// Otherwise the node would stop again at the entry that it cannot apply.
+    /// The list of skipped entries must be durable. Otherwise the node would stop again at the
+    /// entry that it cannot apply.
     #[tokio::test]
     async fn the_list_outlives_a_power_failure() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));

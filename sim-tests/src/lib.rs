@@ -3,7 +3,7 @@
 //! The host build contains the parts that do not need madsim, with their unit tests: the simulated
 //! disk, the history, the checkers, and plan generation. With `--cfg madsim` (`cargo sim`), the
 //! crate also contains the simulation itself, which runs the real node on a simulated network, disk
-//! and clock. Its tests are in `tests/parts`.
+//! and clock. Its tests are in `tests/it/parts`.
 
 #![forbid(unsafe_code)]
 

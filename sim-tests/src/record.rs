@@ -140,8 +140,9 @@ impl Recorder {
         (inner.history.digest(), inner.history.lines())
     }
 
-    /// Checks all operations with the oracles and the linearizability search. Returns the violations,
-    /// and a line for each object on which the search gave up. A run passes only if both are empty.
+    /// Checks all operations with the oracles and the linearizability search. Returns the
+    /// violations, and a line for each object on which the search gave up. A run passes only if
+    /// both are empty.
     pub fn judge(&self) -> (Vec<String>, Vec<String>) {
         self.check_within(SEARCH_BUDGET)
     }

@@ -41,10 +41,10 @@
 //! # Slots taken from an unreachable shard
 //!
 //! An operator may reassign a shard's slots while its log still owns them. Each ownership has a
-//! [`SlotEpoch`], and the greater one wins. A shard that learns of a greater epoch stops serving
-//! the slot and commits a `PutAside`. This quarantines the keys: they stay hidden until an operator
-//! takes them (`Take`) or drops them (`Abort`). The same two records resolve a staging or claim
-//! whose source is permanently lost.
+//! [`SlotEpoch`](holdfast_ids::SlotEpoch), and the greater one wins. A shard that learns of a
+//! greater epoch stops serving the slot and commits a `PutAside`. This quarantines the keys: they
+//! stay hidden until an operator takes them (`Take`) or drops them (`Abort`). The same two records
+//! resolve a staging or claim whose source is permanently lost.
 //!
 //! # Rebuilt shards
 //!

@@ -46,7 +46,7 @@ pub(super) struct Forgotten {
 }
 
 impl Forgotten {
-    /// Lifts the bans that have run out. Only a banned node can be a stray.
+    /// Removes expired blacklist entries, and the corresponding entries of `strays`.
     pub fn expire(&mut self, now: Now) {
         self.until.retain(|_, until| *until > now.mono_ms);
         self.strays.retain(|node, _| self.until.contains_key(node));

@@ -25,8 +25,8 @@ use crate::api::Now;
 use crate::wire::Extensions;
 use holdfast_ids::NodeId;
 
-/// The lines of this node's shard, and any conflicting line that another node has reported. All
-/// findings refer to the current line, and are discarded when it changes.
+/// The lineages of this node's shard, and any conflicting lineage that another node has reported.
+/// All findings refer to the current lineage, and are discarded when it changes.
 #[derive(Default, Debug)]
 pub(super) struct Lineage {
     lines: Vec<u64>,
@@ -38,7 +38,7 @@ pub(super) struct Lineage {
 }
 
 impl Lineage {
-    /// Whether another member has led the shard with the current line since this node started.
+    /// Whether another member has led the shard under the current lineage since this node started.
     pub fn was_served(&self) -> bool {
         self.line_served_at.is_some()
     }

@@ -1,5 +1,5 @@
-//! The control plane: the cluster bus, shard membership and leadership, slot migration, and links to
-//! other nodes.
+//! The control plane: the cluster bus, shard membership and leadership, slot migration, and links
+//! to other nodes.
 //!
 //! The simulator runs this crate unchanged, so it gets its disk, files and clock as arguments.
 

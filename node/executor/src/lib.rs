@@ -1,27 +1,31 @@
-//! The single executor: clients' sessions, the path of every command, and what depends on them.
+//! The single-threaded executor, which owns the client sessions and executes every command.
 //!
-//! It does no I/O, starts no thread and reads no clock. A driver tells it what has come and what time it is
-//! ([`executor`]). What it needs of the machine it asks its [`Host`](executor::Host) for. What it and the control
-//! thread say to each other is in [`mailbox`]; what "acknowledged" means is in [`journal`] and [`gate`].
+//! The executor does no I/O, starts no thread and reads no clock. A driver passes it input and the
+//! current time ([`executor`]), and its [`Host`](executor::Host) provides operating system
+//! services. [`mailbox`] defines the messages exchanged with the control thread. [`journal`] and
+//! [`gate`] define when a write may be acknowledged.
 //!
 //! # Layers
 //!
-//! [`core`] is at the bottom. The parts (`listeners`, `persist`, `followers` and so on) own their
-//! state, take the core as an argument, and never see the whole executor. Above them, these layers
-//! add methods to [`Executor`](executor::Executor). Each calls only itself and the layers before it:
+//! [`core`] is at the bottom. The components (`listeners`, `persist`, `replica_feed` and so on) own
+//! their state, take the core as an argument, and never see the whole executor. Above them, these
+//! layers add methods to [`Executor`](executor::Executor). Each calls only itself and the layers
+//! before it:
 //!
-//! 1. `copies`: sends effects to the journal, files and replicas. Never executes a client's command.
+//! 1. `copies`: sends effects to the journal, files and replicas. Never executes a client's
+//!    command.
 //! 2. [`health`]: derives the node's condition.
 //! 3. `path`: checks and executes clients' commands, and parks and resumes clients.
 //! 4. `moves`: exports slots and keys, and pauses writes to them.
-//! 5. `sources`: applies data that others wrote, and changes the node's role.
+//! 5. `sources`: applies data written by other nodes or loaded from files, and changes the node's
+//!    role.
 //! 6. `ending`: shuts down.
 //! 7. [`commands`]: implements the server commands.
 //! 8. `turn`: handles messages, links to other nodes, and timers.
 //!
-//! The one way up is the command table, through which `path` and `sources` call the function of a
-//! command. A lower layer that needs later work from a higher one returns a result or records it in
-//! `Core::postponed`. `tests/layers.rs` checks the order.
+//! The only upward calls go through the command table, which `path` and `sources` use to call a
+//! command's handler. A lower layer that needs later work from a higher one returns a result or
+//! records it in `Core::postponed`. `tests/layers.rs` checks the order.
 
 pub mod commands;
 pub mod config;

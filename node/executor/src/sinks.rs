@@ -2,7 +2,7 @@
 //!
 //! Effects are the commands that reproduce a node's changes on a replica. A replica receives such a
 //! stream from its primary, and forwards it to its own replicas. Each chunk goes to all [`Sink`]s
-//! at once (`Executor::pour`):
+//! at once (`Executor::write_to_sinks`):
 //!
 //! | sink | receives |
 //! |---|---|

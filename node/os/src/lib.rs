@@ -1,4 +1,5 @@
-//! The Unix facilities that the server and the tools use: locks, limits, priorities and the allocator.
+//! The Unix facilities that the server and the tools use: locks, limits, priorities and the
+//! allocator.
 
 pub mod affinity;
 pub mod collation;

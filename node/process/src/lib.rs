@@ -1,7 +1,7 @@
 //! The server process: socket drivers, files, logging, metrics and signals.
 //!
-//! This crate performs the I/O of the executor and starts the control thread. The simulator replaces
-//! it.
+//! This crate performs the I/O of the executor and starts the control thread. The simulator
+//! replaces it.
 
 // Links the value types that are defined in separate crates.
 use holdfast_modules as _;

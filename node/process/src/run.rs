@@ -24,7 +24,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-/// What the executable that links this crate contributes to the server.
+/// Build information and hooks that the executable supplies to the server.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Build {
     /// The name and date of the commit that the executable was built from, if known.
@@ -227,7 +227,8 @@ fn start(
         began = executor.begin_persistence();
         executor.follow_as_configured();
     }
-    // A node of a durable shard is ready once it has its log: `holdfast_control::run` says so.
+    // A node of a durable shard is declared ready by the control thread, once it has caught up with
+    // its log.
     let is_ready = config.get("durability") != "quorum" && !executor.is_loading();
     let mut driver = MioDriver::new(parts, executor, clock, tls.clone())?;
     driver.set_title(title);

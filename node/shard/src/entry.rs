@@ -52,7 +52,7 @@ impl Level {
     pub const FUNCTIONS: Level = Level(3);
     /// The log records where the shard was rebuilt ([`SlotRecord::Rebuilt`]).
     pub const REBUILT: Level = Level(4);
-    /// The log says whom its shard follows ([`Metadata::origin`]).
+    /// The log records the external primary that the shard replicates from ([`Metadata::origin`]).
     pub const ORIGINS: Level = Level(4);
     /// A single effect may carry many keys imported from another shard
     /// ([`KEYS_EFFECT`](holdfast_engine::KEYS_EFFECT)).

@@ -1,14 +1,16 @@
-//! What the entries of a durable shard's log mean, the same on every member. Without threads, clocks and clients.
+//! Defines the entries of a durable shard's log and how every member applies them. This crate has
+//! no threads, clocks or clients.
 //!
-//! - [`entry`]: the bytes of one entry, and the format levels.
-//! - [`replica`]: what this node has executed, what of it is committed, whether its memory may be trusted.
-//! - [`apply`]: a committed entry, and what it does to engine and slots.
-//! - [`unit`]: effects that are too long for one entry.
-//! - [`fields`]: what a snapshot says beside keys.
-//! - [`state`]: replicated state other than keys and slots, and the metadata of entries.
-//! - [`origin`]: whom the shard follows.
+//! - [`entry`] defines the encoding of an entry, and the format levels.
+//! - [`replica`] tracks what this node has executed, how much of that is committed, and whether its
+//!   in-memory state is valid.
+//! - [`apply`] applies a committed entry to the engine and the slot state.
+//! - [`unit`] splits effects that are too large for one entry.
+//! - [`fields`] defines the auxiliary fields of a snapshot.
+//! - [`state`] holds replicated state other than keys and slots, and the metadata of entries.
+//! - [`origin`] records the external primary that the shard replicates from.
 //!
-//! Each entry selects its database itself, so any entry can be applied without those before it.
+//! Each entry selects its own database, so it can be applied without the preceding entries.
 
 pub mod apply;
 pub mod entry;

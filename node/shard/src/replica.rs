@@ -473,12 +473,13 @@ impl Replica {
         self.propose(Body::Effects(effects), len, PendingKind::Effects)
     }
 
-    /// Returns a slot that forces this record to wait until all members support slot epochs, if
-    /// there is one.
+    /// Checks whether `record` assigns a slot that is being exported or was handed off, while some
+    /// members do not support slot epochs yet. If so, returns such a slot, and the record must
+    /// wait.
     ///
-    /// Without epochs, reassigning a handed-off slot looks as if the target had returned it. An
-    /// operator may instead be taking it back because the target is down. The hand-off would then
-    /// be forgotten, and the target would drop the only copy of the data when it came back.
+    /// Without epochs, the assignment is indistinguishable from the target returning the slot,
+    /// although an operator may be reclaiming it because the target is down. This shard would then
+    /// forget the handoff, and the target would drop the only copy of the data when it came back.
     pub fn waits_for_epochs(&self, record: &SlotRecord) -> Option<u16> {
         let SlotRecord::Assign { slots, .. } = record else {
             return None;

@@ -775,8 +775,8 @@ fn ids_are_not_reused_after_replacing_a_replica() {
     );
 }
 
-/// Otherwise it would keep serving and apply the new leader's writes on top of its own uncommitted
-/// ones.
+/// Otherwise the old leader would keep serving, and apply the new leader's writes on top of its own
+/// uncommitted ones.
 #[test]
 fn leader_detects_entries_of_a_later_leader() {
     let (mut replica, _) = leading();

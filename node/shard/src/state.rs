@@ -9,8 +9,8 @@
 //! Metadata commits or is lost together with its entry. Neither type enters the effect stream or
 //! the catalog, so Valkey replicas and backups never see it.
 //!
-//! The replica, the journal, snapshots and `holdfast log-entry` handle both types as a whole. To add
-//! a kind of metadata, add a field to `JournalEntry` in `proto/proto/journal.proto` and to
+//! The replica, the journal, snapshots and `holdfast log-entry` handle both types as a whole. To
+//! add a kind of metadata, add a field to `JournalEntry` in `proto/proto/journal.proto` and to
 //! [`Metadata`], with a new [`Level`]. If it changes lasting state, also add a field to
 //! [`ShardState`]. The methods below destructure the structs, so the compiler points to most of the
 //! code that must change. The leader may set a field only while its level is in force: otherwise
@@ -78,7 +78,8 @@ impl fmt::Display for Metadata {
     }
 }
 
-/// The result of applying the [`Metadata`] of all committed entries. It is the same on every member.
+/// The result of applying the [`Metadata`] of all committed entries. It is the same on every
+/// member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardState {
     /// The external primary and the replication progress, as committed.

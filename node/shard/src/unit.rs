@@ -8,9 +8,10 @@
 //!  log   [part 1 of 7][SET a][part 2 of 7][GET…][part 3 of 7][unit 7: "*3 … SET k", bytes 20 … 500,000,029]
 //! ```
 //!
-//! A large request is logged before the command executes (`executor/large_write.rs`), so that other
-//! writes wait for at most a few MiB of it. Effects that turn out to be large only during execution
-//! are logged afterwards, and other writes must wait for them.
+//! A large request is logged before the command executes (the executor's
+//! `sessions/large_writes.rs`), so that other writes wait for at most a few MiB of it. Effects that
+//! turn out to be large only during execution are logged afterwards, and other writes must wait for
+//! them.
 //!
 //! # Why a unit takes effect on all members or on none
 //!
@@ -587,7 +588,8 @@ mod tests {
         assert_eq!(assemble(&pieces, parts(&text, 33)).unwrap(), expected);
     }
 
-    /// Otherwise they would all be logged again in one entry, delaying other writes.
+    /// Otherwise the remaining arguments would all be logged again in one entry, delaying other
+    /// writes.
     #[test]
     fn arguments_after_omitted_ones_are_referenced() {
         let set = |n: u8| {

@@ -105,7 +105,8 @@ pub trait DiskFile: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Drops the first `len` bytes from the page cache, so that the next read comes from the medium.
+    /// Drops the first `len` bytes from the page cache, so that the next read comes from the
+    /// medium.
     fn evict(&self, _len: u64) -> DiskFuture<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
     }

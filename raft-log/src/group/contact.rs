@@ -1,4 +1,4 @@
-//! When this node last heard from a leader, and which commits that leader reported.
+//! Tracks the last message from a leader, and the commits that the leader reported.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -42,7 +42,8 @@ impl LeaderContact {
         }
     }
 
-    /// Records that this node was the leader at `moment`, so that the time does not count as silence.
+    /// Records that this node was the leader at `moment`, so that the time does not count as
+    /// silence.
     pub fn on_leading(&self, moment: Moment) {
         self.hearing.hear(moment, SILENT);
     }

@@ -19,7 +19,7 @@ pub(super) struct Ended {
 }
 
 impl Ended {
-    /// Starts with lines that are already on disk.
+    /// Starts with lineages that are already persisted.
     pub fn from_disk(lines: BTreeSet<u64>) -> Ended {
         Ended {
             noted: lines.len(),

@@ -23,7 +23,7 @@ const LATENESS_DIVISOR: u32 = 5;
 /// stand for election again.
 const STARVED_MAX: u32 = 5;
 
-/// What decides, apart from the log, whether this node may vote and stand for election.
+/// The state, other than the log, that decides whether this node may vote and stand for election.
 pub(crate) struct Candidacy {
     punctuality: Mutex<StarvationDetector>,
     /// Whether this node is CPU-starved, according to `punctuality`.

@@ -1,4 +1,5 @@
-//! What the witnesses may cut from their logs. How much they keep is in `drive/compaction.rs` (`compact_witness_log`).
+//! Limits how far witnesses may compact their logs. `compact_witness_log` in `drive/compaction.rs`
+//! decides how much they actually keep.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard};

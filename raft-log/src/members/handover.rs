@@ -213,7 +213,8 @@ impl Core {
         Ok(true)
     }
 
-    /// Waits until another data node leads, after `node` was told to take over from `leader_term`.
+    /// Waits until another data node leads, after `node` was asked to take over from the leader of
+    /// `leader_term`.
     async fn until_taken_over(
         &self,
         node: MemberId,

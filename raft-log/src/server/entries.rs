@@ -120,8 +120,9 @@ impl Service {
 
 /// Ends a stream of requests with an error when the group stops.
 ///
-/// The process may start the group again with a shorter log. The leader probes that log only when it
-/// opens a new stream, so an idle stream to the old group would delay the repair until the next write.
+/// The process may start the group again with a shorter log. The leader probes that log only when
+/// it opens a new stream, so an idle stream to the old group would delay the repair until the next
+/// write.
 fn until_stopped<T>(
     mut has_stopped: watch::Receiver<bool>,
     requests: impl Stream<Item = Result<T, Status>>,

@@ -60,8 +60,9 @@ impl Visited {
         }
     }
 
-    /// Adds a configuration. Returns false if a known one allows every continuation of it. Unanswered
-    /// operations are optional, so having used fewer of them never rules a continuation out.
+    /// Adds a configuration. Returns false if a known one allows every continuation of it.
+    /// Unanswered operations are optional, so having used fewer of them never rules a continuation
+    /// out.
     fn insert(&mut self, done: &Bits, state: &State) -> bool {
         let answered = done.iter().zip(&self.answered).map(|(a, b)| a & b);
         let paths = self

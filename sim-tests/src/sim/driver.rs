@@ -1,7 +1,8 @@
-//! The portable driver: the executor is one task, each connection another. The simulator runs this one.
+//! The simulator's driver, which runs the executor and each connection as separate tasks.
 //!
-//! Connection tasks pass bytes to the executor's task over one bounded queue and are handed one piece of output at a
-//! time; the next follows when they report it written, so that a slow reader's output stays in its [`holdfast_executor::executor::Output`].
+//! Connection tasks send input to the executor's task over one bounded queue. They receive one
+//! chunk of output at a time, and get the next after reporting it as written. A slow reader's
+//! output therefore stays in its [`holdfast_executor::executor::Output`].
 
 use holdfast_control::clock::Clock;
 use holdfast_executor::executor::{AcceptInfo, Close, ConnId, Ending, Executor};

@@ -486,7 +486,8 @@ fn stale_address_does_not_cause_failure_broadcast() {
     }
 }
 
-/// Otherwise clients that ask the node for the topology would get its old address.
+/// A node that restarts at a new address must learn that address. Otherwise clients that ask the
+/// node for the topology would get its old address.
 #[test]
 fn a_node_that_comes_back_elsewhere_learns_its_own_address() {
     let mut world = World::settled(3, config);

@@ -42,7 +42,8 @@ fn stay_where_they_went(mut world: World, slots: &SlotSet) {
     );
 }
 
-/// Otherwise the new owner would yield to the greater epoch and delete the keys.
+/// A takeover must not claim slots that were reassigned. Otherwise the new owner would yield to the
+/// greater epoch and delete the keys.
 #[test]
 fn a_takeover_leaves_out_slots_that_were_given_away() {
     let (mut world, slots) = slots_given_away(3, 1);
@@ -357,7 +358,8 @@ fn a_slot_that_its_owner_gave_away_goes_to_whoever_claims_it() {
     world.agreed(1, 0);
 }
 
-/// Without that vote the shard would never have a primary again.
+/// A node that missed a slot migration must still vote for a replica of the new owner. Without that
+/// vote the shard would never have a primary again.
 #[test]
 fn node_that_missed_migration_votes_for_new_owners_replica() {
     let mut world = a_missed_migration();

@@ -177,8 +177,8 @@ impl World {
         self.buses[n].set_lines(lines.to_vec());
     }
 
-    /// Verifies a node that advertises a different lineage to node `n`. The proof is a secret that
-    /// both know.
+    /// If another node advertises a lineage that differs from node `n`'s, checks whether the two
+    /// share a secret, and reports the result to the bus of `n`.
     fn ask_for_line(&mut self, n: usize) {
         let Some(node) = self.buses[n].other_line_at() else {
             return;

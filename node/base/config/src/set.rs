@@ -279,7 +279,8 @@ mod tests {
         }
     }
 
-    /// Otherwise the node would try to reach a durable server that it is not a member of.
+    /// `CONFIG SET durable-nodes` cannot move a node into or out of a durable server. Otherwise the
+    /// node would try to reach a durable server that it is not a member of.
     #[test]
     fn a_node_stays_in_its_durable_server() {
         let args = "--durability quorum --durable-nodes a:7 b:7 c:7";

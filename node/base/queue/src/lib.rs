@@ -1,8 +1,9 @@
 //! A bounded, lock-free, single-producer single-consumer queue, and a flag for waking a consumer
 //! that waits on several queues.
 //!
-//! A [`Ring`] has one [`Producer`] and one [`Consumer`], and does not allocate after creation.
-//! Pushing to a full queue returns the value, and the producer decides what to do with it.
+//! A queue created by [`ring()`] has one [`Producer`] and one [`Consumer`], and does not allocate
+//! after creation. Pushing to a full queue returns the value, and the producer decides what to do
+//! with it.
 //!
 //! A [`WakeFlag`] belongs to one consumer, which sleeps outside the queue (in `epoll`). While the
 //! consumer is awake, a producer's check of the flag is a single load. The two sides access the

@@ -71,7 +71,8 @@ pub enum Outcome {
     /// again with [`Call::is_replicated`] set. Holds the timeout in milliseconds, or `None` for no
     /// limit.
     ReplicasFirst(Option<u64>),
-    /// Write `nodes.conf` now ([`crate::bus::BusNode::save_conf`]) and reply with [`ClusterCtl::saved`].
+    /// Write `nodes.conf` now ([`crate::bus::BusNode::save_conf`]) and reply with
+    /// [`ClusterCtl::saved`].
     SaveConf,
 }
 

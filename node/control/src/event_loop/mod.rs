@@ -1,7 +1,8 @@
-//! The control thread: bus, log, migrations. It is there only where one of them is.
+//! The control thread's event loop. The thread exists only on nodes that need the cluster bus, a
+//! Raft log or slot migrations.
 //!
-//! One loop owns the bus, this node's groups and whatever is under way; everything that takes longer than a moment is a
-//! task whose outcome comes back to the loop as a [`Completion`].
+//! The loop owns the bus, this node's Raft groups and all operations in progress. Slow operations
+//! run as tasks, which report back to the loop with a [`Completion`](quorum::Completion).
 //!
 //! The loop is in this file. Its parts:
 //!

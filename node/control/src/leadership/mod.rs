@@ -1,4 +1,4 @@
-//! Which node leads this node's shard.
+//! Tracks and transfers the leadership of this node's shard.
 //!
 //! - `role`: tracks this node's role in its Raft group, and publishes it on the bus.
 //! - `handover`: transfers leadership for `FAILOVER` and before a shutdown.

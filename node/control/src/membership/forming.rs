@@ -700,7 +700,7 @@ mod tests {
         assert_eq!(names.as_deref(), Some("a:7 c:7"));
     }
 
-    /// Otherwise its replacement would wait for it forever.
+    /// Otherwise the replacement of the unresponsive node would wait forever.
     #[test]
     fn unresponsive_unlisted_node_is_not_awaited() {
         let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");

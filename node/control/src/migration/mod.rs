@@ -1,12 +1,14 @@
-//! Slot migration in the server: what drives `holdfast-slot-migration` over real logs, engines and connections.
+//! Drives the state machines of `holdfast-slot-migration` with real logs, engines and connections.
 //!
-//! - [`jobs`]: the jobs of this node, as a task of the control thread; everybody talks to it by a [`jobs::Migration`].
-//! - [`exec`]: what the executor does for them; it is in `holdfast-executor`.
-//! - [`plain`]: the same without a log (`durability async`), as in Valkey.
-//! - [`link`]: the connection that carries the data of a job; `snapshot`: the pace of its keys.
-//! - [`peer`]: questions to other shards; [`directory`]: where they are.
-//! - [`held`]: keys of slots that were given to others, or that are in doubt.
-//! - [`command`]: `MIGRATE`; [`commands`]: `CLUSTER MIGRATESLOTS` and its kind.
+//! - [`jobs`] runs this node's migration jobs in a task on the control thread. Its handle is
+//!   [`jobs::Migration`].
+//! - [`exec`] is the executor's side of those jobs, re-exported from `holdfast-executor`.
+//! - [`plain`] runs migrations without a log (`durability async`), as in Valkey.
+//! - [`link`] is the connection that carries a job's data, and `snapshot` is its flow control.
+//! - [`peer`] sends requests to other shards, whose addresses are in [`directory`].
+//! - [`held`] manages the keys of slots that were reassigned or whose owner is in doubt.
+//! - [`command`] implements `MIGRATE`, and `sockets` caches its connections.
+//! - [`commands`] parses `CLUSTER MIGRATESLOTS` and related commands.
 
 pub mod command;
 pub mod commands;

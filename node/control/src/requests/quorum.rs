@@ -349,7 +349,8 @@ async fn enter(
 /// Deletes the files of a shard that this node is not a member of. They are kept if the log could
 /// not be closed. See [`raft::remove_log`].
 pub async fn remove(context: &Context, shard: ShardId) {
-    // First, so that a crash in between does not look like a lost directory.
+    // Remove the record first, so that a crash between the two steps does not look like a lost
+    // directory.
     witness_records::remove(context, shard).await;
     let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
     if let Err(error) = removed {
@@ -833,8 +834,8 @@ mod tests {
         assert!(matches!(refused, ShardError::Refused(_)), "{refused:?}");
     }
 
-    /// Otherwise the first transfer to fail would resume writes while the other is still in
-    /// progress.
+    /// Only one leadership transfer runs at a time. Otherwise the first transfer to fail would
+    /// resume writes while the other is still in progress.
     #[tokio::test]
     async fn a_shard_is_handed_over_to_one_replica_at_a_time() {
         let (executor, inbox) =

@@ -238,7 +238,7 @@ impl Shared {
             // A primary that does not answer is replaced by an election.
             () = &mut replaced => return Ok(()),
         }
-        // The client asks for the new address next.
+        // Wait for the new primary, because the client will ask for its address next.
         let _ = timeout(PRIMARY_WAIT, replaced).await;
         Ok(())
     }

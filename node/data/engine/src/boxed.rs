@@ -2,9 +2,9 @@
 //!
 //! Such a crate implements [`Content`] and [`BoxedType`] for its type and registers a [`Module`]
 //! with [`register_module!`](crate::register_module). Registration happens at link time, so
-//! `use holdfast_trail as _;` is enough to make the type and its commands available from startup.
-//! The keyspace, persistence, replication and tests treat them like built-in types.
-//! `node/types/trail` is a small example that only tests link.
+//! `use holdfast_example_type as _;` is enough to make the type and its commands available from
+//! startup. The keyspace, persistence, replication and tests treat them like built-in types.
+//! `node/testing/example-type` is a small example that only tests link.
 //!
 //! User-visible names match those of the Valkey and Redis modules: the type name in `TYPE` and in
 //! RDB files, and the module name in `MODULE LIST`.

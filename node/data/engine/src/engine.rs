@@ -46,7 +46,8 @@ pub struct EngineConfig {
     pub lazyfree_lazy_expire: bool,
     /// `DEL` frees in the background as `UNLINK` does (`lazyfree-lazy-user-del`).
     pub lazyfree_lazy_user_del: bool,
-    /// A key that is deleted because it has become empty is propagated as `UNLINK` instead of `DEL` (`lazyfree-lazy-server-del`).
+    /// A key that is deleted because it has become empty is propagated as `UNLINK` instead of `DEL`
+    /// (`lazyfree-lazy-server-del`).
     pub lazyfree_lazy_server_del: bool,
     /// Maximum reply size in bytes for commands that can repeat elements
     /// (`HRANDFIELD h -1000000000`). The command fails if its reply would be larger.

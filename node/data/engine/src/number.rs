@@ -1,7 +1,7 @@
 //! Parsing of floating-point arguments. Integers are parsed by `holdfast_resp`.
 
-/// Parses a double as Valkey's `getDoubleFromObject` does: decimal or scientific notation, `inf` in any spelling,
-/// no spaces around it, no `nan`, no overflow.
+/// Parses a double as Valkey's `getDoubleFromObject` does: decimal or scientific notation, `inf` in
+/// any spelling, no spaces around it, no `nan`, no overflow.
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);

@@ -78,7 +78,8 @@ pub struct CommandSpec {
     /// Number of arguments, including the command name. A negative value `-n` means at least `n`.
     pub arity: i16,
     pub flags: Flags,
-    /// Explicit ACL categories; those that follow from the flags are added by [`Self::acl_categories`].
+    /// Explicit ACL categories; those that follow from the flags are added by
+    /// [`Self::acl_categories`].
     pub categories: Acl,
     /// For a module command, the ACL category that the module adds, such as `json`.
     pub module_category: Option<&'static str>,

@@ -443,7 +443,8 @@ impl Interpreter {
     }
 }
 
-/// Writes the error on top of the stack as a reply. Returns `true` if it has not been counted yet.
+/// Writes the error on top of the stack as a reply. Returns `true` if the error statistics do not
+/// include it yet.
 fn write_failure(lua: Stack, out: &mut Vec<u8>) -> bool {
     /// The length at which an error message is truncated if it is not an error table.
     const TEXT_BYTES_MAX: usize = 100;

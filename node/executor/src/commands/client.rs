@@ -1,8 +1,8 @@
 //! The `CLIENT` command and its subcommands.
 //!
 //! On a durable server, `LIST`, `KILL` and `UNBLOCK` include the results
-//! [gathered](crate::forwarding::gather) from the other nodes. Each node reports its own clients, so
-//! forwarded clients are excluded here.
+//! [gathered](crate::forwarding::gather) from the other nodes. Each node reports its own clients,
+//! so forwarded clients are excluded here.
 
 use super::client_filter::Filter;
 use super::client_tracking;

@@ -1,5 +1,5 @@
-//! State of a forwarded client (`ForwardedClient`): a local connection that represents a client of another
-//! node, which forwards its commands here.
+//! State of a forwarded client (`ForwardedClient`): a local connection that represents a client of
+//! another node, which forwards its commands here.
 
 use holdfast_ids::NodeId;
 

@@ -153,10 +153,12 @@ impl Executor {
         self.flush_effects();
     }
 
-    /// Releases whatever may leave. The lease is asked at most once, after all commands of the turn have executed.
+    /// Releases the held replies that are now safe to send. The lease is checked at most once,
+    /// after all commands of the turn have executed.
     ///
-    /// Where the quorum's answers take longer than a lease, there is never one. The quorum goes on
-    /// to follow this node, so nobody takes its place. Reads are confirmed by its next answer then.
+    /// If the quorum's round trip takes longer than the lease duration, the lease is never valid,
+    /// but the quorum still follows this node and elects no other leader. Reads are then confirmed
+    /// by the quorum's next acknowledgement instead.
     ///
     /// Returns the clients that the caller must resume, or `None` if no reply was held.
     pub(crate) fn release_replies(&mut self) -> Option<Vec<ConnId>> {

@@ -1,8 +1,8 @@
-//! Keeps copies of the data in step: the journal, files and replicas.
+//! Keeps the copies of the data up to date: the journal, files and replicas.
 //!
-//! The parts have the state and the rules ([`crate::persist`], [`crate::replica_feed`],
-//! [`crate::migrate`], [`crate::durable`]). This module has the operations that need several of
-//! them. It never executes a client's command.
+//! The state and the rules are in [`crate::persist`], [`crate::replica_feed`], [`crate::migrate`]
+//! and [`crate::durable`]. This module has the operations that involve several of them. It never
+//! executes a client's command.
 
 mod effects;
 mod followers;

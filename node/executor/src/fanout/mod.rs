@@ -1,5 +1,6 @@
 //! Runs [fan-outs](holdfast_engine::fanout) (requests sent to all shards), both for client commands
-//! and to distribute definitions to new shards. [`crate::forwarding::asking`] transports the requests.
+//! and to distribute definitions to new shards. [`crate::forwarding::asking`] transports the
+//! requests.
 
 pub(crate) mod layout;
 

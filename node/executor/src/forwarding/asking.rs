@@ -2,7 +2,8 @@
 //! nodes and to this one.
 //!
 //! Each question is a session with a single command, which the other node runs as a [forwarded
-//! client](super::forwarded_clients). Questions use their own links, which every cluster node accepts.
+//! client](super::forwarded_clients). Questions use their own links, which every cluster node
+//! accepts.
 
 use super::frames::{self, Choices, Frame, Kind};
 use super::links::{Forwarding, Port};

@@ -1,10 +1,10 @@
 //! The primary's side of forwarding: executes the commands of other nodes' clients.
 //!
-//! A forwarded client (`ForwardedClient`) is a connection without a socket. Its replies are sent over the
-//! link at the end of a turn, when other clients' replies are written. When this node stops being
-//! the primary, it reports how many commands of each forwarded client it has started, and drops the
-//! client. From that count the forwarding node knows which commands it may resend to the next
-//! primary.
+//! A forwarded client (`ForwardedClient`) is a connection without a socket. Its replies are sent
+//! over the link at the end of a turn, when other clients' replies are written. When this node
+//! stops being the primary, it reports how many commands of each forwarded client it has started,
+//! and drops the client. From that count the forwarding node knows which commands it may resend to
+//! the next primary.
 
 use super::frames;
 use super::frames::{Choices, Invalid, Kind};

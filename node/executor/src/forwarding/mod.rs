@@ -9,7 +9,8 @@
 //! - [`placement`]: which commands the primary executes.
 //! - [`relay`]: unanswered commands, their replies, and what happens to them when the primary
 //!   changes.
-//! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a socket.
+//! - [`forwarded_clients`]: forwarded clients on the primary, which are connections without a
+//!   socket.
 //! - [`links`]: the links and their destinations.
 //! - [`events`]: keyspace events for subscribers on other nodes.
 //! - [`scripts`]: the script cache, which all nodes of a durable server share.

@@ -1,4 +1,5 @@
-//! Large writes are executed only after their arguments have been logged. See [`LargeWrites`].
+//! Large writes are executed only after their arguments have been logged. See
+//! [`LargeWrites`](crate::sessions::large_writes::LargeWrites).
 
 use crate::connection::held::Argument;
 use crate::connection::output::FREE;

@@ -85,7 +85,7 @@ impl Executor {
         }
     }
 
-    /// Continues with whether the command may block.
+    /// `Continue` carries whether the command may block.
     #[inline(always)]
     fn run_stages(
         &mut self,
@@ -202,7 +202,7 @@ impl Executor {
         }
     }
 
-    /// Stage 5. Continues with whether the command fans out to all shards.
+    /// Stage 5. `Continue` carries whether the command fans out to all shards.
     #[inline(always)]
     fn route(&mut self, attempt: Attempt<'_>, client: Client, step: Step) -> ControlFlow<(), bool> {
         let Attempt { id, entry, argv } = attempt;
@@ -217,7 +217,7 @@ impl Executor {
         Continue(fans_out)
     }
 
-    /// Stage 6. Breaks off if the client itself is evicted.
+    /// Stage 6. Returns `Break` if the client itself is evicted.
     #[inline(always)]
     fn free_memory(&mut self, id: ConnId) -> ControlFlow<()> {
         // Evict clients before keys, because their pending replies may be what fills the memory.
@@ -303,7 +303,7 @@ impl Executor {
         Break(())
     }
 
-    /// Ends the attempt, and keeps the command for another one.
+    /// Ends the attempt, and parks the command for a retry.
     #[inline(always)]
     fn end_parked(&mut self, Attempt { id, argv, .. }: Attempt<'_>) -> ControlFlow<()> {
         self.park(id, argv.iter().map(|a| Box::from(*a)).collect());

@@ -3,8 +3,8 @@
 //! A script runs within its calling command, and its effects form one atomic unit. A script that
 //! exceeds its time slice is suspended, and gets another slice in each turn (iteration of the event
 //! loop). Until it ends, nothing else may access the data: commands wait, and after
-//! `busy-reply-threshold` they fail with `-BUSY`. The scheduling is in [`crate::executor`]. This
-//! module holds its data.
+//! `busy-reply-threshold` they fail with `-BUSY`. The scheduling is in `path/script.rs` and
+//! `turn/script.rs`. This module holds its data.
 
 mod cache;
 mod libraries;

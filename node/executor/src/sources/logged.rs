@@ -1,5 +1,5 @@
 //! Replication from an external primary into a durable shard, performed by the shard's leader. See
-//! `following/logged.rs`.
+//! `upstream/logged.rs`.
 
 use crate::connection::ConnId;
 use crate::core::files::Loaded;

@@ -370,7 +370,8 @@ impl Executor {
             // primary can answer instead.
             self.end_forwarded_clients();
             if self.core.settings.mode.is_durable_server() {
-                // `CLIENT UNPAUSE` is forwarded to the new primary, and could not end it here.
+                // End the client pause, because `CLIENT UNPAUSE` is now forwarded to the new
+                // primary and could not end it on this node.
                 self.end_pause_of_clients();
             }
             self.core.shard.leadership.on_lead_lost();

@@ -281,7 +281,7 @@ fn no_command_reaches_a_database_that_its_user_may_not_access() {
     }
 }
 
-/// Otherwise they would keep receiving messages that they may no longer read.
+/// Otherwise the subscribers would keep receiving messages that they may no longer read.
 #[test]
 fn subscribers_are_closed_when_they_lose_channel_access() {
     for (subscribe, stays) in [

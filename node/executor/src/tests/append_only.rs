@@ -130,7 +130,8 @@ fn node_exits_if_the_append_only_file_cannot_be_opened() {
     assert_eq!(t.ex.core.ending(), Ending::Done);
 }
 
-/// Otherwise the next startup would execute those commands twice.
+/// Commands that are loaded at run time are not appended to the file again. Otherwise the next
+/// startup would execute those commands twice.
 #[test]
 fn what_is_loaded_while_the_server_runs_is_not_logged_again() {
     let incr = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
@@ -199,7 +200,8 @@ fn clients_get_loading_while_a_long_script_from_the_file_runs() {
     assert_eq!(t.read(other), "$1\n3\n:4\n");
 }
 
-/// Otherwise the script's writes would be missing.
+/// Startup fails if a long-running script in the append-only file fails. Otherwise the script's
+/// writes would be missing.
 #[test]
 fn a_long_script_of_the_file_that_fails_stops_the_start() {
     let script = "for i = 1, 100000 do end redis.call('nosuchcommand')";
@@ -236,7 +238,8 @@ fn a_start_publishes_no_old_message() {
     assert_eq!(t.read(id), "$1\nv\n");
 }
 
-/// Otherwise a partial data set would overwrite the complete file.
+/// `DEBUG RELOAD` and `DEBUG LOADAOF` are rejected during a load. Otherwise a partial data set
+/// would overwrite the complete file.
 #[test]
 fn nothing_is_reloaded_while_a_file_is_loaded() {
     let (mut t, files, _) = node(&[("enable-debug-command", "yes")]);
@@ -489,7 +492,8 @@ fn rewrites_back_off_on_a_full_disk() {
     assert_eq!(t.ex.aof.failures(), 3);
 }
 
-/// Otherwise all clients would block until the earlier writes were synced.
+/// A rewrite is postponed until little data remains unsynced. Otherwise all clients would block
+/// until the earlier writes were synced.
 #[test]
 fn a_rewrite_begins_when_little_is_left_to_be_synced() {
     let (mut t, ..) = node(&[("auto-aof-rewrite-min-size", "1")]);
@@ -721,7 +725,7 @@ fn setslot_is_not_written_to_the_append_only_file() {
     }
 }
 
-/// Otherwise subscribers would receive them again at the next startup.
+/// Otherwise subscribers would receive the messages again at the next startup.
 #[test]
 fn publish_is_not_written_to_the_append_only_file() {
     for is_replica in [false, true] {

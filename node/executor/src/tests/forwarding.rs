@@ -297,7 +297,8 @@ fn a_transaction_is_kept_until_it_is_whole() {
     assert_eq!(server.ask(a, "SELECT 0\nGET k\n"), "+OK\n$1\n2\n");
 }
 
-/// Otherwise the clients would split into two alternating groups, each needing its own log entry.
+/// Forwarded clients that were answered together are batched into the next log entry too. Otherwise
+/// the clients would split into two alternating groups, each needing its own log entry.
 #[test]
 fn the_primary_waits_for_clients_of_other_nodes_that_it_has_answered_together() {
     let mut server = Server::new();
@@ -589,7 +590,8 @@ fn forwarding_a_blocked_command_keeps_its_deadline() {
     assert_eq!(server.read(a), "*-1\n");
 }
 
-/// It is unknown whether an element was popped, and an error reply might terminate a worker.
+/// A client that is blocked on a primary that dies is disconnected. It is unknown whether an
+/// element was popped, and an error reply might terminate a worker.
 #[test]
 fn client_blocked_at_a_dead_primary_is_closed() {
     let mut server = Server::new();

@@ -145,7 +145,7 @@ enum News {
     Nothing,
     /// The control thread has received it.
     Comes(Leadership),
-    /// It was sent to the executor, which replies whether its state must be rebuilt.
+    /// The change was sent to the executor, which replies whether its state must be rebuilt.
     Told(Receiver<bool>),
     Rebuild,
 }

@@ -167,7 +167,8 @@ fn large_write_is_executed_once_its_arguments_are_logged() {
     assert!(effects.len() > 9 << 20 && repeated < 100, "{repeated}");
 }
 
-/// While a unit is open, the log cannot be compacted past its first part.
+/// A large write must complete even if smaller ones keep arriving, because the log cannot be
+/// compacted past the first part of an unfinished write.
 #[test]
 fn a_long_write_ends_though_shorter_ones_keep_coming() {
     let mut t = gated();
@@ -332,8 +333,8 @@ fn quorum_timeout_fails_a_large_write_without_executing_it() {
     assert_eq!(strlen(&mut t, b, "k"), ":0\n");
 }
 
-/// Otherwise its arguments would be logged repeatedly, for as long as other clients write faster
-/// than the quorum commits.
+/// Otherwise the write's arguments would be logged repeatedly, for as long as other clients write
+/// faster than the quorum commits.
 #[test]
 fn logged_large_write_is_exempt_from_backpressure() {
     let mut t = gated();

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-/// From the bottom to the top.
+/// The layers, from the bottom to the top.
 const LAYERS: [&str; 8] = [
     "copies", "health", "path", "moves", "sources", "ending", "commands", "turn",
 ];

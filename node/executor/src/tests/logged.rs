@@ -409,8 +409,8 @@ fn slot_imports_and_following_exclude_each_other() {
     assert!(t.ex.slot_change_refusal(&assign).is_some());
 }
 
-/// Otherwise every later step of the migration would succeed, and the shard would then refuse all
-/// clients.
+/// A shard without slots rejects `REPLICAOF`. Otherwise every later step of the migration would
+/// succeed, and the shard would then refuse all clients.
 #[test]
 fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     let mut t = leader_with_slots(None);
@@ -555,8 +555,8 @@ fn promotion_after_failed_commands_requires_force() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// Keys in that database would be unreachable here, and the shard's replicas would not receive
-/// them.
+/// Replication stops if the primary uses a database that the shard lacks. Keys in that database
+/// would be unreachable here, and the shard's replicas would not receive them.
 #[test]
 fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
     let command = |line: &str| {
@@ -685,7 +685,8 @@ fn a_leader_that_was_removed_follows_nobody() {
     }
 }
 
-/// Otherwise the replica would serve stale data forever.
+/// A leader that is removed from its shard disconnects its external replicas, which would otherwise
+/// serve stale data forever.
 #[test]
 fn nobody_follows_a_leader_that_was_removed() {
     let mut t = leader(Level::NEWEST);
@@ -729,7 +730,8 @@ fn a_shard_follows_no_server_without_a_name() {
     assert_eq!(t.ex.followed(), Some(("primary".into(), 6379)));
 }
 
-/// Two servers that replicate from each other would exchange the same commands forever.
+/// A shard that replicates from an external primary accepts no replicas. Two servers that replicate
+/// from each other would exchange the same commands forever.
 #[test]
 fn nobody_follows_a_shard_that_follows() {
     let mut t = leader(Level::NEWEST);

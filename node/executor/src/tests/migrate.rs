@@ -199,7 +199,8 @@ fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
     assert_eq!(t.read(a), "+NOKEY\n");
 }
 
-/// Those changes could no longer be logged, and this node would have to rebuild its entire state.
+/// Imports and deletions by `MIGRATE` do not proceed during a leadership transfer. Those changes
+/// could no longer be logged, and this node would have to rebuild its entire state.
 #[test]
 fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
     let mut t = Test::new(true);

@@ -425,8 +425,8 @@ fn partial_import_command_counts_as_progress() {
     assert!(!is_heard(), "nothing has come");
 }
 
-/// Otherwise no import could succeed with `timeout 1`, since a source is sometimes silent for that
-/// long.
+/// The idle timeout does not apply to migration links. Otherwise no import could succeed with
+/// `timeout 1`, since a source is sometimes silent for that long.
 #[test]
 fn a_link_is_no_idle_client() {
     let mut t = Test::with(true, &[("timeout", "1")]);
@@ -439,7 +439,8 @@ fn a_link_is_no_idle_client() {
     assert_eq!(t.ex.core.conns[idle].close, crate::connection::Close::Now);
 }
 
-/// Otherwise client writes would queue behind everything that the source has sent.
+/// A migration link is throttled while much of its data is uncommitted. Otherwise client writes
+/// would queue behind everything that the source has sent.
 #[test]
 fn a_link_waits_while_much_of_its_data_is_not_committed() {
     let mut t = Test::new(true);
@@ -751,7 +752,8 @@ fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     assert!(export_held_step(&mut t.ex.core, id).is_none());
 }
 
-/// Otherwise clients would be blocked for the whole deletion.
+/// A slot with many keys is deleted incrementally. Otherwise clients would be blocked for the whole
+/// deletion.
 #[test]
 fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
     let mut t = leader_with_an_open_slot();
@@ -894,7 +896,7 @@ fn asking_is_about_the_next_command() {
     assert!(!t.ex.core.conns[client].options.asking());
 }
 
-/// Otherwise its slots or keys would be lost.
+/// Otherwise the shard's slots or keys would be lost.
 #[test]
 fn shard_with_slots_or_keys_cannot_be_dissolved() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -908,7 +910,8 @@ fn shard_with_slots_or_keys_cannot_be_dissolved() {
     assert_eq!(t.ex.end_shard(true), Ok(()));
 }
 
-/// They may be the only copies.
+/// A flush must not delete keys that are held for a slot's new owner, because they may be the only
+/// copies.
 #[test]
 fn keys_that_are_kept_for_the_owner_of_their_slot_are_not_flushed() {
     for is_aside in [false, true] {

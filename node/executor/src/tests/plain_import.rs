@@ -319,7 +319,8 @@ fn a_migrate_deletes_nothing_once_the_process_ends() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// They would be indistinguishable from the job's keys, which are deleted if it fails.
+/// An import is refused if its slots already have keys on this node. Those would be
+/// indistinguishable from the job's keys, which are deleted if the job fails.
 #[test]
 fn keys_that_are_here_already_are_not_mixed_with_others() {
     let (mut t, _, _) = importing();

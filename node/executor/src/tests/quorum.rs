@@ -188,8 +188,9 @@ fn a_former_leader_does_not_show_its_last_functions() {
     }
 }
 
-/// Otherwise subscribers could learn of a write that is later lost, such as the increment of a
-/// message counter.
+/// Messages published by a script or transaction that writes are held until it commits. Otherwise
+/// subscribers could learn of a write that is later lost, such as the increment of a message
+/// counter.
 #[test]
 fn messages_of_a_unit_wait_for_its_commit() {
     let mut t = Test::new(true);
@@ -261,7 +262,8 @@ fn client_reply_on_reports_the_outcome_of_silent_writes() {
     }
 }
 
-/// Output that it sends to the current client would split that client's reply.
+/// A parked command is never resumed in the middle of another command. Output that it sends to the
+/// current client would split that client's reply.
 #[test]
 fn a_command_that_has_waited_is_not_executed_within_another() {
     let mut t = Test::new(true);

@@ -272,7 +272,8 @@ fn many_wait_commands_are_answered_incrementally() {
     assert!(clients.iter().all(|id| t.read(*id) == ":1\n"));
 }
 
-/// They would wait forever, or for offsets of another replication history.
+/// Otherwise clients in `WAIT` would block forever, or wait for offsets of another replication
+/// history.
 #[test]
 fn wait_is_unblocked_when_the_node_becomes_a_replica() {
     for is_clustered in ["no", "yes"] {
@@ -514,7 +515,8 @@ fn replica_exits_on_a_propagation_error_if_configured() {
     }
 }
 
-/// Its files are already closed, so anything acknowledged now would be lost on exit.
+/// A replica that is shutting down accepts no more data from its primary. Its files are already
+/// closed, so anything acknowledged now would be lost on exit.
 #[test]
 fn a_replica_that_ends_takes_nothing_more() {
     let mut t = Test::new(false);
@@ -845,6 +847,7 @@ fn a_replica_that_takes_writes_needs_no_replicas() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
+/// A key loaded from the primary's RDB file must not be treated as written by a local client.
 /// Otherwise the key would be expired by this node's clock, and the primary's next command on it
 /// would find nothing.
 #[test]

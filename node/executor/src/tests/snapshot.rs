@@ -101,8 +101,9 @@ impl RdbOut for Nowhere {
     }
 }
 
-/// Otherwise, after a primary restarts, the last replica would wait for a separate transfer to each
-/// of the others.
+/// Replicas that connect within seconds of each other share one large RDB transfer. Otherwise,
+/// after a primary restarts, the last replica would wait for a separate transfer to each of the
+/// others.
 #[test]
 fn replicas_that_come_within_seconds_share_a_long_file() {
     for (gib, is_shared) in [(0, false), (4, true)] {
@@ -420,8 +421,8 @@ fn on_slow_disk(keys: u32) -> (Test, Arc<AtomicU64>) {
     (t, used_memory)
 }
 
-/// Otherwise the overwritten values would accumulate in memory. The stall must also be reported to
-/// other nodes.
+/// Both `BGSAVE` and `BGREWRITEAOF` throttle clients when the disk is slow. Otherwise the
+/// overwritten values would accumulate in memory. The stall must also be reported to other nodes.
 #[test]
 fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
     for command in ["BGSAVE\n", "BGREWRITEAOF\n"] {
@@ -551,7 +552,8 @@ fn a_script_can_be_ended_while_the_disk_is_slow() {
     assert!(!t.ex.takes_input());
 }
 
-/// They would be blocked until the save completed, because the primary keeps writing.
+/// A slow disk does not throttle a replica's clients. They would be blocked until the save
+/// completed, because the primary keeps writing.
 #[test]
 fn clients_of_a_replica_do_not_wait_for_its_disk() {
     let (mut t, _) = with_much_on_slow_disk();

@@ -370,7 +370,8 @@ fn readers_in_a_group_hear_of_the_end_of_their_stream() {
     }
 }
 
-/// Blocking there would block all other clients.
+/// Commands never block inside a transaction or a script, because that would block all other
+/// clients.
 #[test]
 fn nothing_waits_within_a_transaction_or_a_script() {
     let mut t = Test::new(false);

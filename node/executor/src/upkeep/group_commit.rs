@@ -28,8 +28,8 @@ pub(crate) struct Gathering {
 }
 
 impl Gathering {
-    /// Records a commit that released `answered` of the `waited` clients. `has_forwarded_clients` means that
-    /// several of them are forwarded clients.
+    /// Records a commit that released `answered` of the `waited` clients. `has_forwarded_clients`
+    /// means that several of them are forwarded clients.
     pub fn on_commit(
         &mut self,
         waited: usize,

@@ -1,6 +1,8 @@
-//! Links to other nodes, which carry clients' commands ([`holdfast_control::forwarding`]). Their sockets belong to
-//! the executor's thread, as clients' do. So what a turn has for another node leaves with its end,
-//! all at once, and no other thread is woken up for it.
+//! Links that forward client commands to other nodes ([`holdfast_control::forwarding`]).
+//!
+//! Like client sockets, their sockets belong to the executor's thread. All output of a turn for
+//! another node is therefore sent in one batch at the end of the turn, without waking another
+//! thread.
 
 use holdfast_control::forwarding::{Ends, Made};
 use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};

@@ -286,7 +286,8 @@ fn non_empty_shard_refuses_replicaof() {
     assert_eq!(cluster.client(leader).ask("GET own"), "1");
 }
 
-/// Otherwise every migration step would succeed, and the shard would then reject all clients.
+/// A shard can replicate from an external primary only once it has slots. Otherwise every migration
+/// step would succeed, and the shard would then reject all clients.
 #[test]
 fn a_shard_without_slots_follows_once_it_has_some() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -304,7 +305,8 @@ fn a_shard_without_slots_follows_once_it_has_some() {
     cluster.wait("the shard to follow", |_| client.run(&line).is_ok());
 }
 
-/// Keys in those databases would be unreachable, and would not be sent to the shard's own replicas.
+/// A shard does not replicate from a primary that uses databases which the shard lacks. Keys in
+/// those databases would be unreachable, and would not be sent to the shard's own replicas.
 #[test]
 fn a_shard_follows_no_primary_that_uses_databases_which_it_lacks() {
     let (mut cluster, _) = Cluster::one_durable_shard();

@@ -284,8 +284,8 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
     }
 }
 
-/// Running them all in one turn (event loop iteration) would stall the node and cost a primary its
-/// leadership.
+/// Running all the slow commands in one turn (event loop iteration) would stall the node and cost a
+/// primary its leadership.
 #[test]
 fn many_clients_with_slow_commands_are_served_in_several_turns() {
     for threads in ["io-threads 1", "io-threads 3"] {

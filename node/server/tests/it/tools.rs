@@ -47,8 +47,8 @@ pub fn redis(what: &str) -> Option<PathBuf> {
     None
 }
 
-/// Runs a command to completion, killing it after `time_limit`. Returns whether it succeeded, and its
-/// combined stdout and stderr.
+/// Runs a command to completion, killing it after `time_limit`. Returns whether it succeeded, and
+/// its combined stdout and stderr.
 pub fn run(command: &mut Command, time_limit: Duration) -> (bool, String) {
     let output = tempfile::tempfile().expect("a temporary file");
     let mut child = command

@@ -14,7 +14,7 @@ pub struct Save {
     pub bytes_before: u64,
     /// Peak memory of the server and its child processes during the save.
     pub bytes_peak: u64,
-    /// Sorted.
+    /// Write latencies during the save, sorted.
     latencies_us: Vec<u64>,
 }
 

@@ -1,8 +1,8 @@
 //! Command-line conventions that all `holdfast` commands share, built on [`clap`].
 //!
 //! An option takes its value as `--name value` or `--name=value`, and the value may start with a
-//! hyphen. If an option is repeated, the last value counts. The exit code is 0 after `--help`, 2 for
-//! an invalid command line, and 1 for a command that fails.
+//! hyphen. If an option is repeated, the last value counts. The exit code is 0 after `--help`, 2
+//! for an invalid command line, and 1 for a command that fails.
 
 #![forbid(unsafe_code)]
 

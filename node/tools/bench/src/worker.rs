@@ -59,8 +59,8 @@ pub(crate) struct Shared {
 }
 
 struct Client {
-    /// Connection indices by node index, or [`NO_CONNECTION`] if the client has no connection to that
-    /// node yet.
+    /// Connection indices by node index, or [`NO_CONNECTION`] if the client has no connection to
+    /// that node yet.
     connections: Vec<u32>,
     /// The number of commands in flight.
     due: u32,

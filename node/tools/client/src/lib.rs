@@ -1,8 +1,8 @@
 //! A blocking RESP client for Holdfast's tools and tests. It also works with Valkey and Redis.
 //!
 //! A [`Target`] names a server and its credentials, and opens a [`Connection`] over TCP, TLS or a
-//! Unix socket. Every wait has a timeout. [`Info`], [`NodeLine`] and [`cluster::Topology`] parse the
-//! replies that describe a server.
+//! Unix socket. Every wait has a timeout. [`Info`], [`NodeLine`] and [`cluster::Topology`] parse
+//! the replies that describe a server.
 //!
 //! The client never reconnects, retries or follows a redirection: only the caller knows whether a
 //! command is safe to send again.

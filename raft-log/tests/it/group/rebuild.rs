@@ -124,8 +124,8 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
     });
 }
 
-/// The excluded members' leader cannot reach the rebuilt shard, and would keep serving as long as
-/// its follower acknowledged it.
+/// A member that a rebuild excluded must stop following its old leader. That leader cannot reach
+/// the rebuilt shard, and would keep serving as long as a follower acknowledged it.
 #[test]
 fn excluded_member_follows_no_leader() {
     run(async {

@@ -119,7 +119,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a script that calls `CLUSTER INFO` at that moment would deadlock.
+    /// The migration task must start even while a script is waiting for the control loop. Otherwise
+    /// a script that calls `CLUSTER INFO` at that moment would deadlock.
     #[tokio::test]
     async fn the_task_starts_while_a_script_waits_for_the_loop() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);

@@ -258,7 +258,8 @@ fn options<'a>(
     Ok(o)
 }
 
-/// Rejects options that conflict or are missing. `search`: the command is `GEOSEARCH` or `GEOSEARCHSTORE`.
+/// Rejects options that conflict or are missing. `search`: the command is `GEOSEARCH` or
+/// `GEOSEARCHSTORE`.
 fn check_options(
     call: &Call<'_>,
     o: &Options<'_>,

@@ -719,7 +719,7 @@ fn slots() {
     while node.engine.free_step(3) {}
 }
 
-/// This is the `avg_ttl` of `INFO keyspace`.
+/// Tests the `avg_ttl` field of `INFO keyspace`.
 #[test]
 fn the_average_time_to_live_is_known() {
     for cluster in [false, true] {

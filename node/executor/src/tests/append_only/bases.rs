@@ -78,7 +78,8 @@ fn writes_are_refused_once_a_required_base_has_failed() {
     assert_eq!(t.read(other), "$-1\n+OK\n");
 }
 
-/// Otherwise a replica with less data would take over if the primary were lost.
+/// A replica remains eligible for election while its append-only file has no base. Otherwise a
+/// replica with less data would take over if the primary were lost.
 #[test]
 fn a_replica_without_a_base_counts_for_elections() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);

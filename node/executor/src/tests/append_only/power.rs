@@ -54,8 +54,8 @@ fn data_of_a_failed_sync_is_written_again() {
     }
 }
 
-/// Otherwise a power failure would restore the old manifest, which omits the file with the newer
-/// writes.
+/// Startup makes the manifest that it reads durable. Otherwise a power failure would restore the
+/// old manifest, which omits the file with the newer writes.
 #[test]
 fn the_manifest_that_a_start_reads_is_on_the_disk() {
     let (_, files, dir) = node(&[]);

@@ -81,8 +81,8 @@ fn half_closed_client_is_still_served() {
     assert!(t.ex.is_over(id));
 }
 
-/// Otherwise the clients would split into two alternating groups, one writing while the other waits
-/// for a sync.
+/// Clients whose replies were released by one sync also share the next sync. Otherwise the clients
+/// would split into two alternating groups, one writing while the other waits for a sync.
 #[test]
 fn clients_that_one_sync_has_answered_share_the_next_one() {
     let (mut t, disk) = node_on_slow_disk();

@@ -77,7 +77,8 @@ fn empty_data_after_a_failed_sync_is_not_saved() {
     assert_eq!(files.get(&path).expect("a file"), b"k");
 }
 
-/// Otherwise failing saves could go unnoticed for months.
+/// Writes are rejected if a save cannot even start. Otherwise failing saves could go unnoticed for
+/// months.
 #[test]
 fn writes_are_refused_once_no_save_can_begin() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -91,7 +92,8 @@ fn writes_are_refused_once_no_save_can_begin() {
     assert!(refused.starts_with("-MISCONF "), "{refused}");
 }
 
-/// Otherwise a restore would bring back writes that were reported to clients as failed.
+/// A durable shard completes an RDB file only after all writes in it are committed. Otherwise a
+/// restore would bring back writes that were reported to clients as failed.
 #[test]
 fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
     let mut t = Test::new(true);

@@ -1,6 +1,6 @@
-//! `holdfast form`: makes one cluster of nodes that run.
+//! `holdfast form`: joins running nodes into one cluster.
 //!
-//! [`formation`] does the work, also for `holdfast local-cluster`.
+//! The implementation is in [`formation`], which `holdfast local-cluster` also uses.
 
 mod options;
 

@@ -370,7 +370,7 @@ impl LocalCluster {
         place.started = Instant::now();
         place.restart_at = None;
         place.told = false;
-        // Check before `process::start`, which writes the configuration file.
+        // Check before `node::start`, which writes the configuration file.
         place.blank = self.formed && !place.plan.config_file().exists();
         place.process =
             Some(node::start(&self.shape, &place.plan).map_err(|e| Failure::Said(e.to_string()))?);

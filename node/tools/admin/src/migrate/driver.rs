@@ -1,4 +1,4 @@
-//! The main loop: observes both servers, has [`step`] decide, and carries that step out.
+//! The main loop: queries both servers, lets [`step`] choose the next step, and executes it.
 
 use super::dialog::{Choice, describe, explain};
 use super::step::{self, Obstacle, Step, Wait};
@@ -53,7 +53,7 @@ impl State {
     }
 }
 
-/// Whether the loop goes on after a step.
+/// Whether the main loop continues after a step.
 #[derive(PartialEq, Eq)]
 enum Flow {
     Continue,

@@ -1,76 +1,81 @@
 //! `holdfast migrate`: moves a running Redis or Valkey server's data and clients to Holdfast.
 //!
-//! Everything is done with commands that an operator could give. Nothing is remembered between two
-//! runs: [`step::next`] decides from what both servers say.
+//! The tool uses only commands that an operator could send. It keeps no state between runs:
+//! [`step::next`] derives the next step from the state that both servers report.
 //!
-//! The servers are called `from`, where clients write now, and `to`. On the way back (`--back`)
-//! they change places.
+//! `from` is the server that clients currently write to, and `to` is the destination. A rollback
+//! (`--back`) swaps the two.
 //!
-//! # What each failure leaves
-//! Clients have one server that takes their writes, whatever fails. The same command goes on from
-//! there. If a step fails, or this program ends in it:
+//! # Failure handling
+//! After any failure, one server accepts the clients' writes, and running the same command again
+//! resumes the migration. These are the steps, each with the state that remains if it fails or the
+//! tool exits during it:
 //!
-//! 1. **`to` copies `from`.** Clients write to `from`. `to` goes on copying and takes no writes.
-//! 2. **Writes wait at `from`** (`CLIENT PAUSE`). The pause ends by itself after [`switch::PAUSE`].
-//!    Clients go on with `from`.
-//! 3. **`to` gets the last writes, and both are compared.** The same. This program lets writes go
-//!    on at once if it is still there.
-//! 4. **`to` takes writes** (`REPLICAOF NO ONE`). No client knows it yet, so clients go on with
-//!    `from`. The next run sees whether `from` has changed since. If so, `to` gets a new copy. If
-//!    not, the switch is completed.
-//! 5. **`from` becomes a replica of `to`.** If it did not, the same. If `from` has died, `to` has
-//!    all of its writes.
-//! 6. **Writes go on at `from`.** They are refused there (`READONLY`), at the latest after
-//!    [`switch::PAUSE`]. `to` takes them.
-//! 7. **`from` copies `to`.** Clients write to `to`. Going back has to wait until `from` is
-//!    linked.
+//! 1. **`to` replicates from `from`.** Clients write to `from`. `to` keeps replicating and rejects
+//!    writes.
+//! 2. **Writes are paused at `from`** (`CLIENT PAUSE`). The pause expires after [`switch::PAUSE`],
+//!    and clients continue with `from`.
+//! 3. **`to` receives the last writes, and the servers are compared.** As in step 2. If the tool is
+//!    still running, it lifts the pause immediately.
+//! 4. **`to` is promoted** (`REPLICAOF NO ONE`). No client uses it yet, so clients continue with
+//!    `from`. The next run checks whether `from` has changed since. If so, `to` is synchronized
+//!    again. If not, the switch is completed.
+//! 5. **`from` becomes a replica of `to`.** If that failed, as in step 4. If `from` has died, `to`
+//!    has all of its writes.
+//! 6. **The pause at `from` is lifted.** `from` rejects writes (`READONLY`), at the latest after
+//!    [`switch::PAUSE`]. `to` accepts them.
+//! 7. **`from` replicates from `to`.** Clients write to `to`. A rollback must wait until the
+//!    replication link is up.
 //!
-//! Some failures need more than that:
+//! Some failures need additional handling:
 //!
-//! - **The pause runs out early**, because a server was slow. `from` is made a replica only if it
-//!   has executed nothing since `to` left its stream. The pause is renewed before that is looked
-//!   at.
-//! - **Somebody else has writes wait at `from`.** That pause is not ended, unless `from` has become
-//!   a replica.
-//! - **Ctrl-C** ends the program at once while writes do not wait. While they do, it is noted. The
-//!   switch is undone, or completed if `to` takes writes already.
-//! - **A question is answered late**, and somebody else has moved the clients by then. Both servers
-//!   are looked at again behind each answer.
-//! - **A reply that does not come** is no refusal: the server is asked what it is now. As long as
-//!   a command may still arrive at one server, the other one is told nothing that contradicts it.
-//! - **Two runs of this program** have clients switch at a time. Each would end the pause on which
-//!   the other one counts. So they say at `from` that they are about to, and whoever hears of
-//!   another one does not begin ([`clients::claim`]).
-//! - **This program is stopped**, or its machine suspended. The pause may be over by then. So
-//!   `from` is made a replica only if writes have not waited for long.
-//! - **A `PING` in the stream** of `from`, every 10 s, would count as a write. So `from` holds them
-//!   meanwhile. One that does not may send it between the last two looks. Then the switch is undone
-//!   and tried again, with a new copy.
-//! - **Sentinels watch `from`.** Some time after the switch they would have one of its replicas
-//!   take over, and `to` follow that one. So there is no switch before they are told to forget it.
-//! - **`to` crashes after the switch**, and starts with old data. `from` copies these, and the newer
-//!   ones are gone. So `to` needs an append-only file if `from` has one, and there is no switch
-//!   before that has all data. It is the user who has to start `to` with one: what is set while it
-//!   runs is forgotten.
-//! - **`to` restarts after the switch.** Its configuration file may say that it follows `from`:
-//!   Sentinels write that into a replica's file. So `to` has to write it anew. If its command line
-//!   says so, the user has to change that.
-//! - **`from` restarts after the switch.** It forgets that it is a replica, unless its
-//!   configuration says so. Clients that still use it could write there. So `--finish` should not
-//!   wait for long.
-//! - **Clients still use `from`** when it is to be detached, and would write there. Their
-//!   connections are closed, and `from` is detached only if nobody comes back.
-//! - **`from` is Redis 6.2.** It reads no file of Holdfast, and empties itself when it gets one.
-//!   So it can only go on where it was. The way back is lost if `to` crashes, or if the link is
-//!   down until `to` has forgotten what `from` lacks (`repl-backlog-size`).
-//! - **`from` is older than a command** that clients use after the switch. It cannot execute it,
-//!   and its copy is no longer whole. The way back compares both copies, and refuses if it sees a
-//!   difference, or if `from` says that it has refused commands.
+//! - **The pause expires early**, because a server was slow. `from` is made a replica only if it
+//!   has executed no write since `to` stopped replicating. The pause is renewed before that check.
+//! - **Another client has paused writes at `from`.** That pause is not lifted, unless `from` has
+//!   become a replica.
+//! - **Ctrl-C** exits immediately unless writes are paused. During the pause it is deferred until
+//!   the switch has been undone, or completed if `to` is already promoted.
+//! - **The user answers a prompt late**, and the clients have been moved in the meantime. Both
+//!   servers are queried again after each answer.
+//! - **A reply is lost.** This does not count as a refusal: the server is queried for its current
+//!   state. While a command may still be in flight to one server, no conflicting command is sent to
+//!   the other.
+//! - **Two runs attempt the switch concurrently.** Each would lift the pause that the other relies
+//!   on. A run therefore announces itself at `from` first, and does not start the switch if it
+//!   finds another run there ([`clients::claim`]).
+//! - **The tool is stopped**, or its machine is suspended, and the pause may expire meanwhile.
+//!   `from` is therefore made a replica only if the pause began recently enough.
+//! - **A `PING` in the replication stream** of `from`, sent every 10 s, would count as a write.
+//!   These pings are therefore suspended during the switch. If the server does not suspend them, a
+//!   ping may fall between the last two checks. The switch is then undone, and retried after a new
+//!   synchronization.
+//! - **Sentinels monitor `from`.** Some time after the switch they would promote one of its
+//!   replicas and make `to` replicate from it. The switch is refused until they stop monitoring
+//!   `from`.
+//! - **`to` crashes after the switch** and restarts with old data. `from` would replicate that
+//!   data, losing the newer writes. `to` therefore needs an append-only file if `from` has one, and
+//!   the switch waits until that file has all data. The user must enable it in the startup
+//!   configuration of `to`, because a setting changed at run time is lost on restart.
+//! - **`to` restarts after the switch.** Its configuration file may still make it a replica of
+//!   `from`, because Sentinels write that into a replica's file. `to` must therefore rewrite the
+//!   file. If the setting is on its command line, the user must remove it.
+//! - **`from` restarts after the switch.** It becomes a primary again unless its configuration
+//!   makes it a replica, and remaining clients could write to it. `--finish` should therefore be
+//!   run soon.
+//! - **Clients still use `from`** when it is to be detached, and would write to it. Their
+//!   connections are closed, and `from` is detached only if none reconnects.
+//! - **`from` is Redis 6.2.** It cannot read Holdfast's RDB files, and discards its data when it
+//!   receives one, so only a partial resync works. A rollback becomes impossible if `to` crashes,
+//!   or if the link is down for longer than the backlog of `to` covers (`repl-backlog-size`).
+//! - **`from` does not support a command** that clients use after the switch, so its data becomes
+//!   incomplete. A rollback compares both servers, and is refused if they differ or if `from`
+//!   reports rejected commands.
 //! - **The server that clients use restarts** during a run. It may have come back with older data,
 //!   so the run fails.
-//! - **`to` was tried out**: it had a copy, was told to take writes, and has executed some. If
-//!   `from` has executed none since, that looks as if clients had moved to `to`. All that was
-//!   deleted there would be deleted at `from` as well. So the user has to say whom clients use.
+//! - **`to` was used for a trial**: it was synchronized and promoted, and has executed writes. If
+//!   `from` has executed none since, this looks as if clients had moved to `to`, and keys deleted
+//!   in the trial would be deleted at `from` too. The user must therefore state which server the
+//!   clients use.
 
 mod clients;
 mod compare;

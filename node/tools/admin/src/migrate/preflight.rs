@@ -1,8 +1,9 @@
-//! Checks that keep a move from losing data to `maxmemory`, a restart, Sentinels, or a failing disk.
+//! Checks that keep a move from losing data to `maxmemory`, a restart, Sentinels, or a failing
+//! disk.
 //!
-//! A replica ignores `maxmemory`, which applies once the new server becomes the primary. So the limit
-//! is checked before the copy by an estimate, and again before the switch by the copy's actual size.
-//! [`super::eviction`] covers servers that evict.
+//! A replica ignores `maxmemory`, which applies once the new server becomes the primary. So the
+//! limit is checked before the copy by an estimate, and again before the switch by the copy's
+//! actual size. [`super::eviction`] covers servers that evict.
 
 use super::Move;
 use super::step::Step;
@@ -136,7 +137,7 @@ impl Move {
         fits.map_err(|reason| format!("{reason}. Clients still use {}", from.place))
     }
 
-    /// [`Move::check_nodes`], if `step` copies data or switches clients.
+    /// Calls [`Move::check_nodes`] if `step` copies data or switches clients.
     pub(super) fn preflight_nodes(
         &mut self,
         step: &Step,
@@ -146,9 +147,11 @@ impl Move {
         needed_bytes(step, from, to).map_or(Ok(()), |needed| self.check_nodes(from, to, needed))
     }
 
+    /// Checks that the server that clients use has not restarted during this run.
+    ///
     /// # Errors
-    /// `server` is the one that clients use, and has restarted during this run. Without a
-    /// replicated log it may have come back with older data, which both copies would agree on.
+    /// Fails if `server` is that server and has restarted. Without a replicated log it may have
+    /// come back with older data, which a comparison with its replica would not reveal.
     pub(super) fn check_not_restarted(&self, server: &Facts) -> Result<(), String> {
         match &self.serving {
             Some(before)

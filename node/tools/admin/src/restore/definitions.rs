@@ -95,7 +95,8 @@ impl Definitions {
         Ok(())
     }
 
-    /// Reports each definition whose name the server uses for a different one. Returns their number.
+    /// Reports each definition whose name the server uses for a different one. Returns their
+    /// number.
     fn find_conflicts(&mut self, to: &Destination, texts: &[Vec<u8>]) -> Result<u64, String> {
         let (mut sender, mut conflicts) = (Sender::new(to), 0);
         for text in texts {

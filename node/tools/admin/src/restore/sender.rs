@@ -359,10 +359,11 @@ impl<'a> Sender<'a> {
         self.call_for_search(db, conflict, texts)
     }
 
-    /// Whether the server has exactly this search definition, or why it does not tell.
+    /// Returns whether the server has exactly this search definition. The inner error is the
+    /// server's reason for rejecting the comparison.
     ///
     /// # Errors
-    /// Why nothing more can be restored, for the user.
+    /// Returns a message for the user if the restore cannot continue.
     pub fn has_for_search(&mut self, db: u16, text: &[u8]) -> Result<Result<bool, String>, String> {
         let equal = self.call_for_search(db, "COMPARE", &[text.to_vec()])?;
         Ok(equal.map(|count| count == 1))

@@ -155,7 +155,8 @@ impl Table {
         if index < self.groups {
             let group = self.group(index);
             if slot < group.len {
-                // SAFETY: the first `len` references of a group are entries of this table, which is borrowed.
+                // SAFETY: the first `len` references of a group are entries of this table, which is
+                // borrowed.
                 unsafe { (*group.entries().add(slot)).prefetch_value() };
             }
         }

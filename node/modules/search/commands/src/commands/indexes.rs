@@ -256,8 +256,9 @@ fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     ok(call)
 }
 
-/// What `holdfast restore` sends. Replies with the number of definitions that it has kept as they were.
-/// `COMPARE` changes nothing, and replies with the number of definitions that are identical here.
+/// Installs the definitions that `holdfast restore` sends. Replies with the number of existing
+/// definitions that were kept unchanged. With `COMPARE`, changes nothing and replies with the
+/// number of definitions that are identical on this node.
 fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (replaces, texts) = (call.arg_is(2, "REPLACE"), call.argv.get(3..));
     let compares = call.arg_is(2, "COMPARE");

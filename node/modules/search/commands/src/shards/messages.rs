@@ -44,8 +44,9 @@ fn read_keys(from: &mut Reader<'_>) -> Result<SlotKeys> {
 pub(super) struct Note {
     pub task: Task,
     pub needs_primary: bool,
-    /// If non-empty, the shard responds only for these incoming slots, and excludes the listed
-    /// keys, which the slots' owners have already covered.
+    /// Slots that are being migrated to this shard key by key. If non-empty, the shard responds
+    /// only for these slots, and skips the listed keys because the source shards have already
+    /// answered for them.
     pub arriving: Vec<SlotKeys>,
 }
 

@@ -141,8 +141,8 @@ impl Linked {
         self.places.set(doc, &places);
     }
 
-    /// Returns the sorted ids of the documents that own the `found` nodes, plus the `unindexable` that
-    /// `accept` allows.
+    /// Returns the sorted ids of the documents that own the `found` nodes, plus the `unindexable`
+    /// that `accept` allows.
     fn docs_of(&self, found: &[(u32, f32)], mut accept: impl FnMut(u32) -> bool) -> Vec<u32> {
         let owners = found.iter().map(|(place, _)| *self.owners.at(*place));
         let unindexable = self.unindexable.iter().copied().filter(|doc| accept(*doc));

@@ -1,7 +1,7 @@
 //! Measures the headline figures of Holdfast, Valkey and Redis in one run.
 //!
-//! `.ci/bench` builds and runs this program. It prints Markdown tables on standard output and writes
-//! one SVG chart per table to `target/bench`. It measures the `holdfast-server` in its own
+//! `.ci/bench` builds and runs this program. It prints Markdown tables on standard output and
+//! writes one SVG chart per table to `target/bench`. It measures the `holdfast-server` in its own
 //! directory, and the programs that `HOLDFAST_VALKEY` and `HOLDFAST_REDIS` name.
 //!
 //! | variable | default | meaning |

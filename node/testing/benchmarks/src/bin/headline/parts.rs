@@ -1,4 +1,5 @@
-//! The measurements. The servers take turns, so that changes in the machine's speed affect all alike.
+//! The measurements. The servers take turns, so that changes in the machine's speed affect all
+//! alike.
 
 use std::time::Duration;
 
