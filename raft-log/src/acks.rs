@@ -398,7 +398,8 @@ mod tests {
         assert!(is_silent().await);
     }
 
-    /// Otherwise a leader whose appends are all dropped would stay leader indefinitely.
+    /// Checks that padding continues until a large message is acknowledged. Otherwise a leader
+    /// whose appends are all dropped would stay leader indefinitely.
     #[test]
     fn padding_continues_until_a_large_message_is_acknowledged() {
         let (acks, member) = (Acks::default(), MemberId([2; 20]));

@@ -105,11 +105,11 @@ impl Mark {
 /// The evidence that a member presents with its incarnation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shown<'a> {
-    /// The nonces of its recent incarnations, ending with the current one.
+    /// The nonces of the member's recent incarnations, ending with the current one.
     pub past: &'a [u64],
-    /// Its log position when this incarnation started. `None` if it runs an older version.
+    /// The member's log position when this incarnation started. `None` if it runs an older version.
     pub started: Option<Mark>,
-    /// Its current log position.
+    /// The member's current log position.
     pub held: Option<Mark>,
 }
 

@@ -663,8 +663,9 @@ mod tests {
         assert!(!it.state().takes_data(), "nothing has come for a minute");
     }
 
-    /// Otherwise the source would pause writes while much data still waits for a slow quorum here,
-    /// and the pause would time out before it is all committed.
+    /// Checks that the target acknowledges only committed data. Otherwise the source would pause
+    /// writes while much data still waits for a slow quorum here, and the pause would time out
+    /// before it is all committed.
     #[test]
     fn data_that_is_not_committed_is_not_acknowledged() {
         let sent = |it: &mut TargetJob| -> Vec<LinkMessage> {

@@ -22,7 +22,7 @@ pub(crate) struct ReplicaHistory {
     had_replicas: bool,
     /// Under `durability async`: whether the node had slots on the last tick.
     pub had_slots: bool,
-    /// Since when the node has been a primary without a working replica.
+    /// The time since which the node has been a primary without a working replica.
     orphaned_since: Option<u64>,
 }
 

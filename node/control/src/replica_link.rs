@@ -892,7 +892,8 @@ mod tests {
         }
     }
 
-    /// Otherwise `WAIT` would block until the next periodic acknowledgement, up to a second later.
+    /// Checks that the replica answers repeated requests for an acknowledgement. Otherwise `WAIT`
+    /// would block until the next periodic acknowledgement, up to a second later.
     #[test]
     fn repeated_ack_requests_are_answered() {
         let mut asked = PendingAcks::default();

@@ -360,7 +360,8 @@ mod tests {
         assert!(out.retry() && !out.is_congested());
     }
 
-    /// Otherwise a command could be executed before an earlier one.
+    /// Checks that messages keep their order when the queue is full. Otherwise a command could be
+    /// executed before an earlier one.
     #[test]
     fn messages_keep_their_order_when_the_queue_is_full() {
         let (mut out, mut inbox) = control_queue();

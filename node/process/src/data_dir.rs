@@ -77,8 +77,8 @@ pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Both nodes would have the same identity, and the one without the matching log would advise
-    /// removing the file.
+    /// Checks that two nodes cannot share a `nodes.conf`. They would have the same identity, and
+    /// the one without the matching log would advise removing the file.
     #[test]
     fn two_nodes_do_not_share_a_nodes_conf() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -182,8 +182,8 @@ fn a_new_leadership_with_something_pending_serves_only_after_a_rebuild() {
     assert_eq!(replica.serving(), None);
 }
 
-/// Otherwise the node would execute writes that are never logged, and answer no reads until the
-/// next write.
+/// Checks that a stale leadership notification is ignored. Otherwise the node would execute writes
+/// that are never logged, and answer no reads until the next write.
 #[test]
 fn stale_leadership_notification_is_ignored() {
     for term in [1, 2] {
@@ -775,8 +775,8 @@ fn ids_are_not_reused_after_replacing_a_replica() {
     );
 }
 
-/// Otherwise the old leader would keep serving, and apply the new leader's writes on top of its own
-/// uncommitted ones.
+/// Checks that a leader detects entries written by a later leader. Otherwise the old leader would
+/// keep serving, and apply the new leader's writes on top of its own uncommitted ones.
 #[test]
 fn leader_detects_entries_of_a_later_leader() {
     let (mut replica, _) = leading();

@@ -588,8 +588,8 @@ mod tests {
         assert_eq!(assemble(&pieces, parts(&text, 33)).unwrap(), expected);
     }
 
-    /// Otherwise the remaining arguments would all be logged again in one entry, delaying other
-    /// writes.
+    /// Checks that arguments that follow omitted ones are still logged by reference. Otherwise the
+    /// remaining arguments would all be logged again in one entry, delaying other writes.
     #[test]
     fn arguments_after_omitted_ones_are_referenced() {
         let set = |n: u8| {

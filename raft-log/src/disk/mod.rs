@@ -321,7 +321,8 @@ mod tests {
         disk
     }
 
-    /// This can happen when one sender abandons a snapshot transfer and another starts a new one.
+    /// Checks that concurrent replacements of a file do not mix their contents. They can overlap
+    /// when one sender abandons a snapshot transfer and another starts a new one.
     #[tokio::test]
     async fn concurrent_replacements_do_not_mix() {
         let (disk, path) = (new_disk().await, Path::new(PATH));

@@ -221,8 +221,9 @@ mod tests {
         }
     }
 
-    /// Otherwise, on a volume that forbids `chmod`, the manifest of an append-only file could not
-    /// be replaced, and the file would grow without bound.
+    /// Checks that `chmod` is skipped when the permissions already match. Otherwise, on a volume
+    /// that forbids `chmod`, the manifest of an append-only file could not be replaced, and the
+    /// file would grow without bound.
     #[cfg(target_os = "linux")]
     #[test]
     fn chmod_is_skipped_when_permissions_match() {

@@ -465,7 +465,8 @@ mod tests {
         assert!(dir.path().join("raft").is_dir());
     }
 
-    /// Otherwise a node without a log could not start in a directory shared with a VM host.
+    /// Checks that only nodes with a log require support for syncing directories. Otherwise a node
+    /// without a log could not start in a directory shared with a VM host.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn only_logs_need_a_file_system_that_syncs_directories() {
@@ -555,7 +556,8 @@ mod tests {
         assert_eq!(taken, Some(io::ErrorKind::AlreadyExists));
     }
 
-    /// Otherwise a brief spike in client connections would stop the log permanently.
+    /// Checks that running out of file descriptors is retried like a full disk. Otherwise a brief
+    /// spike in client connections would stop the log permanently.
     #[cfg(target_os = "linux")]
     #[test]
     fn descriptor_exhaustion_is_retried_like_a_full_disk() {

@@ -79,7 +79,8 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise the final sync would be slow and would stall other writers on the disk.
+    /// Checks that a growing file is written back incrementally. Otherwise the final sync would be
+    /// slow and would stall other writers on the disk.
     #[test]
     fn growing_file_is_written_back_incrementally() {
         let mut file = tempfile::tempfile().expect("a file");

@@ -486,8 +486,8 @@ fn record_forged_in_a_payload_is_ignored_by_recovery() {
     });
 }
 
-/// Like the previous test, but the client knows the record format and the entry's approximate
-/// offset.
+/// Checks that the salt defeats records forged by a client that knows the record format and the
+/// entry's approximate offset.
 #[test]
 fn salt_defeats_records_forged_with_a_plausible_offset() {
     for salted in [false, true] {
@@ -651,7 +651,8 @@ fn log_without_its_identity_file_is_left_untouched() {
     }
 }
 
-/// Otherwise the node would choose a new identity at each start, and its shard would lose a member.
+/// Checks that the log's owner is read from the identity file. Otherwise the node would choose a
+/// new identity at each start, and its shard would lose a member.
 #[test]
 fn owner_is_read_from_the_identity_file() {
     run(async {

@@ -215,7 +215,8 @@ fn call_with(mut client: RaftServiceClient<Channel>, chunks: Chunks) -> Call {
 mod tests {
     use super::*;
 
-    /// Otherwise a member would receive one snapshot after another and never catch up.
+    /// Checks that the entries after a snapshot are retained for its receiver. Otherwise a member
+    /// would receive one snapshot after another and never catch up.
     #[test]
     fn entries_after_a_snapshot_are_retained_for_its_receiver() {
         let needed = Needed::default();

@@ -164,7 +164,8 @@ async fn late_transfer_does_not_release_a_promise_to_a_later_leader() {
     }
 }
 
-/// Otherwise there could be two leaders: the old one with a valid lease, and its successor.
+/// Checks that a voter honors its lease promise across a restart. Otherwise there could be two
+/// leaders: the old one with a valid lease, and its successor.
 #[tokio::test]
 async fn votes_honor_promises_across_restarts() {
     let shard = ShardId([1; 20]);
@@ -238,8 +239,8 @@ async fn votes_honor_promises_across_restarts() {
     }
 }
 
-/// Otherwise one shard's secret would grant access to other shards, and a member could impersonate
-/// any other.
+/// Checks that messages are bound to their shard and sender. Otherwise one shard's secret would
+/// grant access to other shards, and a member could impersonate any other.
 #[tokio::test]
 async fn messages_are_bound_to_their_shard_and_sender() {
     let [shard, another] = [1, 2].map(|n| ShardId([n; 20]));
@@ -611,7 +612,8 @@ async fn format_level_is_supported_by_all_members() {
     server.stop().await;
 }
 
-/// Otherwise a reader that rebuilds its state would silently miss the purged entries.
+/// Checks that reading from a purged index fails. Otherwise a reader that rebuilds its state would
+/// silently miss the purged entries.
 #[tokio::test]
 async fn reading_from_a_purged_index_fails() {
     let server = RaftServer::new(Arc::new(Nowhere));

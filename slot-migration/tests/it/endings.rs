@@ -376,7 +376,8 @@ fn plain_primary_drops_keys_of_failed_import() {
     assert!(!it.is_importing());
 }
 
-/// This node may own the slots by now, and its clients may have written to them.
+/// Checks that no imported keys are dropped while their slots are being claimed. This node may own
+/// the slots by now, and its clients may have written to them.
 #[test]
 fn nothing_is_dropped_while_slots_are_being_claimed() {
     let now = at(0);
@@ -393,7 +394,8 @@ fn nothing_is_dropped_while_slots_are_being_claimed() {
     assert!(!actions.any(|it| matches!(it, PlainAction::Drop(..))));
 }
 
-/// Otherwise the target would still have the flushed keys.
+/// Checks that a flush aborts running exports. Otherwise the target would still have the flushed
+/// keys.
 #[test]
 fn flush_aborts_exports() {
     let (now, slots) = (at(0), SlotRanges::single(7));

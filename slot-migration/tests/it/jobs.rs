@@ -152,7 +152,8 @@ fn a_target_in_doubt_asks_until_it_has_an_answer() {
     assert!(target_actions(&mut it).contains(&adopt));
 }
 
-/// Otherwise the rest of the snapshot would be buffered in the source's memory.
+/// Checks that a snapshot waits for a slow link. Otherwise the rest of the snapshot would be
+/// buffered in the source's memory.
 #[test]
 fn a_snapshot_waits_for_a_slow_link() {
     let window = Limits::default().window_bytes;

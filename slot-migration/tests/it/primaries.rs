@@ -303,7 +303,8 @@ fn moves_can_be_cancelled_until_they_are_decided() {
     assert!(it.cancel_all(at(0)).is_err());
 }
 
-/// Otherwise flushed keys would reappear on the other shard.
+/// Checks that a flush ends migrations on both the source and the target. Otherwise flushed keys
+/// would reappear on the other shard.
 #[test]
 fn a_flush_ends_moves_on_both_sides() {
     let abort = SlotRecord::Abort { job: JOB };
@@ -324,7 +325,8 @@ fn a_flush_ends_moves_on_both_sides() {
     }
 }
 
-/// Otherwise the requesters would wait forever instead of asking the new leader.
+/// Checks that pending requests fail when leadership is lost. Otherwise the requesters would wait
+/// forever instead of asking the new leader.
 #[test]
 fn pending_requests_fail_on_leadership_loss() {
     let mut coming = claim(OTHER_JOB, 9);
@@ -445,8 +447,8 @@ fn jobs_are_independent() {
     assert!(!it.is_importing());
 }
 
-/// Otherwise the source would keep waiting for a reply, and the job would block other imports of
-/// the slot.
+/// Checks that establishing an import fails if its staging record is rejected. Otherwise the source
+/// would keep waiting for a reply, and the job would block other imports of the slot.
 #[test]
 fn rejected_stage_fails_the_establish() {
     let mut it = primary(false, &[]);

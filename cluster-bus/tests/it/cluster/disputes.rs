@@ -195,6 +195,7 @@ fn comes_back_without_slots(mut world: World) {
     assert_eq!(runs, [(0, 8191)]);
 }
 
+/// Checks that a lost shard that returns yields its slots to the plain node that now owns them.
 /// Otherwise the new owner would delete its keys, including all writes since the reassignment.
 #[test]
 fn returning_shard_yields_to_plain_node() {
@@ -427,9 +428,9 @@ fn retaken_slots_get_a_greater_epoch() {
     assert_eq!(bus.draw_slot_epoch(), again);
 }
 
-/// As above, but the node is not the leader when the handoff commits. With the old epoch, the shard
-/// would treat the slots as returned and forget the handoff, and the other shard would then delete
-/// the keys.
+/// Checks that retaken slots get a greater epoch even if the node was not the leader when the
+/// handoff commits. With the old epoch, the shard would treat the slots as returned and forget the
+/// handoff, and the other shard would then delete the keys.
 #[test]
 fn slots_handed_off_between_terms_get_a_greater_epoch_when_retaken() {
     let mut world = three_shards();
@@ -474,7 +475,8 @@ fn released_claims_are_not_gossiped() {
     give_slots_up(false);
 }
 
-/// As above, but the shard is lost and can no longer retract its claim.
+/// Checks that claims to released slots are not gossiped, even if the shard is lost and can no
+/// longer retract them.
 #[test]
 fn released_claims_of_lost_shard_are_not_gossiped() {
     give_slots_up(true);
@@ -838,7 +840,8 @@ fn leaderless_shard_keeps_its_slots_until_all_nodes_are_forgotten() {
     }
 }
 
-/// As above, but the node learns of the `CLUSTER FORGET` through gossip.
+/// Checks that a reachable shard keeps its slots on a node that learns of a `CLUSTER FORGET`
+/// through gossip.
 #[test]
 fn reachable_shard_keeps_its_slots_when_forgotten_by_gossip() {
     let mut world = three_shards();

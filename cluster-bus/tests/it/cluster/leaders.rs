@@ -236,7 +236,8 @@ fn shard_detects_when_it_may_have_missed_an_election() {
     }
 }
 
-/// Such leaders may have been deposed, and their successors may have voted in an election.
+/// Checks that the election check ignores leaders without a quorum. They may have been deposed, and
+/// their successors may have voted in an election.
 #[test]
 fn election_check_ignores_leaders_without_quorum() {
     let mut world = World::new(4, |n| if n < 3 { quorum(n) } else { config(n) });

@@ -76,7 +76,8 @@ fn half_open_link_reconnects_despite_repeated_meets() {
     assert_eq!(world.links(0, 1), 2);
 }
 
-/// As in Valkey, operators use this to force all links to reconnect.
+/// Checks that a tiny send buffer limit closes all links. As in Valkey, operators use this to force
+/// all links to reconnect.
 #[test]
 fn tiny_sendbuf_limit_closes_all_links() {
     let mut world = World::settled(3, config);

@@ -87,7 +87,8 @@ fn a_cluster_and_a_durable_server_stay_apart() {
     }
 }
 
-/// Otherwise the free node would relay each server's claim to all slots to the other server.
+/// Checks that a free node joins only one of two durable servers. Otherwise the free node would
+/// relay each server's claim to all slots to the other server.
 #[test]
 fn free_node_joins_only_one_of_two_servers() {
     let [a, b] = [0, 1].map(|n| Some(Membership::Server(shard(n))));

@@ -356,7 +356,8 @@ fn slot_moves_back_between_disconnected_nodes() {
     }
 }
 
-/// As above, for a manual migration. The second time, the old owner gets no final `SETSLOT`.
+/// Checks that a slot can be migrated manually and back between two nodes that cannot reach each
+/// other. The second time, the old owner gets no final `SETSLOT`.
 #[test]
 fn slot_moves_back_manually_between_disconnected_nodes() {
     let mut world = World::settled(3, config);
@@ -622,7 +623,8 @@ fn durable_node_without_quorum_takes_no_slots() {
     assert_eq!([1, 2].map(|n| world.owner(n, 5)), [Some(2); 2]);
 }
 
-/// As above, but a follower restarts. It remembers its lost leader's slots and epoch.
+/// Checks that a restarted follower claims no slots for its lost leader, although it remembers that
+/// leader's slots and epoch.
 #[test]
 fn durable_follower_claims_no_slots_for_silent_leader() {
     let mut world = World::new(4, |n| BusConfig {

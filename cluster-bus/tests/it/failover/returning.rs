@@ -24,8 +24,8 @@ fn elected_replica_wins_epoch_tie_with_old_primary() {
     follows(&world, 0, 3);
 }
 
-/// As above, but a third node has also taken that epoch. Resolving the collision would raise the
-/// old primary's epoch above the election's.
+/// Checks that a returning primary yields to its successor even if its epoch collides with a third
+/// node's. Resolving the collision first would raise the old primary's epoch above the election's.
 #[test]
 fn returning_primary_yields_before_resolving_epoch_collision() {
     let mut world = cluster(3, &[0], config);
@@ -78,8 +78,9 @@ fn returning_primary_does_not_outbid_successor_for_added_slot() {
     world.agreed(6, 3);
 }
 
-/// As above, with the node's first slots. It defers taking an epoch for them, since they may belong
-/// to a down node that has never contacted it.
+/// Checks that a returning primary does not outbid its successor for the first slots it was
+/// assigned. The primary defers taking an epoch for them, since they may belong to a down node that
+/// has never contacted it.
 #[test]
 fn returning_primary_does_not_outbid_successor_for_its_first_slots() {
     let mut world = World::new(6, config);
@@ -408,7 +409,8 @@ fn returning_primary_does_not_complete_stale_import() {
     follows(&world, 0, 3);
 }
 
-/// As above, but the network comes up late, and the first message to arrive is the old owner's.
+/// Checks that a returning primary does not complete a stale import when its network comes up late
+/// and the first message to arrive is from the slot's old owner.
 #[test]
 fn returning_primary_with_late_network_does_not_complete_stale_import() {
     let mut world = cluster(3, &[0], |n| BusConfig {

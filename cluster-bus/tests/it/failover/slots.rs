@@ -130,8 +130,8 @@ fn takeover_keeps_keys_of_just_migrated_slots() {
     assert!(!world.lost.iter().any(dropped));
 }
 
-/// As above, but the slot had left this shard earlier, so `nodes.conf` listed its keys for
-/// deletion.
+/// Checks that a replica that takes over and then restarts keeps the keys of a slot that was just
+/// migrated in. The slot had left this shard earlier, so `nodes.conf` listed its keys for deletion.
 #[test]
 fn restart_after_takeover_keeps_keys_of_just_migrated_slots() {
     let mut world = cluster(3, &[0], config);

@@ -219,7 +219,8 @@ mod tests {
         }
     }
 
-    /// Otherwise users would be lost or duplicated on restart.
+    /// Checks that a rewrite replaces the `user` lines in place. Otherwise users would be lost or
+    /// duplicated on restart.
     #[test]
     fn rewrite_replaces_user_lines_in_place() {
         let c = Config::default();

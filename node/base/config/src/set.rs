@@ -266,7 +266,8 @@ mod tests {
         );
     }
 
-    /// Otherwise a client could write files anywhere the server can.
+    /// Checks that setting a protected directive requires permission. Otherwise a client could
+    /// write files anywhere the server can.
     #[test]
     fn protected_directives_need_permission() {
         let mut c = Config::default();

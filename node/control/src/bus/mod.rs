@@ -821,8 +821,8 @@ mod tests {
         assert!(has_slots(&disk));
     }
 
-    /// Otherwise other nodes would never learn of a leader whose disk is full, and it could not
-    /// serve clients.
+    /// Checks that a durable node's bus keeps running while the disk is full. Otherwise other nodes
+    /// would never learn of a leader whose disk is full, and it could not serve clients.
     #[tokio::test]
     async fn durable_bus_continues_while_disk_is_full() {
         let disk = MemDisk::new();

@@ -740,8 +740,8 @@ mod tests {
         assert!(!told.any(|it| matches!(it, ToExecutor::Reply { .. })));
     }
 
-    /// Otherwise the job's target would take over the slot without the keys that were moved
-    /// elsewhere manually.
+    /// Checks that `SETSLOT` is refused once a migration job has started. Otherwise the job's
+    /// target would take over the slot without the keys that were moved elsewhere manually.
     #[tokio::test]
     async fn setslot_is_refused_once_a_migration_job_has_started() {
         let (mut host, mut inbox) = host(MemDisk::new()).await;

@@ -700,7 +700,8 @@ mod tests {
         assert_eq!(names.as_deref(), Some("a:7 c:7"));
     }
 
-    /// Otherwise the replacement of the unresponsive node would wait forever.
+    /// Checks that an unresponsive node is not counted unless its host is listed. Otherwise the
+    /// replacement of the unresponsive node would wait forever.
     #[test]
     fn unresponsive_unlisted_node_is_not_awaited() {
         let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");

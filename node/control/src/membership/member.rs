@@ -708,8 +708,8 @@ mod tests {
     use crate::membership::node_links::NodeLinks;
     use holdfast_raft_log::disk::MemDisk;
 
-    /// Otherwise the replica would stop responding to other members and voting until the script
-    /// ends.
+    /// Checks that the backlog of unapplied entries behind a script is bounded. Otherwise the
+    /// replica would stop responding to other members and voting until the script ends.
     #[test]
     fn unapplied_backlog_behind_a_script_is_bounded() {
         assert!(!is_far_behind(None, None));
@@ -746,7 +746,8 @@ mod tests {
         other.stop().await;
     }
 
-    /// Otherwise the node would return to its old shard while the new one waits for its vote.
+    /// Checks that an unreadable log is not treated as missing. Otherwise the node would return to
+    /// its old shard while the new one waits for its vote.
     #[tokio::test]
     async fn unreadable_log_is_not_treated_as_missing() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));
@@ -762,7 +763,8 @@ mod tests {
         }
     }
 
-    /// Otherwise other nodes would not learn who leads the shard while the join keeps retrying.
+    /// Checks that a new member stops sending join requests once it is elected. Otherwise other
+    /// nodes would not learn who leads the shard while the join keeps retrying.
     #[tokio::test]
     async fn new_member_stops_join_requests_once_elected() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));

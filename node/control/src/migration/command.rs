@@ -245,7 +245,8 @@ mod tests {
     use std::io::{ErrorKind, Read};
     use std::net::TcpListener;
 
-    /// Otherwise the target would execute the delayed command once the network heals.
+    /// Checks that `MIGRATE` sends no keys without leadership. Otherwise the target would execute
+    /// the delayed command once the network heals.
     #[tokio::test]
     async fn keys_are_not_sent_without_leadership() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -119,7 +119,8 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// Otherwise the full synchronization of a large server would restart forever.
+    /// Checks that the stream buffer's limit grows with the size of the file. Otherwise the full
+    /// synchronization of a large server would restart forever.
     #[test]
     fn stream_buffer_limit_grows_with_file_size() {
         const MIB: usize = 1 << 20;

@@ -878,7 +878,8 @@ mod tests {
         }
     }
 
-    /// Otherwise the stopped group would be kept as the witness's active group.
+    /// Checks that a witness cannot join with a Raft group that was stopped. Otherwise the stopped
+    /// group would be kept as the witness's active group.
     #[tokio::test]
     async fn a_witness_does_not_join_with_a_group_that_was_stopped() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -923,6 +924,7 @@ mod tests {
         assert!(left.is_empty(), "{left:?}");
     }
 
+    /// Checks that a witness is not reset while it has a shard's log but no running group for it.
     /// Otherwise the shard would keep counting on the witness, which would later reopen that log.
     #[tokio::test]
     async fn a_witness_is_not_reset_while_it_is_missing_from_a_shard() {

@@ -758,7 +758,8 @@ fn shard_follows_a_primary_once_known_to_be_plain() {
     assert_eq!(shard.asked, [(token, ShardRequest::Follow(primary))]);
 }
 
-/// Otherwise the command would wait until the next regular ping between the two nodes.
+/// Checks that a primary of unknown kind is pinged immediately. Otherwise the command would wait
+/// until the next regular ping between the two nodes.
 #[test]
 fn primary_of_unknown_kind_is_pinged() {
     let mut s = setup();

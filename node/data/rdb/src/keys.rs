@@ -163,7 +163,8 @@ mod tests {
         chunk
     }
 
-    /// This format is stored in logs, so later versions must be able to read it.
+    /// Checks that a chunk uses the RDB record format. Chunks are stored in logs, so later versions
+    /// must be able to read it.
     #[test]
     fn chunk_uses_rdb_record_format() {
         let expect = [

@@ -14,7 +14,7 @@ use crate::shared::Shared;
 use mlua_sys as sys;
 use std::ffi::{c_int, c_void};
 
-/// Its address is the key under which a proxy's metatable stores the real table.
+/// A marker whose address is the key under which a proxy's metatable stores the real table.
 static REAL: u8 = 0;
 
 const READ_ONLY: &str = "Attempt to modify a readonly table";

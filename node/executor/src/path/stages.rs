@@ -71,7 +71,7 @@ struct Client {
     is_fed: bool,
     is_authenticated: bool,
     in_multi: bool,
-    /// Its commands may be forwarded, or were forwarded to this node.
+    /// The connection's commands may be forwarded, or were forwarded to this node.
     is_forwarding: bool,
 }
 

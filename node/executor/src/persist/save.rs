@@ -36,8 +36,8 @@ pub(crate) enum Keys {
     None,
     /// All of this node's keys. In a durable shard of a cluster, only those in the shard's slots.
     Own,
-    /// Also the visible keys in slots that the shard does not own. A server that replicates from
-    /// the shard may be about to take them over.
+    /// The keys of `Own`, plus the visible keys in slots that the shard does not own. A server that
+    /// replicates from the shard may be about to take them over.
     Left,
 }
 

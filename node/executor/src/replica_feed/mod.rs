@@ -60,13 +60,13 @@ pub(crate) struct Follower {
     /// The last acknowledged offset. `acked_at_s` is its time in Unix seconds.
     pub acked: u64,
     pub acked_at_s: u64,
-    /// This and `address` are set by `REPLCONF listening-port` and `ip-address`.
+    /// The follower's port and address, from `REPLCONF listening-port` and `ip-address`.
     pub port: u16,
     pub address: Option<String>,
     /// The offset that the follower has synced to disk, if it reports one (`says_synced`).
     pub synced: u64,
     pub says_synced: bool,
-    /// This and `takes_new_id` are set by `REPLCONF capa eof` and `capa psync2`.
+    /// The follower's capabilities, from `REPLCONF capa eof` and `capa psync2`.
     pub takes_eof_mark: bool,
     pub takes_new_id: bool,
     /// The follower supports dual-channel synchronization.

@@ -29,12 +29,12 @@ const LIMITS: Limits = Limits {
 /// How a command from the stream is written to the append-only file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Logged {
-    /// Verbatim.
+    /// The command is written verbatim.
     Whole,
-    /// As its local effects, because replaying the command at startup would fail or have a
-    /// different result. This includes scripts.
+    /// The command's local effects are written, because replaying the command at startup would fail
+    /// or have a different result. This includes scripts.
     Effects,
-    /// Not at all, because it would be stale when replayed.
+    /// Nothing is written, because the command would be stale when replayed.
     Nothing,
 }
 

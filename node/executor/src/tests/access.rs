@@ -281,7 +281,8 @@ fn no_command_reaches_a_database_that_its_user_may_not_access() {
     }
 }
 
-/// Otherwise the subscribers would keep receiving messages that they may no longer read.
+/// Checks that subscribers are disconnected when they lose access to a channel. Otherwise the
+/// subscribers would keep receiving messages that they may no longer read.
 #[test]
 fn subscribers_are_closed_when_they_lose_channel_access() {
     for (subscribe, stays) in [
@@ -347,7 +348,8 @@ impl Host for OneFile {
     }
 }
 
-/// Otherwise a restart could readmit a locked-out user, or lock out a valid one.
+/// Checks that `ACL LOAD` restores the saved users. Otherwise a restart could readmit a locked-out
+/// user, or lock out a valid one.
 #[test]
 fn acl_load_restores_the_saved_users() {
     let mut t = Test::new(false);

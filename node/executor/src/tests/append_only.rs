@@ -111,7 +111,8 @@ fn an_old_file_that_cannot_be_read_stops_the_start() {
     assert!(t.ex.begin_persistence().is_err());
 }
 
-/// Otherwise client writes would be lost at the next restart.
+/// Checks that the node exits if it cannot open the append-only file. Otherwise client writes would
+/// be lost at the next restart.
 #[test]
 fn node_exits_if_the_append_only_file_cannot_be_opened() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -323,7 +324,8 @@ fn enabling_appendonly_at_runtime_uses_new_file_names() {
     assert!(old.iter().all(|old| files.get(old).is_err()));
 }
 
-/// Otherwise the disk would stay full.
+/// Checks that the new base file is removed if the manifest cannot be written. Otherwise the disk
+/// would stay full.
 #[test]
 fn base_is_removed_if_the_manifest_cannot_be_written() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -375,7 +377,8 @@ fn the_files_stay_where_the_next_start_looks_for_them() {
     assert!(manifest.contains("appendonly.aof.2.base.rdb"), "{manifest}");
 }
 
-/// Otherwise a rewrite would always be running under a heavy write load.
+/// Checks that a rewrite is not immediately followed by another. Otherwise a rewrite would always
+/// be running under a heavy write load.
 #[test]
 fn a_rewrite_is_not_followed_by_another_one_at_once() {
     let (mut t, files, _) = node(&[
@@ -409,7 +412,7 @@ fn postponed_first_base_is_written_at_shutdown() {
     assert!(files.get(&dir.join("appendonly.aof.1.base.rdb")).is_ok());
 }
 
-/// This matches the behavior of a `save` point.
+/// Checks that a scheduled `BGSAVE` waits for a running rewrite, as a `save` point does.
 #[test]
 fn a_scheduled_save_waits_for_a_rewrite() {
     let (mut t, ..) = node(&[]);
@@ -559,7 +562,8 @@ fn appendonlydir_is_not_needed_without_appendonly() {
     assert_eq!(t.ex.begin_persistence(), Ok(()));
 }
 
-/// Otherwise the next startup would look for a missing base.
+/// Checks that the primary's RDB file does not become the base of the append-only file if appending
+/// fails. Otherwise the next startup would look for a missing base.
 #[test]
 fn primarys_file_is_not_made_a_base_if_appending_fails() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -725,7 +729,8 @@ fn setslot_is_not_written_to_the_append_only_file() {
     }
 }
 
-/// Otherwise subscribers would receive the messages again at the next startup.
+/// Checks that `PUBLISH` is not written to the append-only file. Otherwise subscribers would
+/// receive the messages again at the next startup.
 #[test]
 fn publish_is_not_written_to_the_append_only_file() {
     for is_replica in [false, true] {

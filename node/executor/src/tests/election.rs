@@ -204,7 +204,8 @@ fn a_write_without_keys_waits_for_the_new_leader() {
     assert!(t.read(client).starts_with("-READONLY "));
 }
 
-/// Otherwise the command would pop an element that no client receives.
+/// Checks that a client that disconnects during an election is unblocked. Otherwise the command
+/// would pop an element that no client receives.
 #[test]
 fn client_that_disconnects_during_an_election_is_unblocked() {
     let mut t = Test::new(true);
@@ -289,7 +290,8 @@ fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
     assert_eq!(published.count(), 2);
 }
 
-/// This also applies on a replica, where nothing else would unblock the reader.
+/// Checks that a blocked reader on a replica is redirected when its slot moves. Nothing else would
+/// unblock it.
 #[test]
 fn blocked_reader_is_redirected_when_the_slot_moves() {
     let mut t = Test::new(true);
@@ -360,7 +362,8 @@ fn only_the_leader_of_a_durable_shard_reports_master() {
     assert_eq!(role(&mut t).as_deref(), Some("slave"));
 }
 
-/// This matches `CLUSTER NODES`. Some clients write to every node that reports the role `master`.
+/// Checks that a witness reports itself as its own replica, as in `CLUSTER NODES`. Some clients
+/// write to every node that reports the role `master`.
 #[test]
 fn a_witness_is_a_replica_of_itself() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);

@@ -264,7 +264,8 @@ fn help_lists_each_subcommand_with_its_arguments() {
     assert!(object.contains("+ENCODING <key>\n"), "{object}");
 }
 
-/// This matches all other container commands.
+/// Checks that an unknown `CLUSTER` subcommand aborts a transaction, as for all other container
+/// commands.
 #[test]
 fn unknown_cluster_subcommand_aborts_a_transaction() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);

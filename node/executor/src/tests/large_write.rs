@@ -202,8 +202,8 @@ fn a_large_transaction_is_one_unit() {
     assert!(effects.len() > 4 << 20 && repeated < 200, "{repeated}");
 }
 
-/// Otherwise an endless script could not be killed, and a retrying client would stall one leader
-/// after another.
+/// Checks that a script in a large transaction can be suspended. Otherwise an endless script could
+/// not be killed, and a retrying client would stall one leader after another.
 #[test]
 fn a_script_in_a_large_transaction_is_suspended() {
     let mut t = gated();
@@ -242,8 +242,8 @@ fn blocked_client_is_served_after_a_large_write() {
     assert!(repeated < 500, "{repeated}");
 }
 
-/// There are more blocked clients than one step can serve. A write that is logged in the meantime
-/// runs after all of them.
+/// Checks that when serving blocked clients takes several steps, a write that is logged in the
+/// meantime runs after all of them.
 #[test]
 fn blocked_clients_are_served_before_a_later_large_write() {
     let mut t = gated();
@@ -259,7 +259,8 @@ fn blocked_clients_are_served_before_a_later_large_write() {
     assert!(t.read(a).ends_with(":0\n"));
 }
 
-/// Otherwise the write would be parked behind the script, and all its arguments logged again.
+/// Checks that a write that is already logged runs before waiting scripts. Otherwise the write
+/// would be parked behind the script, and all its arguments logged again.
 #[test]
 fn a_logged_write_is_executed_before_scripts_that_have_waited() {
     let mut t = gated();
@@ -333,8 +334,9 @@ fn quorum_timeout_fails_a_large_write_without_executing_it() {
     assert_eq!(strlen(&mut t, b, "k"), ":0\n");
 }
 
-/// Otherwise the write's arguments would be logged repeatedly, for as long as other clients write
-/// faster than the quorum commits.
+/// Checks that a large write that is already logged is exempt from backpressure. Otherwise the
+/// write's arguments would be logged repeatedly, for as long as other clients write faster than the
+/// quorum commits.
 #[test]
 fn logged_large_write_is_exempt_from_backpressure() {
     let mut t = gated();

@@ -92,7 +92,8 @@ fn payloads_are_made_as_configured_in_another_engine() {
     }
 }
 
-/// Otherwise monitoring would conclude that the node had restarted.
+/// Checks that statistics survive replacing the engine. Otherwise monitoring would conclude that
+/// the node had restarted.
 #[test]
 fn statistics_survive_replacing_the_engine() {
     let mut t = Test::new(false);

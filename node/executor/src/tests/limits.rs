@@ -4,7 +4,8 @@ use super::Test;
 use crate::connection::AcceptInfo;
 use crate::replica_feed::Stage;
 
-/// Otherwise the kernel would kill the process, losing all data that exists nowhere else.
+/// Checks that commands that grow the data are rejected above `maxmemory`. Otherwise the kernel
+/// would kill the process, losing all data that exists nowhere else.
 #[test]
 fn maxmemory_rejects_commands_that_grow_the_data() {
     let script = |command: &str| {

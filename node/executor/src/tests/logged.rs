@@ -203,8 +203,9 @@ fn a_long_value_is_logged_again_in_another_leadership() {
     assert!(logs(&mut t));
 }
 
-/// Otherwise the leadership would end before anything was logged, and the next leader would receive
-/// the same chunk.
+/// Checks that a slow chunk of the replication stream is executed incrementally. Otherwise the
+/// leadership would end before anything was logged, and the next leader would receive the same
+/// chunk.
 #[test]
 fn slow_stream_chunk_is_executed_incrementally() {
     let mut t = leader(Level::NEWEST);
@@ -696,8 +697,8 @@ fn nobody_follows_a_leader_that_was_removed() {
     assert_eq!(t.ex.core.conns[outside].close, Close::Now);
 }
 
-/// Otherwise the new primary would count the shard as having writes that it has not received
-/// (`WAIT`).
+/// Checks that the previous primary's offset is not acknowledged to a new primary. Otherwise the
+/// new primary would count the shard as having writes that it has not received (`WAIT`).
 #[test]
 fn previous_primarys_offset_is_not_acknowledged_to_the_new_one() {
     let reached = Reached::Place {
@@ -761,7 +762,8 @@ fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
     assert!(!info.contains("\nslave0:"), "{info}");
 }
 
-/// The same rule applies in a cluster, to a shard that owns slots.
+/// Checks that a standalone shard with keys rejects `REPLICAOF`, as a cluster shard with slots
+/// does.
 #[test]
 fn replicaof_is_rejected_if_a_standalone_shard_has_keys() {
     let mut t = leader(Level::NEWEST);

@@ -100,8 +100,8 @@ fn a_migrate_sends_nothing_without_a_lease() {
     assert_eq!(sent.map(|sent| sent.len()), Ok(1));
 }
 
-/// Both commands arrived before writes were paused. A second transfer could overwrite a change or
-/// deletion on the target.
+/// Checks that only one `MIGRATE` at a time sends a key, even if two arrived before writes were
+/// paused. A second transfer could overwrite a change or deletion on the target.
 #[test]
 fn a_key_is_sent_by_one_migrate_at_a_time() {
     let mut t = Test::new(true);

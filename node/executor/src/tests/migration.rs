@@ -275,7 +275,8 @@ fn no_data_is_taken_without_leadership() {
     assert!(!t.ex.core.key_exists(0, b"k"));
 }
 
-/// Both the data and the notification of the lost leadership have waited for a script to end.
+/// Checks that imported data is not applied after leadership is lost, when both the data and the
+/// notification of the loss were queued behind a script.
 #[test]
 fn data_that_has_waited_is_not_taken_without_leadership() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
@@ -630,7 +631,8 @@ fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
     assert_eq!(t.read(client), ">2\n$10\ninvalidate\n_\n");
 }
 
-/// Otherwise the replica would keep keys that are hidden from the shard's own clients.
+/// Checks that external replicas must resync when slots are quarantined. Otherwise the replica
+/// would keep keys that are hidden from the shard's own clients.
 #[test]
 fn external_replicas_resync_when_slots_are_put_aside() {
     let mut t = leader_with_an_open_slot();
@@ -732,6 +734,7 @@ fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     }
 }
 
+/// Checks that held keys cannot be listed or exported while the in-memory data is being rebuilt.
 /// Otherwise an operator might drop the keys after exporting an empty file.
 #[test]
 fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
@@ -793,7 +796,7 @@ fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     }
 }
 
-/// This holds across leadership changes.
+/// Checks that a dissolving shard accepts no writes, even after a leadership change.
 #[test]
 fn dissolving_shard_accepts_no_writes() {
     let mut t = Test::new(true);
@@ -834,7 +837,8 @@ fn dissolving_shard_imports_no_slots() {
     assert_eq!(t.ex.end_shard(true), Err(ShardStillNeeded::Moves));
 }
 
-/// Otherwise the operator would get OK, and the slots would be lost with the log.
+/// Checks that a dissolving shard cannot be assigned slots. Otherwise the operator would get OK,
+/// and the slots would be lost with the log.
 #[test]
 fn dissolving_shard_cannot_be_assigned_slots() {
     let assign = || SlotRecord::Assign {
@@ -896,7 +900,8 @@ fn asking_is_about_the_next_command() {
     assert!(!t.ex.core.conns[client].options.asking());
 }
 
-/// Otherwise the shard's slots or keys would be lost.
+/// Checks that a shard with slots or keys cannot be dissolved. Otherwise the shard's slots or keys
+/// would be lost.
 #[test]
 fn shard_with_slots_or_keys_cannot_be_dissolved() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));

@@ -139,7 +139,8 @@ fn keys_of_a_failed_import_are_deleted() {
     assert!(t.ex.known_imports().is_empty());
 }
 
-/// As a replica, this node kept its primary's keys in databases that are not configured here.
+/// Checks that a slot's keys are also deleted from databases that are not configured here. A former
+/// replica can have such keys from its primary.
 #[test]
 fn slot_keys_are_deleted_from_all_databases() {
     let value = || Value::Str(StrValue::new(b"v"));
@@ -256,8 +257,8 @@ fn keys_of_lost_slots_are_deleted_after_a_takeover() {
     assert!(t.ex.may_grant_slots());
 }
 
-/// Otherwise the replica would claim slots that another node may claim too, and delete the keys of
-/// importing slots.
+/// Checks that `SHUTDOWN FAILOVER` waits until slot ownership is settled. Otherwise the replica
+/// would claim slots that another node may claim too, and delete the keys of importing slots.
 #[test]
 fn shutdown_failover_waits_until_slot_ownership_is_settled() {
     let options = ShutdownOptions {

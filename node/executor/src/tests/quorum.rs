@@ -594,6 +594,7 @@ fn nobody_waits_for_ever_at_a_primary_without_its_quorum() {
     assert_eq!(t.read(a), "");
 }
 
+/// Checks that new writes are refused once the quorum has been silent for `durability-timeout`.
 /// Otherwise the write would get `-UNCERTAIN`, and its outcome would be unknown.
 #[test]
 fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {

@@ -165,7 +165,8 @@ fn a_transaction_may_bring_a_script_and_call_it() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n2\n");
 }
 
-/// This node has restarted and lost its scripts, while the primary continues its stream.
+/// Checks that a replica that lacks a script requests a full sync only once. The replica has
+/// restarted and lost its scripts, while the primary continues its stream.
 #[test]
 fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
     let mut t = replica();
@@ -195,7 +196,8 @@ fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 1);
 }
 
-/// As in Valkey, a restarted server that is not a replica has an empty script cache.
+/// Checks that only a replica keeps the scripts in an RDB file. As in Valkey, a restarted server
+/// that is not a replica has an empty script cache.
 #[test]
 fn scripts_in_an_rdb_file_are_kept_only_on_a_replica() {
     for follows in [false, true] {

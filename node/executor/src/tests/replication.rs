@@ -82,7 +82,8 @@ fn takes_over(has_stream: bool) -> bool {
     !t.ex.core.follows()
 }
 
-/// Otherwise the old primary would replace its newer data with the replica's.
+/// Checks that a replica that started from an old file does not take over. Otherwise the old
+/// primary would replace its newer data with the replica's.
 #[test]
 fn a_replica_that_has_started_from_an_old_file_does_not_take_over() {
     assert!(!takes_over(false));
@@ -90,8 +91,8 @@ fn a_replica_that_has_started_from_an_old_file_does_not_take_over() {
     assert!(takes_over(true));
 }
 
-/// Otherwise the cluster bus would still list the node as a replica, and treat its stale data as
-/// the primary's.
+/// Checks that `PSYNC FAILOVER` is rejected in a cluster. Otherwise the cluster bus would still
+/// list the node as a replica, and treat its stale data as the primary's.
 #[test]
 fn psync_failover_is_rejected_in_a_cluster() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -183,8 +184,8 @@ fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     assert!(t.ex.core.follows());
 }
 
-/// Otherwise periodic pings would always keep the stream ahead of a replica that acknowledges once
-/// per second.
+/// Checks that a failover's progress is evaluated before the next ping is sent. Otherwise periodic
+/// pings would always keep the stream ahead of a replica that acknowledges once per second.
 #[test]
 fn failover_is_checked_before_the_next_ping() {
     let mut t = Test::with(false, &[("repl-ping-replica-period", "1")]);
@@ -272,8 +273,8 @@ fn many_wait_commands_are_answered_incrementally() {
     assert!(clients.iter().all(|id| t.read(*id) == ":1\n"));
 }
 
-/// Otherwise clients in `WAIT` would block forever, or wait for offsets of another replication
-/// history.
+/// Checks that `WAIT` is unblocked when the node becomes a replica. Otherwise clients in `WAIT`
+/// would block forever, or wait for offsets of another replication history.
 #[test]
 fn wait_is_unblocked_when_the_node_becomes_a_replica() {
     for is_clustered in ["no", "yes"] {
@@ -467,8 +468,9 @@ fn partial_resync_requires_unchanged_data() {
     }
 }
 
-/// Otherwise the same bad data would be requested forever. Data that was only damaged in transit is
-/// correct on the first retry.
+/// Checks that a persistently corrupt replication stream triggers a full sync. Otherwise the same
+/// bad data would be requested forever. Data that was only damaged in transit is correct on the
+/// first retry.
 #[test]
 fn persistently_garbled_stream_triggers_a_full_sync() {
     let mut t = Test::new(false);
@@ -925,7 +927,8 @@ fn monitors_see_what_the_primary_sends() {
     assert_eq!(t.read(monitor), format!("+OK\n{}", expected.concat()));
 }
 
-/// Otherwise a replica of the earlier stream would resume this one, and miss the writes in between.
+/// Checks that a restarted stream gets a new replication ID. Otherwise a replica of the earlier
+/// stream would resume this one, and miss the writes in between.
 #[test]
 fn restarted_stream_has_a_new_replication_id() {
     let mut t = Test::new(false);

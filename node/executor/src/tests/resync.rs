@@ -137,7 +137,8 @@ fn nobody_waits_long_for_a_load() {
     assert_eq!(t.read(clients[1]), "+PONG\n");
 }
 
-/// Otherwise this node or its replicas would mistake partial data for the complete data set.
+/// Checks that a partially loaded file is discarded. Otherwise this node or its replicas would
+/// mistake partial data for the complete data set.
 #[test]
 fn partially_loaded_file_is_discarded() {
     for (is_begun, left) in [(false, 1), (true, 0)] {

@@ -94,7 +94,8 @@ fn what_may_change_all_keys_waits_while_any_slot_is_paused() {
     }
 }
 
-/// Otherwise a redirected client would retry its transaction without the watch.
+/// Checks that a `WATCH` is invalidated when its slot moves to another node. Otherwise a redirected
+/// client would retry its transaction without the watch.
 #[test]
 fn a_watch_breaks_when_its_slot_goes_to_another_node() {
     let mut t = in_cluster();

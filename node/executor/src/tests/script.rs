@@ -460,8 +460,9 @@ fn a_long_scripts_reply_waits_for_its_commit() {
     assert!(told.starts_with("$1\n7\n"), "{told}");
 }
 
-/// This must hold wherever the script is suspended. Otherwise its client could observe a write that
-/// may be lost.
+/// Checks that the reply of a script that reads all keys waits for the writes of its turn to
+/// commit, wherever the script is suspended. Otherwise its client could observe a write that may be
+/// lost.
 #[test]
 fn a_long_script_that_looks_at_all_keys_waits_for_writes_of_its_turn() {
     for steps in (0..8000).step_by(500) {
@@ -519,7 +520,8 @@ fn whatever_a_script_does_it_can_be_ended() {
     assert_eq!(t.read(a), "*2\n$-1\n$3\nE x\n");
 }
 
-/// There may be no other member that could become leader.
+/// Checks that a script running on a replica is killed when the node is elected, because no other
+/// member may be able to lead.
 #[test]
 fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     let leader_in = |term| {

@@ -60,7 +60,8 @@ fn client_receiving_a_long_reply_is_not_idle() {
     assert_eq!(t.ex.core.conns[id].close, Close::Now);
 }
 
-/// Otherwise a worker that waited long for its job would lose its connection while processing it.
+/// Checks that the idle timeout restarts after a delayed reply. Otherwise a worker that waited long
+/// for its job would lose its connection while processing it.
 #[test]
 fn idle_timeout_restarts_after_a_delayed_reply() {
     let directives = [("timeout", "3"), ("durability-timeout", "60000")];
@@ -520,8 +521,8 @@ fn setting_rejected_by_the_os_is_unchanged() {
     assert_eq!(t.ex.core.settings.maxclients, 20_000);
 }
 
-/// Otherwise the shard's log, with all its data, would cross the cluster port unencrypted despite
-/// the setting.
+/// Checks that `tls-replication` is rejected where it would have no effect. Otherwise the shard's
+/// log, with all its data, would cross the cluster port unencrypted despite the setting.
 #[test]
 fn ineffective_security_setting_is_rejected() {
     let directives = [("durability", "quorum"), ("cluster-enabled", "yes")];

@@ -160,7 +160,8 @@ fn shard_leader(directives: &[(&str, &str)]) -> Test {
     t
 }
 
-/// Otherwise the overwritten values would accumulate in memory until the disk accepts them.
+/// Checks that clients are throttled while a shard's snapshot waits for the disk. Otherwise the
+/// overwritten values would accumulate in memory until the disk accepts them.
 #[test]
 fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
     for hangs in [false, true] {
@@ -256,7 +257,8 @@ fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_writte
     assert!(is_done(&mut t) && flow.ended.load(Ordering::Relaxed));
 }
 
-/// Here the snapshot's own disk is the bottleneck, because of the values that clients overwrite.
+/// Checks that a shard snapshot does not abort another snapshot that keeps up, when overwritten
+/// values accumulate only because of the shard snapshot's own slow disk.
 #[test]
 fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
     let directives = [
@@ -349,7 +351,8 @@ fn a_replica_keeps_its_file_while_little_is_saved_at_once() {
     assert!(t.ex.followers.transfer().is_some());
 }
 
-/// Otherwise the next startup would continue after the snapshot, without that entry's effects.
+/// Checks that no snapshot covers an entry that could not be applied. Otherwise the next startup
+/// would continue after the snapshot, without that entry's effects.
 #[test]
 fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
     let mut t = Test::new(false);
@@ -458,7 +461,8 @@ fn only_the_writer_of_a_huge_value_waits_for_the_snapshot() {
     assert_eq!(t.read(writer), ":25165824\n+PONG\n");
 }
 
-/// There may be many huge values, each with a client that changes it.
+/// Checks that a client that changes a huge value during a save waits only for that value. Many
+/// clients may each be changing a different one.
 #[test]
 fn writer_of_a_huge_value_does_not_wait_for_other_values() {
     let mut t = Test::new(false);
@@ -512,7 +516,8 @@ fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
     assert!(t.ex.persist.saving().unwrap().has_all_keys());
 }
 
-/// Otherwise a hung disk would stop a node that does not need it for anything else.
+/// Checks that clients do not wait for a save whose disk hangs. Otherwise a hung disk would stop a
+/// node that does not need it for anything else.
 #[test]
 fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
     let (mut t, _) = with_much_on_slow_disk();

@@ -84,8 +84,8 @@ fn protected_commands_follow_their_enable_directives() {
     }
 }
 
-/// This applies before authentication, and after `RESET`, which connection pools send between
-/// users.
+/// Checks that an unauthenticated client can only log in. The same holds after `RESET`, which
+/// connection pools send between users.
 #[test]
 fn unauthenticated_clients_can_only_log_in() {
     let mut t = Test::with(false, &[("requirepass", "x")]);

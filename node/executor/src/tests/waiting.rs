@@ -289,8 +289,9 @@ fn a_pause_keeps_commands_for_later() {
     assert_eq!(t.read(b), "+PONG\n");
 }
 
-/// Otherwise each retry would pop an element that no client receives, and hold a connection.
-/// Eventually none would be left for the client that ends the pause.
+/// Checks that a paused command is discarded when its client disconnects. Otherwise each retry
+/// would pop an element that no client receives, and hold a connection. Eventually none would be
+/// left for the client that ends the pause.
 #[test]
 fn disconnect_during_a_pause_discards_the_command() {
     let mut t = Test::new(false);

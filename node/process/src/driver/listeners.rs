@@ -274,7 +274,8 @@ mod tests {
         }
     }
 
-    /// Otherwise any local user could connect.
+    /// Checks that the Unix socket has the configured permissions. Otherwise any local user could
+    /// connect.
     #[test]
     fn unix_socket_has_the_configured_permissions() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -551,6 +551,7 @@ mod tests {
     use holdfast_executor::persist::{Databases, Loaded};
     use holdfast_rdb::RdbWriter;
 
+    /// Checks that a file that needs a missing database is rejected before any key is loaded.
     /// Otherwise a durable shard would already have discarded its own data when the file is
     /// rejected.
     #[test]
@@ -617,7 +618,8 @@ mod tests {
         assert!(save(false).expect("written") && request.path.exists());
     }
 
-    /// This lets the caller free the space on another thread.
+    /// Checks that an unlinked file keeps its space until its handle is dropped, so that the caller
+    /// can free the space on another thread.
     #[test]
     fn unlinked_file_keeps_its_space_until_the_handle_is_dropped() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -628,7 +630,8 @@ mod tests {
         assert_eq!(last.metadata().expect("it is still there").len(), 3);
     }
 
-    /// Otherwise every failed attempt would leave a partial file.
+    /// Checks that a failed conversion to commands removes its output. Otherwise every failed
+    /// attempt would leave a partial file.
     #[test]
     fn failed_conversion_to_commands_leaves_no_partial_file() {
         let dir = tempfile::tempdir().expect("a folder");

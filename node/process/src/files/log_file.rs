@@ -504,7 +504,8 @@ mod tests {
         log.close();
     }
 
-    /// Otherwise switching to the next file would block all clients on one long sync.
+    /// Checks that a large backlog is synced in the background. Otherwise switching to the next
+    /// file would block all clients on one long sync.
     #[test]
     fn large_backlog_is_synced_in_the_background() {
         let (mut log, _dir) = file_log(SyncPolicy::Never);
@@ -529,6 +530,7 @@ mod tests {
         log.close();
     }
 
+    /// Checks that on a full disk the log keeps the unwritten bytes and reports the failure.
     /// Otherwise clients would get acknowledgements for writes that were never logged.
     #[test]
     fn full_disk_keeps_unwritten_bytes_and_reports_failure() {

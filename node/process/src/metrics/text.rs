@@ -340,7 +340,8 @@ mod tests {
         })
     }
 
-    /// Otherwise a lag alert would fire on every healthy replica.
+    /// Checks that only the leader exports the members' lag. Otherwise a lag alert would fire on
+    /// every healthy replica.
     #[test]
     fn only_the_leader_exports_member_lag() {
         let of = |leadership| {

@@ -359,8 +359,8 @@ fn oom_score_is_higher_for_replicas() {
     assert_eq!(oom_score_of(pid), own);
 }
 
-/// Otherwise many clients, or links to many nodes, would use up the file descriptors that the log
-/// needs.
+/// Checks that `maxclients` raises the open file limit. Otherwise many clients, or links to many
+/// nodes, would use up the file descriptors that the log needs.
 #[cfg(target_os = "linux")]
 #[test]
 fn maxclients_raises_the_open_file_limit() {
@@ -387,7 +387,8 @@ fn maxclients_raises_the_open_file_limit() {
     assert!(files > Some(2000), "{limits}");
 }
 
-/// This happens if the node was previously started by another user.
+/// Checks that the startup error names a file that the node cannot write, as happens if another
+/// user started the node before.
 #[test]
 fn a_file_that_a_node_may_not_write_is_named() {
     let mut cluster = Cluster::new();

@@ -242,7 +242,8 @@ fn half_closed_and_idle_clients_are_dropped() {
     until("the silent are gone", || count(&mut neighbour) == 1);
 }
 
-/// This happens when a shell pipes commands through `nc`.
+/// Checks that a client that closes its sending side gets all replies, as when a shell pipes
+/// commands through `nc`.
 #[test]
 fn a_client_that_closes_its_sending_side_gets_all_replies() {
     const COUNT: usize = 100_000;
@@ -312,7 +313,7 @@ fn many_clients_with_slow_commands_are_served_in_several_turns() {
     }
 }
 
-/// The same applies to commands that resume together after a pause.
+/// Checks that slow commands that resume together after a pause are spread over several turns.
 #[test]
 fn resumed_slow_commands_run_over_several_turns() {
     let (cluster, node) = one_node(&[]);

@@ -235,6 +235,7 @@ fn witnesses_are_free_when_the_last_data_node_has_left() {
     }
 }
 
+/// Checks that a witness that is leaving all its shards neither joins a shard nor forgets a member.
 /// Otherwise a new shard would count on a witness that is about to be reset, and the witness would
 /// forget members that its old shard has not removed.
 #[test]
@@ -271,7 +272,8 @@ fn witness_starts_after_an_interrupted_join() {
     assert!(!gone.exists());
 }
 
-/// The same port also serves the shard's log.
+/// Checks that the cluster port, which also serves the shard's log, listens only on the `bind`
+/// addresses.
 #[test]
 fn the_cluster_port_is_open_only_where_bind_says() {
     let mut cluster = Cluster::new();

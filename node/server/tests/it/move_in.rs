@@ -264,7 +264,8 @@ fn clients_move_to_a_durable_server_and_back() {
     move_to_and_fro(&mut cluster, old, [new, replica], named);
 }
 
-/// Both addresses lead to the same primary, which would delete its keys to sync from itself.
+/// Checks that a migration is refused if both addresses lead to the same primary, which would
+/// delete its keys to sync from itself.
 #[test]
 fn a_durable_server_does_not_move_to_itself() {
     let (mut cluster, [a, b, witness]) = Cluster::durable_server();
@@ -393,8 +394,9 @@ fn interrupted_switchover_resumes() {
     assert_eq!(cluster.client(new).ask("GET a"), "2");
 }
 
-/// This looks like an interrupted switchover. Completing it would replicate the deletions to the
-/// old server.
+/// Checks that the migration is refused if the new server was promoted by hand and modified. That
+/// state looks like an interrupted switchover, but completing it would replicate the deletions to
+/// the old server.
 #[test]
 fn a_copy_that_was_tried_out_does_not_replace_the_old_data() {
     let (mut cluster, both) = two(&[]);

@@ -245,7 +245,8 @@ fn replica_receives_an_rdb_file_and_then_the_effects() {
     f.expect(b"*3\r\n$3\r\nSET\r\n$5\r\nwhile\r\n$4\r\naway\r\n");
 }
 
-/// Otherwise the node would start empty and lose the writes it acknowledged in the other mode.
+/// Checks that a node refuses to start with data written in another durability mode. Otherwise the
+/// node would start empty and lose the writes it acknowledged in the other mode.
 #[test]
 fn a_node_does_not_start_with_data_of_another_durability() {
     let (mut cluster, node) = alone(&["save 3600 1"]);

@@ -111,7 +111,8 @@ fn assert_a_file_opens(dir: &Path, kind: &str, expected: [&str; 2]) {
     cluster.wait("the data", |cluster| held(cluster, node) == expected);
 }
 
-/// This release wrote its log at format level 1 and used a separate port for Raft.
+/// Checks that a shard written by build c9bf8bc opens. That build wrote its log at format level 1
+/// and used a separate port for Raft.
 #[test]
 fn a_shard_of_c9bf8bc_opens() {
     let own_port = ["raft-port 35700", "raft-announce-ip 127.0.0.1"];
@@ -155,8 +156,9 @@ fn both_kinds_of_files_of_f31677a_open() {
     }
 }
 
-/// This server's logs were compacted, so it starts from snapshots. The data includes every module
-/// type, search indexes, a function and a second database.
+/// Checks that a durable server written by build f31677a opens. Its logs were compacted, so it
+/// starts from snapshots. The data includes every module type, search indexes, a function and a
+/// second database.
 #[test]
 fn a_durable_server_of_f31677a_opens() {
     let release = unpack("f31677a");

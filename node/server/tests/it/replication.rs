@@ -275,8 +275,9 @@ fn replica_that_flushed_its_data_does_a_full_resync() {
     assert_equal_copies(&mut cluster, &[a, b]);
 }
 
-/// Otherwise a replica whose load time exceeds the lifetime of its connections would repeat the
-/// full synchronization forever.
+/// Checks that a replica that is disconnected while loading needs only a partial resync. Otherwise
+/// a replica whose load time exceeds the lifetime of its connections would repeat the full
+/// synchronization forever.
 #[test]
 fn replica_disconnected_while_loading_resyncs_partially() {
     let mut cluster = Cluster::new();
@@ -390,7 +391,8 @@ fn lose_first_answer(server: u16) -> u16 {
     port
 }
 
-/// Otherwise both nodes would accept writes.
+/// Checks that the primary steps down even if the failover reply is lost. Otherwise both nodes
+/// would accept writes.
 #[test]
 fn primary_steps_down_even_if_the_failover_reply_is_lost() {
     let mut cluster = Cluster::new();

@@ -55,7 +55,7 @@ impl NodeLine {
         })
     }
 
-    /// Its client address. `None` if the host is unknown.
+    /// Returns the node's client address, or `None` if the host is unknown.
     pub fn place(&self) -> Option<Place> {
         Place::parse(&self.address)
     }

@@ -374,7 +374,8 @@ fn overdue_bytes_counts_committed_unflushed_entries() {
     });
 }
 
-/// Otherwise memory usage would grow with every write.
+/// Checks that durable entries are evicted from the cache. Otherwise memory usage would grow with
+/// every write.
 #[test]
 fn durable_entries_are_evicted_from_the_cache() {
     run(async {

@@ -415,8 +415,8 @@ fn unneeded_snapshot_transfer_to_a_witness_is_aborted() {
     });
 }
 
-/// Otherwise the fast witness could not compact its log during the slow transfer, and its disk
-/// would fill up.
+/// Checks that a slow witness does not delay snapshots to another witness. Otherwise the fast
+/// witness could not compact its log during the slow transfer, and its disk would fill up.
 #[test]
 fn slow_witness_does_not_delay_snapshots_to_another() {
     run(async {

@@ -98,8 +98,8 @@ fn a_second_transfer_waits_for_the_first_one() {
     });
 }
 
-/// Both transfers pass the initial check for a transfer in progress, because each first waits for a
-/// trial election.
+/// Checks that two concurrent leadership transfers are serialized. Both pass the initial check for
+/// a transfer in progress, because each first waits for a trial election.
 #[test]
 fn concurrent_transfers_are_serialized() {
     run(async {

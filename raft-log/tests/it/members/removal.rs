@@ -144,7 +144,8 @@ fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
     });
 }
 
-/// Its log does not list it as a member yet, and it receives no further entries.
+/// Checks that a node that is removed while catching up learns of its removal, although its log
+/// does not list it as a member yet and it receives no further entries.
 #[test]
 fn node_removed_while_catching_up_learns_of_it() {
     run(async {

@@ -70,8 +70,8 @@ fn member_votes_after_all_its_known_peers_are_gone() {
     });
 }
 
-/// There is no leader, so the member checks its membership with a node that is not in its log. That
-/// node does not respond.
+/// Checks that a membership check does not block greetings. There is no leader, so the member asks
+/// a node that is not in its log, and that node does not respond.
 #[test]
 fn membership_check_does_not_block_greetings() {
     run(async {

@@ -94,7 +94,7 @@ enum Kind {
     /// A reference-counted heap string that may be shared. Used once the string has been sent in a
     /// reply, or if it was adopted from an argument buffer.
     Shared,
-    /// This and all later kinds are not strings.
+    /// The first non-string kind. All later kinds are also non-strings.
     List,
     Set,
     Zset,

@@ -40,7 +40,8 @@ fn options_determine_keys_and_flags() {
     }
 }
 
-/// Otherwise callers would index past the end of the arguments.
+/// Checks that a `numkeys` larger than the number of arguments is an error. Otherwise callers would
+/// index past the end of the arguments.
 #[test]
 fn numkeys_beyond_the_arguments_is_an_error() {
     for line in ["zunion 2 a", "zunionstore d 3 a b", "sintercard 9 a"] {

@@ -383,7 +383,8 @@ fn partly_emitted_value_is_unaffected_by_writes() {
     }
 }
 
-/// Otherwise the value would reappear after a restart.
+/// Checks that a large value that was flushed appears in no later snapshot. Otherwise the value
+/// would reappear after a restart.
 #[test]
 fn a_large_value_that_was_flushed_is_in_no_later_snapshot() {
     // After 1 step the snapshot has found the list; after 4 it has emitted part of it.

@@ -193,7 +193,7 @@ fn step_output_is_bounded_for_long_strings() {
     finish(&mut node.engine, id, &mut file);
 }
 
-/// The same bound applies to long elements of a collection.
+/// Checks that the output of one snapshot step is bounded for collections with long elements.
 #[test]
 fn step_output_is_bounded_for_long_elements() {
     let mut node = Node {

@@ -146,7 +146,8 @@ mod tests {
         assert_eq!(t.entries().len(), 2, "the last one waits");
     }
 
-    /// Otherwise script clients could keep the quorum lagging and starve all other writers.
+    /// Checks that scripts that write are throttled. Otherwise script clients could keep the quorum
+    /// lagging and starve all other writers.
     #[test]
     fn writing_scripts_are_throttled() {
         let mut t = leader_of_slow_shard();
@@ -159,8 +160,9 @@ mod tests {
         assert_eq!(t.read(id), ":1\n");
     }
 
-    /// Otherwise each abandoned attempt would be executed ahead of clients that are still waiting,
-    /// and would occupy a connection until none are left.
+    /// Checks that a throttled write is dropped when its client disconnects. Otherwise each
+    /// abandoned attempt would be executed ahead of clients that are still waiting, and would
+    /// occupy a connection until none are left.
     #[test]
     fn throttled_write_is_dropped_on_disconnect() {
         let mut t = leader_of_slow_shard();
@@ -253,7 +255,8 @@ mod tests {
         assert_eq!(words(&t), before);
     }
 
-    /// Otherwise each queued command would be throttled separately.
+    /// Checks that a transaction is throttled only at `EXEC`. Otherwise each queued command would
+    /// be throttled separately.
     #[test]
     fn a_transaction_is_throttled_only_at_exec() {
         let mut t = leader_of_slow_shard();
@@ -327,7 +330,8 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// Otherwise expired keys would fill memory for as long as clients keep writing.
+    /// Checks that keys expire even while clients have a backlog of writes. Otherwise expired keys
+    /// would fill memory for as long as clients keep writing.
     #[test]
     fn keys_expire_despite_client_backlog() {
         let mut t = Test::new(true);

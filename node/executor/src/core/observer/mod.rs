@@ -102,8 +102,7 @@ pub struct Observer {
     group: SmallVec<[u16; GROUP_MAX]>,
     /// Size of the request being executed.
     pub(crate) request_bytes: usize,
-    /// This and the next two fields are the thresholds at which a command takes the slow logging
-    /// path.
+    /// The duration, request size and reply size at which a command takes the slow logging path.
     slow_ns: u64,
     request_bytes_noted: usize,
     reply_bytes_noted: usize,

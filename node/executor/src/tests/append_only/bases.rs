@@ -138,7 +138,8 @@ fn a_first_base_does_not_wait_for_saves_that_fail() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// Otherwise a crash would leave this node with the slots but without their keys.
+/// Checks that imported keys are not applied until the append-only file has its base. Otherwise a
+/// crash would leave this node with the slots but without their keys.
 #[test]
 fn imported_keys_wait_for_a_required_base() {
     let (mut t, files, _) = node(&[

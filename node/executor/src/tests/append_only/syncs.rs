@@ -43,7 +43,8 @@ fn resumed_client_is_answered_only_after_its_write_is_synced() {
     assert_eq!(t.read(id), "+OK\n");
 }
 
-/// Otherwise part of the later output would be released by the sync of an earlier write.
+/// Checks that a push message does not release a reply before its write is synced. Otherwise part
+/// of the later output would be released by the sync of an earlier write.
 #[test]
 fn push_message_does_not_release_a_reply_before_its_sync() {
     let (mut t, disk) = node_on_slow_disk();
@@ -215,7 +216,8 @@ fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// Otherwise the kernel would buffer for half a minute what the operator wants synced every second.
+/// Checks that a runtime change of `appendfsync` takes effect. Otherwise the kernel would buffer
+/// for half a minute what the operator wants synced every second.
 #[test]
 fn appendfsync_can_be_changed_at_runtime() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);

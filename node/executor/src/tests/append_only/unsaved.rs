@@ -6,8 +6,9 @@ use crate::tests::logged::leader;
 use disk::Files;
 use holdfast_shard::entry::Level;
 
-/// There may be no writes for days, even if this node takes over. A crash would then restore the
-/// data from before the sync.
+/// Checks that a replica saves the data from a full sync, unless it keeps the primary's RDB file.
+/// No write may trigger a save for days, and a crash would then restore the data from before the
+/// sync.
 #[test]
 fn a_primarys_data_are_saved_unless_its_file_stays() {
     for (is_kept, appendonly) in [(true, "no"), (true, "yes"), (false, "no")] {

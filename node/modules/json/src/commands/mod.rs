@@ -257,7 +257,7 @@ pub enum Command {
     /// `JSON.DEBUG` with `MEMORY`, `FIELDS` or `DEPTH`. The subcommand precedes the key on the
     /// wire, and is passed as the first argument here.
     Debug,
-    /// Also `JSON.FORGET`.
+    /// `JSON.DEL` and its alias `JSON.FORGET`.
     Del,
     Get,
     Merge,

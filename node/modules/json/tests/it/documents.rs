@@ -212,7 +212,7 @@ fn text_round_trips() {
     }
 }
 
-/// Also checks that earlier clones are unaffected.
+/// Checks that random splices agree with the model and leave earlier clones unaffected.
 #[test]
 fn splices_agree_with_the_model() {
     for seed in 0..60 {

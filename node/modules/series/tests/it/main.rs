@@ -204,8 +204,8 @@ fn commands_that_were_renamed() {
     node.script("TS.GET a => [2 7]");
 }
 
-/// Otherwise a node that loaded the series would drop old samples at different times than the other
-/// nodes.
+/// Checks that chunks end at the same samples after a series is loaded. Otherwise a node that
+/// loaded the series would drop old samples at different times than the other nodes.
 #[test]
 fn chunks_end_at_the_same_samples_after_a_load() {
     let (mut node, mut copy) = (node(), node());

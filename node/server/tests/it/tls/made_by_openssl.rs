@@ -60,7 +60,8 @@ fn certificates_from_the_redis_script_work_on_all_links() {
     );
 }
 
-/// As produced by `openssl req -x509`: one certificate is both the CA and the leaf.
+/// Checks that a certificate from `openssl req -x509`, which is both the CA and the leaf, works on
+/// all links.
 #[test]
 fn self_signed_certificate_works_on_all_links() {
     let dir = tempfile::tempdir().expect("a folder");
