@@ -147,7 +147,8 @@ impl Acks {
         }
     }
 
-    /// Clears the registered interest, unless a later time than `wanted` has been registered since.
+    /// Cancels the wait registered by [`Self::want`], unless a time later than `wanted` has been
+    /// registered since.
     pub fn done(&self, wanted: Moment) {
         let _ = self
             .wanted

@@ -5,10 +5,10 @@
 //!   ─ source shard committed the handoff, or reports its decision ► Adopting ─ Adopt applied ► Over
 //! ```
 //!
-//! The source shard generates the job ID and exports the job on request, so that a late duplicate
-//! of any request refers to a finished job. The claim is then logged in this shard, so that a new
-//! primary knows to query the outcome. Only then is the handoff requested, which the source
-//! proposes if it has no keys left in the slots.
+//! The target first asks the source shard to create an export job. The source chooses the job ID,
+//! so that a late duplicate of any request refers to a finished job. The target then logs its
+//! claim, so that a new primary knows to query the outcome. Only then does it request the handoff.
+//! The source proposes the handoff if it has no keys left in the slots.
 
 use std::collections::VecDeque;
 

@@ -448,7 +448,8 @@ impl Bus {
         // An operator may have named a source that never owned the slot. Taking the slot would then
         // make the real owner lose its keys.
         let was_its = |owner| owner == claimant || owner == self.me;
-        // Under `durability quorum` the log decides, even before this node has read it.
+        // Under `durability quorum`, only the shard's log can complete an import, even if this node
+        // has not read the log yet.
         if !self.cfg.quorum
             && self.my().is_primary()
             && self.moves.importing.get(&slot) == Some(&claimant)

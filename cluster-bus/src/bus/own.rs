@@ -329,7 +329,7 @@ impl Bus {
             self.table.node_mut(leader).shard = shard;
         }
         info!("Following node {}", self.table.node(leader).id);
-        // As in `lead`, no sync is needed.
+        // `nodes.conf` needs no fsync here, because the log restores this state after a restart.
         self.changed(false);
         self.todo.broadcast = true;
     }

@@ -56,7 +56,8 @@ pub(super) struct Requests<'s, S> {
     is_behind: bool,
     /// When a member without readers was last sent the commit index.
     told: Moment,
-    /// When the last commit notification became available, if no entries have followed it.
+    /// The time at which openraft last had a new commit index to send. `None` once entries have
+    /// followed it.
     committed: Option<Moment>,
     /// Whether entries followed the last commit within [`BUSY`].
     busy: bool,

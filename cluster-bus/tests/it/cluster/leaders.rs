@@ -693,7 +693,8 @@ fn leader_without_quorum_is_pinged_directly() {
     }
 }
 
-/// A busy new leader may announce itself before it has processed its followers' acknowledgements.
+/// Checks that a new leader broadcasts when it gains a quorum. A busy leader may have announced
+/// itself before processing its followers' acknowledgements.
 #[test]
 fn new_leader_broadcasts_its_quorum() {
     let mut world = three_quorum_shards();

@@ -99,7 +99,8 @@ fn takeover_includes_slots_released_by_durable_shard() {
     world.agreed(16_383, 1);
 }
 
-/// The replica had other slots open, which its primary has since closed.
+/// Checks that the migrating and importing slots in the primary's RDB file replace the replica's
+/// own, which may be stale.
 #[test]
 fn replica_takes_open_slots_from_primarys_rdb() {
     let mut world = cluster(3, &[0], config);

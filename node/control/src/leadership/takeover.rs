@@ -559,8 +559,9 @@ mod tests {
         (old.expect("a connection"), told)
     }
 
-    /// If the pause expired, the clients' writes would be lost should the record turn out to be
-    /// committed.
+    /// Checks that the old primary's write pause is renewed while the takeover record's outcome is
+    /// unknown. If the pause expired and the record was committed, later writes to the old primary
+    /// would be lost.
     #[tokio::test]
     async fn pause_is_renewed_while_the_executor_is_busy() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

@@ -151,7 +151,8 @@ unsafe extern "C-unwind" fn getfenv(state: *mut State) -> c_int {
     }
 }
 
-/// Wraps `coroutine.resume` so that a killed script cannot continue after it returns.
+/// Wraps `coroutine.resume` so that a killed script cannot continue once the coroutine yields or
+/// ends.
 unsafe extern "C-unwind" fn resume(state: *mut State) -> c_int {
     // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {

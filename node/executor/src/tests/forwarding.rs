@@ -463,7 +463,8 @@ fn primary_death_retries_only_commands_that_are_safe() {
     }
 }
 
-/// The link to a partitioned primary is closed in the same turn in which the next command arrives.
+/// Checks that an unanswered write is not resent to the new primary when the link to the old one
+/// closes in the same turn in which the next command arrives.
 #[test]
 fn an_unanswered_write_is_not_sent_again_with_the_next_command() {
     let mut server = Server::new();

@@ -72,8 +72,9 @@ pub(crate) struct Takeover {
 }
 
 impl Takeover {
-    /// Defers deleting the keys of `slots`. The replication offset must not advance during the
-    /// pause, and the replica deletes these keys itself if it takes over.
+    /// Defers deleting the keys of `slots` until the failover's write pause ends, because the
+    /// replication offset must not advance during it. If the replica takes over, it deletes these
+    /// keys itself.
     pub(crate) fn loses_later(&mut self, slots: &SlotSet) {
         self.lost.extend(slots);
     }

@@ -222,8 +222,8 @@ mod tests {
         assert!(t.entries().is_empty(), "this one waits for them");
     }
 
-    /// If the writes were executed, they and all later writes would time out before being
-    /// committed.
+    /// Checks that new writes wait until the backlog of client writes commits. Otherwise they and
+    /// all later writes would time out before being committed.
     #[test]
     fn writes_are_throttled_until_client_backlog_commits() {
         let mut t = leader_of_slow_shard();
