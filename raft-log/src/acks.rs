@@ -147,7 +147,8 @@ impl Acks {
         }
     }
 
-    /// Clears the registered interest, unless a later time than `wanted` has been registered since.
+    /// Cancels the wait registered by [`Self::want`], unless a time later than `wanted` has been
+    /// registered since.
     pub fn done(&self, wanted: Moment) {
         let _ = self
             .wanted
@@ -398,7 +399,8 @@ mod tests {
         assert!(is_silent().await);
     }
 
-    /// Otherwise a leader whose appends are all dropped would stay leader indefinitely.
+    /// Checks that padding continues until a large message is acknowledged. Otherwise a leader
+    /// whose appends are all dropped would stay leader indefinitely.
     #[test]
     fn padding_continues_until_a_large_message_is_acknowledged() {
         let (acks, member) = (Acks::default(), MemberId([2; 20]));

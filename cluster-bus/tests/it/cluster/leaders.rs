@@ -236,7 +236,8 @@ fn shard_detects_when_it_may_have_missed_an_election() {
     }
 }
 
-/// Such leaders may have been deposed, and their successors may have voted in an election.
+/// Checks that the election check ignores leaders without a quorum. They may have been deposed, and
+/// their successors may have voted in an election.
 #[test]
 fn election_check_ignores_leaders_without_quorum() {
     let mut world = World::new(4, |n| if n < 3 { quorum(n) } else { config(n) });
@@ -692,7 +693,8 @@ fn leader_without_quorum_is_pinged_directly() {
     }
 }
 
-/// A busy new leader may announce itself before it has processed its followers' acknowledgements.
+/// Checks that a new leader broadcasts when it gains a quorum. A busy leader may have announced
+/// itself before processing its followers' acknowledgements.
 #[test]
 fn new_leader_broadcasts_its_quorum() {
     let mut world = three_quorum_shards();

@@ -76,7 +76,8 @@ fn half_open_link_reconnects_despite_repeated_meets() {
     assert_eq!(world.links(0, 1), 2);
 }
 
-/// As in Valkey, operators use this to force all links to reconnect.
+/// Checks that a tiny send buffer limit closes all links. As in Valkey, operators use this to force
+/// all links to reconnect.
 #[test]
 fn tiny_sendbuf_limit_closes_all_links() {
     let mut world = World::settled(3, config);
@@ -486,7 +487,8 @@ fn stale_address_does_not_cause_failure_broadcast() {
     }
 }
 
-/// Otherwise clients that ask the node for the topology would get its old address.
+/// A node that restarts at a new address must learn that address. Otherwise clients that ask the
+/// node for the topology would get its old address.
 #[test]
 fn a_node_that_comes_back_elsewhere_learns_its_own_address() {
     let mut world = World::settled(3, config);

@@ -42,7 +42,8 @@ fn stay_where_they_went(mut world: World, slots: &SlotSet) {
     );
 }
 
-/// Otherwise the new owner would yield to the greater epoch and delete the keys.
+/// A takeover must not claim slots that were reassigned. Otherwise the new owner would yield to the
+/// greater epoch and delete the keys.
 #[test]
 fn a_takeover_leaves_out_slots_that_were_given_away() {
     let (mut world, slots) = slots_given_away(3, 1);
@@ -98,7 +99,8 @@ fn takeover_includes_slots_released_by_durable_shard() {
     world.agreed(16_383, 1);
 }
 
-/// The replica had other slots open, which its primary has since closed.
+/// Checks that the migrating and importing slots in the primary's RDB file replace the replica's
+/// own, which may be stale.
 #[test]
 fn replica_takes_open_slots_from_primarys_rdb() {
     let mut world = cluster(3, &[0], config);
@@ -129,8 +131,8 @@ fn takeover_keeps_keys_of_just_migrated_slots() {
     assert!(!world.lost.iter().any(dropped));
 }
 
-/// As above, but the slot had left this shard earlier, so `nodes.conf` listed its keys for
-/// deletion.
+/// Checks that a replica that takes over and then restarts keeps the keys of a slot that was just
+/// migrated in. The slot had left this shard earlier, so `nodes.conf` listed its keys for deletion.
 #[test]
 fn restart_after_takeover_keeps_keys_of_just_migrated_slots() {
     let mut world = cluster(3, &[0], config);
@@ -357,7 +359,8 @@ fn a_slot_that_its_owner_gave_away_goes_to_whoever_claims_it() {
     world.agreed(1, 0);
 }
 
-/// Without that vote the shard would never have a primary again.
+/// A node that missed a slot migration must still vote for a replica of the new owner. Without that
+/// vote the shard would never have a primary again.
 #[test]
 fn node_that_missed_migration_votes_for_new_owners_replica() {
     let mut world = a_missed_migration();

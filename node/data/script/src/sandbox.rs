@@ -14,7 +14,7 @@ use crate::shared::Shared;
 use mlua_sys as sys;
 use std::ffi::{c_int, c_void};
 
-/// Its address is the key under which a proxy's metatable stores the real table.
+/// A marker whose address is the key under which a proxy's metatable stores the real table.
 static REAL: u8 = 0;
 
 const READ_ONLY: &str = "Attempt to modify a readonly table";
@@ -151,7 +151,8 @@ unsafe extern "C-unwind" fn getfenv(state: *mut State) -> c_int {
     }
 }
 
-/// Wraps `coroutine.resume` so that a killed script cannot continue after it returns.
+/// Wraps `coroutine.resume` so that a killed script cannot continue once the coroutine yields or
+/// ends.
 unsafe extern "C-unwind" fn resume(state: *mut State) -> c_int {
     // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {

@@ -203,8 +203,9 @@ fn a_long_value_is_logged_again_in_another_leadership() {
     assert!(logs(&mut t));
 }
 
-/// Otherwise the leadership would end before anything was logged, and the next leader would receive
-/// the same chunk.
+/// Checks that a slow chunk of the replication stream is executed incrementally. Otherwise the
+/// leadership would end before anything was logged, and the next leader would receive the same
+/// chunk.
 #[test]
 fn slow_stream_chunk_is_executed_incrementally() {
     let mut t = leader(Level::NEWEST);
@@ -409,8 +410,8 @@ fn slot_imports_and_following_exclude_each_other() {
     assert!(t.ex.slot_change_refusal(&assign).is_some());
 }
 
-/// Otherwise every later step of the migration would succeed, and the shard would then refuse all
-/// clients.
+/// A shard without slots rejects `REPLICAOF`. Otherwise every later step of the migration would
+/// succeed, and the shard would then refuse all clients.
 #[test]
 fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     let mut t = leader_with_slots(None);
@@ -555,8 +556,8 @@ fn promotion_after_failed_commands_requires_force() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// Keys in that database would be unreachable here, and the shard's replicas would not receive
-/// them.
+/// Replication stops if the primary uses a database that the shard lacks. Keys in that database
+/// would be unreachable here, and the shard's replicas would not receive them.
 #[test]
 fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
     let command = |line: &str| {
@@ -685,7 +686,8 @@ fn a_leader_that_was_removed_follows_nobody() {
     }
 }
 
-/// Otherwise the replica would serve stale data forever.
+/// A leader that is removed from its shard disconnects its external replicas, which would otherwise
+/// serve stale data forever.
 #[test]
 fn nobody_follows_a_leader_that_was_removed() {
     let mut t = leader(Level::NEWEST);
@@ -695,8 +697,8 @@ fn nobody_follows_a_leader_that_was_removed() {
     assert_eq!(t.ex.core.conns[outside].close, Close::Now);
 }
 
-/// Otherwise the new primary would count the shard as having writes that it has not received
-/// (`WAIT`).
+/// Checks that the previous primary's offset is not acknowledged to a new primary. Otherwise the
+/// new primary would count the shard as having writes that it has not received (`WAIT`).
 #[test]
 fn previous_primarys_offset_is_not_acknowledged_to_the_new_one() {
     let reached = Reached::Place {
@@ -729,7 +731,8 @@ fn a_shard_follows_no_server_without_a_name() {
     assert_eq!(t.ex.followed(), Some(("primary".into(), 6379)));
 }
 
-/// Two servers that replicate from each other would exchange the same commands forever.
+/// A shard that replicates from an external primary accepts no replicas. Two servers that replicate
+/// from each other would exchange the same commands forever.
 #[test]
 fn nobody_follows_a_shard_that_follows() {
     let mut t = leader(Level::NEWEST);
@@ -759,7 +762,8 @@ fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
     assert!(!info.contains("\nslave0:"), "{info}");
 }
 
-/// The same rule applies in a cluster, to a shard that owns slots.
+/// Checks that a standalone shard with keys rejects `REPLICAOF`, as a cluster shard with slots
+/// does.
 #[test]
 fn replicaof_is_rejected_if_a_standalone_shard_has_keys() {
     let mut t = leader(Level::NEWEST);

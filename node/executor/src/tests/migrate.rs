@@ -100,8 +100,8 @@ fn a_migrate_sends_nothing_without_a_lease() {
     assert_eq!(sent.map(|sent| sent.len()), Ok(1));
 }
 
-/// Both commands arrived before writes were paused. A second transfer could overwrite a change or
-/// deletion on the target.
+/// Checks that only one `MIGRATE` at a time sends a key, even if two arrived before writes were
+/// paused. A second transfer could overwrite a change or deletion on the target.
 #[test]
 fn a_key_is_sent_by_one_migrate_at_a_time() {
     let mut t = Test::new(true);
@@ -199,7 +199,8 @@ fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
     assert_eq!(t.read(a), "+NOKEY\n");
 }
 
-/// Those changes could no longer be logged, and this node would have to rebuild its entire state.
+/// Imports and deletions by `MIGRATE` do not proceed during a leadership transfer. Those changes
+/// could no longer be logged, and this node would have to rebuild its entire state.
 #[test]
 fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
     let mut t = Test::new(true);

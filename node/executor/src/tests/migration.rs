@@ -275,7 +275,8 @@ fn no_data_is_taken_without_leadership() {
     assert!(!t.ex.core.key_exists(0, b"k"));
 }
 
-/// Both the data and the notification of the lost leadership have waited for a script to end.
+/// Checks that imported data is not applied after leadership is lost, when both the data and the
+/// notification of the loss were queued behind a script.
 #[test]
 fn data_that_has_waited_is_not_taken_without_leadership() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
@@ -425,8 +426,8 @@ fn partial_import_command_counts_as_progress() {
     assert!(!is_heard(), "nothing has come");
 }
 
-/// Otherwise no import could succeed with `timeout 1`, since a source is sometimes silent for that
-/// long.
+/// The idle timeout does not apply to migration links. Otherwise no import could succeed with
+/// `timeout 1`, since a source is sometimes silent for that long.
 #[test]
 fn a_link_is_no_idle_client() {
     let mut t = Test::with(true, &[("timeout", "1")]);
@@ -439,7 +440,8 @@ fn a_link_is_no_idle_client() {
     assert_eq!(t.ex.core.conns[idle].close, crate::connection::Close::Now);
 }
 
-/// Otherwise client writes would queue behind everything that the source has sent.
+/// A migration link is throttled while much of its data is uncommitted. Otherwise client writes
+/// would queue behind everything that the source has sent.
 #[test]
 fn a_link_waits_while_much_of_its_data_is_not_committed() {
     let mut t = Test::new(true);
@@ -629,7 +631,8 @@ fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
     assert_eq!(t.read(client), ">2\n$10\ninvalidate\n_\n");
 }
 
-/// Otherwise the replica would keep keys that are hidden from the shard's own clients.
+/// Checks that external replicas must resync when slots are quarantined. Otherwise the replica
+/// would keep keys that are hidden from the shard's own clients.
 #[test]
 fn external_replicas_resync_when_slots_are_put_aside() {
     let mut t = leader_with_an_open_slot();
@@ -731,6 +734,7 @@ fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     }
 }
 
+/// Checks that held keys cannot be listed or exported while the in-memory data is being rebuilt.
 /// Otherwise an operator might drop the keys after exporting an empty file.
 #[test]
 fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
@@ -751,7 +755,8 @@ fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     assert!(export_held_step(&mut t.ex.core, id).is_none());
 }
 
-/// Otherwise clients would be blocked for the whole deletion.
+/// A slot with many keys is deleted incrementally. Otherwise clients would be blocked for the whole
+/// deletion.
 #[test]
 fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
     let mut t = leader_with_an_open_slot();
@@ -791,7 +796,7 @@ fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     }
 }
 
-/// This holds across leadership changes.
+/// Checks that a dissolving shard accepts no writes, even after a leadership change.
 #[test]
 fn dissolving_shard_accepts_no_writes() {
     let mut t = Test::new(true);
@@ -832,7 +837,8 @@ fn dissolving_shard_imports_no_slots() {
     assert_eq!(t.ex.end_shard(true), Err(ShardStillNeeded::Moves));
 }
 
-/// Otherwise the operator would get OK, and the slots would be lost with the log.
+/// Checks that a dissolving shard cannot be assigned slots. Otherwise the operator would get OK,
+/// and the slots would be lost with the log.
 #[test]
 fn dissolving_shard_cannot_be_assigned_slots() {
     let assign = || SlotRecord::Assign {
@@ -894,7 +900,8 @@ fn asking_is_about_the_next_command() {
     assert!(!t.ex.core.conns[client].options.asking());
 }
 
-/// Otherwise its slots or keys would be lost.
+/// Checks that a shard with slots or keys cannot be dissolved. Otherwise the shard's slots or keys
+/// would be lost.
 #[test]
 fn shard_with_slots_or_keys_cannot_be_dissolved() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -908,7 +915,8 @@ fn shard_with_slots_or_keys_cannot_be_dissolved() {
     assert_eq!(t.ex.end_shard(true), Ok(()));
 }
 
-/// They may be the only copies.
+/// A flush must not delete keys that are held for a slot's new owner, because they may be the only
+/// copies.
 #[test]
 fn keys_that_are_kept_for_the_owner_of_their_slot_are_not_flushed() {
     for is_aside in [false, true] {

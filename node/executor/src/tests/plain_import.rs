@@ -139,7 +139,8 @@ fn keys_of_a_failed_import_are_deleted() {
     assert!(t.ex.known_imports().is_empty());
 }
 
-/// As a replica, this node kept its primary's keys in databases that are not configured here.
+/// Checks that a slot's keys are also deleted from databases that are not configured here. A former
+/// replica can have such keys from its primary.
 #[test]
 fn slot_keys_are_deleted_from_all_databases() {
     let value = || Value::Str(StrValue::new(b"v"));
@@ -256,8 +257,8 @@ fn keys_of_lost_slots_are_deleted_after_a_takeover() {
     assert!(t.ex.may_grant_slots());
 }
 
-/// Otherwise the replica would claim slots that another node may claim too, and delete the keys of
-/// importing slots.
+/// Checks that `SHUTDOWN FAILOVER` waits until slot ownership is settled. Otherwise the replica
+/// would claim slots that another node may claim too, and delete the keys of importing slots.
 #[test]
 fn shutdown_failover_waits_until_slot_ownership_is_settled() {
     let options = ShutdownOptions {
@@ -319,7 +320,8 @@ fn a_migrate_deletes_nothing_once_the_process_ends() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// They would be indistinguishable from the job's keys, which are deleted if it fails.
+/// An import is refused if its slots already have keys on this node. Those would be
+/// indistinguishable from the job's keys, which are deleted if the job fails.
 #[test]
 fn keys_that_are_here_already_are_not_mixed_with_others() {
     let (mut t, _, _) = importing();

@@ -289,8 +289,9 @@ fn a_pause_keeps_commands_for_later() {
     assert_eq!(t.read(b), "+PONG\n");
 }
 
-/// Otherwise each retry would pop an element that no client receives, and hold a connection.
-/// Eventually none would be left for the client that ends the pause.
+/// Checks that a paused command is discarded when its client disconnects. Otherwise each retry
+/// would pop an element that no client receives, and hold a connection. Eventually none would be
+/// left for the client that ends the pause.
 #[test]
 fn disconnect_during_a_pause_discards_the_command() {
     let mut t = Test::new(false);
@@ -370,7 +371,8 @@ fn readers_in_a_group_hear_of_the_end_of_their_stream() {
     }
 }
 
-/// Blocking there would block all other clients.
+/// Commands never block inside a transaction or a script, because that would block all other
+/// clients.
 #[test]
 fn nothing_waits_within_a_transaction_or_a_script() {
     let mut t = Test::new(false);

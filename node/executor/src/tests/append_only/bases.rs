@@ -78,7 +78,8 @@ fn writes_are_refused_once_a_required_base_has_failed() {
     assert_eq!(t.read(other), "$-1\n+OK\n");
 }
 
-/// Otherwise a replica with less data would take over if the primary were lost.
+/// A replica remains eligible for election while its append-only file has no base. Otherwise a
+/// replica with less data would take over if the primary were lost.
 #[test]
 fn a_replica_without_a_base_counts_for_elections() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -137,7 +138,8 @@ fn a_first_base_does_not_wait_for_saves_that_fail() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// Otherwise a crash would leave this node with the slots but without their keys.
+/// Checks that imported keys are not applied until the append-only file has its base. Otherwise a
+/// crash would leave this node with the slots but without their keys.
 #[test]
 fn imported_keys_wait_for_a_required_base() {
     let (mut t, files, _) = node(&[

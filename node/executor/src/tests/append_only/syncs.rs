@@ -43,7 +43,8 @@ fn resumed_client_is_answered_only_after_its_write_is_synced() {
     assert_eq!(t.read(id), "+OK\n");
 }
 
-/// Otherwise part of the later output would be released by the sync of an earlier write.
+/// Checks that a push message does not release a reply before its write is synced. Otherwise part
+/// of the later output would be released by the sync of an earlier write.
 #[test]
 fn push_message_does_not_release_a_reply_before_its_sync() {
     let (mut t, disk) = node_on_slow_disk();
@@ -81,8 +82,8 @@ fn half_closed_client_is_still_served() {
     assert!(t.ex.is_over(id));
 }
 
-/// Otherwise the clients would split into two alternating groups, one writing while the other waits
-/// for a sync.
+/// Clients whose replies were released by one sync also share the next sync. Otherwise the clients
+/// would split into two alternating groups, one writing while the other waits for a sync.
 #[test]
 fn clients_that_one_sync_has_answered_share_the_next_one() {
     let (mut t, disk) = node_on_slow_disk();
@@ -215,7 +216,8 @@ fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// Otherwise the kernel would buffer for half a minute what the operator wants synced every second.
+/// Checks that a runtime change of `appendfsync` takes effect. Otherwise the kernel would buffer
+/// for half a minute what the operator wants synced every second.
 #[test]
 fn appendfsync_can_be_changed_at_runtime() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);

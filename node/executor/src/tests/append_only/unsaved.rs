@@ -6,8 +6,9 @@ use crate::tests::logged::leader;
 use disk::Files;
 use holdfast_shard::entry::Level;
 
-/// There may be no writes for days, even if this node takes over. A crash would then restore the
-/// data from before the sync.
+/// Checks that a replica saves the data from a full sync, unless it keeps the primary's RDB file.
+/// No write may trigger a save for days, and a crash would then restore the data from before the
+/// sync.
 #[test]
 fn a_primarys_data_are_saved_unless_its_file_stays() {
     for (is_kept, appendonly) in [(true, "no"), (true, "yes"), (false, "no")] {
@@ -77,7 +78,8 @@ fn empty_data_after_a_failed_sync_is_not_saved() {
     assert_eq!(files.get(&path).expect("a file"), b"k");
 }
 
-/// Otherwise failing saves could go unnoticed for months.
+/// Writes are rejected if a save cannot even start. Otherwise failing saves could go unnoticed for
+/// months.
 #[test]
 fn writes_are_refused_once_no_save_can_begin() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -91,7 +93,8 @@ fn writes_are_refused_once_no_save_can_begin() {
     assert!(refused.starts_with("-MISCONF "), "{refused}");
 }
 
-/// Otherwise a restore would bring back writes that were reported to clients as failed.
+/// A durable shard completes an RDB file only after all writes in it are committed. Otherwise a
+/// restore would bring back writes that were reported to clients as failed.
 #[test]
 fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
     let mut t = Test::new(true);
