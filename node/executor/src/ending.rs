@@ -247,7 +247,8 @@ mod tests {
         (t, inbox)
     }
 
-    /// Other nodes keep sending clients here until they know the next leader.
+    /// A leader that shuts down keeps serving until its successor is known, because other nodes
+    /// send clients here until they know the next leader.
     #[test]
     fn a_leader_serves_until_its_successor_is_known() {
         let (mut t, mut inbox) = leader();
@@ -270,7 +271,8 @@ mod tests {
         assert_eq!(t.read(operator), "");
     }
 
-    /// An operator fails over to a replica and then stops this node.
+    /// A node that has just lost leadership also delays its shutdown until its successor is known.
+    /// This happens when an operator fails over to a replica and then stops this node.
     #[test]
     fn former_leader_serves_until_successor_is_known() {
         for (later_ms, ends) in [(0, false), (2000, true)] {
@@ -286,7 +288,8 @@ mod tests {
         }
     }
 
-    /// The control thread may be stuck on a hung disk.
+    /// A shutdown waits only a limited time for a successor, because the control thread may be
+    /// stuck on a hung disk.
     #[test]
     fn wait_for_successor_times_out() {
         let wait = ShutdownOptions::default();
@@ -311,7 +314,8 @@ mod tests {
         }
     }
 
-    /// The load may have started while the shutdown waited for replicas.
+    /// A shutdown must not save partially loaded data. The load may have started while the shutdown
+    /// waited for replicas.
     #[test]
     fn partially_loaded_data_is_not_saved() {
         let mut t = Test::new(false);
@@ -322,7 +326,8 @@ mod tests {
         assert!(t.ex.close_files(ShutdownOptions::default()));
     }
 
-    /// `force` in `shutdown-on-sigterm` must not make Ctrl-C lose data.
+    /// Each signal follows its own shutdown directive, so `force` in `shutdown-on-sigterm` must not
+    /// make Ctrl-C lose data.
     #[test]
     fn each_signal_has_a_directive() {
         for interrupted in [false, true] {

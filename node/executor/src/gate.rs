@@ -133,7 +133,7 @@ mod tests {
         assert!(g.is_empty());
     }
 
-    /// Compares the gate with a plain list of all writes, under a random sequence of writes,
+    /// The gate must agree with a plain list of all writes, under a random sequence of writes,
     /// commits and reads.
     #[test]
     fn gate_matches_model_of_uncommitted_writes() {

@@ -344,8 +344,8 @@ mod tests {
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Shutdown)));
     }
 
-    /// Client commands wait while the queue is congested, and the end of a transaction must not
-    /// resume them.
+    /// A congested queue stays congested until it is retried. Client commands wait meanwhile, and
+    /// the end of a transaction must not resume them.
     #[test]
     fn queue_stays_congested_until_retried() {
         let (mut out, mut inbox) = control_queue();

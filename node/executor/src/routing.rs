@@ -606,8 +606,8 @@ mod tests {
         );
     }
 
-    /// Another server has taken over the owner's address. A redirection without a host would send
-    /// clients back to this node.
+    /// A client gets `-CLUSTERDOWN` if another server has taken over the address of the slot's
+    /// owner. A redirection without a host would send clients back to this node.
     #[test]
     fn no_redirection_to_a_node_without_an_address() {
         let lost = Endpoint {
@@ -698,8 +698,8 @@ mod tests {
         );
     }
 
-    /// The table lists the replica's primary as the owner, but in the log the slot has already been
-    /// handed off or is not adopted yet.
+    /// A replica serves reads only for slots that its log owns. The table may list its primary as
+    /// the owner of a slot that, in the log, is already handed off or not adopted yet.
     #[test]
     fn a_replica_reads_only_what_its_log_owns() {
         let mut routing = table();
@@ -724,8 +724,9 @@ mod tests {
         }
     }
 
-    /// After a restart, the loaded table lists this node as the owner before any election. Later
-    /// the node becomes leader before the table is updated.
+    /// A node serves its slots exactly while it is leader, whatever the routing table says. After a
+    /// restart the table lists it as the owner before any election, and later it becomes leader
+    /// before the table is updated.
     #[test]
     fn a_node_serves_as_soon_as_it_leads_and_not_before() {
         let mut routing = table();
@@ -743,7 +744,8 @@ mod tests {
         }
     }
 
-    /// No node of the target shard is known here, but the migrated keys still exist.
+    /// A slot is routed as migrating if the log says so, even if no node of the target shard is
+    /// known here, because the migrated keys still exist.
     #[test]
     fn a_slot_is_open_if_the_log_says_so() {
         let open = |way| {

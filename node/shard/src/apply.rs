@@ -315,7 +315,8 @@ mod tests {
         }
     }
 
-    /// Keys left by an earlier migration must not mix with the imported keys.
+    /// Staging empties a slot, and hides its imported keys until adoption. Keys left by an earlier
+    /// migration must not mix with the imported keys.
     #[test]
     fn staging_empties_the_slot_and_hides_keys_until_adoption() {
         for is_adopted in [false, true] {
@@ -339,7 +340,8 @@ mod tests {
         }
     }
 
-    /// Continuing would make its data diverge from the other members'.
+    /// A member must stop at effects that it cannot apply. Continuing would make its data diverge
+    /// from the other members'.
     #[test]
     fn a_member_stops_at_effects_that_it_cannot_apply() {
         let effects = Bytes::from_static(b"*1\r\n$6\r\nNOSUCH\r\n");

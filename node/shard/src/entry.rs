@@ -308,8 +308,8 @@ mod tests {
         }
     }
 
-    /// Nothing is written that an older version would misread, and if it meets such an entry
-    /// anyway, it reports the required level.
+    /// The encoder writes no entry that an older version would misread. If an older decoder meets
+    /// such an entry anyway, it reports the required level.
     #[test]
     fn encoding_and_decoding_respect_format_levels() {
         for body in all_kinds() {
@@ -329,7 +329,7 @@ mod tests {
         }
     }
 
-    /// Golden bytes from the first release.
+    /// An entry of the first level must encode to the same bytes as in the first release.
     #[test]
     fn first_level_encoding_is_stable() {
         let entry = Entry::new(5, Body::Effects(Bytes::from_static(b"abc")));
@@ -337,7 +337,8 @@ mod tests {
         assert_eq!(&bytes[..], b"\x08\x05\x12\x03abc");
     }
 
-    /// A member that ignored the origin would accept writes once it became leader.
+    /// An entry with an origin can be encoded and decoded only at `Level::ORIGINS` or later. A
+    /// member that ignored the origin would accept writes once it became leader.
     #[test]
     fn origin_requires_its_format_level() {
         let entry = Entry {

@@ -416,7 +416,8 @@ fn new_leadership_in_same_term_aborts_stale_units() {
     assert_eq!(leader.covers(), Some((at, at)));
 }
 
-/// An entry that referred to parts missing from the log would stop every member.
+/// A leader cannot complete a unit that was begun in an earlier leadership. An entry that referred
+/// to parts missing from the log would stop every member.
 #[test]
 fn a_unit_of_an_earlier_leadership_takes_no_effect() {
     let mut leader = leader(Level::UNITS);
@@ -471,7 +472,8 @@ fn units_wait_for_their_level() {
     assert_eq!(leader.propose_level(Level::NEWEST), None);
 }
 
-/// The tool that writes the `Rebuilt` record knows neither the position nor the slots.
+/// A `Rebuilt` record marks the existing stagings and raises the level, although the tool that
+/// writes it knows neither the position nor the slots.
 #[test]
 fn rebuilt_record_marks_stagings_and_raises_the_level() {
     let mut replica = follower(Level::FUNCTIONS);
@@ -516,7 +518,8 @@ fn too_new_entry_is_reported_with_its_index() {
     assert!(error.to_string().contains("log entry 1"), "{error}");
 }
 
-/// The next leader must resume the primary's stream exactly where the committed effects end.
+/// The offset in the external primary's stream is committed together with the effects. The next
+/// leader must resume that stream exactly where the committed effects end.
 #[test]
 fn origin_offset_commits_with_the_effects() {
     let at = |offset| Origin {
@@ -566,8 +569,8 @@ fn origin_offset_commits_with_the_effects() {
     }
 }
 
-/// The two changes must be atomic. Otherwise the next leader could serve stale data or keep
-/// replicating forever.
+/// A shard must take over the slots and stop replicating from its primary in one entry. Otherwise
+/// the next leader could serve stale data or keep replicating forever.
 #[test]
 fn slot_takeover_and_end_of_replication_are_atomic() {
     let followed = Origin {
@@ -725,8 +728,8 @@ fn from_snapshot(upto: u64) -> Replica {
     Replica::restored(ME, slots, JournalPos(5), Some(last)).containing(upto)
 }
 
-/// A shard rebuilt from such a snapshot reuses those indices for new entries, whose writes must not
-/// be skipped.
+/// Entries that a snapshot already contains are skipped only while a unit is open. A shard rebuilt
+/// from such a snapshot reuses those indices for new entries, whose writes must not be skipped.
 #[test]
 fn contained_entries_are_skipped_only_while_a_unit_is_open() {
     for upto in [3, 5] {
@@ -755,7 +758,8 @@ fn contained_entries_are_skipped_only_while_a_unit_is_open() {
     assert_eq!(applied(next).as_deref(), Some(&b"new"[..]));
 }
 
-/// If an id were reused, a waiter could mistake another proposal's outcome for its own.
+/// Unit and record ids must not be reused after the replica is replaced. Otherwise a waiter could
+/// mistake another proposal's outcome for its own.
 #[test]
 fn ids_are_not_reused_after_replacing_a_replica() {
     let name = |replica: &mut Replica| {
@@ -810,8 +814,8 @@ fn position_at_maps_log_index_to_position() {
     }
 }
 
-/// Level 1 members do not support epochs, and dropping one could make the shard lose an ownership
-/// dispute that it should win.
+/// A level 1 shard refuses to stage slots that have an epoch. Its members do not support epochs,
+/// and dropping one could make the shard lose an ownership dispute that it should win.
 #[test]
 fn slots_that_have_an_epoch_are_not_staged_without_it() {
     let (source, slots) = (ShardId([3; 20]), SlotRanges::single(7));

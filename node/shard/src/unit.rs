@@ -752,7 +752,8 @@ mod tests {
             prop_assert_eq!(assemble(&pieces, parts).unwrap(), effects);
         }
 
-        /// Malformed RESP also round-trips unchanged.
+        /// Effects that are malformed RESP must also be split into pieces and reassembled
+        /// unchanged.
         #[test]
         fn arbitrary_bytes_round_trip(effects in prop::collection::vec(prop_oneof![Just(b'*'), Just(b'$'), Just(b'1'), Just(b'\r'), Just(b'\n')], 0..60)) {
             let text = vec![vec![b"1".to_vec()]];

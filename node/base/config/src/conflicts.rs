@@ -170,7 +170,8 @@ mod tests {
         assert!(error.contains("needs durability async"), "{error}");
     }
 
-    /// `tls-replication` without `tls-cluster` would still send the shard's log in plaintext.
+    /// A durable cluster node must report `tls-replication` as ineffective without `tls-cluster`,
+    /// because it would still send the shard's log in plaintext.
     #[test]
     fn tls_replication_requires_tls_cluster_under_quorum() {
         let guards = |more: &[(&str, &str)]| {
@@ -207,8 +208,8 @@ mod tests {
         assert!(!config.expect("accepted").has_append_only_file());
     }
 
-    /// Accepting these combinations would suggest durability or access control that is not in
-    /// effect.
+    /// A configuration with conflicting directives must be rejected. Accepting it would suggest
+    /// durability or access control that is not in effect.
     #[test]
     fn conflicting_directives_are_rejected() {
         for (line, is_valid) in [

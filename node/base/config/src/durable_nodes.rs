@@ -262,8 +262,8 @@ mod tests {
         }
     }
 
-    /// After the client port changes, no list entry matches this node, so `CONFIG REWRITE` has to
-    /// persist the bus port explicitly.
+    /// Changing the client port must set `cluster-port` explicitly, so that `CONFIG REWRITE`
+    /// persists the bus port. After the change, no entry of `durable-nodes` matches this node.
     #[test]
     fn bus_port_is_pinned_when_client_ports_change() {
         let mut config = server("a:1 a:2 a:3", "--port 2 --tls-port 9");

@@ -388,7 +388,8 @@ mod tests {
         f
     }
 
-    /// A silently skipped include could contain a password.
+    /// An `include` pattern must match the same files as in a shell. A silently skipped include
+    /// could contain a password.
     #[test]
     fn include_globs_match_like_a_shell() {
         let dir = tempfile::tempdir().unwrap();
@@ -412,7 +413,8 @@ mod tests {
         }
     }
 
-    /// Old configuration files have comments in other encodings.
+    /// Comments in a configuration file need not be UTF-8, because old files have comments in other
+    /// encodings.
     #[test]
     fn comments_need_not_be_utf_8() {
         let f = file("");
@@ -426,8 +428,8 @@ mod tests {
         assert_eq!((error.line, error.file.is_some()), (2, true));
     }
 
-    /// Notepad adds a byte order mark, PowerShell writes UTF-16, and the final newline may be
-    /// missing.
+    /// The parser accepts a byte order mark (which Notepad adds), foreign line endings and a
+    /// missing final newline. It rejects UTF-16, which PowerShell writes, with an explanation.
     #[test]
     fn handles_boms_and_foreign_line_endings() {
         let f = file("");
@@ -468,8 +470,8 @@ mod tests {
         assert_eq!(c.get("save"), "1 2 3 4 5 6");
     }
 
-    /// A promoted replica that still has `replicaof` configured would become a replica again on
-    /// restart.
+    /// The configuration reports whether the file or the command line sets `replicaof`. A promoted
+    /// replica that still has `replicaof` configured would become a replica again on restart.
     #[test]
     fn reports_whether_a_restart_makes_a_replica() {
         let f = file("replicaof 10.0.0.1 6379\n");
@@ -536,7 +538,8 @@ mod tests {
         assert_eq!(e.reason, "argument couldn't be parsed into an integer");
     }
 
-    /// Unbounded recursion would exhaust memory at startup.
+    /// A configuration file that includes itself must be rejected. Unbounded recursion would
+    /// exhaust memory at startup.
     #[test]
     fn a_file_that_includes_itself_is_refused() {
         let f = file("");

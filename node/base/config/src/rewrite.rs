@@ -162,8 +162,9 @@ mod tests {
         assert_eq!(c.rewritten(&new, false, &[]), new);
     }
 
-    /// An operator may change `dir` to write a backup elsewhere. On a node without a log, that
-    /// directory then has the newest data.
+    /// A rewritten configuration must still lead to the data and the node's files after an operator
+    /// changes `dir` to write a backup elsewhere. On a node without a log, the new directory then
+    /// has the newest data.
     #[test]
     fn rewrite_keeps_data_and_node_files_reachable() {
         for (durability, appendonly, kept) in [
@@ -187,8 +188,8 @@ mod tests {
         }
     }
 
-    /// With a relative `dir`, a restart from another directory would find no data and start as a
-    /// new node.
+    /// A rewrite must store `dir` as an absolute path. With a relative one, a restart from another
+    /// directory would find no data and start as a new node.
     #[test]
     fn rewrite_makes_dir_absolute() {
         let here = std::env::current_dir().expect("a directory");

@@ -321,7 +321,8 @@ mod tests {
         assert!(!all.contains(&String::new()));
     }
 
-    /// Sensitive values must be redacted from the slow log.
+    /// Password directives count as sensitive and others do not. Sensitive values must be redacted
+    /// from the slow log.
     #[test]
     fn passwords_are_secrets_and_ports_are_not() {
         for (name, is_secret) in [

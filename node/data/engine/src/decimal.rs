@@ -392,7 +392,7 @@ pub fn add(value: &[u8], increment: &[u8]) -> Result<String, DecimalError> {
 mod tests {
     use super::*;
 
-    /// The expected sums are the replies of `valkey-server` 8.0.1 on x86-64.
+    /// Decimal sums must match the replies of `valkey-server` 8.0.1 on x86-64.
     #[test]
     fn sums() {
         let check = |a: &str, b: &str, want: &str| {

@@ -711,7 +711,8 @@ mod tests {
         assert_eq!(fx.take_bytes(), (select("3") + &del("e")).as_bytes());
     }
 
-    /// A command may unblock other clients, whose units then start right after its last, omitted
+    /// Inserting a unit's `MULTI` must not shift an omitted argument of the previous unit. A
+    /// command may unblock other clients, whose units then start right after its last, omitted
     /// argument.
     #[test]
     fn multi_does_not_shift_omitted_arguments_of_previous_unit() {
@@ -741,7 +742,8 @@ mod tests {
         String::from_utf8_lossy(bytes).into_owned()
     }
 
-    /// Covers both a standalone message and messages in a unit that was set aside.
+    /// The append-only file must not receive Pub/Sub messages, whether they stand alone or are in a
+    /// unit that was set aside.
     #[test]
     fn aof_omits_pubsub_messages() {
         let mut fx = Effects::new();
@@ -765,7 +767,8 @@ mod tests {
         assert_eq!(*fx.for_file(), *fx.bytes());
     }
 
-    /// Scripts can select the sinks. Units stay atomic for each sink, even when set aside.
+    /// Each sink receives only the effects that a script selected for it. Units stay atomic for
+    /// each sink, even when set aside.
     #[test]
     fn each_sink_receives_only_its_effects() {
         let words = |bytes: &[u8]| {

@@ -163,8 +163,8 @@ mod tests {
         chunk
     }
 
-    /// Checks that a chunk uses the RDB record format. Chunks are stored in logs, so later versions
-    /// must be able to read it.
+    /// A chunk must use the RDB record format. Chunks are stored in logs, so later versions must be
+    /// able to read them.
     #[test]
     fn chunk_uses_rdb_record_format() {
         let expect = [

@@ -219,7 +219,7 @@ impl LoadItems for Gathered<'_> {
 mod tests {
     use super::*;
 
-    /// Uses the type id of valkey-json values.
+    /// The type name of valkey-json values must convert to its known type id and back.
     #[test]
     fn type_names_round_trip_through_ids() {
         let id = type_id("ReJSON-RL", 3);

@@ -241,8 +241,8 @@ fn arguments_and_long_texts() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// The sequence of comparisons must match stock Lua, even for inconsistent or failing
-    /// comparators.
+    /// `table.sort` must make the same sequence of comparisons as stock Lua, even for inconsistent
+    /// or failing comparators.
     #[test]
     fn sorting(
         numbers in prop::collection::vec(0..60_u32, 0..70),

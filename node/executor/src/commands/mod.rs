@@ -107,7 +107,8 @@ mod tests {
         assert_eq!(table.callable().len(), all);
     }
 
-    /// `COMMAND DOCS` silently omits argument specs that it cannot parse.
+    /// Every command's argument spec must parse, because `COMMAND DOCS` silently omits those that
+    /// do not.
     #[test]
     fn all_argument_specs_parse() {
         for entry in Table::shared().entries() {

@@ -541,7 +541,8 @@ mod tests {
         assert_eq!(t.read(id), "*2\n$4\nlist\n$1\nx\n+OK\n+OK\n:200000\n");
     }
 
-    /// The engine is not offered buffers that belong to an earlier command.
+    /// The large argument of a queued command is copied, because the engine is not offered buffers
+    /// that belong to an earlier command.
     #[test]
     fn queued_arguments_are_copied() {
         let mut t = Test::new(false);

@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(all, even);
     }
 
-    /// Compares the lookup with a linear scan of all prefixes.
+    /// The lookup for a changed key must find the same prefixes as a linear scan.
     #[test]
     fn a_changed_key_finds_all_its_prefixes() {
         let mut rng = Rng::new(5);

@@ -544,7 +544,8 @@ mod tests {
     use super::*;
     use crate::tests::Test;
 
-    /// Clients keep publishing while the quorum does not respond.
+    /// The queue of messages for other nodes must be bounded, because clients keep publishing while
+    /// the quorum does not respond.
     #[test]
     fn outgoing_queue_is_bounded() {
         let mut t = Test::new(true);

@@ -643,8 +643,8 @@ mod tests {
         text.split_once("pending").map(|(_, rest)| rest.to_owned())
     }
 
-    /// Effects are interleaved with the snapshot's keys, and commands read keys that have not been
-    /// sent yet.
+    /// The target must end up with the source's data, even when effects are interleaved with the
+    /// snapshot's keys and commands read keys that have not been sent yet.
     #[test]
     fn target_matches_source_under_concurrent_writes() {
         let forms = [
@@ -744,7 +744,8 @@ mod tests {
         }
     }
 
-    /// Ending the chunk orders the effect after the keys that preceded it.
+    /// An effect or a change of database ends the current chunk, so that it is ordered after the
+    /// keys that preceded it.
     #[test]
     fn effect_or_database_change_ends_chunk() {
         let stream = Stream::default();
@@ -805,8 +806,8 @@ mod tests {
         assert_eq!((it.engine.dbsize(0), it.fx.len()), (0, 0));
     }
 
-    /// Any refused command aborts the migration, so a target must accept every valid client
-    /// command.
+    /// A target refuses unknown databases but must accept every valid client command, because any
+    /// refused command aborts the migration.
     #[test]
     fn target_refuses_unknown_databases_but_accepts_valid_commands() {
         let mut it = node(1);
@@ -857,7 +858,8 @@ mod tests {
         assert_eq!(text.collect::<Vec<_>>(), expect);
     }
 
-    /// The target may have renamed or disabled the commands differently.
+    /// A migration sends renamed commands under their original names, because the target may have
+    /// renamed or disabled them differently.
     #[test]
     fn renamed_commands_are_sent_with_original_names() {
         let renames = [

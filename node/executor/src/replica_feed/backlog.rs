@@ -137,8 +137,8 @@ mod tests {
         assert_eq!(out, b"dei");
     }
 
-    /// Pushes chunks of various lengths, trimming after each, and compares the contents with one
-    /// contiguous buffer.
+    /// The backlog's blocks must read as one contiguous buffer when chunks of various lengths are
+    /// pushed, with a trim after each.
     #[test]
     fn blocks_read_as_one_contiguous_buffer() {
         const AT: u64 = 7;

@@ -68,7 +68,8 @@ fn a_transaction_is_checked_against_the_databases_that_it_selects() {
     assert_eq!(t.read(user), format!("{queued}{text}+OK\n{text}"));
 }
 
-/// Held slots contain the keys of all databases.
+/// Commands on held slots require access to all databases, because those slots contain the keys of
+/// all databases.
 #[test]
 fn held_slot_commands_require_access_to_all_databases() {
     let mut t = Test::new(false);
@@ -95,8 +96,8 @@ fn patterns_of_sort_need_all_keys() {
     assert_eq!(t.read(user), "*0\n*0\n*0\n");
 }
 
-/// Keys, groups and consumers may have the same names as options, which must not confuse key
-/// extraction.
+/// ACL checks must find a command's keys even if keys, groups or consumers have the same names as
+/// options.
 #[test]
 fn option_like_names_do_not_hide_keys() {
     let mut t = Test::new(false);
@@ -170,7 +171,8 @@ fn user_directives_are_validated() {
     assert!(both.contains("not both"), "{both}");
 }
 
-/// A node that joins the shard receives all its data.
+/// A node may join the shard only as a user who may replicate, because it receives all the shard's
+/// data.
 #[test]
 fn nodes_join_as_users_who_may_replicate() {
     let mut t = Test::with(false, &[("requirepass", "x")]);
@@ -202,7 +204,8 @@ fn nodes_join_as_users_who_may_replicate() {
     assert_eq!(logins.of(b"u"), None);
 }
 
-/// Certificate authentication needs no password.
+/// With `tls-auth-clients-user`, a certificate authenticates the enabled user that it names,
+/// without a password.
 #[test]
 fn certificate_authenticates_its_user_if_enabled() {
     let directives = [("requirepass", "x"), ("tls-auth-clients-user", "CN")];
@@ -227,7 +230,8 @@ fn certificate_authenticates_its_user_if_enabled() {
     }
 }
 
-/// If the default user were not saved completely, the next startup could allow anyone in.
+/// A rewritten configuration must describe the default user completely. Otherwise the next startup
+/// could allow anyone in.
 #[test]
 fn rewritten_configuration_preserves_the_default_user() {
     for rules in [
@@ -258,7 +262,8 @@ fn rewritten_configuration_preserves_the_default_user() {
     assert!(t.ex.access.user_lines(&t.ex.core).is_empty());
 }
 
-/// Each command has its database arguments at different positions.
+/// No command may reach a database that its user may not access, whatever the position of its
+/// database arguments.
 #[test]
 fn no_command_reaches_a_database_that_its_user_may_not_access() {
     let mut t = Test::new(false);

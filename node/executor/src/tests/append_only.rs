@@ -33,7 +33,8 @@ fn append(t: &mut Test, bytes: &[u8], end: u64) {
     t.ex.write_to_sinks(Piece::of_file(bytes));
 }
 
-/// A rewrite created the next file but could not open it, so writes continued in the previous one.
+/// A truncated incremental file is loaded if all later files are empty. That happens when a rewrite
+/// created the next file but could not open it, so writes continued in the previous one.
 #[test]
 fn truncated_file_is_loaded_if_later_files_are_empty() {
     let whole = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
@@ -69,8 +70,8 @@ fn truncated_file_is_loaded_if_later_files_are_empty() {
     }
 }
 
-/// A power failure can leave zeros in place of written data. The bytes after them may start in the
-/// last line of a command, and so look valid.
+/// Startup must fail if the file has zeros in place of written data, as a power failure can leave.
+/// The bytes after them may start in the last line of a command, and so look valid.
 #[test]
 fn a_file_with_a_hole_stops_the_start() {
     let mut incr = Vec::new();
@@ -85,8 +86,8 @@ fn a_file_with_a_hole_stops_the_start() {
     assert!(t.ex.fatal().is_some());
 }
 
-/// The base was copied to a full disk. The incremental file then holds changes to data that is
-/// missing.
+/// Startup must fail if the RDB base is empty, as after a copy to a full disk. The incremental file
+/// then holds changes to data that is missing.
 #[test]
 fn an_empty_base_stops_the_start() {
     for incr in ["", "*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"] {
@@ -101,8 +102,8 @@ fn an_empty_base_stops_the_start() {
     }
 }
 
-/// The file may have been copied there by another user. Ignoring it would start the node without
-/// data.
+/// Startup must fail if an old append-only file is unreadable, for example because another user
+/// copied it there. Ignoring it would start the node without data.
 #[test]
 fn an_old_file_that_cannot_be_read_stops_the_start() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -172,7 +173,8 @@ fn starting_from(incr: &[u8]) -> Test {
     t
 }
 
-/// Redis before 5 wrote such files. Health checks must still get a reply during the load.
+/// Clients get `-LOADING` while a long script from the append-only file runs, because health checks
+/// need a reply during the load. Redis before 5 wrote scripts to the file.
 #[test]
 fn clients_get_loading_while_a_long_script_from_the_file_runs() {
     let script = "redis.call('set', 'k', 1) for i = 1, 1000000 do end redis.call('incr', 'k')";
@@ -216,7 +218,8 @@ fn a_long_script_of_the_file_that_fails_stops_the_start() {
     assert!(was_paused && t.ex.fatal().is_some());
 }
 
-/// Earlier versions wrote Pub/Sub messages to the file. Timestamp annotations may appear anywhere.
+/// Startup must not publish the Pub/Sub messages that earlier versions wrote to the file. It also
+/// accepts timestamp annotations anywhere.
 #[test]
 fn a_start_publishes_no_old_message() {
     let mut incr = Vec::new();
@@ -254,7 +257,8 @@ fn nothing_is_reloaded_while_a_file_is_loaded() {
     assert!(files.get(&t.ex.core.config.path("dump.rdb")).is_err());
 }
 
-/// The node crashed before the manifest was renamed into place.
+/// Startup empties an incremental file that the manifest does not list. Such a file remains if the
+/// node crashed before the manifest was renamed into place.
 #[test]
 fn file_missing_from_the_manifest_is_truncated() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -265,7 +269,8 @@ fn file_missing_from_the_manifest_is_truncated() {
     assert_eq!(files.get(&path).expect("a file"), b"");
 }
 
-/// The disk was already full before startup, perhaps because of obsolete files.
+/// A node must start on a disk that is already full, and delete obsolete files, which may be the
+/// cause.
 #[test]
 fn a_node_starts_on_a_full_disk() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -285,7 +290,8 @@ fn a_node_starts_on_a_full_disk() {
     assert!(files.get(&dir.join("old")).is_err());
 }
 
-/// An operator who disables the file because the disk is full expects writes to resume.
+/// `CONFIG SET appendonly no` clears the write error. An operator who disables the file because the
+/// disk is full expects writes to resume.
 #[test]
 fn disabling_the_append_only_file_clears_the_write_error() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
@@ -299,7 +305,8 @@ fn disabling_the_append_only_file_clears_the_write_error() {
     assert_eq!(t.read(id), "+OK\n+OK\n");
 }
 
-/// With reused names, a startup after a crash could read a mix of old and new files.
+/// Enabling `appendonly` at run time must use new file names. With reused names, a startup after a
+/// crash could read a mix of old and new files.
 #[test]
 fn enabling_appendonly_at_runtime_uses_new_file_names() {
     let (mut t, files, dir) = node(&[]);
@@ -344,7 +351,7 @@ fn base_is_removed_if_the_manifest_cannot_be_written() {
     assert!(has_base(1) && !has_base(2));
 }
 
-/// The file may have been completed just as the rewrite was cancelled.
+/// Cancelling a rewrite removes its base file, which may have been completed just at that moment.
 #[test]
 fn base_of_a_cancelled_rewrite_is_removed() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
@@ -358,8 +365,8 @@ fn base_of_a_cancelled_rewrite_is_removed() {
     assert!(files.get(&base).is_err());
 }
 
-/// `CONFIG SET dir` affects only RDB files. If a rewrite used the new directory, the next startup
-/// would load the old files and miss all later writes.
+/// `CONFIG SET dir` must affect only RDB files, not the append-only files. If a rewrite used the
+/// new directory, the next startup would load the old files and miss all later writes.
 #[test]
 fn the_files_stay_where_the_next_start_looks_for_them() {
     let directives = [("appendonly", "yes"), ("enable-protected-configs", "yes")];
@@ -396,7 +403,8 @@ fn a_rewrite_is_not_followed_by_another_one_at_once() {
     assert_eq!(t.ex.aof.rewrites(), 1);
 }
 
-/// The next startup looks for the data only in the append-only file.
+/// A shutdown must write a first base that was postponed, because the next startup looks for the
+/// data only in the append-only file.
 #[test]
 fn postponed_first_base_is_written_at_shutdown() {
     let (mut t, files, dir) = node(&[]);
@@ -436,7 +444,8 @@ fn a_scheduled_save_waits_for_a_rewrite() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// Immediate retries would keep a nearly full disk full and the executor busy.
+/// A failed first base is retried only after a delay. Immediate retries would keep a nearly full
+/// disk full and the executor busy.
 #[test]
 fn failed_first_base_is_retried_after_a_delay() {
     let (mut t, files, _) = node(&[]);
@@ -454,7 +463,8 @@ fn failed_first_base_is_retried_after_a_delay() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// Each attempt adds a file to the manifest, and may fail again right away.
+/// Rewrites that repeatedly fail to start must leave only a few files. Each attempt adds a file to
+/// the manifest, and may fail again right away.
 #[test]
 fn rewrites_that_cannot_begin_leave_few_files() {
     for is_asked_for in [false, true] {
@@ -479,7 +489,8 @@ fn rewrites_that_cannot_begin_leave_few_files() {
     }
 }
 
-/// Each attempt blocks on the disk and logs an error.
+/// Automatic rewrites back off on a full disk, because each attempt blocks on the disk and logs an
+/// error.
 #[test]
 fn rewrites_back_off_on_a_full_disk() {
     let (mut t, files, _) = node(&[
@@ -522,7 +533,8 @@ fn a_rewrite_begins_when_little_is_left_to_be_synced() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// `no-appendfsync-on-rewrite` avoids adding load to a busy disk.
+/// `no-appendfsync-on-rewrite` suspends syncs during a rewrite or save, to avoid adding load to a
+/// busy disk.
 #[test]
 fn no_appendfsync_on_rewrite_suspends_syncs() {
     for command in ["BGREWRITEAOF\n", "BGSAVE\n"] {
@@ -541,7 +553,8 @@ fn no_appendfsync_on_rewrite_suspends_syncs() {
     }
 }
 
-/// Writes made just before the script must still be synced.
+/// The periodic sync continues while a script runs, because writes made just before the script must
+/// still be synced.
 #[test]
 fn periodic_sync_continues_while_a_script_runs() {
     let (mut t, disk) = node_on_slow_disk();
@@ -554,7 +567,8 @@ fn periodic_sync_continues_while_a_script_runs() {
     assert_eq!(disk.ticks.load(Ordering::Relaxed), before + 1);
 }
 
-/// The path may be a regular file, or belong to another user.
+/// A node without `appendonly` must start even if `appendonlydir` is unusable. The path may be a
+/// regular file, or belong to another user.
 #[test]
 fn appendonlydir_is_not_needed_without_appendonly() {
     let (mut t, files, dir) = node(&[]);
@@ -575,9 +589,9 @@ fn primarys_file_is_not_made_a_base_if_appending_fails() {
     assert!(files.get(&dir.join("appendonly.aof.manifest")).is_err());
 }
 
-/// The link was lost while an RDB file was loading, and a second file has arrived since. New writes
-/// follow the first file, so neither the second nor the one that `dbfilename` now names may become
-/// the base.
+/// Only the RDB file that was loaded may become the base, because new writes follow it. Neither a
+/// second file that arrived after the link was lost during the load, nor the one that `dbfilename`
+/// now names, may take its place.
 #[test]
 fn only_the_file_that_was_loaded_becomes_a_base() {
     for has_next in [false, true] {
@@ -608,8 +622,9 @@ fn only_the_file_that_was_loaded_becomes_a_base() {
     }
 }
 
-/// The replica may take over and then crash. Its former primary, which has acknowledged every
-/// write, then replicates from it.
+/// With `appendfsync always`, a replica reports only offsets that it has synced. It may take over
+/// and then crash, and its former primary, which has acknowledged every write, then replicates from
+/// it.
 #[test]
 fn replica_reports_only_synced_offsets_with_appendfsync_always() {
     let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
@@ -641,7 +656,8 @@ fn replica_reports_only_synced_offsets_with_appendfsync_always() {
     }
 }
 
-/// Clients may move to a replica before it takes over. No other node has their writes.
+/// A replica's append-only file must include the writes of its own clients. Clients may move to a
+/// replica before it takes over, and no other node has their writes.
 #[test]
 fn a_replicas_file_has_what_clients_write_there() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -694,7 +710,8 @@ fn a_replicas_file_has_what_clients_write_there() {
     assert_eq!(told, "*2\n$1\nb\n$1\nc\n$1\n4\n+OK\n$1\n2\n+OK\n$1\n3\n");
 }
 
-/// A `SETSLOT` is stale when the file is loaded, and would make Valkey reclaim the slot.
+/// `SETSLOT` must not be written to the append-only file. It would be stale when the file is
+/// loaded, and would make Valkey reclaim the slot.
 #[test]
 fn setslot_is_not_written_to_the_append_only_file() {
     let words = ["CLUSTER", "SETSLOT", "1", "STABLE"];
@@ -770,7 +787,8 @@ fn publish_is_not_written_to_the_append_only_file() {
     }
 }
 
-/// `redis.set_repl`
+/// The append-only file and the replicas each receive only the writes that a script selects for
+/// them with `redis.set_repl`.
 #[test]
 fn files_and_replicas_get_what_a_script_writes_for_them() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);

@@ -92,7 +92,8 @@ fn replacing_the_engine_invalidates_everything() {
     assert_eq!(t.ex.listeners.caching.figures(), [1, 0, 0, 0]);
 }
 
-/// Another leader may have been elected, whose clients change the keys cached from this node.
+/// A primary that loses its quorum invalidates all client caches once. Another leader may have been
+/// elected, whose clients change the keys cached from this node.
 #[test]
 fn a_primary_without_its_quorum_invalidates_everything_once() {
     let mut t = Test::new(true);
@@ -127,7 +128,8 @@ fn a_replica_that_is_cut_off_invalidates_everything() {
     }
 }
 
-/// A removed member serves nothing until it rejoins, which may never happen.
+/// A member that is removed from its shard invalidates all client caches. It serves nothing until
+/// it rejoins, which may never happen.
 #[test]
 fn a_member_that_was_removed_invalidates_everything() {
     let mut t = Test::new(false);
@@ -156,8 +158,8 @@ fn own_invalidation_follows_the_reply() {
     assert_eq!(t.read(a), invalidated(KEY));
 }
 
-/// The write is acknowledged before the script ends. Until then, other clients would keep using the
-/// old value.
+/// A long script must not delay the invalidation for an earlier write. That write is acknowledged
+/// before the script ends, and other clients would keep using the old value until then.
 #[test]
 fn a_long_script_delays_no_invalidation_of_what_was_written_before() {
     let mut t = Test::new(false);
@@ -195,8 +197,8 @@ fn expiry_invalidates() {
     assert_eq!(t.read(a), invalidated(KEY));
 }
 
-/// An expiry is not the client's own change for `NOLOOP`, whichever command detects it. A command
-/// that recreates the key does count as the client's change.
+/// A `NOLOOP` client is notified of an expiry even if its own command detects it. A command that
+/// recreates the key does count as the client's change.
 #[test]
 fn lazy_expiry_is_reported_despite_noloop() {
     let mut t = Test::new(false);
@@ -211,7 +213,8 @@ fn lazy_expiry_is_reported_despite_noloop() {
     }
 }
 
-/// Broadcast invalidations are queued at the very end of a turn.
+/// Unread broadcast invalidations count towards `maxmemory-clients`, although they are queued at
+/// the very end of a turn.
 #[test]
 fn messages_that_nobody_reads_count_for_the_clients_memory() {
     let mut t = Test::with(false, &[("maxmemory-clients", "1mb")]);
@@ -318,7 +321,8 @@ fn optin_and_optout_look_at_the_next_command_only() {
     assert_eq!(t.read(b), keys.concat());
 }
 
-/// A blocking command reads its key only once data arrives.
+/// `CLIENT CACHING YES` applies to a blocking command, although that reads its key only once data
+/// arrives.
 #[test]
 fn optin_applies_to_blocking_commands() {
     let mut t = Test::new(false);

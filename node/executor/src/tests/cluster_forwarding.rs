@@ -130,7 +130,8 @@ fn a_watch_holds_wherever_its_key_is() {
     assert_eq!(told, "+OK\n+QUEUED\n*-1\n+OK\n+QUEUED\n*1\n+PONG\n");
 }
 
-/// Each shard has its own script cache.
+/// A script loaded on one node must run on all shards, although each shard has its own script
+/// cache.
 #[test]
 fn script_loaded_on_one_node_runs_on_all_shards() {
     let mut cluster = cluster();
@@ -177,7 +178,8 @@ fn a_message_about_a_moved_channel_does_not_part_a_reply() {
     assert_eq!(message, ">3\n$12\nsunsubscribe\n$1\nb\n:0\n");
 }
 
-/// Time spent blocked on the other node does not count towards the timeout for finding a primary.
+/// A forwarded client stays blocked on its key when the slot moves. Time spent blocked on the other
+/// node does not count towards the timeout for finding a primary.
 #[test]
 fn a_client_that_waits_for_a_key_goes_on_when_its_slot_moves() {
     let mut cluster = cluster();
@@ -267,8 +269,8 @@ fn what_a_dead_primary_has_begun_is_not_sent_to_the_next_one() {
     assert_eq!(cluster.read(c), ":1\n$-1\n");
 }
 
-/// This node is not notified of changes in other shards, so it invalidates forwarded reads
-/// immediately.
+/// A node invalidates a tracked key of another shard right after the forwarded read, because it is
+/// not notified of changes in other shards.
 #[test]
 fn keys_of_other_shards_are_invalidated_immediately() {
     let mut cluster = cluster();
@@ -344,7 +346,8 @@ fn what_may_have_been_done_is_not_done_again() {
     }
 }
 
-/// The read may be what crashed those primaries.
+/// A read is not retried again after a second primary has died on it, because the read may be what
+/// crashed those primaries.
 #[test]
 fn a_read_is_not_sent_to_one_primary_after_the_other() {
     let mut cluster = cluster();
@@ -367,7 +370,9 @@ fn a_read_is_not_sent_to_one_primary_after_the_other() {
     assert_eq!(cluster.read(client), unread);
 }
 
-/// Keys that the source no longer has are either on the target or do not exist.
+/// A command waits while its keys are split between the source and the target of a migration. It
+/// runs once the source has none of them, because each is then either on the target or does not
+/// exist.
 #[test]
 fn a_command_waits_while_its_keys_are_on_two_nodes() {
     let mut cluster = cluster();
@@ -397,7 +402,8 @@ fn clients_are_sent_once_to_a_node_that_is_about_to_get_a_slot() {
     }
 }
 
-/// The first node is a replica of the second.
+/// A replica rejects writes with `-READONLY` if its primary refuses forwarding. In this test, the
+/// first node is a replica of the second.
 #[test]
 fn replica_rejects_writes_if_its_primary_refuses_forwarding() {
     let mut cluster = cluster();

@@ -108,7 +108,8 @@ fn file_is_sent() -> (Test, ConnId, ConnId, String, String) {
     (t, main, file, stream, client)
 }
 
-/// The order matches Valkey's. Tools that wait for a replica's RDB transfer check the first entry.
+/// A replica's RDB channel is listed before its main channel, as in Valkey. Tools that wait for a
+/// replica's RDB transfer check the first entry.
 #[test]
 fn replicas_are_listed_in_the_order_in_which_they_have_begun() {
     let (mut t, main, _, stream, client) = file_is_begun("1000000000");
@@ -242,7 +243,8 @@ fn flushall_aborts_a_full_sync() {
     assert!(t.ex.core.conns[follower].close == Close::Now);
 }
 
-/// A backup client sends `SYNC`, just like a replica that also wants the stream.
+/// A backup's RDB transfer continues even if the replication stream ends or grows too long. A
+/// backup client sends `SYNC`, just like a replica that also wants the stream.
 #[test]
 fn a_backup_goes_on_although_the_stream_ends_or_grows_too_long() {
     for stream_ends in [true, false] {

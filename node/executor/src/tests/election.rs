@@ -73,8 +73,8 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     assert_ne!(t.read(client), "");
 }
 
-/// A node gets no updates from its shard while it replays its log. A redirection is better than
-/// `-CLUSTERDOWN`, which clients report to the application.
+/// A node that replays its log gets no updates from its shard, so it redirects to the last known
+/// owner. A redirection is better than `-CLUSTERDOWN`, which clients report to the application.
 #[test]
 fn replaying_node_redirects_to_the_last_known_owner() {
     let directives = [
@@ -118,8 +118,8 @@ fn replaying_node_redirects_to_the_last_known_owner() {
     assert_eq!(get(&mut t), moved);
 }
 
-/// The wait starts only after the replay, however long that took, because no leader could be
-/// discovered earlier.
+/// The time that clients wait for a leader starts only after the log replay, however long that
+/// took, because no leader could be discovered earlier.
 #[test]
 fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     let mut t = Test::with(false, &[("durability", "quorum")]);
@@ -142,7 +142,8 @@ fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// A client may drop its connection shortly after the command's timeout.
+/// An election must not extend the timeout of a blocking command, because a client may drop its
+/// connection shortly after the command's timeout.
 #[test]
 fn election_does_not_extend_a_blocking_timeout() {
     let mut t = Test::new(true);
@@ -182,7 +183,8 @@ fn election_does_not_extend_a_blocking_timeout() {
     assert_eq!(t.read(worker), "*-1\n");
 }
 
-/// Other nodes may list this node as the new leader before it has assumed leadership.
+/// A write without keys waits for the election to end. Other nodes may list this node as the new
+/// leader before it has assumed leadership.
 #[test]
 fn a_write_without_keys_waits_for_the_new_leader() {
     let mut t = Test::new(true);
@@ -262,7 +264,8 @@ fn messages_reach_other_nodes_only_after_preceding_writes_commit() {
     assert_eq!(t.ex.listeners.channels.link_bytes(), 0);
 }
 
-/// Replication starts only when the script ends, so the quorum timeout must also start then.
+/// A script's Pub/Sub messages wait for its commit, however long the script runs. Replication
+/// starts only when the script ends, so the quorum timeout must also start then.
 #[test]
 fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
     let mut t = Test::new(true);
@@ -316,7 +319,8 @@ fn blocked_reader_is_redirected_when_the_slot_moves() {
     assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// A replica that is far behind gets a snapshot, and no later entry records the slot's removal.
+/// A blocked reader on a replica is redirected when an installed snapshot lacks its slot. A replica
+/// that is far behind gets a snapshot, and no later entry records the slot's removal.
 #[test]
 fn blocked_reader_is_redirected_when_a_snapshot_lacks_the_slot() {
     let mut t = Test::new(false);
@@ -344,7 +348,8 @@ fn blocked_reader_is_redirected_when_a_snapshot_lacks_the_slot() {
     assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// Proxies send writes to any node that reports the role `master`.
+/// Only the leader of a durable shard reports the role `master`, because proxies send writes to any
+/// node that reports it.
 #[test]
 fn only_the_leader_of_a_durable_shard_reports_master() {
     let mut t = Test::new(true);
@@ -385,8 +390,8 @@ fn a_witness_is_a_replica_of_itself() {
     }
 }
 
-/// Some clients send keyless commands to an arbitrary cluster node, and follow redirections for
-/// them too.
+/// A witness redirects data commands that have no keys. Some clients send keyless commands to an
+/// arbitrary cluster node, and follow redirections for them too.
 #[test]
 fn witness_redirects_keyless_data_commands() {
     let mut t = Test::new(false);
@@ -444,7 +449,8 @@ fn witness_redirects_keyless_data_commands() {
     assert_eq!(t.read(client), ":0\n");
 }
 
-/// The host announced to clients may be a hostname, or empty.
+/// A replica reports its primary by IP address, because the host announced to clients may be a
+/// hostname, or empty.
 #[test]
 fn a_replica_names_its_primary_by_its_address() {
     let mut t = Test::new(true);
@@ -474,7 +480,8 @@ fn a_replica_names_its_primary_by_its_address() {
     }
 }
 
-/// The shard may have continued without this replica.
+/// A replica stops serving reads after it has had no leader for too long, because the shard may
+/// have continued without it.
 #[test]
 fn replica_without_a_leader_stops_serving_reads() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -516,7 +523,8 @@ fn replica_without_a_leader_stops_serving_reads() {
     assert_eq!(get(&mut t, None), "$-1\n");
 }
 
-/// The replica was offline for an hour, and needs minutes to catch up.
+/// A replica that returns after an hour offline serves reads only once it has caught up, which can
+/// take minutes.
 #[test]
 fn a_replica_that_is_back_answers_once_it_has_caught_up() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -545,7 +553,8 @@ fn a_replica_that_is_back_answers_once_it_has_caught_up() {
     assert_eq!(get(&mut t, None, (200, 95)), "$-1\n");
 }
 
-/// The node was partitioned from its quorum for an hour, and was replaced right away.
+/// A former primary that returns from an hour's partition serves reads only once it has caught up,
+/// because it was replaced right away.
 #[test]
 fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -573,7 +582,8 @@ fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     assert_eq!(get(&mut t, (95, 90)), "$-1\n");
 }
 
-/// The former primary has had no contact with another leader since startup.
+/// A blocked `READONLY` client stays blocked for a while when the primary is demoted, even if that
+/// node has had no contact with another leader since startup.
 #[test]
 fn readonly_client_stays_blocked_when_the_primary_is_demoted() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -596,8 +606,8 @@ fn readonly_client_stays_blocked_when_the_primary_is_demoted() {
     assert!(t.read(waiting).starts_with("-CLUSTERDOWN"));
 }
 
-/// The key's deletion would have to be logged first, because the slot's next owner may have a
-/// slower clock.
+/// A read of an expired key waits while the key's slot is paused. The key's deletion would have to
+/// be logged first, because the slot's next owner may have a slower clock.
 #[test]
 fn a_read_in_a_paused_slot_does_not_say_that_a_key_has_expired() {
     let mut t = Test::new(true);
@@ -638,7 +648,8 @@ fn a_read_in_a_paused_slot_does_not_say_that_a_field_has_expired() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// The read deletes the key as usual, and replies once the deletion is committed.
+/// A read outside the paused slots deletes an expired key as usual, and replies once the deletion
+/// is committed.
 #[test]
 fn read_outside_paused_slots_deletes_expired_keys() {
     let mut t = Test::new(true);
@@ -656,7 +667,8 @@ fn read_outside_paused_slots_deletes_expired_keys() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// Another node, whose clock may be behind, may become leader before the pause ends.
+/// A read deletes an expired key even during `CLIENT PAUSE WRITE`. Another node, whose clock may be
+/// behind, may become leader before the pause ends.
 #[test]
 fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
     let mut t = Test::new(true);
@@ -671,7 +683,8 @@ fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// `CLUSTER GETKEYSINSLOT` is not a data command, but still exposes keys.
+/// Commands such as `CLUSTER GETKEYSINSLOT` wait for uncommitted writes. They are not data
+/// commands, but still expose keys.
 #[test]
 fn keys_of_a_slot_are_shown_once_they_are_committed() {
     let mut t = Test::new(true);
@@ -688,7 +701,8 @@ fn keys_of_a_slot_are_shown_once_they_are_committed() {
     assert!(t.read(b).starts_with(':'));
 }
 
-/// The slot may have keys on the next leader.
+/// A leader without a lease holds the reply to `CLUSTER FLUSHSLOT` even for an empty slot, because
+/// the slot may have keys on the next leader.
 #[test]
 fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
     let mut t = Test::new(true);
@@ -714,7 +728,8 @@ fn table_with_an_open_slot() -> Arc<Routing> {
     routing
 }
 
-/// Another node may be leader by now, and the key may be back in this shard.
+/// A leader without a lease holds `-ASK` redirections. Another node may be leader by now, and the
+/// key may be back in this shard.
 #[test]
 fn leader_without_a_lease_holds_ask_redirections() {
     let mut t = Test::new(true);
@@ -729,8 +744,9 @@ fn leader_without_a_lease_holds_ask_redirections() {
     assert_eq!(t.read(client), "-ASK 16287 10.0.0.1:7002\n");
 }
 
-/// The next leader's clock may be behind. The key would then reappear here, after clients have
-/// recreated it on the target.
+/// A node sends no `-ASK` for an expired key until its deletion is committed. If the next leader's
+/// clock is behind, the key would otherwise reappear here after clients have recreated it on the
+/// target.
 #[test]
 fn no_ask_for_an_expired_key_until_its_deletion_is_committed() {
     let mut t = Test::new(true);

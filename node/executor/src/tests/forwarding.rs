@@ -425,7 +425,8 @@ fn client_reply_off_applies_to_forwarded_commands() {
     assert_eq!(told, "+OK\n$1\n2\n");
 }
 
-/// A write that the old primary may have started is never retried.
+/// When the primary dies, a node retries only the forwarded commands that are safe to repeat. A
+/// write that the old primary may have started is never retried.
 #[test]
 fn primary_death_retries_only_commands_that_are_safe() {
     let uncertain = "-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\n";
@@ -629,7 +630,8 @@ fn commands_wait_for_the_next_primary_as_long_as_they_may() {
     );
 }
 
-/// Load balancers send clients to a node as soon as it has restarted.
+/// A starting node holds commands until it finds the primary, because load balancers send clients
+/// to a node as soon as it has restarted.
 #[test]
 fn commands_wait_until_a_node_that_starts_finds_the_primary() {
     let mut server = Server::starting();
@@ -657,7 +659,8 @@ fn commands_wait_until_a_node_that_starts_finds_the_primary() {
     assert_eq!(server.read(a), "-LOADING One node is missing\n");
 }
 
-/// The primary generates no events without subscribers.
+/// The primary sends keyspace events to the nodes that have subscribers, and generates none without
+/// subscribers.
 #[test]
 fn keyspace_events_go_to_the_nodes_that_have_subscribers() {
     let mut server = Server::new();
@@ -681,7 +684,8 @@ fn keyspace_events_go_to_the_nodes_that_have_subscribers() {
     }
 }
 
-/// The new leader's clients have commands in flight to the previous primary.
+/// A newly elected node keeps serving its clients, including those with commands in flight to the
+/// previous primary.
 #[test]
 fn a_node_that_is_elected_goes_on_with_its_clients() {
     let mut server = Server::new();
@@ -718,8 +722,9 @@ fn a_client_that_does_not_read_holds_nobody_up() {
     assert_eq!(read, 2 * (len + "$5242880\n\n".len()));
 }
 
-/// The primary stops executing when replies fill the flow-control window. Without quorum
-/// confirmation those replies become short errors, which must reopen the window.
+/// The primary must resume forwarded commands that it stopped executing because replies filled the
+/// flow-control window. Without quorum confirmation those replies become short errors, which must
+/// reopen the window.
 #[test]
 fn commands_after_unconfirmed_replies_are_executed() {
     let mut server = Server::new();
@@ -768,8 +773,8 @@ fn readonly_client_reads_locally() {
     assert_eq!(server.ask(a, "READWRITE\nGET k\n"), "+OK\n$1\n2\n");
 }
 
-/// This node may learn of a change before an older forwarded reply arrives. Without a second
-/// invalidation, the client would cache the old value forever.
+/// A forwarded reply that arrives after this node has learned of a newer change must be followed by
+/// an invalidation. Without that second invalidation, the client would cache the old value forever.
 #[test]
 fn stale_forwarded_reply_is_followed_by_an_invalidation() {
     let mut server = Server::new();
@@ -801,7 +806,7 @@ fn stale_forwarded_reply_is_followed_by_an_invalidation() {
     assert_eq!(server.read(a), forgets);
 }
 
-/// Subscriptions live on the client's own node, so they cannot be part of a forwarded transaction.
+/// `SUBSCRIBE` aborts a forwarded transaction, because subscriptions live on the client's own node.
 #[test]
 fn subscribe_is_rejected_in_a_forwarded_transaction() {
     let mut server = Server::new();
@@ -831,7 +836,8 @@ fn clients_with_the_redirect_capability_are_redirected() {
     assert!(told.ends_with(redirect), "{told}");
 }
 
-/// The primary has no quorum, or learns of its own election later than the other nodes.
+/// A client eventually gets an error if the primary keeps refusing its forwarded command. A primary
+/// refuses if it has no quorum, or learns of its own election later than the other nodes.
 #[test]
 fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
     let mut server = Server::new();
@@ -844,7 +850,8 @@ fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
     assert!(server.read(a).starts_with("-LOADING "));
 }
 
-/// The primary's refusal crosses in flight with this node's next messages for the same client.
+/// A primary must not execute later what it has refused, even if the refusal crosses in flight with
+/// this node's next messages for the same client.
 #[test]
 fn what_a_primary_has_given_up_is_not_executed_later() {
     let mut server = Server::new();
@@ -908,7 +915,8 @@ fn a_client_has_its_users_rights_at_the_primary() {
     assert!(told.starts_with("-NOPERM "), "{told}");
 }
 
-/// Debugger input is not made of commands, so it cannot be forwarded.
+/// `SCRIPT DEBUG` works only on the primary. Debugger input is not made of commands, so it cannot
+/// be forwarded.
 #[test]
 fn scripts_are_debugged_at_the_primary_only() {
     let mut server = Server::new();

@@ -184,8 +184,8 @@ fn what_was_parsed_ahead_may_have_to_wait() {
     }
 }
 
-/// A command that has just been completed counts towards its client's memory, although its bytes
-/// are not in the query buffer during execution.
+/// A command counts towards its client's memory once it is fully received, although its bytes are
+/// not in the query buffer during execution.
 #[test]
 fn a_command_that_is_executed_counts_for_its_client() {
     for (value, closed) in [(1_000_000, false), (1_500_000, true)] {

@@ -27,7 +27,8 @@ fn start() -> StreamStart {
     }
 }
 
-/// Monitoring uses these fields to alert on memory shortage.
+/// `INFO` reports for how long `maxmemory` has been exceeded, which monitoring uses to alert on
+/// memory shortage.
 #[test]
 fn info_says_for_how_long_memory_is_full() {
     let mut t = Test::new(false);
@@ -46,7 +47,8 @@ fn info_says_for_how_long_memory_is_full() {
     assert_eq!(times(&mut t), ["0", "50"]);
 }
 
-/// Until they are freed, their memory counts as used.
+/// Flushed keys are freed without waiting for a timer, because their memory counts as used until
+/// then.
 #[test]
 fn flushed_keys_are_freed_without_a_look_at_the_clock() {
     for flush in ["FLUSHALL", "FLUSHDB"] {
@@ -68,7 +70,8 @@ fn answers(t: &mut Test, lines: &[(&str, &str)]) {
     }
 }
 
-/// Clients query the module list, and ACL rules refer to module commands and categories.
+/// The server lists a module and its commands. Clients query the module list, and ACL rules refer
+/// to module commands and categories.
 #[test]
 fn a_module_and_its_commands_are_known() {
     use {holdfast_example_type as _, holdfast_modules as _};
@@ -211,7 +214,8 @@ fn hello_lists_the_module_for_scripts() {
     assert!(hello.ends_with(&listed), "{hello}");
 }
 
-/// A replica would mistake the reply for part of the replication stream.
+/// `RESET` is rejected on a replica's connection, because the replica would mistake the reply for
+/// part of the replication stream.
 #[test]
 fn a_replicas_connection_is_not_reset() {
     let mut t = Test::new(false);
@@ -285,8 +289,8 @@ fn unknown_cluster_subcommand_aborts_a_transaction() {
     );
 }
 
-/// A client that gets no reply waits forever. One that gets two attributes the second to its next
-/// command.
+/// Each command must produce exactly one reply. A client that gets none waits forever, and one that
+/// gets two attributes the second to its next command.
 #[test]
 fn each_command_has_one_reply() {
     let mut wrong = Vec::new();

@@ -219,7 +219,8 @@ fn a_script_in_a_large_transaction_is_suspended() {
     assert_eq!(journal(&mut t).entries.len(), 1, "it is one unit");
 }
 
-/// The unblocked client's effects are in the same entry, directly after the large argument.
+/// A large write serves a client that is blocked on its key. That client's effects are in the same
+/// entry, directly after the large argument.
 #[test]
 fn blocked_client_is_served_after_a_large_write() {
     let mut t = gated();
@@ -355,7 +356,8 @@ fn logged_large_write_is_exempt_from_backpressure() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// The client would mistake the error for the reply to a later command.
+/// A large write that times out sends no error under `CLIENT REPLY OFF` or `SKIP`. The client would
+/// mistake the error for the reply to a later command.
 #[test]
 fn quorum_timeout_respects_client_reply_off() {
     for mode in ["OFF", "SKIP"] {
@@ -370,7 +372,8 @@ fn quorum_timeout_respects_client_reply_off() {
     }
 }
 
-/// The watched keys may have changed.
+/// A large write that fails before it is logged must leave the client's `WATCH` in place, because
+/// the watched keys may have changed.
 #[test]
 fn a_write_that_was_not_logged_ends_no_watch() {
     let mut t = gated();

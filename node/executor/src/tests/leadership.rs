@@ -14,8 +14,8 @@ fn replica() -> Replica {
     Replica::new(ME, ShardSlots::new(ShardId([9; 20])))
 }
 
-/// Another node was elected and sent a snapshot while the executor was busy. A write under the old
-/// leadership would terminate the process.
+/// A parked write fails if another node was elected and sent a snapshot while the executor was
+/// busy. A write under the old leadership would terminate the process.
 #[test]
 fn parked_write_fails_when_a_snapshot_precedes_the_leadership_change() {
     let cell = GroupCell::default();
@@ -38,8 +38,8 @@ fn parked_write_fails_when_a_snapshot_precedes_the_leadership_change() {
     assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
 }
 
-/// Clients have waited while this node rebuilt its state. If it has lost leadership since, their
-/// writes would be lost and force another rebuild.
+/// A node must not serve waiting clients under a leadership that ended while it rebuilt its state.
+/// Their writes would be lost and force another rebuild.
 #[test]
 fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     let serving = |t: &mut Test| t.ex.quorum().and_then(|it| it.replica().serving());
@@ -62,7 +62,8 @@ fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     assert_eq!(serving(&mut t), None);
 }
 
-/// The new state comes with an engine that was created with different settings.
+/// `DUMP` still follows the configuration after a new state is installed, although that comes with
+/// an engine created with different settings.
 #[test]
 fn payloads_are_made_as_configured_in_another_engine() {
     for is_new_shard in [false, true] {
@@ -108,7 +109,8 @@ fn statistics_survive_replacing_the_engine() {
     assert_eq!(t.ex.core.engine.stats().keyspace_misses, 2);
 }
 
-/// In these states the data may be stale, incomplete or never committed.
+/// A member refuses data commands in every state in which its data may be stale, incomplete or
+/// never committed.
 #[test]
 fn untrusted_data_is_never_served() {
     type Build = fn(QuorumJournal) -> QuorumJournal;

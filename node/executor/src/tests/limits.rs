@@ -67,7 +67,8 @@ fn maxclients_is_enforced() {
     t.connect();
 }
 
-/// A write that no up-to-date replica receives is lost with the primary.
+/// `min-replicas-to-write` counts only replicas that have acknowledged recently. A write that no
+/// up-to-date replica receives is lost with the primary.
 #[test]
 fn writes_need_replicas_that_have_answered_lately() {
     let directives = [

@@ -140,7 +140,8 @@ fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
     assert!(matches!(taken, Taken::End(SyncEnd::GivenUp)), "{taken:?}");
 }
 
-/// `DEBUG POPULATE` is not flagged as a write. The primary's RDB file may contain the same keys.
+/// A shard that follows an external primary rejects `DEBUG POPULATE`, although it is not flagged as
+/// a write. The primary's RDB file may contain the same keys.
 #[test]
 fn debug_populate_is_rejected_while_following_a_primary() {
     let settings = [("durability", "quorum"), ("enable-debug-command", "yes")];
@@ -151,8 +152,8 @@ fn debug_populate_is_rejected_while_following_a_primary() {
     assert!(refused.starts_with("-READONLY "), "{refused}");
 }
 
-/// Exceeding the log's in-flight limit would end the leadership, and the next leader would receive
-/// the same file.
+/// A long value from the primary's RDB file is logged no faster than it is committed. Exceeding the
+/// log's in-flight limit would end the leadership, and the next leader would receive the same file.
 #[test]
 fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     let mut t = leader(Level::NEWEST);
@@ -167,8 +168,9 @@ fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     assert!(in_flight < 10 << 20, "{in_flight}");
 }
 
-/// The log rejected a proposal, and this node starts a new leadership in the same term. The parts
-/// already logged are void, so without logging them again the sync would never finish.
+/// A long value is logged again when the log rejects a proposal and this node starts a new
+/// leadership in the same term. The parts already logged are void, so the sync would otherwise
+/// never finish.
 #[test]
 fn a_long_value_is_logged_again_in_another_leadership() {
     let mut t = leader(Level::NEWEST);
@@ -225,7 +227,8 @@ fn slow_stream_chunk_is_executed_incrementally() {
     assert_eq!((ended.executed, ended.is_held), (end, false));
 }
 
-/// The stream key may not be written again for a long time.
+/// A blocked `XREAD` is served the entries that arrive with the primary's RDB file, because the
+/// stream key may not be written again for a long time.
 #[test]
 fn a_reader_gets_what_has_come_with_the_file() {
     let mut primary = Test::new(false);
@@ -257,7 +260,9 @@ fn a_reader_gets_what_has_come_with_the_file() {
     assert!(t.ex.listeners.waiting.is_empty());
 }
 
-/// The other members do not know the names from `rename-command`, and the primary may not either.
+/// A script from the primary may call a renamed command by either name, and the log gets the
+/// original one. The other members do not know the names from `rename-command`, and the primary may
+/// not either.
 #[test]
 fn a_script_of_the_primary_may_call_renamed_commands() {
     let renames = ["--rename-command", "INCR", "bump"];
@@ -278,7 +283,8 @@ fn a_script_of_the_primary_may_call_renamed_commands() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 0);
 }
 
-/// Other members may lack the script, and their clocks differ.
+/// A script from the primary is logged as its effects, because other members may lack the script,
+/// and their clocks differ.
 #[test]
 fn a_script_of_the_primary_is_logged_as_what_it_writes() {
     let mut t = leader(Level::NEWEST);
@@ -310,7 +316,8 @@ fn a_script_of_the_primary_is_logged_as_what_it_writes() {
     assert!(t.ex.core.key_exists(0, b"late"));
 }
 
-/// The next leader requests the script from the primary again.
+/// A script from the primary that is interrupted by a leadership change must not advance the
+/// offset, so that the next leader requests it again.
 #[test]
 fn a_script_that_is_cut_off_with_the_leadership_does_not_count() {
     let mut t = leader(Level::NEWEST);
@@ -334,7 +341,9 @@ fn a_script_that_is_cut_off_with_the_leadership_does_not_count() {
     assert_eq!(t.ex.following.executed_offset(&t.ex.core), begun.executed);
 }
 
-/// The other members do not know the names from `rename-command`, and would stop at such an entry.
+/// Renamed or disabled commands that a script from the primary calls are logged under their
+/// original names. The other members do not know the names from `rename-command`, and would stop at
+/// such an entry.
 #[test]
 fn what_a_script_of_the_primary_calls_is_logged_by_its_own_name() {
     let names = ["--rename-command", "INCR", "bump"];
@@ -358,8 +367,8 @@ fn what_a_script_of_the_primary_calls_is_logged_by_its_own_name() {
     );
 }
 
-/// The shard must have every write up to the end of the stream, and none from another replication
-/// history.
+/// A shard takes over from its primary only once it has every write up to the end of the stream,
+/// and none from another replication history.
 #[test]
 fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
     let mut t = leader(Level::NEWEST);
@@ -385,7 +394,8 @@ fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
     assert!(!t.ex.awaits_outcome(record));
 }
 
-/// Staging the slots would delete their keys, including those received from the primary.
+/// A shard cannot import slots and follow an external primary at the same time. Staging the slots
+/// would delete their keys, including those received from the primary.
 #[test]
 fn slot_imports_and_following_exclude_each_other() {
     let stage = SlotRecord::Stage {
@@ -429,8 +439,8 @@ fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     assert!(refused.is_some_and(|why| why.contains("REPLICAOF NO ONE")));
 }
 
-/// Clients would not find those keys. The old server would then replicate from the shard, and lose
-/// them too.
+/// Promoting a shard that has keys in slots it does not own requires `FORCE`. Clients would not
+/// find those keys, and the old server would then replicate from the shard and lose them too.
 #[test]
 fn promotion_with_keys_in_unowned_slots_requires_force() {
     let slot = holdfast_engine::key_slot(b"k");
@@ -448,7 +458,8 @@ fn promotion_with_keys_in_unowned_slots_requires_force() {
     }
 }
 
-/// Until the commit, the next leader may not know of the change if this node is lost.
+/// A repeated `REPLICAOF` also waits for the change to commit. Until then, the next leader may not
+/// know of the change if this node is lost.
 #[test]
 fn repeated_replicaof_also_waits_for_the_commit() {
     let mut t = leader(Level::NEWEST);
@@ -460,7 +471,8 @@ fn repeated_replicaof_also_waits_for_the_commit() {
     }
 }
 
-/// The old server would then replicate from an empty shard, and lose all its keys.
+/// Promoting a shard before its full sync completes requires `FORCE`. The old server would then
+/// replicate from an empty shard, and lose all its keys.
 #[test]
 fn promotion_before_the_full_sync_requires_force() {
     let mut t = leader(Level::NEWEST);
@@ -480,8 +492,9 @@ fn promotion_before_the_full_sync_requires_force() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// The old server would then replicate from the shard, and its data would be replaced by the
-/// shard's earlier data.
+/// Promoting a shard whose data is from another replication history requires `FORCE`. The old
+/// server would then replicate from the shard, and its data would be replaced by the shard's
+/// earlier data.
 #[test]
 fn promotion_with_data_of_another_history_requires_force() {
     let mut t = leader(Level::NEWEST);
@@ -516,7 +529,8 @@ fn promotion_with_data_of_another_history_requires_force() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// The leader may change before the correct server is reached.
+/// The log records that the shard's data is from another replication history, because the leader
+/// may change before the correct server is reached.
 #[test]
 fn the_next_leader_knows_that_the_data_are_of_another_history() {
     let mut t = leader(Level::NEWEST);
@@ -538,7 +552,8 @@ fn the_next_leader_knows_that_the_data_are_of_another_history() {
     assert_eq!(ex.following.promotion_refusal(&ex.core), None);
 }
 
-/// The old server would then replicate from the shard, and lose the writes that failed here.
+/// Promoting a shard on which replicated commands have failed requires `FORCE`. The old server
+/// would then replicate from the shard, and lose the writes that failed here.
 #[test]
 fn promotion_after_failed_commands_requires_force() {
     let mut t = leader(Level::NEWEST);
@@ -589,7 +604,8 @@ fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
     }
 }
 
-/// The other members can apply only per-key commands.
+/// A standalone shard logs its primary's `FLUSHSLOT` as deletions of keys, because the other
+/// members can apply only per-key commands.
 #[test]
 fn a_shard_without_a_cluster_empties_a_slot_like_its_primary() {
     let mut t = leader(Level::NEWEST);
@@ -608,8 +624,8 @@ fn a_shard_without_a_cluster_empties_a_slot_like_its_primary() {
     );
 }
 
-/// The position alone is not enough. The next leader may lack the entry, but have written just as
-/// much.
+/// A shard counts as following a primary only once its log names that primary. The log position
+/// alone is not enough, because the next leader may lack the entry but have written just as much.
 #[test]
 fn a_shard_follows_once_its_log_says_so() {
     let mut t = leader(Level::NEWEST);
@@ -632,8 +648,9 @@ fn a_shard_follows_once_its_log_says_so() {
     }
 }
 
-/// Parked clients resume before the leader serves. The log would record a primary while the leader
-/// accepted writes, and the next leader would overwrite them with the primary's data.
+/// `REPLICAOF` is rejected until the leader serves, although parked clients resume before that.
+/// Otherwise the log would record a primary while the leader accepted writes, and the next leader
+/// would overwrite them with the primary's data.
 #[test]
 fn replicaof_is_rejected_until_the_leader_serves() {
     let mut t = leader(Level::NEWEST);
@@ -660,8 +677,9 @@ fn replicaof_is_rejected_until_the_leader_serves() {
     assert!(t.ex.following.has_primary());
 }
 
-/// Other removed members may still follow this leader. They check their membership only once it
-/// goes silent, and logging the primary's stream would prevent that.
+/// A leader that is removed from its shard stops following its external primary. Other removed
+/// members may still follow this leader and check their membership only once it goes silent, which
+/// logging the stream would prevent.
 #[test]
 fn a_leader_that_was_removed_follows_nobody() {
     let mut t = next_leader(Origin {
@@ -720,7 +738,8 @@ fn previous_primarys_offset_is_not_acknowledged_to_the_new_one() {
     assert_eq!((at.executed, at.offset), (100, 0));
 }
 
-/// The log encodes "no primary" as an empty host, so the next leader would serve the partial data.
+/// `REPLICAOF` rejects an empty host. The log encodes "no primary" as an empty host, so the next
+/// leader would serve the partial data.
 #[test]
 fn a_shard_follows_no_server_without_a_name() {
     let mut t = leader(Level::NEWEST);
@@ -741,7 +760,8 @@ fn nobody_follows_a_shard_that_follows() {
     assert!(refused.starts_with("-NOMASTERLINK "), "{refused}");
 }
 
-/// If the primary were lost, its clients would wait for a shard that refuses to take over.
+/// A shard that follows an external primary reports `slave_priority:0`, so that no Sentinel chooses
+/// it. If the primary were lost, its clients would wait for a shard that refuses to take over.
 #[test]
 fn no_sentinel_chooses_a_shard_that_follows() {
     let mut t = leader(Level::NEWEST);
@@ -750,7 +770,8 @@ fn no_sentinel_chooses_a_shard_that_follows() {
     assert!(info.contains("\nslave_priority:0\n"), "{info}");
 }
 
-/// A Sentinel that monitors the shard reconfigures all the replicas that it lists.
+/// `INFO` does not list an external replica among the shard's replicas. A Sentinel that monitors
+/// the shard reconfigures all the replicas that it lists.
 #[test]
 fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
     let mut t = leader(Level::NEWEST);
@@ -774,7 +795,8 @@ fn replicaof_is_rejected_if_a_standalone_shard_has_keys() {
     assert!(t.ex.following.has_primary());
 }
 
-/// Manually migrated keys have already been deleted from their source.
+/// `REPLICAOF` is rejected while a slot is being imported, because manually migrated keys have
+/// already been deleted from their source.
 #[test]
 fn replicaof_is_rejected_while_a_slot_is_importing() {
     let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
@@ -789,7 +811,8 @@ fn replicaof_is_rejected_while_a_slot_is_importing() {
     assert_eq!(t.ex.follow_refusal(None), None);
 }
 
-/// On the next leader, a local address would refer to a different server.
+/// A shard on several machines rejects `REPLICAOF` with a local address. On the next leader, that
+/// address would refer to a different server.
 #[test]
 fn a_shard_on_several_machines_follows_no_local_address() {
     let mut t = leader(Level::NEWEST);
@@ -819,7 +842,8 @@ fn a_shard_on_several_machines_follows_no_local_address() {
     assert!(!is_refused(apart, "10.0.0.1"));
 }
 
-/// The data is durable on the quorum, but not on an external replica.
+/// A durable shard rejects `FAILOVER`, because its data is durable on the quorum but not on an
+/// external replica.
 #[test]
 fn a_durable_shard_is_not_handed_to_a_follower() {
     let mut t = leader(Level::NEWEST);
@@ -827,7 +851,8 @@ fn a_durable_shard_is_not_handed_to_a_follower() {
     assert!(refused.contains("durability quorum"), "{refused}");
 }
 
-/// The next leader may not receive the entry, which would force this node to rebuild its state.
+/// A leader logs no pings for external replicas during a leadership transfer. The next leader may
+/// not receive the entry, which would force this node to rebuild its state.
 #[test]
 fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     let mut t = leader(Level::NEWEST);
@@ -849,7 +874,8 @@ fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     assert!(is_pinged(&mut t));
 }
 
-/// The older member would accept writes once it became leader.
+/// A shard with a member of an older version rejects `REPLICAOF`. The older member would accept
+/// writes once it became leader.
 #[test]
 fn a_shard_with_a_member_of_an_older_version_follows_nobody() {
     let mut t = leader(Level::FUNCTIONS);

@@ -14,8 +14,8 @@ use holdfast_slot_migration::ShardSlots;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// `MIGRATE` deletes a key after sending it. A node that has received the key through a slot
-/// migration in the meantime would miss that deletion.
+/// `MIGRATE` must not delete a key that it has sent if a slot migration has given the key to
+/// another node in the meantime. That node would miss the deletion.
 #[test]
 fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     let mut t = Test::new(true);
@@ -45,8 +45,8 @@ fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     );
 }
 
-/// The `MIGRATE` starts just after this node has lost leadership. Writes made before it regains
-/// leadership must not be deleted.
+/// A `MIGRATE` that starts just after this node has lost leadership must delete nothing. Otherwise
+/// it could delete writes made before the node regains leadership.
 #[test]
 fn a_migrate_that_began_without_leadership_deletes_nothing() {
     let mut t = Test::new(true);
@@ -65,7 +65,8 @@ fn a_migrate_that_began_without_leadership_deletes_nothing() {
     assert_eq!(t.entries(), Vec::<String>::new());
 }
 
-/// If the deletion is lost, the key exists on both nodes.
+/// A `WAIT` after `MIGRATE` must cover the deletion of the key. If the deletion is lost, the key
+/// exists on both nodes.
 #[test]
 fn wait_after_migrate_covers_the_deletion() {
     let mut t = Test::new(true);
@@ -84,7 +85,8 @@ fn wait_after_migrate_covers_the_deletion() {
     );
 }
 
-/// The next primary may already have sent the key, and the target may have changed it since.
+/// `MIGRATE` sends nothing without a lease. The next primary may already have sent the key, and the
+/// target may have changed it since.
 #[test]
 fn a_migrate_sends_nothing_without_a_lease() {
     let mut t = Test::new(true);
@@ -117,8 +119,8 @@ fn a_key_is_sent_by_one_migrate_at_a_time() {
     assert_eq!(t.ex.collect_keys(second, 0, &keys), Ok(Vec::new()));
 }
 
-/// The `MIGRATE` arrived before the pause. A node that is about to take over may already have been
-/// given the final offset.
+/// A `MIGRATE` waits while writes are paused, even if it arrived before the pause. A node that is
+/// about to take over may already have been given the final offset.
 #[test]
 fn a_migrate_waits_while_writes_do() {
     let mut t = Test::new(true);
@@ -145,8 +147,8 @@ fn a_migrate_waits_while_writes_do() {
     assert!(!t.ex.core.key_exists(0, b"k"));
 }
 
-/// The `MIGRATE` has waited for another one. Clients may have changed the key on its new node
-/// since.
+/// A `MIGRATE` that has waited for another one must not send a key whose slot has moved meanwhile.
+/// Clients may have changed the key on its new node since.
 #[test]
 fn a_migrate_sends_no_key_whose_slot_has_moved() {
     let mut t = Test::new(true);
@@ -159,7 +161,8 @@ fn a_migrate_sends_no_key_whose_slot_has_moved() {
     assert_eq!(sent, Err(MigrateFailure::Moved));
 }
 
-/// Other clients may have changed the key since, which would make the transfer stale.
+/// A running `MIGRATE` must detect that this node has lost leadership. Other clients may have
+/// changed the key since, which would make the transfer stale.
 #[test]
 fn migrate_detects_the_loss_of_leadership() {
     let mut t = Test::new(true);

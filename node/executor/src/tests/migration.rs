@@ -26,7 +26,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The control thread reports that all keys have arrived, unaware that they have been flushed.
+/// An import whose keys were flushed is aborted instead of staged, even if the control thread,
+/// unaware of the flush, reports that all keys have arrived.
 #[test]
 fn what_was_flushed_is_not_staged() {
     let mut t = Test::new(true);
@@ -42,9 +43,9 @@ fn what_was_flushed_is_not_staged() {
     assert_eq!(records, [staged, SlotRecord::Abort { job }]);
 }
 
-/// Many blocked clients are served in several steps, and the slot may be paused between two of
-/// them. The new owner has then received all effects, and would hand out again any element popped
-/// afterwards.
+/// Blocked clients, which are served in several steps, must not be served once their slot is paused
+/// for a hand-off. The new owner has then received all effects, and would hand out again any
+/// element popped afterwards.
 #[test]
 fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::new(true);
@@ -78,7 +79,8 @@ fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
     }
 }
 
-/// Expiry would also change the slot after its new owner has received all effects.
+/// Keys must not expire in a slot that is paused for a hand-off. Expiry would change the slot after
+/// its new owner has received all effects.
 #[test]
 fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::new(true);
@@ -96,8 +98,8 @@ fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
     assert_eq!(t.entries().len(), 1);
 }
 
-/// `DEBUG POPULATE` is not flagged as a write. The key would be dropped here with the slot, but
-/// stay on replicas.
+/// `DEBUG POPULATE` must not write to a paused slot, although it is not flagged as a write. The key
+/// would be dropped here with the slot, but stay on replicas.
 #[test]
 fn debug_populate_does_not_write_to_a_paused_slot() {
     let mut t = Test::with(true, &[("enable-debug-command", "yes")]);
@@ -113,8 +115,8 @@ fn debug_populate_does_not_write_to_a_paused_slot() {
     assert_eq!(t.entries().len(), 1);
 }
 
-/// The log uses original command names. On this node, `rename-command` has given one of those names
-/// to another command.
+/// An export sends a command under the original name that the log uses, even if `rename-command`
+/// has given that name to another command on this node.
 #[test]
 fn renamed_command_is_exported_under_its_original_name() {
     let names = [["RPUSH", "append_to"], ["LPUSH", "RPUSH"]];
@@ -134,7 +136,8 @@ fn renamed_command_is_exported_under_its_original_name() {
     assert!(sent.contains("\r\nrpush\r\n"), "{sent}");
 }
 
-/// A task that waits for a record's outcome identifies it only by its id.
+/// Record ids must not be reused after a node enters a new shard. A task that waits for a record's
+/// outcome identifies it only by its id.
 #[test]
 fn records_of_a_new_shard_have_new_names() {
     let mut t = Test::new(false);
@@ -152,8 +155,9 @@ fn records_of_a_new_shard_have_new_names() {
     assert!(first.is_some() && first != propose(2));
 }
 
-/// The control thread answers other shards from its own view. It may not know yet that another node
-/// has led the shard and that this one is leader again.
+/// Migration state from an earlier leadership must not be used. The control thread answers other
+/// shards from its own view, and may not know yet that another node has led the shard and that this
+/// one is leader again.
 #[test]
 fn migration_state_of_an_earlier_leadership_is_not_used() {
     let mut t = Test::new(true);
@@ -187,8 +191,9 @@ fn migration_state_of_an_earlier_leadership_is_not_used() {
     assert!(!t.ex.migrate.serves_in(None), "it has none");
 }
 
-/// The shard was rebuilt without this leader, which other excluded members still follow. It knows
-/// of no newer job, so a node that asked it about one would delete the only copy of the keys.
+/// A leader must not answer for migrations once the shard is rebuilt without it, even if other
+/// excluded members still follow it. It knows of no newer job, so a node that asked it about one
+/// would delete the only copy of the keys.
 #[test]
 fn a_leader_that_was_removed_speaks_for_no_migration() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
@@ -211,8 +216,9 @@ fn a_leader_that_was_removed_speaks_for_no_migration() {
     assert_eq!(leads(), None, "it is elected again");
 }
 
-/// Other excluded members may still follow this leader. They check their membership only once it
-/// goes silent, and logging deletions would prevent that.
+/// A leader that was removed from its shard must not expire keys. Other excluded members may still
+/// follow it and check their membership only once it goes silent, which logging deletions would
+/// prevent.
 #[test]
 fn nothing_expires_on_a_leader_that_was_removed() {
     for is_removed in [false, true] {
@@ -234,7 +240,8 @@ fn nothing_expires_on_a_leader_that_was_removed() {
     }
 }
 
-/// Logging evictions would likewise keep the removed leader from going silent.
+/// A leader that was removed from its shard must not evict keys. Logging evictions would keep it
+/// from going silent, which other excluded members wait for before they check their membership.
 #[test]
 fn nothing_is_evicted_on_a_leader_that_was_removed() {
     for is_removed in [false, true] {
@@ -256,7 +263,8 @@ fn nothing_is_evicted_on_a_leader_that_was_removed() {
     }
 }
 
-/// The control thread starts an import before it has learned that this node lost leadership.
+/// A node that has lost leadership must not apply imported data, even if the control thread starts
+/// the import before it has learned of the loss.
 #[test]
 fn no_data_is_taken_without_leadership() {
     let mut t = Test::new(false);
@@ -338,8 +346,8 @@ fn imported_keys_are_logged_in_a_form_that_all_replicas_support() {
     }
 }
 
-/// The slot may have been here before. The key may have changed elsewhere since, and arrives
-/// without a command that would break the watch.
+/// Staging a slot breaks the watches on its keys. If the slot was here before, a key may have
+/// changed elsewhere since, and arrives without a command that would break the watch.
 #[test]
 fn watches_break_when_a_slot_comes_from_another_shard() {
     let mut t = Test::new(true);
@@ -368,7 +376,8 @@ fn watches_break_when_a_slot_comes_from_another_shard() {
     assert_eq!(t.read(b), format!("{queued}*1\n$-1\n"));
 }
 
-/// The data is batched behind an in-flight entry.
+/// Imported data must not be reported as committed while it is still batched behind an in-flight
+/// entry.
 #[test]
 fn data_that_is_not_logged_yet_is_not_committed() {
     let mut t = Test::new(true);
@@ -398,7 +407,8 @@ fn data_that_is_not_logged_yet_is_not_committed() {
     assert!(is_committed());
 }
 
-/// On a slow network, one command can take longer than the target's timeout for its source.
+/// A partly received command counts as progress of an import. On a slow network, one command can
+/// take longer than the target's timeout for its source.
 #[test]
 fn partial_import_command_counts_as_progress() {
     let mut t = Test::new(true);
@@ -529,8 +539,9 @@ fn leader_with_an_open_slot() -> Test {
     leader_of(shard)
 }
 
-/// The control thread may not know yet that the leadership has ended. Once it does, it resumes
-/// writes, which would be lost if they followed the hand-off record.
+/// A job from an earlier leadership must not hand off its slots. Once the control thread learns
+/// that the leadership has ended, it resumes writes, which would be lost if they followed the
+/// hand-off record.
 #[test]
 fn a_job_of_an_earlier_leadership_is_not_handed_off() {
     for is_over in [false, true] {
@@ -557,7 +568,8 @@ fn a_job_of_an_earlier_leadership_is_not_handed_off() {
     }
 }
 
-/// The clients' writes were paused until the hand-off records were committed.
+/// Clients whose writes were paused for a hand-off are redirected afterwards, even if several
+/// hand-off records were committed together.
 #[test]
 fn paused_writers_are_redirected_after_a_batched_hand_off() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -593,7 +605,8 @@ fn paused_writers_are_redirected_after_a_batched_hand_off() {
     }
 }
 
-/// The key may change on the other shard, to which the watching client will be redirected.
+/// Handing off a slot breaks the watches on its keys. A key may change on the other shard, to which
+/// the watching client will be redirected.
 #[test]
 fn watches_break_when_a_slot_goes_to_another_shard() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -618,8 +631,8 @@ fn watches_break_when_a_slot_goes_to_another_shard() {
     assert_eq!(are_broken, [true, false]);
 }
 
-/// After `DELSLOTS` here and `ADDSLOTS` elsewhere, no invalidation for later changes would reach
-/// the clients.
+/// A shard that gives up slots invalidates its clients' caches. After `DELSLOTS` here and
+/// `ADDSLOTS` elsewhere, no invalidation for later changes would reach the clients.
 #[test]
 fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
     let mut t = leader_with_an_open_slot();
@@ -657,7 +670,8 @@ fn external_replicas_resync_when_slots_are_put_aside() {
     assert_eq!(t.ex.core.conns[outside].close, Close::Now);
 }
 
-/// The migration was aborted, so new elements are pushed on the slot's owner.
+/// A client that is blocked in an importing slot is redirected when the migration is aborted,
+/// because new elements are then pushed on the slot's owner.
 #[test]
 fn blocked_client_is_redirected_when_an_import_is_aborted() {
     let mut t = leader_with_an_open_slot();
@@ -670,7 +684,8 @@ fn blocked_client_is_redirected_when_an_import_is_aborted() {
     assert_eq!(t.read(client), format!("-MOVED {slot} 10.0.0.1:7003\n"));
 }
 
-/// A restore can leave such keys, and they prevent the slot from being migrated here.
+/// Keys in a slot that the shard does not own can be listed and dropped. A restore can leave such
+/// keys, and they prevent the slot from being migrated here.
 #[test]
 fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
     let mut t = leader_with_an_open_slot();
@@ -700,8 +715,8 @@ fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
     assert_eq!(t.ex.drop_foreign(&all, next), DropStep::Later);
 }
 
-/// An operator has aborted a `SETSLOT … NODE`, and wants to drop the keys that were migrated before
-/// it.
+/// Keys that were migrated before an aborted `SETSLOT … NODE` can be dropped by an operator, but
+/// only once the claim is over and the slot is closed.
 #[test]
 fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     let (job, slot) = (JobId([1; 20]), key_slot(b"b"));
@@ -773,8 +788,8 @@ fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }
 
-/// Staging would delete those keys. Manually migrated keys get a different error, because they are
-/// not listed as held keys.
+/// A migration into a slot that has keys is refused with the reason, because staging would delete
+/// them. Manually migrated keys get a different error, because they are not listed as held keys.
 #[test]
 fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     let mut t = leader_with_an_open_slot();
@@ -809,7 +824,8 @@ fn dissolving_shard_accepts_no_writes() {
     assert_eq!(t.entries(), Vec::<String>::new());
 }
 
-/// The only copy of their keys would be lost with the shard.
+/// A dissolving shard must not import slots, because the only copy of their keys would be lost with
+/// the shard.
 #[test]
 fn dissolving_shard_imports_no_slots() {
     let mut t = Test::new(true);
@@ -859,8 +875,9 @@ fn dissolving_shard_cannot_be_assigned_slots() {
     assert!(t.ex.propose_record(assign()).is_some());
 }
 
-/// The shard has handed off a slot, and a manual migration back is aborted halfway. The keys
-/// received so far are returned to the owner, and must not remain on both sides.
+/// `MIGRATE` deletes the keys that it returns to a slot's owner after a manual migration back to
+/// this shard, which had handed off the slot, is aborted halfway. The keys must not remain on both
+/// sides.
 #[test]
 fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -889,7 +906,8 @@ fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
     assert!(!t.ex.core.key_exists(0, b"a"));
 }
 
-/// A client that follows an `ASK` redirection sends `ASKING` before each command.
+/// `ASKING` applies only to the next command. A client that follows an `ASK` redirection sends
+/// `ASKING` before each command.
 #[test]
 fn asking_is_about_the_next_command() {
     let mut t = leader_with_an_open_slot();

@@ -83,8 +83,9 @@ fn log_accepts_documents_from_the_modules_level() {
     }
 }
 
-/// A member that supports only [`Level::MODULES`] stops at any other type. A type added after a
-/// release needs a new level, and `durable/modules.rs` must reject it until that level is active.
+/// [`Level::MODULES`] stands for exactly these types, and a member that supports only that level
+/// stops at any other. A type added after a release needs a new level, and `durable/modules.rs`
+/// must reject it until that level is active.
 #[test]
 fn the_level_of_modules_stands_for_these_types() {
     use holdfast_example_type as _;
@@ -143,7 +144,8 @@ fn slots_with_documents_come_once_all_members_know_them() {
     }
 }
 
-/// The link is retried until the last member is upgraded, so no command is skipped.
+/// A shard whose level does not support modules applies its primary's stream only up to the first
+/// JSON command. The link is retried until the last member is upgraded, so no command is skipped.
 #[test]
 fn a_primary_is_followed_up_to_its_first_document() {
     let set = command(&[b"SET", b"k", b"v"]);

@@ -283,7 +283,8 @@ fn held_strings_do_not_change() {
     assert_eq!(t.ex.core.conns[id].out.pending_bytes(), 0);
 }
 
-/// Thousands of commands may arrive at once. Those after the limit is exceeded are not executed.
+/// The output buffer limit is enforced within a pipeline, because thousands of commands may arrive
+/// at once. Commands after the limit is exceeded are not executed.
 #[test]
 fn output_limit_is_enforced_within_a_pipeline() {
     let limit = ("client-output-buffer-limit", "normal 2mb 0 0");

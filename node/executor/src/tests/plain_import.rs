@@ -70,7 +70,8 @@ fn the_bytes_of_slots_are_counted() {
     assert_eq!(t.ex.core.stats.slots_out, bytes);
 }
 
-/// The slot may have been here before, and its watched keys may have changed elsewhere.
+/// Starting to import a slot breaks the watches on its keys. The slot may have been here before,
+/// and its watched keys may have changed elsewhere.
 #[test]
 fn watches_break_when_a_slot_begins_to_come() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -85,7 +86,7 @@ fn watches_break_when_a_slot_begins_to_come() {
     );
 }
 
-/// Other tests rely on this delay to stop a job halfway.
+/// An export honours `rdb-key-save-delay`. Other tests rely on this delay to stop a job halfway.
 #[test]
 fn a_snapshot_keeps_to_the_delay_between_keys() {
     let (mut t, _, _) = importing();
@@ -117,7 +118,7 @@ fn keys_are_seen_once_the_slot_is_ours() {
     assert!(matches!(t.ex.core.conns[link].state, State::Ready));
 }
 
-/// A Valkey source sends such commands between keys.
+/// Commands without keys must not end an import, because a Valkey source sends them between keys.
 #[test]
 fn keyless_commands_do_not_end_an_import() {
     let (mut t, link, _) = importing();
@@ -165,7 +166,8 @@ fn slot_keys_are_deleted_from_all_databases() {
     assert_eq!(t.ex.persist.unsaved_changes(&t.ex.core), 1);
 }
 
-/// The source's replicas still have the keys, but delete them as soon as this node claims the slot.
+/// The target asks the source to pause only once one of its own replicas has the keys. The source's
+/// replicas still have the keys, but delete them as soon as this node claims the slot.
 #[test]
 fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     for waits_long in [false, true] {
@@ -208,6 +210,7 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     assert!(t.read(link).contains("REQUEST-PAUSE"));
 }
 
+/// The target refuses `FLUSHALL` between the end of an import's data and its claim of the slot.
 /// Once all data has arrived, the source may hand over the slot and delete its own keys.
 #[test]
 fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
@@ -225,7 +228,8 @@ fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// The target already has the keys, and would keep them.
+/// `FLUSHALL` waits on the source while a slot is paused for its new owner. The target already has
+/// the keys, and would keep them.
 #[test]
 fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -239,8 +243,8 @@ fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// The replica that takes over waits for the final offset it was given, so the stream must not
-/// grow.
+/// The keys of lost slots are deleted only after a takeover pause ends. The replica that takes over
+/// waits for the final offset it was given, so the stream must not grow.
 #[test]
 fn keys_of_lost_slots_are_deleted_after_a_takeover() {
     let (mut t, _, _) = importing();
@@ -287,7 +291,8 @@ fn shutdown_failover_waits_until_slot_ownership_is_settled() {
     assert_eq!(t.ex.core.ending(), Ending::Done);
 }
 
-/// An interim primary may have changed the key that was sent.
+/// `MIGRATE` deletes nothing if this node has been a replica since it sent the key, because an
+/// interim primary may have changed the key.
 #[test]
 fn a_migrate_deletes_nothing_once_this_node_has_had_a_primary() {
     for follows in [false, true] {
@@ -307,7 +312,8 @@ fn a_migrate_deletes_nothing_once_this_node_has_had_a_primary() {
     }
 }
 
-/// The data files are already closed, so the key would reappear at the next startup.
+/// `MIGRATE` deletes nothing once the process is shutting down. The data files are already closed,
+/// so the key would reappear at the next startup.
 #[test]
 fn a_migrate_deletes_nothing_once_the_process_ends() {
     let mut t = Test::new(false);
@@ -333,7 +339,8 @@ fn keys_that_are_here_already_are_not_mixed_with_others() {
     assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 1);
 }
 
-/// The replica that takes over does not know of the job, and will never report its end.
+/// An import that arrives during a takeover is refused and ends immediately. The replica that takes
+/// over does not know of the job, and will never report its end.
 #[test]
 fn a_job_that_comes_during_a_takeover_is_over_at_once() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -345,7 +352,7 @@ fn a_job_that_comes_during_a_takeover_is_over_at_once() {
     assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::Done);
 }
 
-/// On a replica, the primary's stream determines which slots are hidden.
+/// On a replica, the import notices in the primary's stream determine which slots are hidden.
 #[test]
 fn notices_hide_slots() {
     let (mut t, _, client) = importing();

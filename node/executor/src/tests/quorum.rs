@@ -115,7 +115,8 @@ fn effects_are_batched_while_an_entry_is_in_flight() {
     );
 }
 
-/// Ten wakeups per second would be most of an idle node's work.
+/// An idle node sleeps for a second, or until a key expires. Ten wakeups per second would be most
+/// of its work.
 #[test]
 fn a_node_at_rest_sleeps_until_a_key_expires() {
     let mut t = Test::new(true);
@@ -136,7 +137,8 @@ fn a_node_at_rest_sleeps_until_a_key_expires() {
     assert_eq!(t.ex.core.engine.dbsize(0), 0);
 }
 
-/// The next leader's entries may arrive before the notification of its election.
+/// A leader must not serve blocked clients from the next leader's entries, which may arrive before
+/// the notification of that leader's election.
 #[test]
 fn nobody_is_served_by_a_leader_whose_successor_has_written() {
     let me = MemberId([1; 20]);
@@ -166,7 +168,8 @@ fn nobody_is_served_by_a_leader_whose_successor_has_written() {
     assert_eq!(t.ex.quorum().unwrap().replica().pending_len(), 0);
 }
 
-/// The function changes may never be committed.
+/// A former leader must not show functions while it has uncommitted changes to them, because those
+/// may never be committed.
 #[test]
 fn a_former_leader_does_not_show_its_last_functions() {
     let me = MemberId([1; 20]);
@@ -237,7 +240,8 @@ fn messages_of_a_unit_wait_for_its_commit() {
     assert_eq!(t.read(subscriber), "");
 }
 
-/// Bulk loaders treat this reply as confirmation of all earlier writes.
+/// The reply to `CLIENT REPLY ON` or `RESET` reports the outcome of the writes whose replies were
+/// suppressed. Bulk loaders treat this reply as confirmation of all earlier writes.
 #[test]
 fn client_reply_on_reports_the_outcome_of_silent_writes() {
     let ways = [("CLIENT REPLY ON\n", "+OK\n"), ("RESET\n", "+RESET\n")];
@@ -279,8 +283,8 @@ fn a_command_that_has_waited_is_not_executed_within_another() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// A reply that the key exists in the target database is effectively a read. `MOVE` is used as a
-/// lock.
+/// `MOVE` and `COPY` wait for an uncommitted write to their target key. A reply that the key exists
+/// in the target database is effectively a read, and `MOVE` is used as a lock.
 #[test]
 fn a_key_of_another_database_is_shown_once_it_is_committed() {
     let mut t = Test::new(true);
@@ -295,7 +299,8 @@ fn a_key_of_another_database_is_shown_once_it_is_committed() {
     assert_eq!(t.read(b), ":0\n:0\n");
 }
 
-/// `CLUSTER SLOTS` lists members with a nonzero offset, and clients read from them.
+/// A member that is loading its data reports offset 0 to the cluster. `CLUSTER SLOTS` lists members
+/// with a nonzero offset, and clients read from them.
 #[test]
 fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     let member = |is_loading| {
@@ -333,7 +338,8 @@ fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     assert!(facts.offset() > 1);
 }
 
-/// The next primary's clock may be behind. Background expiry removes fields up to 64 ms late.
+/// A read that sees a hash field as expired replies only once the field's deletion is committed.
+/// The next primary's clock may be behind, and background expiry removes fields up to 64 ms late.
 #[test]
 fn field_seen_as_expired_is_deleted_durably() {
     for time_ms in [51, 200] {
@@ -380,7 +386,8 @@ fn field_seen_as_expired_is_deleted_durably_among_many_others() {
     assert!(!t.ex.core.key_exists(0, b"h"));
 }
 
-/// The next primary's clock may be behind, so the key could otherwise reappear.
+/// An expiry found by a blocking command becomes visible only once the deletion is committed. The
+/// next primary's clock may be behind, so the key could otherwise reappear.
 #[test]
 fn expiry_found_by_a_blocking_command_is_visible_only_after_its_commit() {
     let mut t = Test::new(true);
@@ -533,7 +540,8 @@ fn without_a_lease_no_read_is_answered() {
     assert_eq!(t.read(a), "$-1\n+PONG\n");
 }
 
-/// A timeout reply states that the key is empty, so it is a read as well.
+/// The timeout reply of a blocking command is held like a read, because it states that the key is
+/// empty.
 #[test]
 fn a_wait_for_a_key_ends_like_a_read() {
     let mut t = Test::new(true);
@@ -553,7 +561,7 @@ fn a_wait_for_a_key_ends_like_a_read() {
     assert_eq!(t.read(a), "*-1\n");
 }
 
-/// Log positions are reused after a lost write, so `WAIT` must not match them.
+/// `WAIT` must never count a lost write as replicated, although its log position is reused.
 #[test]
 fn a_lost_write_has_no_copies() {
     let mut t = Test::new(true);
@@ -564,7 +572,8 @@ fn a_lost_write_has_no_copies() {
     assert_eq!(t.ex.core.conns[id].last_write, JournalPos(u64::MAX));
 }
 
-/// The quorum may long since have elected another primary, which serves the key.
+/// A primary that has lost its quorum eventually fails its blocked and paused clients. The quorum
+/// may long since have elected another primary, which serves the key.
 #[test]
 fn nobody_waits_for_ever_at_a_primary_without_its_quorum() {
     let mut t = Test::new(true);
@@ -646,7 +655,8 @@ fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// Without backpressure, these writes and all later ones would time out before being committed.
+/// Writers are throttled while the quorum is slow. Without backpressure, their writes and all later
+/// ones would time out before being committed.
 #[test]
 fn slow_quorum_applies_backpressure_to_writers() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
@@ -680,7 +690,8 @@ fn slow_quorum_applies_backpressure_to_writers() {
     assert_eq!(t.read(b), "+OK\n+OK\n$1\n1\n", "nobody is refused");
 }
 
-/// The other members respond to heartbeats, but their disks hang.
+/// New writes are refused once nothing has been committed for long, as when the other members
+/// respond to heartbeats but their disks hang.
 #[test]
 fn no_write_is_executed_once_nothing_has_been_committed_for_long() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
@@ -701,7 +712,8 @@ fn no_write_is_executed_once_nothing_has_been_committed_for_long() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// Process pauses and elections end within this time, after which the write commits.
+/// A short silence of the quorum must not cause writes to be refused. Process pauses and elections
+/// end within that time, after which the write commits.
 #[test]
 fn a_short_silence_of_the_quorum_refuses_no_write() {
     let mut t = Test::with(true, &[("durability-timeout", "500")]);
@@ -726,7 +738,8 @@ fn a_short_silence_of_the_quorum_refuses_no_write() {
     write_after_a_while(&mut t);
 }
 
-/// The quorum's responses take longer than a lease, but writes still commit.
+/// A quorum whose responses take longer than a lease does not count as silent, so writes still
+/// commit.
 #[test]
 fn a_quorum_that_answers_late_is_not_silent() {
     let mut t = Test::with(true, &[("durability-timeout", "2000")]);
@@ -773,7 +786,8 @@ fn reads_share_a_round_of_confirmations() {
     assert!(t.read(a).starts_with("-CLUSTERDOWN"));
 }
 
-/// On a slow network, the quorum's responses consistently take longer than a lease.
+/// Without a lease, a read waits for the quorum's next confirmation. On a slow network, the
+/// quorum's responses consistently take longer than a lease.
 #[test]
 fn without_a_lease_reads_wait_for_the_next_answer_of_the_quorum() {
     let mut t = Test::new(true);
@@ -870,7 +884,8 @@ fn a_connection_may_choose_not_to_wait() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// The quorum may consist of this node and a witness, which stores no data.
+/// `min-replicas-to-write` also applies to a durable shard, because the quorum may consist of this
+/// node and a witness, which stores no data.
 #[test]
 fn min_replicas_to_write_applies_to_a_durable_shard() {
     let mut t = Test::with(true, &[("durability", "quorum")]);
@@ -895,8 +910,8 @@ fn min_replicas_to_write_applies_to_a_durable_shard() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// Clients that waited for the election resume immediately, so the replica count must already be
-/// current.
+/// A new leader must count its replicas for `min-replicas-to-write` right away, because clients
+/// that waited for the election resume immediately.
 #[test]
 fn new_leader_counts_its_replicas_immediately() {
     let directives = [("durability", "quorum"), ("min-replicas-to-write", "1")];
@@ -915,7 +930,8 @@ fn new_leader_counts_its_replicas_immediately() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// Clients check `loading` before sending commands, and backup scripts compare `LASTSAVE`.
+/// A node that replays its log reports `loading:1` and answers `LASTSAVE`. Clients check `loading`
+/// before sending commands, and backup scripts compare `LASTSAVE`.
 #[test]
 fn replaying_node_reports_loading() {
     let mut t = Test::with(false, &[("durability", "quorum")]);
@@ -927,7 +943,8 @@ fn replaying_node_reports_loading() {
     assert!(t.read(a).contains("\nloading:1\n"));
 }
 
-/// Clients would consider the keys in those databases lost.
+/// A node must detect that its shard has keys in databases beyond its own `databases` limit.
+/// Clients would consider those keys lost.
 #[test]
 fn a_node_with_fewer_databases_than_its_shard_notices() {
     let mut t = Test::with(true, &[("durability", "quorum"), ("databases", "2")]);

@@ -106,7 +106,8 @@ fn clients_transactions_and_scripts_are_refused_the_same() {
     }
 }
 
-/// Subscriptions are tested separately, because they cannot occur in scripts or effects.
+/// A user cannot subscribe to channels that the ACL forbids. Subscriptions are tested separately,
+/// because they cannot occur in scripts or effects.
 #[test]
 fn forbidden_channels_cannot_be_subscribed_to() {
     let mut t = Test::new(false);

@@ -128,7 +128,8 @@ fn a_script_does_here_what_it_has_done_at_the_primary() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 0);
 }
 
-/// Clients never see a partial result of the script, and the offset does not advance until it ends.
+/// Clients and the replication stream wait while a replica runs a script from its primary. Clients
+/// never see a partial result of the script, and the offset does not advance until it ends.
 #[test]
 fn everything_waits_for_a_script_of_the_primary() {
     let mut t = replica();
@@ -229,7 +230,8 @@ fn files_of_commands_have_scripts() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n1\n");
 }
 
-/// A server that loads the file may lack the script, or get a different result from it.
+/// A replica writes a script's effects to its append-only file instead of the script. A server that
+/// loads the file may lack the script, or get a different result from it.
 #[test]
 fn the_append_only_file_has_what_scripts_have_written() {
     let mut t = replica();
@@ -262,7 +264,8 @@ fn the_append_only_file_has_what_scripts_have_written() {
     assert_eq!(values, "+OK\n$1\n4\n+OK\n*2\n$1\n2\n$1\n2\n");
 }
 
-/// Redis before 7 replicates relative TTLs, which would restart with each load of the file.
+/// A replica writes absolute expiry times to its append-only file. Redis before 7 replicates
+/// relative TTLs, which would restart with each load of the file.
 #[test]
 fn append_only_file_has_absolute_expiry_times() {
     let mut t = replica();
@@ -293,8 +296,9 @@ fn append_only_file_has_absolute_expiry_times() {
     assert_eq!(ask(&mut t, times), wanted);
 }
 
-/// RedisJSON reformats numbers, and the append-only file does not record which module the primary
-/// used.
+/// A replica stores a JSON document as its primary's module does, also after loading its
+/// append-only file. RedisJSON reformats numbers, and the append-only file does not record which
+/// module the primary used.
 #[test]
 fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
     use holdfast_modules as _;
@@ -318,8 +322,9 @@ fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
     }
 }
 
-/// The primary does not repeat `SELECT` for a restarted replica that resumes the stream from its
-/// RDB file.
+/// A replica's append-only file must select the database that the stream had selected before a
+/// restart. The primary does not repeat `SELECT` for a restarted replica that resumes the stream
+/// from its RDB file.
 #[test]
 fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
     let mut t = Test::new(false);
@@ -353,8 +358,8 @@ fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
     assert_eq!(ask(&mut t, "SELECT 3\nGET n\n"), "+OK\n$1\n1\n");
 }
 
-/// An RDB file records the selected database even if it has no keys. The primary does not repeat
-/// `SELECT`, and may have more databases than the replica.
+/// A replica resumes the stream in the database that the RDB file records as selected, even if that
+/// has no keys. The primary does not repeat `SELECT`, and may have more databases than the replica.
 #[test]
 fn a_stream_goes_on_in_a_database_of_which_the_file_has_no_keys() {
     let mut t = replica_with(&[("databases", "2")]);
@@ -364,8 +369,8 @@ fn a_stream_goes_on_in_a_database_of_which_the_file_has_no_keys() {
     assert_eq!([1, 3].map(|db| t.ex.core.engine.dbsize(db)), [0, 1]);
 }
 
-/// A newer primary may send unknown commands. This node could not start from a file that contains
-/// them.
+/// A replica must not write unknown commands, which a newer primary may send, to its append-only
+/// file. It could not start from a file that contains them.
 #[test]
 fn the_append_only_file_has_no_unknown_commands() {
     let mut t = replica();
@@ -390,7 +395,8 @@ fn the_append_only_file_has_no_unknown_commands() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n3\n");
 }
 
-/// The primary has already completed the script, and would not resend the remainder.
+/// `SCRIPT KILL` cannot stop a script from the primary. The primary has already completed the
+/// script, and would not resend the remainder.
 #[test]
 fn nobody_can_end_a_script_of_the_primary() {
     let mut t = replica();
@@ -409,7 +415,8 @@ fn nobody_can_end_a_script_of_the_primary() {
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
 }
 
-/// The script finished on the primary, where the clock kept advancing.
+/// The clock advances for a script from the primary, even inside a transaction. The script finished
+/// on the primary, where the clock kept advancing.
 #[test]
 fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
     let mut t = replica();
@@ -428,8 +435,8 @@ fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
     assert!(message.contains("later"), "{message}");
 }
 
-/// The control thread may be waiting for the executor, which waits for the script, so this would
-/// deadlock.
+/// A script from the primary must not wait for the control thread. That thread may be waiting for
+/// the executor, which waits for the script, so this would deadlock.
 #[test]
 fn a_script_of_the_primary_waits_for_no_other_thread() {
     let mut t = replica_with(&[("cluster-enabled", "yes")]);
@@ -439,7 +446,8 @@ fn a_script_of_the_primary_waits_for_no_other_thread() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// Redis rejected that write on the primary too.
+/// A replayed script cannot write after a random command, because Redis rejected that write on the
+/// primary too.
 #[test]
 fn replayed_script_cannot_write_after_a_random_command() {
     let mut t = replica();
@@ -449,7 +457,8 @@ fn replayed_script_cannot_write_after_a_random_command() {
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
 }
 
-/// The command had an effect on the primary, so the error is reported even under `pcall`.
+/// A replica reports an error if a script from the primary calls an unknown command, even under
+/// `pcall`, because the command had an effect on the primary.
 #[test]
 fn a_script_with_an_unknown_command_is_refused() {
     let mut t = replica();

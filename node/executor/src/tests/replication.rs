@@ -107,8 +107,9 @@ fn psync_failover_is_rejected_in_a_cluster() {
     assert!(t.ex.core.follows());
 }
 
-/// A replica that missed its primary's shutdown receives the final `CLUSTER FAILOVER` from the next
-/// primary, whose stream continues after it.
+/// The `CLUSTER FAILOVER` that a primary sends at shutdown applies only if the stream ends with it.
+/// A replica that missed the shutdown receives the command from the next primary, whose stream
+/// continues after it.
 #[test]
 fn shutdown_failover_applies_only_at_the_end_of_the_stream() {
     let (mut will, mut incr) = (Vec::new(), Vec::new());
@@ -164,8 +165,9 @@ fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
     }
 }
 
-/// A Valkey replica acknowledges the offset from before the `GETACK`. A client that repeats `GET`
-/// and `WAIT` could therefore stall the failover, and all writes, forever.
+/// `WAIT` must not append a `GETACK` to the stream during a failover. A Valkey replica acknowledges
+/// the offset from before the `GETACK`, so a client that repeats `GET` and `WAIT` could stall the
+/// failover, and all writes, forever.
 #[test]
 fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     let mut t = Test::new(false);
@@ -202,6 +204,7 @@ fn failover_is_checked_before_the_next_ping() {
     assert!(t.ex.core.follows());
 }
 
+/// During a failover, clients are redirected only once the next primary has accepted its role.
 /// Until then both nodes are replicas, and would redirect clients back and forth.
 #[test]
 fn clients_are_redirected_once_the_next_primary_has_accepted() {
@@ -246,7 +249,8 @@ fn wait_covers_the_pop_of_a_blocking_command() {
     assert_eq!(t.read(client), ":1\n");
 }
 
-/// Checking all of them at once would take too long for one turn.
+/// Many `WAIT` commands are answered over several turns, because checking all of them at once would
+/// take too long for one turn.
 #[test]
 fn many_wait_commands_are_answered_incrementally() {
     let mut t = Test::new(false);
@@ -289,8 +293,8 @@ fn wait_is_unblocked_when_the_node_becomes_a_replica() {
     }
 }
 
-/// The stream is buffered for the replica, without bound if `client-output-buffer-limit` is
-/// disabled.
+/// A replica that hangs after the RDB transfer must time out. The stream is buffered for it,
+/// without bound if `client-output-buffer-limit` is disabled.
 #[test]
 fn replica_that_hangs_after_the_rdb_transfer_times_out() {
     for is_loading in [true, false] {
@@ -308,7 +312,8 @@ fn replica_that_hangs_after_the_rdb_transfer_times_out() {
     }
 }
 
-/// Writes made since the RDB transfer started may exist nowhere else.
+/// A shutdown waits for a replica that is still loading, because writes made since the RDB transfer
+/// started may exist nowhere else.
 #[test]
 fn shutdown_waits_for_a_loading_replica() {
     for stage in [replica_feed::Stage::Ending, replica_feed::Stage::Loading] {
@@ -326,7 +331,8 @@ fn shutdown_waits_for_a_loading_replica() {
     }
 }
 
-/// The client may send no further input that would trigger its processing.
+/// A client's pipeline resumes when its `SHUTDOWN` is aborted. The client may send no further input
+/// that would trigger its processing.
 #[test]
 fn client_resumes_after_an_aborted_shutdown() {
     let mut t = Test::new(false);
@@ -342,6 +348,7 @@ fn client_resumes_after_an_aborted_shutdown() {
     assert!(told.ends_with("\n+PONG\n"), "{told}");
 }
 
+/// A primary asks its replicas to acknowledge a `SETSLOT` immediately, because
 /// `valkey-cli --cluster reshard` sends thousands of `SETSLOT` commands sequentially.
 #[test]
 fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
@@ -359,7 +366,8 @@ fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
     assert!(t.ex.core.shard.journal.position().0 >= upto + asked);
 }
 
-/// A returning replica resumes the stream, and may be elected later.
+/// `SETSLOT` is appended to the stream even while no replica is connected. A returning replica
+/// resumes the stream, and may be elected later.
 #[test]
 fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
     let mut t = Test::new(false);
@@ -370,8 +378,8 @@ fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
     assert_eq!((upto > 100, count), (true, 0));
 }
 
-/// The command may have arrived just before a replica requested a takeover. That replica waits for
-/// exactly the final offset.
+/// `SETSLOT` is not appended to the stream during a takeover pause, even if it arrived just before
+/// the takeover request. The replica that takes over waits for exactly the final offset.
 #[test]
 fn setslot_is_not_appended_during_a_takeover_pause() {
     let mut t = Test::new(false);
@@ -385,8 +393,9 @@ fn setslot_is_not_appended_during_a_takeover_pause() {
     assert!(t.ex.send_setslot(&argv).is_some());
 }
 
-/// Sentinel promotes the replica with the highest offset, and all others then copy its data. An
-/// offset from an unrelated history, such as that of a former primary elsewhere, must not win.
+/// A replica reports offset 0 if its data is from an unrelated history, such as that of a former
+/// primary elsewhere. Sentinel promotes the replica with the highest offset, and all others then
+/// copy its data.
 #[test]
 fn a_replica_counts_nothing_of_another_history() {
     for (name, counted) in [("s", 100), ("t", 0)] {
@@ -417,8 +426,8 @@ fn a_replica_counts_nothing_of_another_history() {
     }
 }
 
-/// A replica's own replicas must receive exactly the primary's stream, so the cardinality cached by
-/// `PFCOUNT` stays local.
+/// A replica does not replicate the cardinality that `PFCOUNT` caches, because its own replicas
+/// must receive exactly the primary's stream.
 #[test]
 fn a_replica_keeps_an_estimate_for_itself() {
     let mut t = Test::new(false);
@@ -437,8 +446,9 @@ fn a_replica_keeps_an_estimate_for_itself() {
     assert_eq!(t.ex.core.shard.journal.position().0, 100);
 }
 
-/// The link was lost while an RDB file was loading alongside the existing data. The server now at
-/// the primary's address may be a different one, whose stream matches only the old data.
+/// A replica must not resume its old stream if the link was lost during a load and the RDB file has
+/// since replaced its data. The server now at the primary's address may be a different one, whose
+/// stream matches only the old data.
 #[test]
 fn partial_resync_requires_unchanged_data() {
     for is_loaded in [false, true] {
@@ -493,7 +503,8 @@ fn persistently_garbled_stream_triggers_a_full_sync() {
     assert_eq!(t.ex.core.stats.unexpected_errors, 2);
 }
 
-/// By default the replica continues, as Valkey does.
+/// A replica exits when a replicated command fails only if `propagation-error-behavior` says so. By
+/// default it continues, as Valkey does.
 #[test]
 fn replica_exits_on_a_propagation_error_if_configured() {
     for (behavior, ending) in [
@@ -536,7 +547,8 @@ fn a_replica_that_ends_takes_nothing_more() {
     assert!(t.ex.plan_link(link).is_none());
 }
 
-/// To become primary, this node would have to abandon the file, and it has no other data.
+/// A replica reports to the cluster that it is loading its primary's stored RDB file. To become
+/// primary, it would have to abandon the file, and it has no other data.
 #[test]
 fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
     for is_kept in [true, false] {
@@ -561,7 +573,8 @@ fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
     }
 }
 
-/// A primary's offset is 0 until it has something to send.
+/// A synced replica reports to the cluster that it has data even at offset 0. A primary's offset is
+/// 0 until it has something to send.
 #[test]
 fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -589,7 +602,8 @@ fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
     assert_eq!(shown(), (0, false, false));
 }
 
-/// `holdfast migrate` assumes that equal offsets under one replication id mean equal data.
+/// The replication id must change when the backlog expires, because `holdfast migrate` assumes that
+/// equal offsets under one replication id mean equal data.
 #[test]
 fn replication_id_changes_when_the_backlog_expires() {
     let mut t = Test::with(false, &[("repl-backlog-ttl", "1")]);
@@ -598,7 +612,8 @@ fn replication_id_changes_when_the_backlog_expires() {
     assert_ne!(t.ex.followers.id(), stream);
 }
 
-/// Replicas resume the stream and still have the hash. The primary may next create that key with
+/// A restarted primary sends deletions for hash fields that expired while it was down. Replicas
+/// that resume the stream still have the hash, and the primary may next create that key with
 /// another type.
 #[test]
 fn followers_hear_of_fields_that_have_expired_while_their_primary_was_down() {
@@ -626,8 +641,9 @@ fn followers_hear_of_fields_that_have_expired_while_their_primary_was_down() {
     assert!(told.ends_with("$4\nHDEL\n$1\nh\n$1\nf\n"), "{told}");
 }
 
-/// The node first learns of its lost slots, and only then of its new primary. The stream resumes at
-/// the file's offset, and would not resend deleted keys.
+/// A restarted primary keeps the keys from its RDB file, even if it learns of its lost slots before
+/// it learns of its new primary. The stream resumes at the file's offset, and would not resend
+/// deleted keys.
 #[test]
 fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -655,8 +671,8 @@ fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream()
     assert_eq!((&plan.stream, plan.next), (&stream, 101));
 }
 
-/// The node learns its primary late. Expiring keys before that would force a full sync, during
-/// which it could not take over.
+/// A restarted replica must not expire keys before it learns its primary, which happens late. That
+/// would force a full sync, during which it could not take over.
 #[test]
 fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -689,7 +705,8 @@ fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
     assert_eq!(t.ex.core.engine.dbsize(0), 0);
 }
 
-/// Older replicas receive a deletion for each key instead.
+/// `CLUSTER FLUSHSLOT` is replicated as one command, except that older replicas receive a deletion
+/// for each key.
 #[test]
 fn flushslot_is_replicated_as_one_command() {
     for (version, word) in [("9.0.0", "FLUSHSLOT"), ("8.1.0", "UNLINK")] {
@@ -713,8 +730,8 @@ fn flushslot_is_replicated_as_one_command() {
     }
 }
 
-/// A shutdown waits for acknowledgements, and `min-replicas-to-write` counts only replicas with
-/// recent ones.
+/// A primary processes its replicas' acknowledgements during `CLIENT PAUSE`. A shutdown waits for
+/// acknowledgements, and `min-replicas-to-write` counts only replicas with recent ones.
 #[test]
 fn replicas_say_how_far_they_are_during_a_pause() {
     let mut t = Test::new(false);
@@ -728,7 +745,8 @@ fn replicas_say_how_far_they_are_during_a_pause() {
     assert_eq!(acked.collect::<Vec<u64>>(), [100]);
 }
 
-/// A writable replica may have its own library with the same name.
+/// `FUNCTION LOAD` is replicated with `REPLACE` only if the client gave that option. A writable
+/// replica may have its own library with the same name.
 #[test]
 fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
     let mut t = Test::new(false);
@@ -747,7 +765,8 @@ fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
     }
 }
 
-/// The primary is in a cluster. Its `FLUSHSLOT` lists no keys, and it may have more databases.
+/// A standalone replica applies `FLUSHSLOT` from a primary that is in a cluster. The command lists
+/// no keys, and the primary may have more databases.
 #[test]
 fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
     let mut t = Test::new(false);
@@ -777,7 +796,8 @@ fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
     assert!(t.read(client).starts_with('-') && t.ex.core.key_exists(0, b"b"));
 }
 
-/// Keys are prefetched for several commands at a time, which must cope with incomplete input.
+/// A stream must execute correctly wherever its input is split. Keys are prefetched for several
+/// commands at a time, which must cope with incomplete input.
 #[test]
 fn a_stream_may_be_cut_anywhere() {
     let mut t = Test::new(false);
@@ -799,7 +819,8 @@ fn a_stream_may_be_cut_anywhere() {
     assert_eq!(t.ex.fetch_ahead(0, cut, &Limits::default()), 14);
 }
 
-/// The primary does not know these keys, so it never sends their deletion.
+/// A writable replica expires the keys that its own clients wrote. The primary does not know these
+/// keys, so it never sends their deletion.
 #[test]
 fn a_replica_expires_what_clients_have_written_there() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);
@@ -835,7 +856,8 @@ fn a_replica_expires_what_clients_have_written_there() {
     assert_eq!(tracked(&mut t), 0);
 }
 
-/// Client writes on a replica reach neither its primary nor its own replicas.
+/// `min-replicas-to-write` does not apply to a writable replica. Client writes on a replica reach
+/// neither its primary nor its own replicas.
 #[test]
 fn a_replica_that_takes_writes_needs_no_replicas() {
     let directives = [("replica-read-only", "no"), ("min-replicas-to-write", "1")];
@@ -873,7 +895,8 @@ fn no_key_of_a_primarys_file_is_taken_for_a_clients() {
     assert_eq!(t.ex.following.own_keys(), 0);
 }
 
-/// A client that pauses a replica expects its data not to change.
+/// A replica does not apply its primary's stream during `CLIENT PAUSE`. A client that pauses a
+/// replica expects its data not to change.
 #[test]
 fn the_primarys_stream_waits_while_clients_do() {
     let mut t = Test::new(false);

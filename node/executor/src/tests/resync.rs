@@ -25,7 +25,8 @@ fn load(t: &mut Test, file: impl Into<VecDeque<Loaded>>) {
     );
 }
 
-/// The replica may remember open slots that were closed while it was offline.
+/// A replica takes the set of open slots from its primary's RDB file. It may otherwise remember
+/// open slots that were closed while it was offline.
 #[test]
 fn a_primarys_file_says_which_slots_are_open() {
     let id = |n| NodeId([n; 20]);
@@ -56,9 +57,9 @@ fn a_primarys_file_says_which_slots_are_open() {
     }
 }
 
-/// A replica receives such keys through the stream, and saves them in its own files. If it rejected
-/// them, it could neither restart nor complete a full sync, and would discard its data on each
-/// attempt.
+/// A replica must load keys in databases beyond its own limit, because it receives them through the
+/// stream and saves them in its own files. If it rejected them, it could neither restart nor
+/// complete a full sync, and would discard its data on each attempt.
 #[test]
 fn a_replica_loads_files_with_more_databases_than_it_has() {
     for is_own in [true, false] {
@@ -87,7 +88,8 @@ fn a_replica_loads_files_with_more_databases_than_it_has() {
     }
 }
 
-/// Valkey reads part of a file before it serves any client, so a short load causes no `-LOADING`.
+/// A short load delays clients instead of replying `-LOADING`. This matches Valkey, which reads
+/// part of a file before it serves any client.
 #[test]
 fn short_load_delays_clients_without_an_error() {
     let mut t = Test::new(false);

@@ -53,8 +53,8 @@ fn subscribers_hear_that_a_slot_has_no_owner_any_more() {
     assert_eq!(t.read(client), "*3\n$12\nsunsubscribe\n$1\nk\n:0\n");
 }
 
-/// `SETSLOT` gives away an empty slot. The routing table reflects that only once `nodes.conf` is
-/// written.
+/// Writes to an empty slot wait while `SETSLOT` gives it away, because the routing table reflects
+/// the change only once `nodes.conf` is written.
 #[test]
 fn writes_wait_while_setslot_gives_a_slot_away() {
     let mut t = in_cluster();
@@ -70,8 +70,9 @@ fn writes_wait_while_setslot_gives_a_slot_away() {
     assert_eq!(t.ex.core.keys_in_slot(7629), 0);
 }
 
-/// A paused slot's next owner has already received its keys, and would keep them. During a
-/// leadership transfer, nothing more may be logged.
+/// Commands such as `FLUSHALL` and `FUNCTION LOAD` wait while any slot is paused. The slot's next
+/// owner has already received its keys and would keep them, and during a leadership transfer
+/// nothing more may be logged.
 #[test]
 fn what_may_change_all_keys_waits_while_any_slot_is_paused() {
     let code = "#!lua name=lib\\nserver.register_function('f', function() end)";
@@ -115,7 +116,8 @@ fn a_watch_breaks_when_its_slot_goes_to_another_node() {
     assert_eq!(t.read(b), format!("{queued}*1\n+PONG\n"));
 }
 
-/// The transaction is already aborted, wherever its keys are.
+/// `EXEC` replies `-EXECABORT` after a refused command, wherever the transaction's keys are,
+/// because the transaction is already aborted.
 #[test]
 fn a_transaction_with_a_refused_command_is_not_routed() {
     let mut t = in_cluster();
@@ -147,8 +149,9 @@ fn a_slot_that_comes_back_is_counted_again() {
     assert_eq!(bytes_in(&mut t).as_deref(), Some("0"));
 }
 
-/// If most of the slot's keys were counted here, `valkey-cli --cluster fix` would assign it to this
-/// node. The owning shard's log would disagree, and clients would find none of these keys.
+/// A durable shard counts no keys in a slot that it is importing, because
+/// `valkey-cli --cluster fix` would assign the slot to the node with most of its keys. The owning
+/// shard's log would disagree, and clients would find none of these keys.
 #[test]
 fn importing_slot_of_a_durable_shard_reports_no_keys() {
     let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];

@@ -27,7 +27,8 @@ fn eval(t: &mut Test, id: ConnId, script: &str, rest: &str) {
     t.send(id, &format!("EVAL \"{script}\" {rest}\n"));
 }
 
-/// `READONLY` clients are counted, and a script's pseudo-connection must not affect that count.
+/// `READONLY` or `READWRITE` in a script must not affect the count of `READONLY` clients, because
+/// it runs on the script's pseudo-connection.
 #[test]
 fn scripts_do_not_change_how_their_client_reads() {
     let mut t = Test::new(false);
@@ -114,7 +115,8 @@ fn scripts_may_write_for_this_node_only() {
     }
 }
 
-/// A script's result may depend on stale data, whichever commands it calls.
+/// With `replica-serve-stale-data no`, a disconnected replica runs only scripts flagged
+/// `allow-stale`. A script's result may depend on stale data, whichever commands it calls.
 #[test]
 fn scripts_run_on_old_data_only_if_they_say_so() {
     let mut t = Test::with(false, &[("replica-serve-stale-data", "no")]);
@@ -184,7 +186,8 @@ fn a_long_script_is_one_unit_and_others_wait() {
     assert!(t.read(b).starts_with("-UNKILLABLE"));
 }
 
-/// Valkey reads no input while a short script runs, so it would execute this command too.
+/// A client that sends a command and half-closes while a script runs still gets its reply. Valkey
+/// reads no input while a short script runs, so it would execute this command too.
 #[test]
 fn client_that_half_closes_during_a_script_gets_its_replies() {
     let (mut t, _) = stepwise();
@@ -198,8 +201,8 @@ fn client_that_half_closes_during_a_script_gets_its_replies() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// Time is frozen for a script until it exceeds `busy-reply-threshold`, since it may be polling the
-/// clock.
+/// A script that polls the clock must be able to finish, so time is frozen for it only until it
+/// exceeds `busy-reply-threshold`.
 #[test]
 fn a_script_that_waits_by_the_clock_ends() {
     let (mut t, clock) = stepwise();
@@ -303,7 +306,8 @@ fn functions() {
     assert_eq!(t.read(id), format!("{read_only}+OK\n{gone}"));
 }
 
-/// Replicas and the next startup get the functions from the logged effects.
+/// `FUNCTION RESTORE` must be logged, because replicas and the next startup get the functions from
+/// the logged effects.
 #[test]
 fn functions_that_are_restored_are_logged() {
     let mut t = Test::new(true);
@@ -346,7 +350,8 @@ fn functions_that_are_restored_are_logged() {
     assert!(refused.starts_with("-READONLY "), "{refused}");
 }
 
-/// A user may be permitted only the read-only variants.
+/// A read-only script or function must not be able to write, because a user may be permitted only
+/// the read-only variants.
 #[test]
 fn read_only_scripts_write_nothing() {
     let mut t = Test::new(false);
@@ -442,8 +447,8 @@ fn invalidations_follow_the_reply_of_a_long_script() {
     assert_eq!(t.read(a), message);
 }
 
-/// An invalidation for a key that the script wrote and then read must not separate the reply from
-/// its commit.
+/// A long script's reply must wait for its commit, even if the client also gets an invalidation for
+/// a key that the script wrote and then read.
 #[test]
 fn a_long_scripts_reply_waits_for_its_commit() {
     let mut t = Test::new(true);
@@ -564,8 +569,8 @@ fn a_follower_changes_no_functions() {
     }
 }
 
-/// A waiting script starts in mid-turn, when another one ends. The rest of that turn must not
-/// write, because those writes would be logged before the script's earlier ones.
+/// No key may be evicted while a script is suspended, even one that started in mid-turn when
+/// another ended. Writes in the rest of that turn would be logged before the script's earlier ones.
 #[test]
 fn nothing_is_evicted_while_a_script_is_suspended() {
     let (mut t, _) = stepwise();

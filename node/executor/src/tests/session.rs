@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// The client would mistake the reply for that of a later command.
+/// `CLIENT REPLY OFF` and `SKIP` also suppress a deferred reply, which the client would mistake for
+/// that of a later command.
 #[test]
 fn client_reply_off_suppresses_deferred_replies() {
     for (mode, later) in [("OFF", ""), ("SKIP", "+PONG\n")] {
@@ -43,7 +44,8 @@ fn client_reply_off_suppresses_deferred_replies() {
     }
 }
 
-/// Receiving a long reply can take minutes on a slow network.
+/// A client that is still receiving a reply does not count as idle. Receiving a long reply can take
+/// minutes on a slow network.
 #[test]
 fn client_receiving_a_long_reply_is_not_idle() {
     let mut t = Test::with(false, &[("timeout", "10")]);
@@ -85,8 +87,9 @@ fn idle_timeout_restarts_after_a_delayed_reply() {
     }
 }
 
-/// With a partial reply, push messages would be interleaved with it, and a loss of leadership would
-/// replace only part of it with an error.
+/// A transaction that waits for the control thread sends its reply in one piece. With a partial
+/// reply, push messages would be interleaved with it, and a loss of leadership would replace only
+/// part of it with an error.
 #[test]
 fn a_transaction_that_waits_for_the_control_thread_has_one_reply() {
     let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
@@ -121,8 +124,9 @@ fn a_transaction_that_waits_for_the_control_thread_has_one_reply() {
     }
 }
 
-/// The next leader's entries reuse the same log positions. A false confirmation would report the
-/// shard as promoted while it keeps following its primary.
+/// A transaction that waits for the control thread gets `-UNCERTAIN` if its change is lost,
+/// although the next leader's entries reuse the same log positions. A false confirmation would
+/// report the shard as promoted while it keeps following its primary.
 #[test]
 fn a_transaction_that_waits_is_not_told_that_a_lost_change_is_committed() {
     let settings = [("cluster-enabled", "yes"), ("durability", "quorum")];
@@ -147,8 +151,9 @@ fn a_transaction_that_waits_is_not_told_that_a_lost_change_is_committed() {
     assert!(reply.starts_with("-UNCERTAIN "), "{reply}");
 }
 
-/// `valkey-cli --cluster fix` sends such transactions. Other nodes must never see the slot as
-/// unassigned, because one that is importing it would claim it.
+/// A transaction's slot changes, as sent by `valkey-cli --cluster fix`, reach the control thread
+/// together. Other nodes must never see the slot as unassigned, because one that is importing it
+/// would claim it.
 #[test]
 fn slots_that_a_transaction_changes_are_changed_together() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -198,7 +203,8 @@ fn watch_sees_other_clients_only_when_they_change_the_key() {
     assert_eq!(t.read(a), "+OK\n+OK\n+QUEUED\n*-1\n$1\n2\n");
 }
 
-/// A client that saw the key as absent may have missed a value that another client observed.
+/// Creating and then deleting a watched key breaks the `WATCH`. A client that saw the key as absent
+/// may have missed a value that another client observed.
 #[test]
 fn watch_sees_a_key_that_was_there_for_a_moment() {
     let mut t = Test::new(false);
@@ -215,7 +221,8 @@ fn watch_sees_a_key_that_was_there_for_a_moment() {
     }
 }
 
-/// Deleting an already expired key is not a change, but anything else is.
+/// Deleting a watched key that had already expired does not break the `WATCH`, but any other change
+/// does.
 #[test]
 fn watch_sees_what_becomes_of_an_expired_key() {
     for (change, reply) in [
@@ -250,7 +257,8 @@ fn monitor_client_cannot_access_keys() {
     assert!(t.read(id).ends_with("+RESET\n$-1\n"));
 }
 
-/// Messages count until they have been sent to the other nodes.
+/// `mem_cluster_links` in `INFO` counts published messages until they have been sent to the other
+/// nodes.
 #[test]
 fn info_counts_what_is_published_to_other_nodes() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -387,8 +395,8 @@ fn renaming(pairs: &[[&str; 2]]) -> Config {
     config::from_args(&words).expect("commands that there are")
 }
 
-/// The other members have their own configurations, and would stop at an entry with an unknown
-/// command.
+/// Renamed commands are logged under their original names. The other members have their own
+/// configurations, and would stop at an entry with an unknown command.
 #[test]
 fn renamed_commands_are_logged_by_their_own_names() {
     let names = [["INCR", "bump"], ["XADD", "note"], ["XGROUP", "readers"]];
@@ -413,7 +421,8 @@ fn renamed_commands_are_logged_by_their_own_names() {
     assert!(other.read(id).starts_with("$1\n1\n:1\n*1\n"));
 }
 
-/// Under the wrong name, these arguments would be interpreted as `CLUSTER ADDSLOTS`.
+/// The control thread receives a renamed command under its original name. Under the wrong name, the
+/// arguments in this test would be interpreted as `CLUSTER ADDSLOTS`.
 #[test]
 fn the_control_thread_hears_the_commands_own_names() {
     let mut t = Test::of(false, renaming(&[["MIGRATE", "carry"]]));
@@ -427,7 +436,8 @@ fn the_control_thread_hears_the_commands_own_names() {
     assert_eq!(&argv[0][..], b"migrate");
 }
 
-/// Server-generated commands appear in the file under their original names.
+/// An append-only file may use commands that `rename-command` has disabled, because
+/// server-generated commands appear in it under their original names.
 #[test]
 fn a_file_may_have_commands_that_clients_may_not_use() {
     let mut t = Test::of(false, renaming(&[["FLUSHALL", ""], ["SET", "put"]]));
@@ -440,7 +450,8 @@ fn a_file_may_have_commands_that_clients_may_not_use() {
     assert_eq!(t.read(id), "+OK\n$-1\n$1\nb\n");
 }
 
-/// No client could select such databases.
+/// An import source must not create databases beyond the configured limit, because no client could
+/// select them.
 #[test]
 fn import_source_cannot_create_databases() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
@@ -451,7 +462,7 @@ fn import_source_cannot_create_databases() {
     assert_eq!(t.read(id), format!("+OK\n+OK\n{refused}:1\n"));
 }
 
-/// Only expiry is disabled for an import source.
+/// An import source's arguments are validated like any client's. Only expiry is disabled for it.
 #[test]
 fn import_source_arguments_are_validated() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
@@ -537,7 +548,8 @@ fn ineffective_security_setting_is_rejected() {
     assert!(!t.ex.core.config.has_append_only_file());
 }
 
-/// Each slot move produces a new routing table, and each failed attempt is logged.
+/// The OOM score is set only when the node's role changes, not for every routing table. Each slot
+/// move produces a new table, and each failed attempt is logged.
 #[test]
 fn oom_score_is_set_only_when_the_role_changes() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);

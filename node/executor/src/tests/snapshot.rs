@@ -123,7 +123,8 @@ fn replicas_that_come_within_seconds_share_a_long_file() {
     }
 }
 
-/// A virtual machine's wall clock may be set back.
+/// A replica's delayed RDB transfer must start even if the wall clock is set back, as can happen in
+/// a virtual machine.
 #[test]
 fn a_replica_gets_its_file_although_the_clock_was_put_back() {
     let mut t = Test::new(false);
@@ -192,7 +193,8 @@ fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
     }
 }
 
-/// Each snapshot step also sends keys to the migration targets, which are slower than a disk.
+/// A shard snapshot waits for migration targets that fall behind. Each snapshot step also sends
+/// keys to them, and they are slower than a disk.
 #[test]
 fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
     let mut t = shard_leader(&[("cluster-enabled", "yes")]);
@@ -218,8 +220,9 @@ fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
     assert!(is_done());
 }
 
-/// The log cannot be compacted until the snapshot is done. Keeping the export would queue all its
-/// keys in memory at once.
+/// A shard snapshot aborts an export that keeps it waiting while the log grows, because the log
+/// cannot be compacted until the snapshot is done. Keeping the export would queue all its keys in
+/// memory at once.
 #[test]
 fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_written() {
     let directives = [
@@ -296,8 +299,8 @@ fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
     assert!(!flow.ended.load(Ordering::Relaxed));
 }
 
-/// The scan still visits keys that were already saved on write. With millions of keys, pauses would
-/// add up.
+/// A shard snapshot must not pause while its scan visits keys that were already saved on write.
+/// With millions of keys, pauses would add up.
 #[test]
 fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
     let mut t = shard_leader(&[]);
@@ -322,8 +325,8 @@ fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
     }
 }
 
-/// Nothing drains the other snapshot during a synchronous save, so it would duplicate all data in
-/// memory.
+/// A synchronous save must not let keys accumulate for another snapshot. Nothing drains that
+/// snapshot meanwhile, so it would duplicate all data in memory.
 #[test]
 fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
     for command in ["PSYNC ? -1\n", "BGREWRITEAOF\n"] {
@@ -339,7 +342,8 @@ fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
     }
 }
 
-/// Little data accumulates for the replica, and aborting would restart its sync.
+/// A synchronous save of a small data set does not abort a replica's RDB transfer. Little data
+/// accumulates for the replica, and aborting would restart its sync.
 #[test]
 fn a_replica_keeps_its_file_while_little_is_saved_at_once() {
     let (mut t, _) = on_slow_disk(8);
@@ -381,7 +385,7 @@ fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
     }
 }
 
-/// The turn ends on measured CPU time, however cheap the save's steps were estimated to be.
+/// A save's turn ends on measured CPU time, however cheap its steps were estimated to be.
 #[test]
 fn a_turn_of_a_save_ends_when_steps_take_longer_than_thought() {
     let keys_of_a_turn = |look_us| {
@@ -440,7 +444,8 @@ fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
     }
 }
 
-/// The snapshot must copy the value before it changes, which would otherwise block all clients.
+/// Only the client that writes a huge value waits for the snapshot to copy it. The copy must
+/// precede the change, and would otherwise block all clients.
 #[test]
 fn only_the_writer_of_a_huge_value_waits_for_the_snapshot() {
     let mut t = Test::new(false);
@@ -487,8 +492,9 @@ fn writer_of_a_huge_value_does_not_wait_for_other_values() {
     assert_eq!(answered, [1, 1]);
 }
 
-/// The overwritten values come after the long one in the file. If the save waited for them to
-/// drain, it would deadlock while memory kept growing. Clients are not blocked either.
+/// A save must progress, without blocking clients, when many values are overwritten while it writes
+/// a long one. They come after the long value in the file, so waiting for them to drain would
+/// deadlock while memory kept growing.
 #[test]
 fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
     let mut t = Test::new(false);
@@ -534,8 +540,9 @@ fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// Snapshots make no progress while a script is suspended. The disk backlog would never clear, and
-/// other nodes would consider this one failed.
+/// A node with a slow disk still accepts input, such as `SCRIPT KILL`, while a script is suspended.
+/// Snapshots make no progress then, so the disk backlog would never clear and other nodes would
+/// consider this one failed.
 #[test]
 fn a_script_can_be_ended_while_the_disk_is_slow() {
     let (mut t, _) = with_much_on_slow_disk();
@@ -580,7 +587,8 @@ fn clients_of_a_replica_do_not_wait_for_its_disk() {
     assert!(is_full(&t.ex.core.engine) && t.ex.takes_input());
 }
 
-/// The evicted values would be queued for the file too, so no memory would be freed.
+/// Data that is queued for a save must not cause evictions. The evicted values would be queued for
+/// the file too, so no memory would be freed.
 #[test]
 fn no_key_is_evicted_for_what_waits_for_a_file() {
     let (mut t, used_memory) = with_much_on_slow_disk();
@@ -601,7 +609,8 @@ fn no_key_is_evicted_for_what_waits_for_a_file() {
     assert_eq!(t.read(id), "+OK\n:81\n");
 }
 
-/// Each deletion would wait for the quorum too, so all keys would be evicted while nothing commits.
+/// Data that waits for the quorum must not cause evictions. Each deletion would wait for the quorum
+/// too, so all keys would be evicted while nothing commits.
 #[test]
 fn no_key_is_evicted_for_what_waits_for_the_quorum() {
     let mut t = Test::new(true);
@@ -627,8 +636,8 @@ fn no_key_is_evicted_for_what_waits_for_the_quorum() {
     assert!(t.ex.core.engine.dbsize(0) < 41);
 }
 
-/// The save also receives the keys that other snapshots scan, which would otherwise accumulate in
-/// memory.
+/// Other snapshots wait for a save whose disk is slow. The save also receives the keys that they
+/// scan, which would otherwise accumulate in memory.
 #[test]
 fn other_snapshots_wait_for_a_save_whose_disk_is_slow() {
     let (mut t, _) = with_much_on_slow_disk();

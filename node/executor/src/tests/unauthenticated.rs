@@ -126,7 +126,8 @@ fn unauthenticated_clients_can_only_log_in() {
     }
 }
 
-/// Operators use `rename-command` to disable dangerous commands for all users.
+/// A command that `rename-command` has disabled cannot be called, even from a transaction or
+/// script. Operators use this to disable dangerous commands for all users.
 #[test]
 fn removed_command_cannot_be_called() {
     let config = config::from_args(&["--rename-command", "FLUSHALL", ""]);

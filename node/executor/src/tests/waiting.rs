@@ -19,7 +19,7 @@ fn unpause_in_a_transaction_keeps_it_atomic() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// Sentinel promotes a replica inside a transaction.
+/// A transaction that promotes a replica, as Sentinel sends it, must stay atomic.
 #[test]
 fn promotion_in_a_transaction_keeps_it_atomic() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);
@@ -34,7 +34,8 @@ fn promotion_in_a_transaction_keeps_it_atomic() {
     assert_eq!(t.read(b), "+OK\n");
 }
 
-/// The data files are closed by then, so the write would be acknowledged and lost.
+/// A paused write must not be executed after `SHUTDOWN`. The data files are closed by then, so the
+/// write would be acknowledged and lost.
 #[test]
 fn paused_write_is_not_executed_after_shutdown() {
     let mut t = Test::new(false);
@@ -93,8 +94,9 @@ fn suppressed_reply_stays_suppressed_after_losing_leadership() {
     assert_eq!(t.read(a), "+PONG\n");
 }
 
-/// Only some readers are served per turn. By the time the rest are served, this node may have lost
-/// leadership, and the entry may never be committed.
+/// Blocked readers must not be served an uncommitted entry after this node loses leadership,
+/// because it may never be committed. Only some readers are served per turn, so leadership can end
+/// before the rest are served.
 #[test]
 fn readers_are_not_served_what_a_former_leader_has_written() {
     let mut t = Test::new(true);
@@ -212,7 +214,8 @@ fn many_waiting_clients_are_served_in_steps() {
     assert_eq!(t.read(b), "$-1\n");
 }
 
-/// The previous step ended with the last of the clients that filled the key.
+/// A client that is blocked on a key that other unblocked clients fill is served before any other
+/// command, even if the previous step ended with the last of those clients.
 #[test]
 fn chained_blocked_client_is_served_before_other_commands() {
     // Chosen so that the check that finds the list empty is the last one of the second step.
@@ -233,7 +236,8 @@ fn chained_blocked_client_is_served_before_other_commands() {
     assert_eq!(t.read(a), ":255\n:254\n");
 }
 
-/// Inside a transaction, where they cannot block, they reply like `LMOVE`.
+/// `BLMOVE` and `BRPOPLPUSH` give the same reply on a timeout as on `CLIENT UNBLOCK`. Inside a
+/// transaction, where they cannot block, they reply like `LMOVE`.
 #[test]
 fn blmove_timeout_and_unblock_give_the_same_reply() {
     let mut t = Test::new(false);
@@ -252,7 +256,8 @@ fn blmove_timeout_and_unblock_give_the_same_reply() {
     }
 }
 
-/// The periodic timer also serves blocked clients, but does not itself resume postponed commands.
+/// Postponed commands must resume after the periodic timer serves the last blocked client, although
+/// the timer does not itself resume them.
 #[test]
 fn commands_resume_after_the_timer_serves_the_last_blocked_client() {
     let mut t = Test::new(false);
@@ -305,7 +310,8 @@ fn disconnect_during_a_pause_discards_the_command() {
     assert_eq!(t.read(a), ":1\n+OK\n+OK\n:1\n");
 }
 
-/// Nothing would ever end the wait, and the server would poll for replicas every 2 ms forever.
+/// `WAIT` must not block a half-closed client. Nothing would ever end the wait, and the server
+/// would poll for replicas every 2 ms forever.
 #[test]
 fn wait_does_not_block_a_half_closed_client() {
     let mut t = Test::new(false);
@@ -316,8 +322,8 @@ fn wait_does_not_block_a_half_closed_client() {
     assert!(t.ex.next_deadline_ms() > t.now.mono_ms() + 2);
 }
 
-/// Sentinel fails a primary over during a pause. A paused write gets no error until the pause ends,
-/// although this node is a replica by then.
+/// `CLIENT PAUSE` stays in effect across a failover, which Sentinel performs during a pause. A
+/// paused write gets no error until the pause ends, although this node is a replica by then.
 #[test]
 fn a_pause_of_clients_outlives_a_handover() {
     let mut t = Test::new(false);
@@ -387,7 +393,8 @@ fn nothing_waits_within_a_transaction_or_a_script() {
     assert_eq!(t.read(id), "$-1\n+PONG\n");
 }
 
-/// A majority may have committed the write while this node's disk is slow.
+/// `WAITAOF 1` waits for the local disk even after the commit. A majority may have committed the
+/// write while this node's disk is slow.
 #[test]
 fn waitaof_waits_for_the_local_disk() {
     let mut t = Test::new(true);
@@ -405,7 +412,8 @@ fn waitaof_waits_for_the_local_disk() {
     assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }
 
-/// No client will push to the key on this node any more.
+/// Clients blocked in `BLPOP` are redirected or disconnected when the node becomes a replica,
+/// because no client will push to the key on this node any more.
 #[test]
 fn blocked_clients_are_redirected_or_closed_on_demotion() {
     let mut t = Test::new(false);

@@ -79,7 +79,7 @@ pub fn write_value(out: &mut Vec<u8>, value: f64) {
 mod tests {
     use super::*;
 
-    /// The expected strings are replies of RedisTimeSeries 1.12.
+    /// Sample values must be formatted as in the replies of RedisTimeSeries 1.12.
     #[test]
     fn values() {
         for (value, expect) in [

@@ -77,7 +77,8 @@ fn requirepass_replaces_default_user_passwords() {
     assert!(users.default_user().is_unrestricted());
 }
 
-/// ACL files separate rules with spaces, so a name or pattern containing one would not round-trip.
+/// User names and patterns must not contain whitespace. ACL files separate rules with spaces, so
+/// such a name or pattern would not round-trip.
 #[test]
 fn names_and_patterns_with_whitespace_are_rejected() {
     let table = Table::new();

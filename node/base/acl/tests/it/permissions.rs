@@ -186,7 +186,8 @@ fn rules_permit_what_valkey_permits() {
     }
 }
 
-/// Verifies the table and the `ACL LIST` format against a real Valkey server.
+/// A real Valkey server must agree with the table of expected permissions and with the `ACL LIST`
+/// format.
 #[test]
 fn permission_table_matches_valkey() {
     let Some(mut valkey) = Valkey::start(&[]) else {

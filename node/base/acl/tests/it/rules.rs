@@ -238,7 +238,8 @@ fn acl_file_loads_atomically() {
     assert_eq!(users.describe(), saved);
 }
 
-/// Loading a file with errors would leave users partially configured or missing.
+/// An ACL file with any error must be rejected as a whole. Loading it would leave users partially
+/// configured or missing.
 #[test]
 fn acl_file_with_any_error_is_rejected() {
     let table = Table::new();

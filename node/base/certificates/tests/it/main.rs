@@ -255,6 +255,7 @@ fn configured_self_signed_certificate_is_accepted() {
     refused("RequiredEkuNotFound", verify(&trusted, &[&client]));
 }
 
+/// A leaf certificate with the CA flag is accepted if a trusted authority signed it.
 /// `openssl req -x509 -CA …` creates such certificates.
 #[test]
 fn leaf_with_ca_flag_is_verified_by_signature() {

@@ -179,7 +179,8 @@ mod tests {
     use crate::rng::Rng;
     use std::collections::BTreeMap;
 
-    /// Small trees matter because a cluster has 16,384 tables with a few groups each.
+    /// A tree with few groups must use little memory, because a cluster has 16,384 tables with a
+    /// few groups each.
     #[test]
     fn small_tree_uses_little_memory() {
         let mut tree = DueTree::default();

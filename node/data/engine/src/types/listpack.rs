@@ -701,7 +701,7 @@ mod tests {
         );
     }
 
-    /// The expected bytes follow the encoding in a `DUMP` of a hash from Valkey 8.0.
+    /// A listpack's bytes must follow the encoding in a `DUMP` of a hash from Valkey 8.0.
     #[test]
     fn golden_bytes() {
         let mut lp = Listpack::new();

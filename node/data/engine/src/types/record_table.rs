@@ -722,8 +722,8 @@ mod tests {
         assert!((100..110).contains(&steps), "{steps}");
     }
 
-    /// Insertion in another table's order happens when a set is copied, loaded, or read with
-    /// `SSCAN` and written back.
+    /// Inserting records in another table's order must stay efficient. That happens when a set is
+    /// copied, loaded, or read with `SSCAN` and written back.
     #[test]
     fn insertion_in_hash_order_stays_efficient() {
         let mut from = RecordTable::default();

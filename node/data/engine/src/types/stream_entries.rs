@@ -622,7 +622,7 @@ mod tests {
         assert_eq!(reloaded(&entries).len(), 1);
     }
 
-    /// The expected bytes come from a `DUMP` of the same two entries in Valkey 9.1.
+    /// Two stream entries must encode to the same bytes as in a `DUMP` from Valkey 9.1.
     #[test]
     fn golden_bytes() {
         let mut entries = StreamEntries::default();

@@ -376,7 +376,7 @@ fn no_touch_mode_skips_access_updates() {
     check("allkeys-lfu", AccessNote::Frequency(3), true);
 }
 
-/// Guards against a new command being left out of `CALLS`.
+/// `CALLS` must cover the commands that have keys, so that a new command is not left out.
 #[test]
 fn all_commands_with_keys_are_called() {
     let called: BTreeSet<&str> = lines(CALLS)

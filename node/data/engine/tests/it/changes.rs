@@ -129,7 +129,8 @@ fn feed_reports_only_subscribed_changes() {
     }
 }
 
-/// A command that changes nothing must not invalidate a `WATCH`.
+/// The engine must not report a key that a command left unchanged, because that would invalidate a
+/// `WATCH`.
 #[test]
 fn unchanged_keys_are_not_reported() {
     let mut node = Node::new(false, 1);
@@ -169,7 +170,8 @@ fn content(node: &Node, names: &[Vec<u8>]) -> Content {
 
 const DATABASES: u16 = 3;
 
-/// Interleaves random commands with the other causes of change.
+/// The engine must list every key that changes, under random commands interleaved with the other
+/// causes of change.
 #[test]
 fn no_key_changes_without_being_listed() {
     for seed in 0..6 {

@@ -61,7 +61,8 @@ fn one_slot_can_be_scanned_alone() {
     assert!(refused.contains("Cursor slot mismatch"), "{refused}");
 }
 
-/// A slot may move to another process, where the cursor's table position is meaningless.
+/// `CLUSTERSCAN` restarts the current slot if the cursor comes from another process. A slot may
+/// move to another process, where the cursor's table position is meaningless.
 #[test]
 fn another_process_restarts_the_slot() {
     let ([mut one, mut other], all) = {

@@ -163,7 +163,8 @@ fn execution_is_deterministic_and_effects_replicate_it() {
     }
 }
 
-/// The iteration order of a set's members differs between replicas.
+/// Stored results must not depend on the iteration order of a set's members, which differs between
+/// replicas.
 #[test]
 fn stored_results_do_not_depend_on_member_order() {
     for count in [20, 400, 2_000] {

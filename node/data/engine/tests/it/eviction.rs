@@ -126,7 +126,8 @@ fn volatile_policies_evict_only_keys_with_a_ttl() {
     }
 }
 
-/// The keys are already in the candidate pool, which persists between evictions.
+/// A volatile policy must not evict a key after `PERSIST`, even if the key is already in the
+/// candidate pool, which is kept between evictions.
 #[test]
 fn persisted_keys_are_not_evicted() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-ttl"] {
@@ -184,8 +185,8 @@ fn keys_in_hidden_slots_are_not_evicted() {
     }
 }
 
-/// The candidate pool persists between evictions, so a candidate's slot may have been hidden since
-/// it was sampled.
+/// A key must not be evicted if its slot was hidden after the key was sampled. This can happen
+/// because the candidate pool persists between evictions.
 #[test]
 fn candidates_in_newly_hidden_slots_are_not_evicted() {
     let (hidden, shown) = ("{06S}", "{6ZJ}");

@@ -24,7 +24,8 @@ fn random_arguments_never_panic() {
     }));
 }
 
-/// A separate test, so that it can run in parallel with the standalone one.
+/// Random arguments must not cause a panic in cluster mode either. This test is separate so that it
+/// can run in parallel with the standalone one.
 #[test]
 fn random_arguments_never_panic_in_a_cluster() {
     report([0, 2, 4].map(|seed| {
@@ -67,8 +68,8 @@ fn effects_apply_regardless_of_replica_configuration() {
     }));
 }
 
-/// Cases that the fuzzer rarely generates: values that look like options, repeated options, and
-/// counter overflow.
+/// A replica must apply the effects of commands that the fuzzer rarely generates: values that look
+/// like options, repeated options, and counter overflow.
 #[test]
 fn replica_applies_effects_of_unusual_commands() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(true, 2));
@@ -102,7 +103,8 @@ fn replica_applies_effects_of_unusual_commands() {
     }
 }
 
-/// In Valkey the delivery count overflows to a negative number, and its replicas then diverge.
+/// A delivery count stops at its maximum on both primary and replica. In Valkey it overflows to a
+/// negative number, and the replicas then diverge.
 #[test]
 fn delivery_counts_match_on_replicas() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(false, 2));
@@ -122,8 +124,8 @@ fn delivery_counts_match_on_replicas() {
     assert_eq!(copy.run("XPENDING s g - + 10"), pending);
 }
 
-/// Effects from another node can create databases that local clients cannot select. Clients must
-/// not be able to move keys there.
+/// Clients must not be able to move keys to a database that they cannot select. Effects from
+/// another node can create such databases.
 #[test]
 fn databases_beyond_the_limit_are_inaccessible() {
     let mut node = Node::with(EngineConfig {
@@ -142,7 +144,8 @@ fn databases_beyond_the_limit_are_inaccessible() {
     );
 }
 
-/// The encoding depends on the configuration, and is visible to string commands.
+/// A HyperLogLog must have the same bytes on a primary and its replica. Its encoding depends on the
+/// configuration, and is visible to string commands.
 #[test]
 fn a_hyperloglog_has_the_same_bytes_everywhere() {
     for hll_sparse_bytes_max in [0, 100, 3000, 12_000] {

@@ -3,7 +3,8 @@
 use holdfast_engine::Engine;
 use holdfast_engine::spec::Key;
 
-/// ACL checks rely on these flags. For these commands they depend on the options.
+/// The keys and key flags of a command must reflect its options, because ACL checks rely on the
+/// flags.
 #[test]
 fn options_determine_keys_and_flags() {
     let read = "k:RO,access";
@@ -52,7 +53,8 @@ fn numkeys_beyond_the_arguments_is_an_error() {
     }
 }
 
-/// ACLs can deny a user access to some databases.
+/// A command's spec must find all its database arguments, because ACLs can deny a user access to
+/// some databases.
 #[test]
 fn finds_all_database_arguments() {
     for (line, expect) in [

@@ -99,8 +99,8 @@ fn batch_and_single_loads_are_equivalent() {
     }
 }
 
-/// Expired keys and databases beyond the local limit are reported too, because the primary decides
-/// both.
+/// The load callback sees every key, including expired keys and those in databases beyond the local
+/// limit, because the primary decides both.
 #[test]
 fn load_callback_sees_every_key() {
     let mut engine = engine(true);
@@ -177,8 +177,8 @@ fn duplicate_keys_fail_unless_merging() {
     assert_eq!(engine.dbsize(16), 1);
 }
 
-/// Replicas that resume from this node's offset still have the expired data and must be sent
-/// deletions for it.
+/// A load skips expired keys and fields, but reports them. Replicas that resume from this node's
+/// offset still have the expired data and must be sent deletions for it.
 #[test]
 fn expired_data_is_reported_and_skipped() {
     let mut engine = engine(true);
@@ -243,7 +243,8 @@ impl ValueCodec for NamesCodec {
     }
 }
 
-/// The source node of a slot decides which keys exist and when they expire.
+/// A chunk is loaded only if all its slots are being imported, and then replaces existing keys and
+/// keeps expired ones. The source node of a slot decides which keys exist and when they expire.
 #[test]
 fn chunk_loads_only_if_all_slots_are_importing() {
     let config = EngineConfig {

@@ -70,8 +70,8 @@ fn keyspace_scan_continues_on_another_node() {
     }
 }
 
-/// With 10 members, the value has the compact encoding on one node and the large encoding on the
-/// other.
+/// A collection scan must find all members when its cursor moves between nodes. With 10 members,
+/// the value has the compact encoding on one node and the large encoding on the other.
 #[test]
 fn collection_scan_continues_on_another_node() {
     for (add, remove, name) in [

@@ -260,7 +260,8 @@ fn ended_id(node: &mut Node) -> SnapshotId {
     id
 }
 
-/// The owner of a snapshot ID may not know yet that the shard's engine was replaced.
+/// An engine must treat another engine's snapshot ID as unknown. The owner of a snapshot ID may not
+/// know yet that the shard's engine was replaced.
 #[test]
 fn snapshot_ids_of_another_engine_are_unknown() {
     let [mut before, mut after] = [1, 2].map(|seed| Node::new(false, seed));
@@ -273,7 +274,8 @@ fn snapshot_ids_of_another_engine_are_unknown() {
     assert!(after.engine.snapshot_sink(new).is_some());
 }
 
-/// Serializing a huge value in one step would block all clients.
+/// A snapshot can emit a huge value in chunks ahead of a write to it. Serializing the value in one
+/// step would block all clients.
 #[test]
 fn huge_value_can_be_emitted_before_a_write() {
     let mut node = Node::new(false, 1);
@@ -362,7 +364,8 @@ fn finish_lists(node: &mut Node, id: SnapshotId) -> Vec<(Vec<u8>, Vec<u8>)> {
     lists.map(|(key, given)| (key, given.concat())).collect()
 }
 
-/// The remaining chunks must come from the value as it was when the snapshot started.
+/// A write must not affect a value that a snapshot has partly emitted. The remaining chunks must
+/// come from the value as it was when the snapshot started.
 #[test]
 fn partly_emitted_value_is_unaffected_by_writes() {
     for change in [
@@ -399,8 +402,9 @@ fn a_large_value_that_was_flushed_is_in_no_later_snapshot() {
     }
 }
 
-/// Each step emits keys to all snapshots. Bytes that wait for the rest of a key must not cause
-/// backpressure, because only further steps can complete that key.
+/// Backpressure follows the snapshot with the most pending bytes, because each step emits keys to
+/// all snapshots. Bytes that wait for the rest of a key do not count, because only further steps
+/// can complete that key.
 #[test]
 fn backpressure_follows_the_fullest_snapshot() {
     let mut node = Node::new(false, 1);
@@ -416,7 +420,8 @@ fn backpressure_follows_the_fullest_snapshot() {
     assert_eq!(node.engine.snapshot_file_bytes(), 150);
 }
 
-/// The receiver of the snapshot re-executes `SUNIONSTORE`, so it must already have the source sets.
+/// A snapshot that is interleaved with effects must emit a command's source keys first. The
+/// receiver re-executes `SUNIONSTORE`, so it must already have the source sets.
 #[test]
 fn source_keys_are_emitted_before_effects() {
     let mut node = Node::new(false, 1);
@@ -455,8 +460,8 @@ fn steps_are_small_also_over_empty_slots() {
     assert_eq!(finish(&mut node, id).len(), 2000);
 }
 
-/// Entries store only 16 bits of the snapshot version. After the counter wraps, they must not be
-/// mistaken for already emitted.
+/// A snapshot must not mistake entries for already emitted after the version counter wraps. Entries
+/// store only 16 bits of the snapshot version.
 #[test]
 fn snapshot_versions_survive_wraparound() {
     for maintained in [false, true] {
@@ -503,7 +508,8 @@ fn swapdb_during_a_snapshot() {
     assert_eq!(found, [(0, b"second".to_vec()), (1, b"first".to_vec())]);
 }
 
-/// Defragmentation only relocates data, regardless of concurrent activity.
+/// Defragmentation must only relocate data and never change a key, regardless of concurrent
+/// activity.
 #[test]
 fn defragmentation_changes_no_key() {
     for seed in 0..2 {

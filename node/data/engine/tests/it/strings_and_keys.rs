@@ -298,7 +298,8 @@ fn a_replica_hides_expired_keys_and_keeps_them() {
     assert!(node.effects().is_empty());
 }
 
-/// Without the cached estimate, every `PFCOUNT` on a replica would scan all registers.
+/// A replica caches the `PFCOUNT` estimate, but only while effects are disabled. Without the cache,
+/// every `PFCOUNT` would scan all registers.
 #[test]
 fn replica_caches_estimate_only_without_effects() {
     for tells in [false, true] {
@@ -351,7 +352,8 @@ fn expire_all(node: &mut Node) {
     {}
 }
 
-/// Hidden slots are being imported, and the source node may still extend the TTL of their keys.
+/// Active expiry must skip hidden slots. They are being imported, and the source node may still
+/// extend the TTL of their keys.
 #[test]
 fn active_expiry_skips_hidden_slots() {
     let mut node = Node::new(true, 3);
@@ -381,7 +383,8 @@ fn active_expiry_skips_hidden_slots() {
     assert_eq!(expired(&node), (2, 2));
 }
 
-/// Active expiry does not run before the reported time.
+/// `next_expiry_ms` must account for both keys and hash fields, because active expiry does not run
+/// before the reported time.
 #[test]
 fn next_expiry_covers_keys_and_fields() {
     for cluster in [false, true] {
@@ -424,7 +427,8 @@ fn fields_expire_after_their_hash_moves() {
     }
 }
 
-/// The flushed slot contained the field that was due first.
+/// Hash fields must still expire after a flush of the slot that contained the field that was due
+/// first.
 #[test]
 fn fields_expire_after_another_slot_is_flushed() {
     let mut node = Node::new(true, 1);
@@ -439,8 +443,8 @@ fn fields_expire_after_another_slot_is_flushed() {
     assert_eq!(node.engine.stats().expired_fields, 1);
 }
 
-/// Once a client has seen a field as expired, it must be deleted: the next node to serve the client
-/// may have a slower clock.
+/// The engine can delete a hash's expired fields on demand. A field that a client has seen as
+/// expired must be deleted, because the next node to serve the client may have a slower clock.
 #[test]
 fn expired_fields_can_be_deleted_immediately() {
     let mut node = Node::new(false, 1);
@@ -574,7 +578,8 @@ fn effects_are_what_valkey_replicates() {
     effects(&["SET k a"], "GET k", &[]);
 }
 
-/// Options are resolved before replication. Valkey replicates some of them unchanged.
+/// A command's options are resolved before its effect is replicated, although Valkey replicates
+/// some of them unchanged.
 #[test]
 fn effects_have_options_resolved() {
     effects(&["SET k a"], "SET k v get XX", &["SET k v"]);
@@ -618,7 +623,8 @@ fn effects_have_options_resolved() {
     effects(&hash, "HPERSIST h FIELDS 1 f", &[]);
 }
 
-/// The result is replicated because Valkey before 8.0 rejects `SORT` patterns in cluster mode.
+/// `SORT … STORE` replicates its result instead of the command, because Valkey before 8.0 rejects
+/// `SORT` patterns in cluster mode.
 #[test]
 fn sort_store_replicates_its_result() {
     let setup = ["RPUSH l 1 2", "SET w_1 7", "SET w_2 3", "SET d x"];
@@ -629,8 +635,8 @@ fn sort_store_replicates_its_result() {
     effects(&setup, "SORT none STORE e", &[]);
 }
 
-/// Valkey rejects floats that underflow to zero, even as a replica. Earlier Holdfast versions
-/// logged them, so they must still apply.
+/// A client's float that underflows to zero is rejected, because Valkey rejects it even as a
+/// replica. Earlier Holdfast versions logged such floats, so effects with them must still apply.
 #[test]
 fn underflowing_floats_are_rejected_from_clients() {
     let mut node = Node::new(false, 5);
@@ -719,7 +725,7 @@ fn slots() {
     while node.engine.free_step(3) {}
 }
 
-/// Tests the `avg_ttl` field of `INFO keyspace`.
+/// The `avg_ttl` field of `INFO keyspace` must follow changes to the keys' TTLs.
 #[test]
 fn the_average_time_to_live_is_known() {
     for cluster in [false, true] {
@@ -744,7 +750,8 @@ fn the_average_time_to_live_is_known() {
     }
 }
 
-/// Outside cluster mode, all slots share one table.
+/// Flushing a slot must keep the keys of other slots outside cluster mode, where all slots share
+/// one table.
 #[test]
 fn standalone_slot_flush_keeps_other_slots() {
     let mut node = Node::new(false, 1);
@@ -821,8 +828,8 @@ fn huge_replies_hit_the_output_limit() {
     assert_eq!(node.run(&stored), "100000");
 }
 
-/// Key lengths are stored in 32 bits. The huge argument is never read, so its pages are not faulted
-/// in.
+/// A key above 4 GiB must be rejected, because key lengths are stored in 32 bits. The huge argument
+/// is never read, so its pages are not faulted in.
 #[test]
 fn a_key_above_4_gib_is_refused() {
     let zeros = vec![0; holdfast_engine::STR_BYTES_MAX + 1];
@@ -850,8 +857,8 @@ fn a_key_above_4_gib_is_refused() {
     assert_eq!(node.run("DBSIZE"), "1");
 }
 
-/// The size limit keeps the member arena from overflowing. Replicas accept whatever their primary
-/// accepted.
+/// A primary enforces a size limit on sorted sets, which keeps the member arena from overflowing.
+/// Replicas accept whatever their primary accepted.
 #[test]
 fn sorted_sets_have_a_size_limit() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(false, 2));
@@ -956,8 +963,8 @@ fn prefetching_changes_nothing() {
     }
 }
 
-/// Covers mainly stream commands and errors, which the random differential tests do not compare
-/// with Valkey.
+/// Replies must match those recorded from Valkey. The recording covers mainly stream commands and
+/// errors, which the random differential tests do not compare.
 #[test]
 fn replies_match_recorded_valkey_replies() {
     for keys in include_str!("../data/replies.txt").split("\n\n") {

@@ -144,7 +144,8 @@ fn what_is_replicated() {
     check(&["ZADD z inf a"], "ZINCRBY z -inf a", &[]);
 }
 
-/// A replica could compute distances that differ in the last digits.
+/// `GEOSEARCHSTORE` replicates its result instead of the command, because a replica could compute
+/// distances that differ in the last digits.
 #[test]
 fn geosearchstore_replicates_its_result() {
     let near = "GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 m STOREDIST";
@@ -155,7 +156,8 @@ fn geosearchstore_replicates_its_result() {
     check(&["GEOADD g 10 50 a"], none, &[]);
 }
 
-/// Members that do not fit in one effect are split into several, wrapped in a transaction.
+/// A large `SPOP` whose members do not fit in one effect is replicated as several effects in one
+/// transaction.
 #[test]
 fn a_large_spop_is_one_unit() {
     let mut node = Node::new();

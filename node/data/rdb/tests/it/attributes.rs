@@ -279,7 +279,8 @@ fn chunk_boundaries_do_not_matter() {
     }
 }
 
-/// Redis Stack writes its number of search dictionaries to every file, even if that number is zero.
+/// The reader ignores a module's auxiliary data if it is empty. Redis Stack writes its number of
+/// search dictionaries to every file, even if that number is zero.
 #[test]
 fn empty_module_aux_data_is_ignored() {
     let read = |dictionaries: u8, skip_modules: bool| {

@@ -175,8 +175,9 @@ fn damaged_payloads_are_errors_or_streams() {
     assert!(refused > 1000 && accepted > 150, "{refused} {accepted}");
 }
 
-/// `XSETID` can move the last id below deleted entries. A later entry must not be stored after
-/// those, or no shard member could load the snapshot.
+/// A stream must survive a dump and restore after `XSETID` has moved its last id below deleted
+/// entries. A later entry must not be stored after those, or no shard member could load the
+/// snapshot.
 #[test]
 fn stream_with_rewound_last_id_round_trips() {
     let mut node = Node::new();
@@ -199,7 +200,7 @@ fn stream_with_rewound_last_id_round_trips() {
     assert_eq!(node.run("XDEL s 2-0"), b":1\r\n");
 }
 
-/// Each validation check reports its own reason.
+/// Each check that rejects a corrupt stream reports its own reason.
 #[test]
 fn errors_have_reasons() {
     let mut rng = Rng::new(3);
@@ -255,8 +256,8 @@ fn errors_have_reasons() {
     assert!(decode(with(&foreign)).contains("does not have"));
 }
 
-/// Servers write groups and consumers sorted by name, but a payload built by a client may use any
-/// order.
+/// The decoder accepts a stream's groups and consumers in any order. Servers write them sorted by
+/// name, but a payload built by a client may not be sorted.
 #[test]
 fn groups_and_consumers_come_in_any_order() {
     let group = |name: u8, consumers: &[u8]| {

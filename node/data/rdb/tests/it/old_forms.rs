@@ -217,7 +217,7 @@ fn sets_of_integers_have_any_width() {
     }
 }
 
-/// Covers every string encoding.
+/// The decoder reads every string encoding: plain, integer and compressed.
 #[test]
 fn strings_are_numbers_or_compressed() {
     for (value, expect) in [

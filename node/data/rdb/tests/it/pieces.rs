@@ -170,7 +170,8 @@ fn huge_collections_snapshot_consistently_in_chunks() {
     }
 }
 
-/// Clients wait while a step copies strings, so its output must be bounded.
+/// The output of one snapshot step must be bounded for long strings, because clients wait while the
+/// step copies them.
 #[test]
 fn step_output_is_bounded_for_long_strings() {
     let mut node = Node {

@@ -297,7 +297,8 @@ proptest! {
         prop_assert_eq!(read(&bad, 997).is_err(), to != 0);
     }
 
-    /// Corrupts the value but recomputes the checksum, so that the decoder sees the damage.
+    /// The decoder must not panic on a corrupted value. The test recomputes the checksum, so that
+    /// the decoder sees the damage.
     #[test]
     fn damaged_payloads_with_a_valid_footer(value in value(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
         let codec = DumpCodec::default();
@@ -312,8 +313,8 @@ proptest! {
         }
     }
 
-    /// Decodes random bytes as each value type, either directly or as the content of a compact
-    /// encoding.
+    /// The decoder must not panic on random bytes for any value type, whether given directly or as
+    /// the content of a compact encoding.
     #[test]
     fn noise_as_values_never_panics(kind in 0u8..25, framed in any::<bool>(), noise in prop::collection::vec(any::<u8>(), 0..60)) {
         let mut payload = vec![kind];
@@ -409,7 +410,8 @@ fn trailing_bytes_are_kept() {
     assert_eq!(r.into_rest(), b"*1\r\n");
 }
 
-/// `rdbchecksum no` stores a zero checksum, and an operator can disable verification.
+/// The reader verifies the checksum unless it is zero, as `rdbchecksum no` stores it, or an
+/// operator has disabled verification.
 #[test]
 fn checksum_is_verified_if_present_and_enabled() {
     let whole = file(&Vec::new(), RdbVersion::V11, 0);
@@ -478,8 +480,8 @@ fn slot_import_round_trips_in_version_80_only() {
     }
 }
 
-/// Auxiliary fields hold a shard's slots and the replication offset, and functions are user data,
-/// so all must round-trip.
+/// Records other than keys must round-trip too. Auxiliary fields hold a shard's slots and the
+/// replication offset, and functions are user data.
 #[test]
 fn non_key_records_round_trip() {
     let job = "0".repeat(40);

@@ -220,8 +220,8 @@ fn payloads_of_valkey_8_are_restored() {
     );
 }
 
-/// `RESTORE` payloads are replicated verbatim, and an older server rejects any whose version is
-/// newer than its own.
+/// `DUMP` uses the oldest RDB version that suffices for the value. `RESTORE` payloads are
+/// replicated verbatim, and an older server rejects any whose version is newer than its own.
 #[test]
 fn payloads_use_the_oldest_sufficient_version() {
     let mut pair = crate::common::Pair::new(1, TypeLimits::default());

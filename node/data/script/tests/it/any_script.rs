@@ -203,7 +203,8 @@ proptest! {
     }
 }
 
-/// Random scripts rarely get this far, so try every kind of write on every shared table explicitly.
+/// No script's write to a shared table may persist. Random scripts rarely get this far, so this
+/// test tries every kind of write on every shared table.
 #[test]
 fn writes_to_shared_tables_do_not_persist() {
     const TABLES: &[&str] = &[

@@ -384,8 +384,8 @@ fn garbage_is_collected_between_scripts() {
     }
 }
 
-/// With `lua-enable-insecure-api`, the collector can call script finalizers even while no script is
-/// running.
+/// A failing finalizer must not affect later scripts. With `lua-enable-insecure-api`, the collector
+/// can call script finalizers even while no script is running.
 #[test]
 fn failing_finalizers_are_harmless() {
     let mut t = Test::new();
@@ -513,7 +513,8 @@ fn libraries_register_functions_and_no_more() {
     assert!(found.contains("FUNCTION LOAD timeout"), "{found}");
 }
 
-/// Each of these searches is a single Lua instruction that could take minutes or years.
+/// A string search must be interruptible, because it is a single Lua instruction that could take
+/// minutes or years.
 #[test]
 fn a_search_can_be_interrupted() {
     let mut t = Test::new();
@@ -534,7 +535,8 @@ fn a_search_can_be_interrupted() {
     assert!(found.contains("FUNCTION LOAD timeout"), "{found}");
 }
 
-/// Many references to one long string could otherwise exhaust the process's memory.
+/// `cmsgpack.pack` and `struct.pack` must reject oversized output. Many references to one long
+/// string could otherwise exhaust the process's memory.
 #[test]
 fn oversized_pack_output_is_rejected() {
     let mut t = Test::new();
@@ -560,7 +562,8 @@ fn unsent_output_does_not_count_towards_reply_limit() {
     assert_eq!(&out[before..], b"*2\r\n:1\r\n*1\r\n:2\r\n");
 }
 
-/// Sorting long, equal strings is slow and is a single Lua instruction.
+/// `table.sort` must be interruptible, because sorting long, equal strings is slow and is a single
+/// Lua instruction.
 #[test]
 fn sorting_can_be_interrupted() {
     let mut t = Test::new();
@@ -572,7 +575,7 @@ fn sorting_can_be_interrupted() {
     assert_eq!(t.raw(code), "*2|:-5000|:-1|");
 }
 
-/// Each of these long native calls must give the same result after being suspended and resumed.
+/// A long native call must give the same result after being suspended and resumed.
 #[test]
 fn long_native_calls_resume_correctly() {
     let mut t = Test::new();
@@ -626,7 +629,8 @@ fn abandoned_suspended_script_does_not_leak() {
     }
 }
 
-/// Libraries are loaded on the calling thread's stack, not on the larger script stack.
+/// Matching a deeply nested pattern must not overflow the stack while a library loads. Libraries
+/// are loaded on the calling thread's stack, not on the larger script stack.
 #[test]
 fn deep_patterns_fit_on_the_loading_stack() {
     let mut lua = Interpreter::new(&options(true));
@@ -640,7 +644,8 @@ fn deep_patterns_fit_on_the_loading_stack() {
     assert!(found.contains("pattern too complex"), "{found}");
 }
 
-/// The debugger runs inside the line hook, where Lua does not call other hooks.
+/// Code that runs under the debugger must be interruptible, although the debugger runs inside the
+/// line hook, where Lua does not call other hooks.
 #[test]
 fn debugger_code_can_be_interrupted() {
     const SEARCH: &str = "return (('a'):rep(200)):find(('a-'):rep(20) .. 'b')";
@@ -665,7 +670,7 @@ fn debugger_code_can_be_interrupted() {
     }
 }
 
-/// Finalizers also run when the state is closed, at which point they must not call the server.
+/// Finalizers that run when the Lua state is closed must not call the server.
 #[test]
 fn finalizer_on_close_does_not_call_the_server() {
     let mut lua = Interpreter::new(&Options {

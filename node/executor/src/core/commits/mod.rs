@@ -129,8 +129,8 @@ mod tests {
         t
     }
 
-    /// Writes that exceed the timeout fail. Without throttling, all writes would fail for as long
-    /// as the load continues.
+    /// Throttling must keep the commit latency below even a short timeout, because writes that
+    /// exceed it fail. Without throttling, all writes would fail for as long as the load continues.
     #[test]
     fn throttling_keeps_commit_latency_below_a_short_timeout() {
         let mut t = Test::new(true);
@@ -182,7 +182,8 @@ mod tests {
         assert_eq!(t.entries().len(), 1, "neither was executed");
     }
 
-    /// An incoming slot migration can keep the log full for hours.
+    /// A throttled write resumes once earlier client writes commit, even if the log has other
+    /// backlog. An incoming slot migration can keep the log full for hours.
     #[test]
     fn writes_resume_despite_non_client_backlog() {
         let mut t = leader_of_slow_shard();
@@ -201,7 +202,8 @@ mod tests {
         assert_eq!(t.entries().len(), 1, "it has been executed");
     }
 
-    /// Releasing one write at a time would make many clients wait for minutes.
+    /// Throttled writes resume together, even if the log has backlog from sources other than
+    /// clients. Releasing one write at a time would make many clients wait for minutes.
     #[test]
     fn throttled_writes_resume_together_despite_non_client_backlog() {
         let mut t = leader_of_slow_shard();
@@ -239,7 +241,8 @@ mod tests {
         assert_eq!(t.entries().len(), 1, "it has been executed");
     }
 
-    /// With many clients and large values, copying on each retry would dominate CPU time.
+    /// A parked command must not be copied when it is retried. With many clients and large values,
+    /// copying on each retry would dominate CPU time.
     #[test]
     fn parked_command_is_not_copied_on_retry() {
         let mut t = leader_of_slow_shard();
@@ -271,8 +274,8 @@ mod tests {
         assert_eq!(t.read(id), "*2\n:1\n:2\n");
     }
 
-    /// The followers answer heartbeats, but their disks hang. An async client must not be throttled
-    /// for the whole stall.
+    /// An async client must not be throttled for the whole of a commit stall, in which the
+    /// followers answer heartbeats but their disks hang.
     #[test]
     fn async_client_keeps_writing_while_commits_stall() {
         let mut t = leader_of_slow_shard();
@@ -286,7 +289,8 @@ mod tests {
         assert_eq!(t.read(id), "+OK\n");
     }
 
-    /// After a long script, this node may not have processed the commits that happened meanwhile.
+    /// A write must not be refused merely because a script ran for long. After the script, this
+    /// node may not have processed the commits that happened meanwhile.
     #[test]
     fn no_write_is_refused_because_a_script_took_long() {
         let mut t = Test::new(true);
@@ -316,7 +320,8 @@ mod tests {
         t
     }
 
-    /// Without a quorum, the deletions would otherwise accumulate until this node lost leadership.
+    /// Active expiry pauses while many of its deletions are uncommitted. Without a quorum, the
+    /// deletions would otherwise accumulate until this node lost leadership.
     #[test]
     fn expired_keys_stay_while_many_deletions_wait_for_the_quorum() {
         let mut t = leader_with_expiring_keys();
@@ -343,7 +348,7 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// Expiry must also keep up when keys expire as fast as clients write them.
+    /// Active expiry must keep up even when keys expire as fast as clients write them.
     #[test]
     fn expiry_keeps_up_with_client_writes() {
         let mut t = leader_with_expiring_keys();
@@ -352,8 +357,8 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// The quorum may commit the in-flight limit's worth almost instantly, so expiry must resume
-    /// without delay.
+    /// Active expiry must resume as soon as its deletions are committed, because the quorum may
+    /// commit the in-flight limit's worth almost instantly.
     #[test]
     fn more_keys_expire_as_soon_as_their_deletions_are_committed() {
         let mut t = leader_with_expiring_keys();

@@ -477,7 +477,8 @@ mod tests {
         assert_eq!(t.read(m), "");
     }
 
-    /// Commands nested in a transaction or script are included in its cost and not charged again.
+    /// A slot is charged once for a transaction or script, whose cost already includes its nested
+    /// commands.
     #[test]
     fn slots_are_charged_once() {
         let (mut t, _) = with_counting_clock();
@@ -534,7 +535,8 @@ mod tests {
         assert_eq!(charged.bytes_out, 5 + wire(&set).len() as u64);
     }
 
-    /// A replica reports the same request bytes as its primary.
+    /// A replica charges slots for the replication stream, so that it reports the same request
+    /// bytes as its primary.
     #[test]
     fn a_replica_charges_slots_for_its_primarys_stream() {
         let (mut t, _) = with_counting_clock();

@@ -4,8 +4,8 @@ use super::*;
 use holdfast_engine::key_slot;
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 
-/// A replica has loaded its primary's RDB file without storing it, and then takes over. Until a new
-/// base exists, a restart would load the data from before that sync.
+/// Writes wait for a new base if a replica takes over after loading its primary's RDB file without
+/// storing it. Until that base exists, a restart would load the data from before the sync.
 #[test]
 fn writes_wait_for_a_base_that_has_the_primarys_data() {
     let (mut t, files, dir) = node(&[
@@ -55,7 +55,8 @@ fn writes_wait_for_a_base_that_has_the_primarys_data() {
     assert!(incr.contains("$3\r\nSET\r\n$1\r\nk\r\n"), "{incr}");
 }
 
-/// The disk may stay full for a long time, and waiting clients would never learn why.
+/// Writes are refused instead of waiting once a required base has failed. The disk may stay full
+/// for a long time, and waiting clients would never learn why.
 #[test]
 fn writes_are_refused_once_a_required_base_has_failed() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -108,7 +109,8 @@ fn a_replica_without_a_base_counts_for_elections() {
     assert_eq!((facts.offset(), facts.can_take_over()), (100, true));
 }
 
-/// Writes made before the base is started are not tracked, so `WAITAOF` must wait for the base.
+/// `WAITAOF` must wait for the first base, because writes made before the base is started are not
+/// tracked.
 #[test]
 fn waitaof_waits_for_the_first_base() {
     let (mut t, files, _) = node(&[]);
@@ -122,7 +124,8 @@ fn waitaof_waits_for_the_first_base() {
     assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }
 
-/// Saves may fail for a reason that does not affect the base.
+/// The first base must not wait for saves that keep failing. Saves may fail for a reason that does
+/// not affect the base.
 #[test]
 fn a_first_base_does_not_wait_for_saves_that_fail() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -162,7 +165,8 @@ fn imported_keys_wait_for_a_required_base() {
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }
 
-/// A slow replica would delay the base, and with it all client writes.
+/// A full sync must not start until a required base is written. A slow replica would delay the
+/// base, and with it all client writes.
 #[test]
 fn full_sync_waits_for_a_required_base() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -178,7 +182,8 @@ fn full_sync_waits_for_a_required_base() {
     assert!(t.read(follower).starts_with("+FULLRESYNC "));
 }
 
-/// Writing it may take minutes, and no durability was promised before `appendonly` was enabled.
+/// Writes do not wait for the first base. Writing it may take minutes, and no durability was
+/// promised before `appendonly` was enabled.
 #[test]
 fn writes_do_not_wait_for_the_first_base() {
     let (mut t, ..) = node(&[("appendfsync", "always")]);

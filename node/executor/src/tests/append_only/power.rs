@@ -37,7 +37,8 @@ fn check_what_is_left(files: &Files) {
     assert_eq!(t.read(id), "*3\n$1\n1\n$1\n2\n$1\n3\n");
 }
 
-/// After a failed sync, the next one reports success, which would leave a hole in the file.
+/// Startup writes the data of a failed sync again. After a failed sync, the next one reports
+/// success, which would leave a hole in the file.
 #[test]
 fn data_of_a_failed_sync_is_written_again() {
     let alone = "file a seq 1 type i\n";
@@ -68,7 +69,8 @@ fn the_manifest_that_a_start_reads_is_on_the_disk() {
     check_what_is_left(&files);
 }
 
-/// Rewriting a whole large file would take minutes.
+/// Startup writes again only the data that may not be synced, because rewriting a whole large file
+/// would take minutes.
 #[test]
 fn no_more_is_written_again_than_may_be_missing() {
     for is_synced in [true, false] {
@@ -91,8 +93,8 @@ fn no_more_is_written_again_than_may_be_missing() {
     }
 }
 
-/// With `appendfsync no`, the unsynced part is the entire file, which may be as large as the data
-/// set.
+/// With `appendfsync no`, startup writes only the end of the file again. The unsynced part is then
+/// the entire file, which may be as large as the data set.
 #[test]
 fn without_syncs_a_start_writes_no_more_than_the_end_again() {
     for (policy, is_whole) in [("always", true), ("everysec", true), ("no", false)] {

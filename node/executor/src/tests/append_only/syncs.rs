@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// In each round, more is appended before the sync thread reports what it has started to sync.
+/// The synced position must advance even if more is always appended before the sync thread reports
+/// what it has started to sync.
 #[test]
 fn synced_position_advances_under_continuous_writes() {
     let (mut t, disk) = node_on_slow_disk();
@@ -61,7 +62,8 @@ fn push_message_does_not_release_a_reply_before_its_sync() {
     }
 }
 
-/// A client that pipes in commands half-closes its connection after the last one.
+/// A half-closed client still gets the replies that wait for a sync. A client that pipes in
+/// commands half-closes its connection after the last one.
 #[test]
 fn half_closed_client_is_still_served() {
     let (mut t, disk) = node_on_slow_disk();
@@ -113,7 +115,7 @@ fn clients_that_one_sync_has_answered_share_the_next_one() {
     assert_eq!((t.read(a), t.read(b)), ("+OK\n".into(), "+OK\n".into()));
 }
 
-/// A new client writes in every turn.
+/// A sync waits only briefly for further clients, even if a new client writes in every turn.
 #[test]
 fn a_sync_waits_for_further_clients_only_for_a_moment() {
     let (mut t, disk) = node_on_slow_disk();
@@ -130,7 +132,8 @@ fn a_sync_waits_for_further_clients_only_for_a_moment() {
     assert_eq!(turns, Some(4));
 }
 
-/// Nothing else limits the data waiting to be written to disk.
+/// A replica pauses the replication stream while its disk is slow, because nothing else limits the
+/// data waiting to be written to disk.
 #[test]
 fn slow_disk_applies_backpressure_to_the_stream() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -152,7 +155,8 @@ fn long_write() -> String {
     format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${len}\r\n{value}\r\n")
 }
 
-/// Data that a full disk cannot accept stays in memory.
+/// A replica pauses the replication stream while its disk is full, because data that the disk
+/// cannot accept stays in memory.
 #[test]
 fn full_disk_applies_backpressure_to_the_stream() {
     let (mut t, ..) = node(&[]);
@@ -171,7 +175,8 @@ fn full_disk_applies_backpressure_to_the_stream() {
     assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
 }
 
-/// Each eviction would add its own deletion to the pending data.
+/// Data that waits for a full disk must not cause evictions. Each eviction would add its own
+/// deletion to the pending data.
 #[test]
 fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
     let (mut t, files, _) = node(&[]);
@@ -192,7 +197,8 @@ fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
     assert_eq!(t.read(id), "+OK\n+OK\n+OK\n:2\n");
 }
 
-/// A save would overwrite the primary's RDB file, and then be loaded in its place.
+/// A replica must not save until its primary's RDB file is loaded. A save would overwrite that
+/// file, and then be loaded in its place.
 #[test]
 fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     let (mut t, ..) = node(&[("save", "1 1")]);
@@ -230,7 +236,8 @@ fn appendfsync_can_be_changed_at_runtime() {
     }
 }
 
-/// Data that is only in the page cache is lost in a power failure.
+/// `WAITAOF` counts a write only once it is synced, because data that is only in the page cache is
+/// lost in a power failure.
 #[test]
 fn a_write_counts_as_logged_once_it_is_synced() {
     let (mut t, ..) = node(&[("appendfsync", "everysec")]);

@@ -34,7 +34,8 @@ fn a_primarys_data_are_saved_unless_its_file_stays() {
     }
 }
 
-/// The RDB file may be older than the append-only file, and is the only copy if that is turned off.
+/// Data loaded from the append-only file counts as unsaved for `save` points. The RDB file may be
+/// older than the append-only file, and is the only copy if that is turned off.
 #[test]
 fn what_a_start_has_read_of_the_append_only_file_is_saved() {
     let mut t = starting(&[&["SET", "k", "v"]]);
@@ -47,7 +48,8 @@ fn what_a_start_has_read_of_the_append_only_file_is_saved() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// The primary is lost during a full sync. The existing RDB file may be the last copy of the data.
+/// A replica must not save its empty data set after losing its primary during a full sync. The
+/// existing RDB file may be the last copy of the data.
 #[test]
 fn empty_data_after_a_failed_sync_is_not_saved() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -113,7 +115,8 @@ fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
     }
 }
 
-/// The file would hold partial data, and replace a good one.
+/// A durable shard must not save during a full sync. The file would hold partial data, and replace
+/// a good one.
 #[test]
 fn shard_does_not_save_during_a_full_sync() {
     let mut t = leader(Level::NEWEST);

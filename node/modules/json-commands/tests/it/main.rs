@@ -59,7 +59,8 @@ fn effects_carry_computed_results() {
     assert_eq!(node.effects(), effects);
 }
 
-/// A client of another server may happen to capitalize command names the way effects do.
+/// A replicated command is executed as a command even if its name is capitalized like an effect's.
+/// A client of another server may happen to write it that way.
 #[test]
 fn foreign_commands_are_not_treated_as_effects() {
     let mut node = node();
@@ -75,7 +76,8 @@ fn foreign_commands_are_not_treated_as_effects() {
     );
 }
 
-/// valkey-json treats a replaced document as a new key, whereas RedisJSON keeps the TTL.
+/// Replacing a document clears its TTL in the Valkey dialect only. valkey-json treats a replaced
+/// document as a new key, whereas RedisJSON keeps the TTL.
 #[test]
 fn replacing_a_document_clears_its_ttl() {
     let mut node = node();
@@ -119,7 +121,8 @@ fn arguments_are_read_before_the_key() {
     );
 }
 
-/// Limits are not enforced on commands that another node has already accepted.
+/// The configuration determines the JSON limits and dialect. Limits are not enforced on commands
+/// that another node has already accepted.
 #[test]
 fn config_controls_limits_and_dialect() {
     let mut node = node();

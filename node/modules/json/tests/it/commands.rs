@@ -450,7 +450,7 @@ fn nested_targets_are_set_by_name() {
     }
 }
 
-/// RedisJSON modifies a value once for each time the path selects it.
+/// The Redis dialect modifies a value once for each time the path selects it, as RedisJSON does.
 #[test]
 fn value_selected_twice_changes_twice() {
     script(
@@ -545,8 +545,8 @@ fn noted(document: &mut Option<Document>, command: Command, args: &[&str]) -> us
     args.map(|arg| arg.len()).sum()
 }
 
-/// Other servers cannot parse a name with a leading space in a path, so the effect carries the
-/// whole parent object. That must not be repeated for every member.
+/// An effect that carries the whole parent object must not be repeated for every member. Effects do
+/// that for a name with a leading space, which other servers cannot parse in a path.
 #[test]
 fn effects_are_bounded_by_document_size() {
     let long = "x".repeat(1000);
@@ -573,7 +573,8 @@ fn effects_are_bounded_by_document_size() {
     assert!(noted(document, Command::Set, &["$..*", "[]"]) < text.len());
 }
 
-/// Files and other servers can contain arbitrary commands that look like effects.
+/// An impossible effect must fail and leave the document unchanged. Files and other servers can
+/// contain arbitrary commands that look like effects.
 #[test]
 fn impossible_effects_are_refused() {
     let path = ["$".to_owned(), "[0]".repeat(MAX_DEPTH - 1)].concat();
@@ -623,7 +624,8 @@ fn effects_are_distinguished_from_client_commands() {
     }
 }
 
-/// Without limits, each of these commands would take minutes, exhaust memory or overflow the stack.
+/// Pathological commands must be bounded. Without limits, each would take minutes, exhaust memory
+/// or overflow the stack.
 #[test]
 fn adversarial_commands_are_bounded() {
     let valkey = context(Dialect::Valkey);
@@ -731,8 +733,8 @@ fn adversarial_commands_are_bounded() {
     assert_eq!(answer, list("1", 4_000));
 }
 
-/// A value often needs more memory in a reply than in the document, and a path can select it many
-/// times.
+/// A reply with many values must respect the reply size limit. A value often needs more memory in a
+/// reply than in the document, and a path can select it many times.
 #[test]
 fn replies_with_many_values_are_limited() {
     let members: Vec<_> = (0..1000).map(|at| format!("\"{at}\":0")).collect();

@@ -425,7 +425,8 @@ fn documents_take_no_more_than_their_text() {
     }
 }
 
-/// Several functions recurse once per nesting level.
+/// A document of the maximum depth must not overflow the stack, although several functions recurse
+/// once per nesting level.
 #[test]
 fn the_deepest_documents_fit_the_stack() {
     let rules = Rules {

@@ -55,7 +55,8 @@ fn all_versions_are_read() {
     assert_eq!(read(0, values).unwrap(), json);
 }
 
-/// valkey-json validates neither UTF-8 nor the magnitude of numbers.
+/// A document loaded from a file may contain values that clients cannot set, because valkey-json
+/// validates neither UTF-8 nor the magnitude of numbers.
 #[test]
 fn files_may_contain_values_that_clients_cannot_set() {
     let json = b"[\"\xff\",1.5e309,-1e999,0e999,{\"\xfe\":1}]";

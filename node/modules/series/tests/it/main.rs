@@ -169,8 +169,8 @@ fn aggregations() {
     );
 }
 
-/// RedisTimeSeries 1.12 differs here: it returns 72 and 44 for the middle buckets, because it
-/// interpolates through the filtered-out sample.
+/// Interpolation for empty buckets ignores filtered-out samples. RedisTimeSeries 1.12 interpolates
+/// through them, and returns 72 and 44 for the middle buckets.
 #[test]
 fn filters_apply_to_empty_bucket_interpolation() {
     node().script(
@@ -271,7 +271,7 @@ fn groups() {
     );
 }
 
-/// Uses more samples than fit in one read batch.
+/// `GROUPBY` must give correct results for series with more samples than fit in one read batch.
 #[test]
 fn long_groups() {
     let mut node = node();
@@ -357,7 +357,8 @@ fn renaming_over_a_linked_series_drops_its_rules() {
     );
 }
 
-/// Cross-slot rules can arrive with data from a standalone server.
+/// In a cluster, a compaction rule whose keys are in different slots has no effect. Such rules can
+/// arrive with data from a standalone server.
 #[test]
 fn cross_slot_rules_are_inactive() {
     Node::new(true, 1).script(
@@ -372,7 +373,7 @@ fn cross_slot_rules_are_inactive() {
     );
 }
 
-/// A label may have the same name as an option.
+/// A replica must not mistake a label for an option of the same name.
 #[test]
 fn replicas_distinguish_labels_from_options() {
     let (mut node, mut copy) = (node(), node());

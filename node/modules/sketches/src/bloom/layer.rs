@@ -237,7 +237,8 @@ mod tests {
         }
     }
 
-    /// The expected values come from RedisBloom's `BF.DEBUG` and valkey-bloom's `BF.INFO`.
+    /// Layer sizes must match those reported by RedisBloom's `BF.DEBUG` and valkey-bloom's
+    /// `BF.INFO`.
     #[test]
     fn sizes_match_the_modules() {
         for (capacity, error, bytes, hashes) in [

@@ -425,7 +425,7 @@ mod tests {
         }
     }
 
-    /// The expected values come from valkey-bloom's own tests.
+    /// The capacity that a filter can grow to must match the values in valkey-bloom's own tests.
     #[test]
     fn how_far_a_filter_can_grow() {
         let within =

@@ -269,7 +269,7 @@ mod tests {
 
     const LAYERS_MAX: usize = 32;
 
-    /// The expected values come from RedisBloom.
+    /// A cuckoo filter must grow to the same number of layers as in RedisBloom.
     #[test]
     fn grows_as_redisbloom_does() {
         for (capacity, size, growth, iterations, layers) in [

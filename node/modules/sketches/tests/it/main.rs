@@ -490,7 +490,7 @@ fn large_filters_take_no_memory_before_they_are_used_and_are_freed_in_steps() {
     assert!(steps > 30, "{steps}");
 }
 
-/// Copies filters with `SCANDUMP` and `LOADCHUNK`, as clients do.
+/// A filter copied with `SCANDUMP` and `LOADCHUNK`, as clients do, must equal the original.
 #[test]
 fn scandump_and_loadchunk_copy_filters() {
     let mut node = redis();
@@ -525,7 +525,8 @@ fn scandump_and_loadchunk_copy_filters() {
     assert!(dump(&mut node, "valkey") == before);
 }
 
-/// Uses payloads and replies recorded from Redis Stack 7.4. Even the false positives must match.
+/// Payloads recorded from Redis Stack 7.4 must load and give the recorded replies, including the
+/// false positives.
 #[test]
 fn values_of_redis_stack() {
     let mut node = redis();

@@ -8,7 +8,7 @@ use holdfast_resp::Proto;
 use crate::{fill, names, node, vector};
 use holdfast_fixtures::Node;
 
-/// The expected values come from Redis 8.8.
+/// Vector set commands must give the same replies as Redis 8.8.
 #[test]
 fn replies_match_redis() {
     let mut node = node(1);
@@ -174,7 +174,8 @@ fn effects_and_events() {
     assert_eq!(events, ["vadd", "vsetattr", "vrem", "del"]);
 }
 
-/// The replica draws different random levels, so its graph differs.
+/// A replica's vector set must equal its primary's, although the replica draws different random
+/// levels and so builds a different graph.
 #[test]
 fn replicas_are_equal_despite_different_graphs() {
     for options in ["Q8", "NOQUANT M 4", "BIN M 4096"] {

@@ -133,7 +133,8 @@ impl SaveItems for Integers {
     fn piece(&mut self, _: &[u8]) {}
 }
 
-/// Redis rejects one-way links, or crashes when it removes their elements.
+/// Every link in a saved vector set must be bidirectional. Redis rejects one-way links, or crashes
+/// when it removes their elements.
 #[test]
 fn links_read_by_redis_are_bidirectional() {
     let value = DumpCodec::default()

@@ -63,7 +63,8 @@ fn entry_with_16_byte_key_and_32_byte_value_takes_55_bytes() {
     e.free(slabs);
 }
 
-/// Applies random operations to an entry and compares the result with a model.
+/// An entry must match a model under random operations, so that changing one field preserves the
+/// others.
 #[test]
 fn random_changes_preserve_other_fields() {
     let slabs = &mut Slabs::default();

@@ -45,7 +45,8 @@ fn scanned(table: &Table) -> Vec<Vec<u8>> {
     }
 }
 
-/// A client that copies `SCAN` results inserts keys in this order.
+/// Groups must stay small when keys are inserted in scan order, as by a client that copies `SCAN`
+/// results.
 #[test]
 fn inserting_in_scan_order_keeps_groups_small() {
     let slabs = &mut Slabs::default();
@@ -65,7 +66,8 @@ fn inserting_in_scan_order_keeps_groups_small() {
     while first.pop_group(slabs, |slabs, entry| entry.free(slabs)) {}
 }
 
-/// A client that deletes `SCAN` results removes keys in this order. The test keeps ten keys.
+/// The table must shrink when all but ten keys are removed in scan order, as by a client that
+/// deletes `SCAN` results.
 #[test]
 fn removing_in_scan_order_shrinks_the_table() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
@@ -78,7 +80,8 @@ fn removing_in_scan_order_shrinks_the_table() {
     while table.pop_group(slabs, |slabs, entry| entry.free(slabs)) {}
 }
 
-/// With the same `hash-seed`, the source table maps keys to groups in the same way.
+/// Groups must stay bounded when keys are inserted in the scan order of a table with the same
+/// `hash-seed`, which maps keys to groups in the same way.
 #[test]
 fn inserting_in_scan_order_with_same_salt_keeps_groups_bounded() {
     let slabs = &mut Slabs::default().with_tables_alike(true);
@@ -112,8 +115,8 @@ fn inserting_in_scan_order_with_same_salt_keeps_groups_bounded() {
     assert_eq!(slabs.live_bytes(), 0);
 }
 
-/// Keys from a much larger table are inserted into a non-empty table, where each split costs more
-/// than creating an empty group.
+/// A crowded group must be split before it is full, even in a non-empty table, where each split
+/// costs more than creating an empty group. Keys from a much larger table cause such crowding.
 #[test]
 fn a_crowded_group_is_split_before_it_is_full() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
@@ -329,7 +332,7 @@ fn reserved_capacity_is_used_or_released() {
     }
 }
 
-/// Verifies the memory overhead stated in the module documentation.
+/// The table's overhead per key must stay within the figure stated in the module documentation.
 #[test]
 fn a_key_takes_less_than_7_bytes_of_the_table() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());

@@ -163,7 +163,8 @@ fn incomplete_index_rejects_queries() {
     }
 }
 
-/// Models a transaction, where no background step runs between commands.
+/// A query must see all earlier writes even if no background step runs between commands, as in a
+/// transaction.
 #[test]
 fn query_sees_all_writes_without_background_steps() {
     let mut node = Node::new(false, 1);

@@ -130,7 +130,8 @@ fn json_values_depend_on_the_dialect() {
     );
 }
 
-/// The documents are at distances 9, 4 and 0 from the parameter `q`.
+/// Vector queries report each document's distance. The test's documents are at distances 9, 4 and 0
+/// from the parameter `q`.
 #[test]
 fn vector_queries_yield_distances() {
     let mut node = Node::new(false, 1);
