@@ -283,7 +283,8 @@ mod tests {
         }
     }
 
-    /// Two shards own alternating slots and repeat all of their claims in every message.
+    /// Merging claims that are already known must be cheap and report no change, because shards
+    /// repeat all of their claims in every message.
     #[test]
     fn merging_known_claims_is_cheap() {
         let owned = |first: u16| {

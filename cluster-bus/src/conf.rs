@@ -585,7 +585,8 @@ mod tests {
         }
     }
 
-    /// Losing state could make the node vote twice in an epoch or take other nodes' slots.
+    /// Restoring a node from `nodes.conf` must preserve everything in the file. Losing state could
+    /// make the node vote twice in an epoch or take other nodes' slots.
     #[test]
     fn restore_preserves_all_of_nodes_conf() {
         let [me, other, replica, shard, second] = ["1", "2", "3", "a", "b"].map(|c| c.repeat(40));

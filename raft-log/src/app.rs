@@ -177,8 +177,8 @@ mod tests {
     use crate::disk::{Crash, MemDisk};
     use holdfast_ids::MemberId;
 
-    /// Without incremental writeback, the snapshot's final sync would take minutes, and so would
-    /// the log's syncs.
+    /// A snapshot must be written back to disk incrementally. Otherwise its final sync would take
+    /// minutes, and so would the log's syncs.
     #[tokio::test]
     async fn snapshot_is_written_back_incrementally() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(disk.changes() - before, 3 + 1, "one part is complete");
     }
 
-    /// The log is compacted up to the snapshot, so the snapshot must be durable.
+    /// A finished snapshot must survive a power failure, because the log is compacted up to it.
     #[tokio::test]
     async fn finished_snapshot_survives_power_failure() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));

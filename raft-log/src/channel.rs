@@ -591,7 +591,8 @@ mod tests {
         });
     }
 
-    /// HTTP/2 writes a frame's header and payload separately.
+    /// All writes before a flush must form one encrypted record, because HTTP/2 writes a frame's
+    /// header and payload separately.
     #[test]
     fn writes_before_a_flush_form_one_record() {
         run(async {
@@ -660,7 +661,8 @@ mod tests {
         }
     }
 
-    /// The connection could stem from a downgrade attack during the upgrade.
+    /// An unencrypted connection must be aborted once all members encrypt, because it could stem
+    /// from a downgrade attack during the upgrade.
     #[test]
     fn unencrypted_connection_closes_after_the_upgrade() {
         run(async {

@@ -504,7 +504,8 @@ mod tests {
         });
     }
 
-    /// While a follower catches up, entries are produced faster than they can be sent.
+    /// The send buffer must stay bounded when entries are produced faster than they can be sent, as
+    /// while a follower catches up.
     #[test]
     fn send_buffer_stays_bounded() {
         run(async {

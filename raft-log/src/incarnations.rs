@@ -549,8 +549,9 @@ mod tests {
         });
     }
 
-    /// If every restart creates a new node, there are hundreds of former members per year. Evicting
-    /// a current member instead would let a stale copy of it be accepted.
+    /// A full incarnation table must evict former members first, since evicting a current member
+    /// would let a stale copy of it be accepted. If every restart creates a new node, there are
+    /// hundreds of former members per year.
     #[test]
     fn former_members_are_evicted_first() {
         run(async {
@@ -585,8 +586,8 @@ mod tests {
         });
     }
 
-    /// Messages may still be in flight when a group stops, and another group may own the directory
-    /// by the time they are handled.
+    /// A stopped group must not write to its directory. Messages may still be in flight when a
+    /// group stops, and another group may own the directory by the time they are handled.
     #[test]
     fn stopped_group_writes_nothing() {
         run(async {
@@ -607,8 +608,8 @@ mod tests {
         });
     }
 
-    /// The first call is cancelled during a slow disk sync. Its retry must still persist the other
-    /// member's incarnation before acknowledging it.
+    /// Another member's incarnation must be persisted before it is acknowledged, even by the retry
+    /// of a call that was cancelled during a slow disk sync.
     #[test]
     fn incarnation_is_persisted_before_it_is_acknowledged() {
         run(async {
@@ -714,7 +715,8 @@ mod tests {
         });
     }
 
-    /// The members that detected the copy may be offline at its next start.
+    /// A node that was detected as a stale copy must stay barred after a crash, because the members
+    /// that detected it may be offline at its next start.
     #[test]
     fn detected_copy_is_barred_permanently() {
         run(async {

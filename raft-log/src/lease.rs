@@ -198,8 +198,8 @@ mod tests {
         assert_eq!(lease.remaining(at(501)), Duration::ZERO);
     }
 
-    /// The machine is suspended for an hour right after a quorum responds, and the clock includes
-    /// that time.
+    /// A lease must expire while the machine is suspended, even right after a quorum responded,
+    /// because the clock includes that time.
     #[test]
     fn a_suspension_ends_a_lease() {
         let lease = Lease::new(MS * 340);
@@ -208,7 +208,8 @@ mod tests {
         assert!(!lease.valid(1, at(20 + 3_600_000)));
     }
 
-    /// The member is paused for an hour, then reads heartbeats that were sent before the pause.
+    /// Messages that a member reads right after a long pause must count as stale, because they may
+    /// be heartbeats sent before the pause.
     #[test]
     fn messages_right_after_a_long_gap_are_stale() {
         let hearing = Freshness::default();

@@ -960,8 +960,9 @@ impl Core {
 mod tests {
     use super::*;
 
-    /// With slow commits, every member always lags by many entries, so a limit on the entry count
-    /// alone would never promote a learner.
+    /// `Ends` must report where the log ended one second ago. With slow commits, every member
+    /// always lags by many entries, so a limit on the entry count alone would never promote a
+    /// learner.
     #[test]
     fn ends_reports_the_log_end_of_one_second_ago() {
         let at = |ms| Moment::default().after(Duration::from_millis(ms));
@@ -975,8 +976,8 @@ mod tests {
         assert_eq!(ends.a_moment_ago(at(4000)), None, "that is long ago");
     }
 
-    /// An uncommitted change may still be discarded. Building on it could give two leaders disjoint
-    /// majorities.
+    /// A membership change must wait until the previous one is committed. An uncommitted change may
+    /// still be discarded, and building on it could give two leaders disjoint majorities.
     #[test]
     fn membership_change_requires_the_previous_one_to_be_committed() {
         let [a, b] = [1, 2].map(|n| MemberId([n; 20]));

@@ -511,8 +511,9 @@ mod tests {
         assert_eq!(proposals(&disk).await[..7], AFTER[..7]);
     }
 
-    /// The node crashed after adopting a leader's snapshot, but before purging the log up to it.
-    /// The log may end with an uncommitted entry of a later term.
+    /// A rebuild must continue after the snapshot if the node crashed between adopting a leader's
+    /// snapshot and purging the log up to it, even if the log ends with an uncommitted entry of a
+    /// later term.
     #[tokio::test]
     async fn rebuild_continues_after_a_snapshot_that_is_ahead_of_the_log() {
         for term in [2, 0] {
@@ -543,8 +544,9 @@ mod tests {
         }
     }
 
-    /// The directory may have been copied while the node was running. The rebuilt node would not
-    /// start, and after an apparently successful rebuild the operator may delete the other copies.
+    /// A rebuild must reject incomplete data, such as a directory copied while the node was
+    /// running. The rebuilt node would not start, and after an apparent success the operator may
+    /// delete the other copies.
     #[tokio::test]
     async fn rebuild_rejects_incomplete_data() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -558,7 +560,8 @@ mod tests {
         assert!(refused.to_string().contains("keep it"), "{refused}");
     }
 
-    /// The other members were lost before this node received the entry that admits it.
+    /// A shard can be rebuilt from a joining node, even if the other members were lost before it
+    /// received the entry that admits it.
     #[tokio::test]
     async fn a_shard_is_rebuilt_from_a_node_that_was_joining() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -578,8 +581,8 @@ mod tests {
         assert_eq!(found.members, [(ME, Member::default(), true)]);
     }
 
-    /// The log may end with uncommitted entries from an earlier leader of the same term, in place
-    /// of the committed ones.
+    /// `lacks_committed` must detect a log that ends with uncommitted entries from an earlier
+    /// leader of the same term, in place of the committed ones.
     #[test]
     fn missing_committed_entries_of_the_last_term_are_detected() {
         let entry = |leader, index| EntryId {
@@ -607,8 +610,8 @@ mod tests {
         assert!(!lacks(entry(2, 45), entry(2, 45)));
     }
 
-    /// The members that rejected this node may be healthy, and the rebuilt shard would supersede
-    /// them.
+    /// `inspect` must report that a node was rejected, until the node is rebuilt. The members that
+    /// rejected this node may be healthy, and the rebuilt shard would supersede them.
     #[tokio::test]
     async fn inspect_reports_a_rejected_node_until_it_is_rebuilt() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -623,8 +626,8 @@ mod tests {
         assert_eq!(inspect(&disk, dir).await.unwrap().ended, None);
     }
 
-    /// If a crash restored the stale-copy marker, the node would tell the operator to empty its
-    /// directory, which holds the shard's only remaining copy.
+    /// A rebuild must remove the stale-copy marker durably. If a crash restored it, the node would
+    /// tell the operator to empty its directory, which holds the shard's only remaining copy.
     #[tokio::test]
     async fn stale_copy_marker_stays_removed_after_a_crash() {
         let disk = a_log().await;
@@ -636,8 +639,8 @@ mod tests {
         assert_eq!(inspect(&shared, dir).await.unwrap().ended, None);
     }
 
-    /// Excluded members may know of an earlier rebuild. On the cluster bus they cannot tell which
-    /// of two rebuilds is later, so the lower lineage id wins.
+    /// Each rebuild must lower the lineage id. Excluded members may know of an earlier rebuild and
+    /// cannot tell on the cluster bus which of the two is later, so the lower id wins.
     #[tokio::test]
     async fn each_rebuild_lowers_the_lineage_id() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -652,7 +655,8 @@ mod tests {
         }
     }
 
-    /// The rebuild rewrites the log tail, so a partial rewrite would lose entries.
+    /// A crash during a rebuild must leave either the old log or the new one. The rebuild rewrites
+    /// the log tail, so a partial rewrite would lose entries.
     #[tokio::test]
     async fn a_crash_leaves_the_old_log_or_the_new_one() {
         let mut modes = vec![Crash::LoseUnsynced, Crash::KeepAll];
@@ -683,7 +687,8 @@ mod tests {
         }
     }
 
-    /// An operator inspects an entry before deciding whether a node may skip it.
+    /// `read_entry` must read a stopped node's log, so that an operator can inspect an entry before
+    /// deciding whether the node may skip it.
     #[tokio::test]
     async fn entries_of_a_stopped_node_can_be_read() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);

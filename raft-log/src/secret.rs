@@ -306,7 +306,8 @@ mod tests {
         assert!(text_of(&after).len() as u64 <= FILE_MAX);
     }
 
-    /// Clients that can compute the seed could cause mass hash collisions.
+    /// The hash secret must never come from a guessable value, because clients that can compute the
+    /// seed could cause mass hash collisions.
     #[cfg(not(madsim))]
     #[tokio::test]
     async fn hash_secret_is_never_guessable() {

@@ -355,8 +355,8 @@ mod tests {
         snapshots.complete(meta, path, checksum).await.unwrap()
     }
 
-    /// A leader's snapshot replaces an earlier leader's entries. A node with both on disk could not
-    /// restart.
+    /// A leader's snapshot must be adopted only after the truncation of an earlier leader's entries
+    /// is durable. A node with both on disk could not restart.
     #[tokio::test]
     async fn snapshot_is_adopted_only_after_the_truncation_is_durable() {
         let (log_disk, disk) = (MemDisk::new(), MemDisk::new());

@@ -573,7 +573,8 @@ mod tests {
         snapshots.complete(meta, path, checksum).await.unwrap()
     }
 
-    /// A snapshot was being received when the group stopped. That transfer may fail much later.
+    /// A closed snapshot store must remove no files, because a transfer that was in progress when
+    /// the group stopped may fail much later.
     #[tokio::test]
     async fn closed_store_removes_no_files() {
         let disk = MemDisk::new();
@@ -592,8 +593,8 @@ mod tests {
         assert!(open().await.is_ok());
     }
 
-    /// An old snapshot is removed by path once its last reader is done, which must not delete a
-    /// newer file.
+    /// The path of a snapshot that is still being sent must not be reused. An old snapshot is
+    /// removed by path once its last reader is done, which must not delete a newer file.
     #[tokio::test]
     async fn path_of_a_snapshot_in_transfer_is_not_reused() {
         let disk = MemDisk::new();
@@ -643,8 +644,8 @@ mod tests {
         assert!(disk.content(&doubtful).is_none(), "it was not the one");
     }
 
-    /// The snapshot may be what fills the disk. The log would then wait for space until the node is
-    /// restarted.
+    /// A snapshot must be removed if adopting it fails on a full disk. It may be what fills the
+    /// disk, and the log would then wait for space until the node is restarted.
     #[tokio::test]
     async fn snapshot_is_removed_if_adoption_fails_on_a_full_disk() {
         let disk = MemDisk::new();
@@ -664,8 +665,8 @@ mod tests {
         }
     }
 
-    /// The process is killed while replacing `current`. The next process compacts the log up to the
-    /// snapshot it finds, and then the power fails.
+    /// The snapshot found at startup must survive a power failure, even if the previous process was
+    /// killed while replacing `current`, because the log is then compacted up to it.
     #[tokio::test]
     async fn snapshot_found_at_startup_survives_a_crash() {
         let dir = Path::new("/group");
@@ -692,8 +693,8 @@ mod tests {
         }
     }
 
-    /// The power fails while one snapshot replaces another. The log is compacted up to the snapshot
-    /// that `current` names, so that file must exist.
+    /// A power failure while one snapshot replaces another must leave the file that `current`
+    /// names, because the log is compacted up to that snapshot.
     #[tokio::test]
     async fn a_power_failure_leaves_the_file_that_current_names() {
         let dir = Path::new("/group");
@@ -721,7 +722,8 @@ mod tests {
         }
     }
 
-    /// The log is compacted up to the damaged snapshot, so an older replacement would leave a gap.
+    /// A damaged snapshot must be replaced only by one that covers at least as much. The log is
+    /// compacted up to the damaged snapshot, so an older replacement would leave a gap.
     #[tokio::test]
     async fn damaged_snapshot_is_replaced_only_by_one_that_covers_as_much() {
         let disk = Arc::new(MemDisk::new());
@@ -737,8 +739,8 @@ mod tests {
         }
     }
 
-    /// The receiving RPC can be cancelled while `current` is being replaced, and the replacement
-    /// may still complete.
+    /// A snapshot's file must be kept if the receiving RPC is cancelled while `current` is being
+    /// replaced, because the replacement may still complete.
     #[tokio::test]
     async fn file_is_kept_if_adoption_is_cancelled() {
         let disk = MemDisk::new();
@@ -756,7 +758,8 @@ mod tests {
         assert!(disk.content(&path).is_some());
     }
 
-    /// The log is compacted up to the snapshot, so starting without it would lose data.
+    /// Opening the store must fail if its snapshot is truncated or missing. The log is compacted up
+    /// to the snapshot, so starting without it would lose data.
     #[tokio::test]
     async fn open_fails_on_a_truncated_or_missing_snapshot() {
         let disk = MemDisk::new();

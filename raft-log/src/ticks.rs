@@ -148,7 +148,8 @@ mod tests {
         }
     }
 
-    /// A busy leader must not skip heartbeats.
+    /// A late tick must not cause the next one to be skipped, or a busy leader would skip
+    /// heartbeats.
     #[test]
     fn late_tick_does_not_skip_the_next_one() {
         let ms = Duration::from_millis;

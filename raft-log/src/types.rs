@@ -444,7 +444,8 @@ mod tests {
 
     const ME: MemberId = MemberId([1; 20]);
 
-    /// A member with a shorter promise than this node's may elect another leader sooner.
+    /// A leader's lease must end before the shortest promise of any member. A member with a shorter
+    /// promise than this node's may elect another leader sooner.
     #[test]
     fn a_lease_ends_before_the_shortest_promise() {
         let (shard, name) = (ShardId([5; 20]), NodeId([7; 20]));
@@ -457,8 +458,8 @@ mod tests {
         }
     }
 
-    /// Operators use this count to decide whether a node can be stopped. Witnesses can elect a
-    /// leader, but hold no data.
+    /// The last data node must not count as a spare voter, because witnesses can elect a leader but
+    /// hold no data. Operators use this count to decide whether a node can be stopped.
     #[test]
     fn last_data_node_is_not_a_spare_voter() {
         use Role::{Data, Witness};

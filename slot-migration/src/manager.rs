@@ -695,8 +695,9 @@ mod tests {
         [source, target].map(|node| node.slots().is_some_and(|slots| slots.owns(7)))
     }
 
-    /// If the link broke right after the decision, one side would query a shard that does not know
-    /// the job, and the keys would be dropped.
+    /// A hand-off must not happen if either side has a stale shard ID for its peer. If the link
+    /// broke right after the decision, one side would query a shard that does not know the job, and
+    /// the keys would be dropped.
     #[test]
     fn stale_peer_shard_id_prevents_handoff() {
         assert_eq!(owners_after_move([1, 2]), [false, true]);

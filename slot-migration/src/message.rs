@@ -131,7 +131,8 @@ mod tests {
         check(&[], None);
     }
 
-    /// An earlier release cannot parse a shard ID in place of the number, and would close the link.
+    /// A link message must carry the shard ID after a number. An earlier release cannot parse a
+    /// shard ID in place of the number, and would close the link.
     #[test]
     fn shard_id_follows_a_number() {
         let shard = Some(ShardId([0xab; 20]));

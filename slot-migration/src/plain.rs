@@ -835,8 +835,8 @@ mod tests {
         assert_eq!(pair.dropped, [LINK_LOST]);
     }
 
-    /// The source resumes writes after a timeout. A target that was suspended in the meantime must
-    /// not claim the slots.
+    /// A target that reads a grant late, as after being suspended, must not claim the slots,
+    /// because the source resumes writes after a timeout.
     #[test]
     fn a_grant_that_is_read_late_is_not_used() {
         let mut now = Pair::new().now;
@@ -881,7 +881,8 @@ mod tests {
         assert_eq!(pair.source.check_start(&slots()), Ok(()));
     }
 
-    /// The target may be claiming the slots at that moment.
+    /// The source must keep writes paused after a granted job is cancelled, because the target may
+    /// be claiming the slots at that moment.
     #[test]
     fn writes_wait_for_a_claim_also_once_the_job_is_cancelled() {
         let mut pair = Pair::new();
@@ -978,7 +979,8 @@ mod tests {
         assert_eq!(pair.states(), ["failed", "failed"]);
     }
 
-    /// The node's new primary will send no notice about this job.
+    /// An import whose keys were dropped must finish even if the node has become a replica, because
+    /// its new primary will send no notice about the job.
     #[test]
     fn dropped_import_finishes_after_node_becomes_replica() {
         let mut pair = Pair::new();

@@ -130,7 +130,8 @@ mod tests {
         }
     }
 
-    /// The source was rebuilt and cannot report the job's outcome.
+    /// A shard must quarantine undecided staged keys if another shard owns their slots, because a
+    /// rebuilt source cannot report the job's outcome.
     #[test]
     fn undecided_staging_is_quarantined_if_another_shard_owns_the_slots() {
         let mut shard = staged();
@@ -147,7 +148,8 @@ mod tests {
         assert!(shard.owned().is_empty());
     }
 
-    /// A member that joins later and becomes leader gets the mark from the log or from a snapshot.
+    /// The rebuilt mark must survive snapshots and must not apply to later jobs. A member that
+    /// joins later and becomes leader gets the mark from the log or from a snapshot.
     #[test]
     fn rebuilt_mark_survives_snapshots_and_skips_later_jobs() {
         let mut shard = staged();

@@ -649,8 +649,8 @@ mod tests {
         it
     }
 
-    /// On a slow network a huge key takes minutes, and nothing can be executed until it is
-    /// complete.
+    /// The target must not time out while a huge key is still arriving. On a slow network a huge
+    /// key takes minutes, and nothing can be executed until it is complete.
     #[test]
     fn slow_huge_key_does_not_time_out() {
         let mut it = established();

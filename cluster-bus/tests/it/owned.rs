@@ -74,7 +74,8 @@ fn answer(bus: &mut Bus, mflags: u8) -> bytes::Bytes {
     answer.expect("an answer")
 }
 
-/// Every message repeats all claims. Listed individually, these would take 448 KiB.
+/// A message must stay small even if the shard's slots are scattered. Every message repeats all
+/// claims, and these would take 448 KiB if listed individually.
 #[test]
 fn scattered_slots_make_no_long_messages() {
     let (mut bus, claims) = leader();

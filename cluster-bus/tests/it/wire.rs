@@ -254,7 +254,8 @@ fn every_extension_round_trips() {
     assert_eq!(body.extensions, Extensions::default());
 }
 
-/// Operators can choose these names freely in Valkey and Holdfast. A node whose messages were
+/// An invalid node name or availability zone must not make the decoder reject the message.
+/// Operators can choose these names freely in Valkey and Holdfast, and a node whose messages were
 /// rejected would be marked as failed.
 #[test]
 fn invalid_names_do_not_reject_the_message() {
@@ -286,8 +287,8 @@ fn invalid_names_do_not_reject_the_message() {
     }
 }
 
-/// Valkey also lets an operator announce any address, which every node that knows the node then
-/// gossips.
+/// An invalid address must not make the decoder reject the message. Valkey lets an operator
+/// announce any address, which other nodes then gossip.
 #[test]
 fn invalid_addresses_do_not_reject_the_message() {
     let slots = SlotSet::new();

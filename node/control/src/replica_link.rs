@@ -930,7 +930,8 @@ mod tests {
         assert!(!density.is_dense, "a write behind a pause");
     }
 
-    /// Batching would add latency to `WAIT`.
+    /// A request for an acknowledgement must disable batching on the replica, because batching
+    /// would add latency to `WAIT`.
     #[test]
     fn ack_requests_disable_batching() {
         let begin = Instant::now();

@@ -101,8 +101,9 @@ mod tests {
         (100..).zip(records).map(entry).collect()
     }
 
-    /// A node that was offline receives all of these records at once. If it kept the old keys, it
-    /// could not apply later writes and would fail to start.
+    /// A hand-off must count as committed if later records assign its slots back. A node that was
+    /// offline receives these records at once, and with the old keys it could not apply later
+    /// writes and would fail to start.
     #[test]
     fn hand_off_is_committed_if_its_slots_came_back() {
         let job = JobId([1; 20]);

@@ -78,7 +78,8 @@ pub fn has_spare_descriptors(fd: i32) -> bool {
 mod tests {
     use super::*;
 
-    /// Some hosts and service managers impose limits this low.
+    /// A low file descriptor limit, as some hosts and service managers impose, must still leave
+    /// most descriptors for clients.
     #[test]
     fn low_descriptor_limit_still_admits_many_clients() {
         let files = [40, 256, 1024, 4096, 20_000];

@@ -298,8 +298,9 @@ pub fn make_dir(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Directories shared with a VM or container host can behave like this. Otherwise a node would
-    /// not start there with an AOF, and would reject writes after a supposedly failed save.
+    /// A directory that does not support syncing, such as one shared with a VM or container host,
+    /// must not cause an error. Otherwise a node would not start there with an AOF, and would
+    /// reject writes after a supposedly failed save.
     #[cfg(target_os = "linux")]
     #[test]
     fn unsyncable_directories_are_accepted() {

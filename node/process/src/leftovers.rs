@@ -140,7 +140,8 @@ mod tests {
         assert_eq!(replaces("a.conf"), None);
     }
 
-    /// Another server that shares the directory may be in the middle of a save.
+    /// Startup cleanup must not remove temporary files that are open, because another server that
+    /// shares the directory may be in the middle of a save.
     #[test]
     fn open_files_are_not_removed() {
         let dir = tempfile::tempdir().expect("a folder");

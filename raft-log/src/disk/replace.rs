@@ -190,7 +190,8 @@ mod tests {
         assert_eq!(mode(&next), 0o640);
     }
 
-    /// Several nodes may share an ACL file, and a cancelled replacement may keep running briefly.
+    /// Each replacement must use its own temporary file, because several nodes may share an ACL
+    /// file and a cancelled replacement may keep running briefly.
     #[test]
     fn each_replacement_uses_a_unique_temporary_file() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -421,8 +421,8 @@ mod tests {
         names
     }
 
-    /// Tests that kill the process cannot detect a missing sync, because the page cache keeps the
-    /// data.
+    /// Durable operations must issue their syncs. Tests that kill the process cannot detect a
+    /// missing sync, because the page cache keeps the data.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn durable_operations_issue_syncs() {
@@ -453,7 +453,8 @@ mod tests {
         assert_eq!(synced(parent), [""]);
     }
 
-    /// Home directories may be below an autofs mount point.
+    /// Creating a directory must succeed below an ancestor that cannot be synced, because home
+    /// directories may be below an autofs mount point.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_directory_may_be_below_one_that_cannot_be_synced() {
@@ -480,8 +481,8 @@ mod tests {
         }
     }
 
-    /// A late replacement could overwrite newer content, or refer to files that have since been
-    /// removed.
+    /// Dropping the future of a replacement must cancel it. A late replacement could overwrite
+    /// newer content, or refer to files that have since been removed.
     #[test]
     fn dropping_the_future_cancels_the_replacement() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -522,7 +523,7 @@ mod tests {
         assert!(behind.iter().all(|byte| *byte == 0));
     }
 
-    /// Without the lock, two processes could write to the same log.
+    /// The directory lock must be exclusive, or two processes could write to the same log.
     #[tokio::test]
     async fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -534,7 +535,8 @@ mod tests {
         disk.lock(&path).await.expect("it is free again");
     }
 
-    /// Truncating in any other mode would lose data.
+    /// Only `OpenMode::Truncate` may discard a file's content, because truncating in any other mode
+    /// would lose data.
     #[tokio::test]
     async fn only_truncate_mode_discards_content() {
         let dir = tempfile::tempdir().expect("a directory");

@@ -97,7 +97,8 @@ mod tests {
         }
     }
 
-    /// `sync_file_range` fails on `/dev/null`, so an error proves that the call was made.
+    /// `write_back_parts` must request writeback for both ranges. `sync_file_range` fails on
+    /// `/dev/null`, so an error proves that the call was made.
     #[test]
     fn writeback_is_requested_for_both_ranges() {
         let null = File::open("/dev/null").expect("open");

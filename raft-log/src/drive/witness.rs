@@ -93,8 +93,8 @@ mod tests {
     use crate::raft::{Membership, StoredMembership, log_id};
     use crate::types::Member;
 
-    /// A node with an incomplete log would not be elected, leaving the shard without a leader for a
-    /// while.
+    /// A witness must transfer leadership only to a data node that has caught up. A node with an
+    /// incomplete log would not be elected, leaving the shard without a leader for a while.
     #[test]
     fn witness_transfers_leadership_to_a_caught_up_data_node() {
         let all = [1, 2, 3, 4, 5].map(|n| MemberId([n; 20]));

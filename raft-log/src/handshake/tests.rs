@@ -120,7 +120,8 @@ fn members_prove_that_they_know_the_secret() {
     }
 }
 
-/// Older versions reject unknown purposes in the same way, and callers rely on that to fall back.
+/// A handshake with an unknown purpose must be refused with `Refusal::Unknown`. Older versions do
+/// the same, and callers rely on that to fall back.
 #[test]
 fn unknown_purpose_is_rejected_as_unknown() {
     let (caller, receiver) = talk(Admission::Open, async |mut stream| {
@@ -193,7 +194,8 @@ fn joining_node_gets_the_secrets_with_the_right_password() {
     }
 }
 
-/// Hashes are stored in ACL files and shown by `ACL LIST`.
+/// A password's hash must not be enough to join a shard, because hashes are stored in ACL files and
+/// shown by `ACL LIST`.
 #[test]
 fn the_hash_of_a_password_is_not_enough_to_join() {
     let hash = password_hash(PASSWORD.as_bytes());
@@ -258,8 +260,8 @@ fn is_forged<T>(end: &Result<T, Failure>) -> bool {
     matches!(end, Err(Failure::Io(error)) if error.kind() == io::ErrorKind::InvalidData)
 }
 
-/// An attacker can become a relay through the cluster bus, which trusts any claim that a node has
-/// moved.
+/// A relay between two members must not be able to impersonate either of them. An attacker can
+/// become a relay through the cluster bus, which trusts any claim that a node has moved.
 #[test]
 fn relay_cannot_impersonate_either_side() {
     type Change = fn(&[u8]) -> Vec<u8>;
@@ -351,8 +353,8 @@ fn keys_are_rotated_only_if_the_caller_offers_it() {
     }
 }
 
-/// A relay can claim that the receiver is too old to encrypt, which makes the caller retry
-/// unencrypted.
+/// Two current versions must refuse an unencrypted connection, because a relay can make the caller
+/// retry unencrypted by claiming that the receiver is too old to encrypt.
 #[test]
 fn current_versions_cannot_be_downgraded() {
     run(async {

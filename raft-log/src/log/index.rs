@@ -150,7 +150,8 @@ mod tests {
         assert_eq!(index.first(), None);
     }
 
-    /// Retaining them lets a briefly absent member catch up without a snapshot.
+    /// The purge point must retain the last entries, so that a briefly absent member can catch up
+    /// without a snapshot.
     #[test]
     fn the_last_entries_are_kept() {
         let mut index = Index::default();

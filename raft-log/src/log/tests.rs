@@ -267,8 +267,8 @@ fn crash_at_any_point_recovers_a_past_state_with_all_acknowledged_writes() {
     }
 }
 
-/// Kills the process at every possible point. The next process recovers and appends, and then the
-/// power fails.
+/// Wherever the process is killed, the state that the next process recovers and appends to must
+/// survive a later power failure.
 #[test]
 fn recovered_state_survives_a_later_power_failure() {
     let script = script();
@@ -451,7 +451,7 @@ fn watermark_distinguishes_a_lost_tail_from_a_torn_one() {
     });
 }
 
-/// The payload of a torn entry may contain bytes that look like a later record.
+/// Recovery must ignore bytes in a torn entry's payload that look like a later record.
 #[test]
 fn record_forged_in_a_payload_is_ignored_by_recovery() {
     run(async {
@@ -535,7 +535,8 @@ fn salt_defeats_records_forged_with_a_plausible_offset() {
     }
 }
 
-/// A log starts with unsalted segments and continues with salted ones.
+/// A log that starts with unsalted segments and continues with salted ones must read back as one
+/// log.
 #[test]
 fn segments_with_and_without_salt_are_one_log() {
     run(async {
@@ -626,7 +627,8 @@ fn incomplete_or_foreign_log_fails_to_open() {
     });
 }
 
-/// Creating a new log in its place would lose acknowledged entries and let the node vote twice.
+/// A log without its identity file must fail to open and stay untouched. Creating a new log in its
+/// place would lose acknowledged entries and let the node vote twice.
 #[test]
 fn log_without_its_identity_file_is_left_untouched() {
     // Test with one segment and with several.
@@ -665,8 +667,8 @@ fn owner_is_read_from_the_identity_file() {
     });
 }
 
-/// An open log may be stuck on a hung disk. Once the disk recovered, it would write into the next
-/// log's directory.
+/// Removing a log must fail while the log is open. It may be stuck on a hung disk, and on recovery
+/// would write into the next log's directory.
 #[test]
 fn log_can_be_removed_only_after_it_is_closed() {
     run(async {

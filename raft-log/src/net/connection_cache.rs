@@ -128,7 +128,8 @@ mod tests {
 
     use super::*;
 
-    /// After an unanswered call, the member may have moved or the connection may be dead.
+    /// A vote request may reuse a connection only if its last call was answered. Otherwise the
+    /// member may have moved or the connection may be dead.
     #[tokio::test]
     async fn vote_reuses_a_connection_only_if_its_last_call_was_answered() {
         let (kept, member) = (Kept::default(), MemberId([1; 20]));
@@ -139,7 +140,8 @@ mod tests {
         assert!(kept.for_vote(&member).is_none(), "it has yet to answer");
     }
 
-    /// A new connection takes several round trips, and the leader may fail during that time.
+    /// Vote requests must keep using an old connection until its replacement is ready. A new
+    /// connection takes several round trips, and the leader may fail during that time.
     #[tokio::test]
     async fn votes_do_not_wait_until_an_old_connection_is_replaced() {
         let (kept, member) = (Kept::default(), MemberId([1; 20]));

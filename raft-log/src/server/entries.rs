@@ -254,8 +254,8 @@ fn matched(upto: Option<&LogId>) -> wire::Matched {
 mod tests {
     use super::*;
 
-    /// Many requests queue up during a disk stall, and the next sync then completes them all at
-    /// once.
+    /// Requests must be handled in arrival order, even when many queue up during a disk stall and
+    /// the next sync completes them all at once.
     #[tokio::test]
     async fn no_request_overtakes_another() {
         use tokio::sync::{mpsc, oneshot};

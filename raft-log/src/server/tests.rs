@@ -55,7 +55,8 @@ async fn start(config: GroupConfig, disk: MemDisk, server: &RaftServer) -> (Grou
     (started.expect("it starts"), core.expect("it takes part"))
 }
 
-/// Deleted files occupy disk space for as long as they are open.
+/// A stopped group must be dropped completely, because deleted files occupy disk space for as long
+/// as they are open.
 #[tokio::test]
 async fn stopped_group_is_dropped() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -78,8 +79,8 @@ async fn stopped_group_is_dropped() {
     server.stop().await;
 }
 
-/// The successor's vote request is delayed after a leadership transfer. By then another node may be
-/// leader, in the same term that the successor is standing for.
+/// A vote request that is delayed after a leadership transfer must not release the voter's promise
+/// to a later leader, even one in the same term that the successor is standing for.
 #[tokio::test]
 async fn late_transfer_does_not_release_a_promise_to_a_later_leader() {
     let shard = ShardId([1; 20]);
@@ -286,8 +287,9 @@ async fn messages_are_bound_to_their_shard_and_sender() {
     server.stop().await;
 }
 
-/// openraft writes no vote while it is storing a snapshot. After a crash, the voter would remember
-/// only the previous leader, and would vote for that leader's successor despite its newer promise.
+/// A voter must acknowledge a leader only after persisting its vote, which openraft does not write
+/// while storing a snapshot. Otherwise, after a crash, it would remember only the previous leader
+/// and vote for that leader's successor despite its newer promise.
 #[tokio::test]
 async fn voter_acknowledges_a_leader_only_after_persisting_its_vote() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -370,8 +372,9 @@ async fn voter_acknowledges_a_leader_only_after_persisting_its_vote() {
     server.stop().await;
 }
 
-/// The `App` resumes after a long pause while a vote write is pending. openraft's core receives a
-/// notification for each applied commit, but reads none until the vote is durable.
+/// A voter must grant its vote even if the `App` applies many commits while the vote is being
+/// written. openraft's core receives a notification for each applied commit, but reads none until
+/// the vote is durable.
 #[tokio::test]
 async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
     /// More than the default capacity of openraft's notification channel.
@@ -457,8 +460,8 @@ async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
     server.stop().await;
 }
 
-/// The successor sent a greeting before it learned of its promotion, and the greeting arrived
-/// during the leadership transfer.
+/// A witness must not treat a caught-up successor as lagging because of a greeting that was sent
+/// before the successor learned of its promotion and arrives during the leadership transfer.
 #[tokio::test]
 async fn witness_does_not_treat_a_caught_up_successor_as_lagging() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -505,7 +508,8 @@ async fn witness_does_not_treat_a_caught_up_successor_as_lagging() {
     server.stop().await;
 }
 
-/// A witness does not know the active format level, which the joining node might not support.
+/// A witness that leads must admit no node, because it does not know the active format level, which
+/// the joining node might not support.
 #[tokio::test]
 async fn leading_witness_admits_no_node() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -534,7 +538,8 @@ async fn leading_witness_admits_no_node() {
     server.stop().await;
 }
 
-/// Abandoned connections stay open unless the server closes them.
+/// The server must close old connections of a leader that keeps reconnecting, because abandoned
+/// connections would otherwise stay open.
 #[tokio::test]
 async fn reconnecting_leader_leaves_a_bounded_number_of_connections() {
     use tokio::io::AsyncReadExt;
@@ -564,7 +569,8 @@ async fn reconnecting_leader_leaves_a_bounded_number_of_connections() {
     server.stop().await;
 }
 
-/// A member stops at the first entry that it cannot read.
+/// The log's format level must be one that all members support, because a member stops at the first
+/// entry that it cannot read.
 #[tokio::test]
 async fn format_level_is_supported_by_all_members() {
     let server = RaftServer::new(Arc::new(Nowhere));

@@ -192,7 +192,8 @@ fn target_aborts_incomplete_jobs_and_resolves_the_rest() {
     }
 }
 
-/// Covers the source's side of a legacy migration.
+/// However a legacy migration ends, the source must reply to the hand-off request exactly once and
+/// resume writes.
 #[test]
 fn grant_replies_and_resumes_writes_however_it_ends() {
     let slots = SlotRanges::single(7);

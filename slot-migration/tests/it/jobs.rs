@@ -25,8 +25,8 @@ fn pause_after_s(lag: u64) -> Option<u64> {
     None
 }
 
-/// The pause threshold must grow, or the migration would never finish. A greater lag delays the
-/// pause for longer.
+/// Under steady writes, the source's pause threshold must grow, or the migration would never
+/// finish. A greater lag delays the pause for longer.
 #[test]
 fn steady_writes_delay_but_do_not_prevent_the_pause() {
     let limits = Limits::default();
@@ -38,7 +38,7 @@ fn steady_writes_delay_but_do_not_prevent_the_pause() {
     assert_eq!(pause_after_s(limits.pause_lag_bytes_max + 5000), None);
 }
 
-/// The source aborts the job and resumes writes.
+/// The source must abort the job and resume writes if the target stays silent.
 #[test]
 fn source_times_out_on_silent_target() {
     use SourceState::*;
@@ -86,7 +86,8 @@ fn source_times_out_on_silent_target() {
     }
 }
 
-/// The target aborts on its own until it has all data. After that, the source may have handed off.
+/// If the source stays silent, the target must abort on its own only while it lacks data. Once it
+/// has all data it must ask for the outcome, because the source may have handed off.
 #[test]
 fn target_aborts_or_resolves_on_silent_source() {
     use TargetState::*;
@@ -125,8 +126,8 @@ fn target_aborts_or_resolves_on_silent_source() {
     }
 }
 
-/// The source shard may be leaderless for a long time. The target keeps querying, with exponential
-/// backoff.
+/// A target in doubt must keep asking for the outcome, with exponential backoff, because the source
+/// shard may be leaderless for a long time.
 #[test]
 fn a_target_in_doubt_asks_until_it_has_an_answer() {
     let limits = Limits::default();
@@ -165,7 +166,8 @@ fn a_snapshot_waits_for_a_slow_link() {
     assert!(it.wants_snapshot_step());
 }
 
-/// A key is sent whole, and may be larger than the backlog limit.
+/// The backlog limit must abort a job for accumulated writes but not for one large key, because a
+/// key is sent whole and may exceed the limit.
 #[test]
 fn backlog_limit_applies_to_writes_but_not_to_a_large_key() {
     let max = Limits::default().backlog_bytes_max;

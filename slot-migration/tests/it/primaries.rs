@@ -93,7 +93,8 @@ fn establish(it: &mut Migrations, job: JobId, at_slot: u16) -> Result<(), String
     it.establish(job, slots, SOURCE, NODES[0], epochs(at_slot), at(0))
 }
 
-/// A premature answer could make the target drop the only copy of the keys, or leave two copies.
+/// The source must answer an outcome query only after the decision is applied. A premature answer
+/// could make the target drop the only copy of the keys, or leave two copies.
 #[test]
 fn outcome_is_answered_only_after_the_decision() {
     for decision in [
@@ -124,7 +125,8 @@ fn outcome_is_answered_only_after_the_decision() {
     }
 }
 
-/// The source forgets the handoff on confirmation, and would answer a later query with "aborted".
+/// The target must confirm a handoff only after the adoption is applied. The source forgets the
+/// handoff on confirmation, and would answer a later query with "aborted".
 #[test]
 fn adoption_is_confirmed_only_after_it_is_applied() {
     let staged = SlotRecord::Staged {
@@ -189,8 +191,8 @@ fn legacy_handoff_follows_the_log() {
     );
 }
 
-/// A tool may die between the export and the handoff request. The export would otherwise block the
-/// slot forever.
+/// A legacy export must time out if no handoff is requested. Otherwise a tool that dies between the
+/// two requests would block the slot forever.
 #[test]
 fn unrequested_legacy_handoff_times_out() {
     let mut it = primary(true, &[assign(7)]);
@@ -364,8 +366,8 @@ fn pending_requests_fail_on_leadership_loss() {
     it.on_record(&SlotRecord::Unassign { slots: slot(7) }, at(0));
 }
 
-/// No other node finishes a previous primary's jobs, so their slots would stay hidden or blocked
-/// forever.
+/// A new primary must resume its predecessor's unfinished jobs. No other node finishes them, so
+/// their slots would stay hidden or blocked forever.
 #[test]
 fn new_primary_resumes_unfinished_jobs() {
     let staged = |job| SlotRecord::Staged { job, position: 5 };
@@ -466,7 +468,8 @@ fn rejected_stage_fails_the_establish() {
     assert!(!it.is_importing());
 }
 
-/// Until the claim ends, the slot cannot be imported in any other way.
+/// A claim must end when either shard refuses it, because until then the slot cannot be imported in
+/// any other way.
 #[test]
 fn a_claim_ends_when_either_shard_refuses_it() {
     let is_over = |it: &mut Migrations| {
@@ -496,7 +499,8 @@ fn a_claim_ends_when_either_shard_refuses_it() {
     assert!(is_over(&mut it));
 }
 
-/// A `PutAside` for slots that are being exported would be rejected repeatedly.
+/// `give_up` must abort a running export first, because a `PutAside` for slots that are being
+/// exported would be rejected repeatedly.
 #[test]
 fn give_up_aborts_the_export_first() {
     let mut shard = ShardSlots::new(SOURCE);
@@ -526,7 +530,8 @@ fn give_up_aborts_the_export_first() {
     assert_eq!(records, [SlotRecord::Abort { job: JOB }, aside]);
 }
 
-/// Another formerly standalone node may have an equal claim to the same slots.
+/// `unsettled` must exclude slots that are being exported. Another formerly standalone node may
+/// have an equal claim to the same slots.
 #[test]
 fn unsettled_excludes_exported_slots() {
     let mut shard = ShardSlots::new(SOURCE);

@@ -457,8 +457,8 @@ fn epochs_move_with_their_slots() {
     assert_eq!(shard.epoch(60), SlotEpoch::taken(9, ME));
 }
 
-/// The handoff is kept in case the target returns and queries it, unless the slots came back
-/// through the target.
+/// The source must remember a handoff in case the target returns and queries it, unless the slots
+/// came back through the target.
 #[test]
 fn a_hand_off_is_forgotten_when_its_slots_are_back_from_the_target() {
     let outcome = |slots: &mut ShardSlots, record: &SlotRecord| {
@@ -504,7 +504,8 @@ fn hidden_and_foreign_slots_are_reported() {
     assert!(shard.has_settled(NEW));
 }
 
-/// An earlier release can read only snapshots in the old format.
+/// A snapshot must use the new format only when its state requires it, because an earlier release
+/// can read only the old format.
 #[test]
 fn snapshot_uses_new_format_only_when_needed() {
     let none = SlotEpochs::default;

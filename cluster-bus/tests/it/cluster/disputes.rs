@@ -6,7 +6,8 @@ use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{BusConfig, CommittedShard, DebugFault, Failover};
 use holdfast_ids::{ALONE, SETTLED, ShardRole, SlotEpoch, SlotSet};
 
-/// A shard is lost, the operator forgets it and reassigns its slots, and then it returns.
+/// A lost shard that returns must yield its slots if the operator has forgotten it and reassigned
+/// them.
 #[test]
 fn returning_shard_yields_to_new_owner() {
     let mut world = three_shards();
@@ -59,7 +60,8 @@ fn returning_shard_yields_to_new_owner() {
     world.agreed(50, 1);
 }
 
-/// The returning shard holds the only copies of the keys in its remaining slots.
+/// A returning shard must yield only the slots that were reassigned, because it holds the only
+/// copies of the keys in the others.
 #[test]
 fn returning_shard_yields_only_reassigned_slots() {
     let mut world = three_shards();
@@ -115,8 +117,8 @@ fn shard_without_slots() -> World {
     world
 }
 
-/// The node is elected while replies to its earlier pings are in flight. Those replies say nothing
-/// about its slots.
+/// A returning node that is elected while its earlier pings are in flight must not serve based on
+/// their replies, which say nothing about its slots.
 #[test]
 fn returning_shard_ignores_replies_to_earlier_pings() {
     let mut world = shard_without_slots();
@@ -135,8 +137,8 @@ fn returning_shard_ignores_replies_to_earlier_pings() {
     assert!(back.is_introduced() && back.myself().slots.is_empty());
 }
 
-/// The new owner is down. The returning shard must not serve until other nodes have reported the
-/// reassignment.
+/// If the new owner of its slots is down, a returning shard must learn of the reassignment from
+/// other nodes, and must not serve until then.
 #[test]
 fn returning_shard_learns_new_owner_from_other_nodes() {
     let mut world = shard_without_slots();
@@ -215,7 +217,8 @@ fn returning_shard_yields_to_plain_node() {
     comes_back_without_slots(world);
 }
 
-/// The new owner does not know the shard, which was forgotten before it joined.
+/// A returning shard must yield its slots even to an owner that does not know it, because it was
+/// forgotten before that owner joined.
 #[test]
 fn returning_shard_yields_to_node_that_joined_later() {
     let mut world = one_durable_shard(2);
@@ -229,8 +232,8 @@ fn returning_shard_yields_to_node_that_joined_later() {
     comes_back_without_slots(world);
 }
 
-/// A node was partitioned together with the lost shard. It remembers an epoch of that shard above
-/// the one under which the slots were taken, and reports it to the new owner.
+/// The new owner of a lost shard's slots must keep them when a node that was partitioned with that
+/// shard reports a greater epoch for it.
 #[test]
 fn stale_gossip_does_not_return_slots_to_lost_shard() {
     for starts_again in [false, true] {
@@ -276,7 +279,8 @@ fn take_over(world: &mut World) {
     world.buses[2].fail_over(Failover::Takeover, now).unwrap();
 }
 
-/// No node has forgotten the shard, so its claim is processed as soon as it returns.
+/// A returning shard must yield to the replica that took over, even though no node has forgotten
+/// the shard and its claim is processed at once.
 #[test]
 fn returning_shard_yields_to_replica_after_takeover() {
     for starts_again in [false, true] {
@@ -294,8 +298,9 @@ fn returning_shard_yields_to_replica_after_takeover() {
     }
 }
 
-/// A node was partitioned together with the shard and remembers a greater epoch of it. The
-/// restarted replica no longer knows that the shard has a log, and must not follow the dead node.
+/// A promoted replica must not follow its lost shard when a node that was partitioned with the
+/// shard reports a greater epoch for it. This holds even after a restart, when the replica no
+/// longer knows that the shard has a log.
 #[test]
 fn promoted_replica_does_not_follow_lost_shard() {
     let mut world = followed_shard();
@@ -313,8 +318,8 @@ fn promoted_replica_does_not_follow_lost_shard() {
     comes_back_without_slots(world);
 }
 
-/// The shard releases its slots for the replica and immediately loses its leader. The next leader
-/// never owned the slots.
+/// A replica must be able to take the slots that a shard released for it, even if the shard's next
+/// leader never owned them.
 #[test]
 fn replica_takes_slots_released_by_previous_leader() {
     let mut world = World::new(3, |n| BusConfig {
@@ -340,8 +345,8 @@ fn replica_takes_slots_released_by_previous_leader() {
     assert_eq!(world.buses[2].myself().slots, SlotSet::full());
 }
 
-/// A shard has released its slots to its plain replica. A partitioned member still considers itself
-/// the leader, and would take all slots back if it raised its epoch.
+/// A partitioned member that still considers itself the leader must not raise its epoch. Otherwise
+/// it would take back the slots that its shard has released to a plain replica.
 #[test]
 fn leader_without_quorum_does_not_raise_its_epoch() {
     let mut world = World::new(3, |n| BusConfig {
@@ -374,8 +379,8 @@ fn leader_without_quorum_does_not_raise_its_epoch() {
     assert_eq!(world.sources[2], None);
 }
 
-/// All nodes restart, the shard first. It does not advertise its log to nodes that have not
-/// contacted it yet.
+/// A shard must yield to the replica that took over even if all nodes restart, the shard first. The
+/// shard does not advertise its log to nodes that have not contacted it yet.
 #[test]
 fn shard_that_restarts_first_still_yields() {
     let mut world = followed_shard();
@@ -395,8 +400,8 @@ fn shard_that_restarts_first_still_yields() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// The shard has not released its slots yet. The replica has had no recent message from it, because
-/// only other nodes have pinged it.
+/// A replica's takeover must not win against a reachable shard that has not released its slots,
+/// even if only other nodes have heard from the shard recently.
 #[test]
 fn takeover_does_not_override_reachable_shard() {
     let mut world = followed_shard();
@@ -407,8 +412,8 @@ fn takeover_does_not_override_reachable_shard() {
     assert!(world.buses[0].claims_over_ours().is_empty());
 }
 
-/// A shard takes back slots that it handed off to a shard that was then lost. If the lost shard
-/// returns, its claim must lose.
+/// A shard that takes back slots it handed off must use a greater epoch, so that the other shard's
+/// claim loses if that shard was lost and returns.
 #[test]
 fn retaken_slots_get_a_greater_epoch() {
     let mut world = three_shards();
@@ -451,8 +456,9 @@ fn slots_handed_off_between_terms_get_a_greater_epoch_when_retaken() {
     assert!(bus.draw_slot_epoch() > given);
 }
 
-/// The node's old shard has released the slots, but a node that was down does not know yet. If both
-/// shards claimed them under the same epoch, the new one might have to quarantine the keys.
+/// A node that moves to another shard must claim its old shard's released slots under a greater
+/// epoch. With equal epochs, a node that was down and missed the release could make the new shard
+/// quarantine the keys.
 #[test]
 fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
     let mut world = three_shards();
@@ -469,7 +475,8 @@ fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
     assert!(bus.draw_slot_epoch() > given);
 }
 
-/// A shard that has released slots has no claim to them, even if other nodes remember one.
+/// Claims to slots that a shard has released must not be gossiped, even if other nodes remember
+/// them.
 #[test]
 fn released_claims_are_not_gossiped() {
     give_slots_up(false);
@@ -517,9 +524,8 @@ fn give_slots_up(is_lost: bool) {
     world.agreed(50, 3);
 }
 
-/// Slots left the shard and came back, and the shard was then rebuilt from a log that lacks both
-/// moves. The stale epochs would force the next owner to quarantine the keys, leaving them
-/// unserved.
+/// Nodes must discard the slot epochs of moves that a shard lost when it was rebuilt from an older
+/// log. Stale epochs would force the next owner to quarantine the keys, leaving them unserved.
 #[test]
 fn epochs_lost_in_a_rebuild_do_not_outrank_the_next_owner() {
     let mut world = three_shards();
@@ -567,8 +573,8 @@ fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
     world.buses[n].set_self(following, now);
 }
 
-/// The lost nodes of a shard return after it was rebuilt, and the operator rebuilds it again from
-/// one of them.
+/// If a shard is rebuilt a second time, from a lost node that returned, the later rebuild must
+/// yield to the earlier one without ever serving.
 #[test]
 fn later_of_two_rebuilt_shards_yields() {
     let before = 7;
@@ -606,7 +612,8 @@ fn one_of_two_rebuilt_shards_yields_when_partition_heals() {
     }
 }
 
-/// A node rebuilt from an old log does not know the shard's current leader.
+/// Followers must advertise the lineage that their shard serves, because a node rebuilt from an old
+/// log does not know the current leader.
 #[test]
 fn followers_advertise_served_lineage_to_rebuilt_node() {
     let before = 7;
@@ -623,7 +630,8 @@ fn followers_advertise_served_lineage_to_rebuilt_node() {
     assert!(!world.buses[2].is_introduced(), "it has never served");
 }
 
-/// The shard has been served continuously, although not by this node.
+/// A newly elected leader must not yield to a later rebuild of its shard, because the shard has
+/// been served continuously, although by another node.
 #[test]
 fn new_leader_does_not_yield_to_later_rebuild() {
     let before = 7;
@@ -645,7 +653,8 @@ fn new_leader_does_not_yield_to_later_rebuild() {
     assert_eq!(world.buses[2].rival(), Some(name(1)));
 }
 
-/// The lost nodes learn from the shard's log that they were abandoned.
+/// A rebuilt shard must not yield to its lost nodes when they return. They learn from the shard's
+/// log that they were abandoned.
 #[test]
 fn rebuilt_shard_does_not_yield_to_its_lost_nodes() {
     let mut world = World::new(2, quorum);
@@ -658,8 +667,8 @@ fn rebuilt_shard_does_not_yield_to_its_lost_nodes() {
     assert!(world.buses[1].is_introduced());
 }
 
-/// The lost nodes are a majority of their old configuration, and no member that could notify them
-/// through the log remains.
+/// Lost nodes must learn over the bus that their shard was rebuilt. They are a majority of their
+/// old configuration, and no member remains that could notify them through the log.
 #[test]
 fn lost_nodes_learn_that_their_shard_was_rebuilt() {
     let mut world = World::new(3, quorum);
@@ -674,7 +683,8 @@ fn lost_nodes_learn_that_their_shard_was_rebuilt() {
     assert_eq!(outlived, [true, false, false]);
 }
 
-/// The leader joined after the rebuild and learns the ended lineage late.
+/// A leader that joined after a rebuild must not yield to the lost nodes, even before it learns
+/// that their lineage has ended.
 #[test]
 fn leader_unaware_of_rebuild_does_not_yield_to_lost_nodes() {
     let mut world = World::new(2, quorum);
@@ -690,8 +700,8 @@ fn leader_unaware_of_rebuild_does_not_yield_to_lost_nodes() {
     assert_eq!(outlived, [false, true]);
 }
 
-/// The bus is unauthenticated: an unknown peer can get a leader to connect to it and then
-/// impersonate a member of its shard.
+/// A leader must yield only to a lineage that the peer proves. The bus is unauthenticated, so an
+/// unknown peer can get the leader to connect to it and then impersonate a member of its shard.
 #[test]
 fn leader_does_not_yield_to_unproven_lineage() {
     for lines in [vec![7], vec![7, 9]] {
@@ -715,8 +725,8 @@ fn leader_does_not_yield_to_unproven_lineage() {
     }
 }
 
-/// In a new cluster one node keeps config epoch 0. It must not count as fresh when it is the only
-/// node left.
+/// The last remaining node must take slots under a new epoch even if its config epoch is 0. One
+/// node of every new cluster keeps that epoch, so it does not mean that the node is fresh.
 #[test]
 fn last_remaining_node_takes_slots_under_a_new_epoch() {
     let mut world = three_shards();
@@ -731,8 +741,8 @@ fn last_remaining_node_takes_slots_under_a_new_epoch() {
     assert!(world.buses[last].next_slot_epoch() > SETTLED);
 }
 
-/// Slots given to a node that has left its cluster are undisputed. They must not override existing
-/// claims when the node joins another cluster.
+/// A node that was reset must take slots under the lowest epoch while it is alone, so that they do
+/// not override existing claims when it joins another cluster.
 #[test]
 fn reset_node_starts_with_the_lowest_epoch() {
     let mut world = three_shards();
@@ -747,8 +757,8 @@ fn reset_node_starts_with_the_lowest_epoch() {
     assert!(world.buses[2].next_slot_epoch() > SETTLED);
 }
 
-/// The node discovered other nodes through an aborted handshake. Those nodes do not know which
-/// slots it has.
+/// A node's slots must not settle while it knows other nodes only through an aborted handshake,
+/// because those nodes do not know which slots it has.
 #[test]
 fn slots_settle_only_after_direct_contact() {
     let mut world = three_shards();
@@ -798,8 +808,8 @@ fn reachable_forgotten_shard_keeps_its_slots() {
     assert_eq!(world.buses[1].served_elsewhere(&theirs, now), None);
 }
 
-/// The forgotten node repeats its claims once it reconnects, but an operator could reassign its
-/// slots before then.
+/// A reachable shard's slots must not count as free right after its node is forgotten. The node
+/// repeats its claims once it reconnects, but an operator could reassign the slots before then.
 #[test]
 fn reachable_shard_keeps_its_slots_right_after_forget() {
     let mut world = three_shards();
@@ -816,8 +826,8 @@ fn reachable_shard_keeps_its_slots_right_after_forget() {
     assert_eq!(serves(300), None, "its node has died");
 }
 
-/// The leader dies and is forgotten before a successor is elected. The successor has the keys, and
-/// would have to quarantine them if the slots were reassigned.
+/// A shard's slots must not count as free if only its dead leader is forgotten. The successor has
+/// the keys, and would have to quarantine them if the slots were reassigned.
 #[test]
 fn leaderless_shard_keeps_its_slots_until_all_nodes_are_forgotten() {
     let mut world = World::new(3, quorum);
@@ -855,7 +865,8 @@ fn reachable_shard_keeps_its_slots_when_forgotten_by_gossip() {
     assert_eq!(bus.served_elsewhere(&slots, now), Some((5, name(0))));
 }
 
-/// The forgotten shard is reachable but has not taken the slots over yet.
+/// Slots that were handed off to a forgotten but reachable shard must not count as free, even
+/// before that shard has taken them over.
 #[test]
 fn slots_that_were_handed_to_a_forgotten_shard_are_not_free() {
     let mut world = three_shards();
@@ -890,9 +901,9 @@ fn three_shards_and_a_newcomer() -> World {
     world
 }
 
-/// Without the wait, the new node would take slots under a newer epoch than their owners'. Right
-/// after `MEET` it would instead use the lowest epoch, and lose them to a lost shard's remembered
-/// claims.
+/// A new node must wait until it knows all slot owners before it takes slots. Otherwise it would
+/// outbid the owners or, right after `MEET`, use the lowest epoch and lose the slots to a lost
+/// shard's remembered claims.
 #[test]
 fn new_node_knows_all_slot_owners_once_it_stops_waiting() {
     let mut world = three_shards_and_a_newcomer();
@@ -911,7 +922,8 @@ fn new_node_knows_all_slot_owners_once_it_stops_waiting() {
     assert_eq!(owners, [0, 1, 2].map(Some));
 }
 
-/// After the handshake times out, the node is alone and may be given slots.
+/// A new node must stop waiting once its handshake times out, because it is then alone and may be
+/// given slots.
 #[test]
 fn new_node_stops_waiting_after_handshake_timeout() {
     let mut world = three_shards_and_a_newcomer();
@@ -922,7 +934,8 @@ fn new_node_stops_waiting_after_handshake_timeout() {
     assert_eq!(world.buses[3].awaited(world.now), None);
 }
 
-/// Gossip reports that the down node exists, but not which slots it owns.
+/// A new node must wait for a shard that is down until that shard is forgotten, because gossip does
+/// not say which slots the shard owns.
 #[test]
 fn new_node_waits_for_down_shard_until_it_is_forgotten() {
     let mut world = three_shards_and_a_newcomer();
@@ -937,8 +950,8 @@ fn new_node_waits_for_down_shard_until_it_is_forgotten() {
     assert_eq!(bus.awaited(now), None);
 }
 
-/// The new node has joined a healthy shard and leads it. It cannot learn who owns the down shard's
-/// slots.
+/// A new node that leads a healthy shard must serve, even though it cannot learn who owns the slots
+/// of a shard that is down.
 #[test]
 fn a_newcomer_serves_although_another_shard_is_down() {
     let mut world = three_shards_and_a_newcomer();
@@ -953,7 +966,8 @@ fn a_newcomer_serves_although_another_shard_is_down() {
     assert!(world.buses[3].serves() && !world.buses[3].is_ok());
 }
 
-/// A shard's nodes, or only its leader, are forgotten while it is rebuilt from the remaining node.
+/// Other shards must keep serving while a shard's slots have no owner, as when its nodes or its
+/// leader are forgotten during a rebuild.
 #[test]
 fn others_serve_while_a_shards_slots_have_no_owner() {
     let mut world = three_shards_and_a_newcomer();
@@ -966,8 +980,8 @@ fn others_serve_while_a_shards_slots_have_no_owner() {
     assert!(world.buses[0].serves() && !world.buses[0].is_ok());
 }
 
-/// A node is not pinged while gossip reports recent pongs from it, so it may be silent for several
-/// node timeouts.
+/// A healthy shard's slots must not count as free just because the shard is silent. A node is not
+/// pinged while gossip reports recent pongs from it, so it may be silent for several node timeouts.
 #[test]
 fn healthy_but_silent_shard_keeps_its_slots() {
     let mut world = three_shards();
@@ -984,7 +998,8 @@ fn healthy_but_silent_shard_keeps_its_slots() {
     }
 }
 
-/// A deposed leader may advertise slots that its shard has handed off.
+/// `claims_of_leaders` must exclude leaders without a quorum, because a deposed leader may
+/// advertise slots that its shard has handed off.
 #[test]
 fn claims_of_leaders_excludes_leaders_without_quorum() {
     let mut world = three_shards();

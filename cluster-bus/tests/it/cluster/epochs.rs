@@ -5,7 +5,8 @@ use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::BusConfig;
 use holdfast_ids::SlotSet;
 
-/// An assignment under a lower epoch would lose to any claim that another node remembers.
+/// A node must take slots under an epoch above all that it knows. An assignment under a lower epoch
+/// would lose to any claim that another node remembers.
 #[test]
 fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
     // An epoch in the shard's own log, which may be newer than `nodes.conf`.
@@ -33,8 +34,8 @@ fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
     assert!(world.buses[1].next_slot_epoch() > 50);
 }
 
-/// Tools take a lost shard's slots one at a time, all under one epoch. Reuse must stop once another
-/// node reaches that epoch, because its claim could win the tie.
+/// A node reuses one epoch while tools assign it a lost shard's slots one at a time. It must stop
+/// once another node reaches that epoch, because that node's claim could win the tie.
 #[test]
 fn slot_epoch_is_not_reused_once_others_reach_it() {
     for by_log in [true, false] {
@@ -54,8 +55,8 @@ fn slot_epoch_is_not_reused_once_others_reach_it() {
     }
 }
 
-/// A node is asked to add slots before it has contacted the others, and one of the slots turns out
-/// to have an owner. A new claim to that slot would make the owner's shard give it up.
+/// A node that is asked to add slots before it has contacted the others must not reclaim one that
+/// turns out to have an owner. A new claim would make the owner's shard give the slot up.
 #[test]
 fn slots_lost_in_the_meantime_are_not_reclaimed() {
     let mut world = World::new(3, |n| BusConfig {
@@ -87,8 +88,9 @@ fn slots_lost_in_the_meantime_are_not_reclaimed() {
     assert!(world.buses[2].node(&name(1)).is_some());
 }
 
-/// The new leader has not contacted the other nodes yet and takes the same epoch as its lost
-/// predecessor. Clients must not be redirected to the predecessor forever.
+/// All nodes must recognize a leader that is elected before it has contacted them and takes the
+/// same epoch as its lost predecessor. Otherwise clients would be redirected to the predecessor
+/// forever.
 #[test]
 fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
     let mut world = World::new(5, quorum);
@@ -122,8 +124,8 @@ fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
     );
 }
 
-/// Clients are never sent to such a node, and in a new cluster these epochs keep changing for
-/// minutes.
+/// An epoch change of a node without slots must not change the cluster view. Clients are never sent
+/// to such a node, and in a new cluster these epochs keep changing for minutes.
 #[test]
 fn epoch_of_slotless_node_does_not_change_the_view() {
     let mut world = World::new(3, config);

@@ -35,7 +35,8 @@ fn a_new_leader_is_followed_at_once() {
     );
 }
 
-/// From then on, any node directs clients that read from replicas to this replica.
+/// A replica must broadcast as soon as it has data, so that every node can direct clients that read
+/// from replicas to it.
 #[test]
 fn replica_broadcasts_when_it_has_data() {
     let mut world = two_quorum_shards();
@@ -58,7 +59,8 @@ fn a_replica_asks_its_leader_for_the_leadership() {
     assert_eq!(world.failovers, [(0, name(1))]);
 }
 
-/// The log names the new leader before the bus does, so the old leader first announces its new role
+/// All nodes must see the old leader as a replica as soon as the new leader announces itself. The
+/// log names the new leader before the bus does, so the old leader first announces its new role
 /// under a stale epoch.
 #[test]
 fn old_leader_is_seen_as_replica_once_new_leader_announces() {
@@ -74,8 +76,8 @@ fn old_leader_is_seen_as_replica_once_new_leader_announces() {
     }
 }
 
-/// Syncing `nodes.conf` takes many milliseconds, during which clients would be sent to the old
-/// leader.
+/// A durable shard's leader change must take effect before `nodes.conf` is saved. Syncing
+/// `nodes.conf` takes many milliseconds, during which clients would be sent to the old leader.
 #[test]
 fn durable_leader_change_does_not_wait_for_disk() {
     let mut world = two_quorum_shards();
@@ -93,8 +95,8 @@ fn durable_leader_change_does_not_wait_for_disk() {
     assert!((0..4).all(|n| saves(&world, n)));
 }
 
-/// An old leader waits for this before it shuts down. All other nodes get the announcement at the
-/// same time.
+/// An old leader must detect that the new leader has announced itself, because it waits for that
+/// before shutting down. All other nodes get the announcement at the same time.
 #[test]
 fn old_leader_knows_when_new_leader_has_announced() {
     let mut world = two_quorum_shards();
@@ -105,7 +107,8 @@ fn old_leader_knows_when_new_leader_has_announced() {
     assert!(world.buses[0].has_heard_leader());
 }
 
-/// The executor, which reports the log's slots, may be busy for a long time.
+/// An old leader must follow the new one without waiting for the log's slots, because the executor
+/// that reports them may be busy for a long time.
 #[test]
 fn old_leader_follows_new_one_before_log_state_arrives() {
     let mut world = two_quorum_shards();
@@ -116,8 +119,8 @@ fn old_leader_follows_new_one_before_log_state_arrives() {
     assert_eq!(world.buses[0].myself().primary, Some(name(1)));
 }
 
-/// Members know the leader from the log. A new member or a former leader advertises its role on the
-/// bus only later.
+/// A leader must list its shard's members as replicas based on the log, because a new member or a
+/// former leader advertises its role on the bus only later.
 #[test]
 fn member_is_listed_as_replica_before_it_announces() {
     let mut world = two_quorum_shards();
@@ -136,7 +139,8 @@ fn member_is_listed_as_replica_before_it_announces() {
     assert!(old.replica && old.primary == Some(name(1)));
 }
 
-/// The new leader does not know yet that the old one follows it; the request's header says so.
+/// A new leader must accept an immediate failover request from the old leader. Only the request's
+/// header tells it that the old leader now follows it.
 #[test]
 fn an_old_leader_may_ask_for_the_leadership_at_once() {
     let mut world = two_quorum_shards();
@@ -174,7 +178,8 @@ fn a_new_leader_wins_even_if_the_old_one_had_a_greater_epoch() {
     world.agreed(0, 1);
 }
 
-/// Node 0 leads a durable shard that is about to replace a primary without a log.
+/// A durable shard that is about to replace a primary without a log must detect when it may have
+/// missed an election.
 #[test]
 fn shard_detects_when_it_may_have_missed_an_election() {
     let mut world = World::new(4, |n| BusConfig {
@@ -294,8 +299,8 @@ fn partitioned_with_leaders(node: usize) -> World {
     world
 }
 
-/// The primary is healthy and reaches the new leaders. Electing its replica would lose acknowledged
-/// writes when the partition heals.
+/// Leaders without a quorum must not vote for the replica of a healthy primary that reaches their
+/// successors. Electing the replica would lose acknowledged writes when the partition heals.
 #[test]
 fn leaders_without_quorum_do_not_vote() {
     let world = partitioned_with_leaders(5);
@@ -303,7 +308,8 @@ fn leaders_without_quorum_do_not_vote() {
     assert!(world.buses[4].serves());
 }
 
-/// The new leaders have elected the primary's replica.
+/// A primary that reaches only leaders without a quorum must stop serving, because their successors
+/// can elect its replica.
 #[test]
 fn primary_reaching_only_leaders_without_quorum_stops_serving() {
     let world = partitioned_with_leaders(4);
@@ -329,7 +335,8 @@ fn a_witness_is_a_node_without_slots() {
     assert!(world.buses[0].is_ok());
 }
 
-/// Tools send write commands to every master, and a witness rejects them.
+/// A witness must never be listed as a master, because tools send write commands to every master
+/// and a witness rejects them.
 #[test]
 fn a_witness_is_never_listed_as_a_master() {
     let mut world = World::new(3, |n| BusConfig {
@@ -362,7 +369,8 @@ fn a_witness_is_never_listed_as_a_master() {
     }
 }
 
-/// The dead node has sent nothing since the queried node restarted.
+/// A dead node without slots must be listed as failed, even if it has sent nothing since the
+/// queried node restarted.
 #[test]
 fn a_dead_node_without_slots_is_listed_as_failed() {
     let mut world = World::new(4, config);
@@ -384,8 +392,8 @@ fn a_dead_node_without_slots_is_listed_as_failed() {
     assert!(!world.buses[0].node(&name(3)).unwrap().undeclared);
 }
 
-/// The node restarts in between. Some clients refuse to connect to a node that reports
-/// `cluster_state:fail`.
+/// A removed node must be healthy once it rejoins its shard, even if it restarts in between. Some
+/// clients refuse to connect to a node that reports `cluster_state:fail`.
 #[test]
 fn removed_node_is_healthy_after_rejoining() {
     let mut world = two_quorum_shards();
@@ -403,7 +411,8 @@ fn removed_node_is_healthy_after_rejoining() {
     assert!(!world.buses[1].myself().failed && world.buses[1].is_ok());
 }
 
-/// A removed leader's slots are as stale as its data. Claiming them would draw clients to it.
+/// A removed leader must claim no slots. Its slots are as stale as its data, and claiming them
+/// would draw clients to it.
 #[test]
 fn a_leader_that_was_removed_claims_no_slots() {
     let mut world = two_quorum_shards();
@@ -414,7 +423,8 @@ fn a_leader_that_was_removed_claims_no_slots() {
     world.agreed(0, 1);
 }
 
-/// No primary remains that could mark the dead one as failed.
+/// A single-shard cluster must report `cluster_state:fail` when its primary dies, although no
+/// primary remains that could mark the dead one as failed.
 #[test]
 fn the_only_shard_is_down_without_its_primary() {
     let mut world = World::new(3, |n| BusConfig {
@@ -473,7 +483,8 @@ fn temporary_witness_leader_gets_no_replicas() {
     assert_eq!((seen.replica, seen.shard), (false, shard(0)));
 }
 
-/// A node that restarts alone, or together with the whole cluster, serves immediately.
+/// A new leader must not wait long for unreachable nodes, so that a node that restarts alone or
+/// with the whole cluster serves immediately.
 #[test]
 fn new_leader_does_not_wait_for_unreachable_nodes() {
     let mut world = three_shards();
@@ -523,8 +534,8 @@ fn three_quorum_shards() -> World {
     world
 }
 
-/// The node was removed from its shard and has rejoined it, but the other nodes have it blacklisted
-/// and ignore gossip about it.
+/// A node that was removed from its shard and has rejoined must be readmitted once it leads the
+/// shard, although other nodes have blacklisted it and ignore gossip about it.
 #[test]
 fn forgotten_node_is_readmitted_when_it_leads_its_shard() {
     let mut world = three_quorum_shards();
@@ -554,8 +565,8 @@ fn is_covered(bus: &Bus) -> bool {
     bus.down_reason() != Some(DownReason::NotCovered)
 }
 
-/// The forgotten node is still a member of its shard. The old leader stays up, so no node ever sees
-/// the shard without a leader.
+/// A shard's slots must stay covered when leadership moves to a member that other nodes have
+/// forgotten. The old leader stays up, so no node ever sees the shard without a leader.
 #[test]
 fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
     let mut world = three_quorum_shards();
@@ -578,8 +589,9 @@ fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
     world.agreed(0, 1);
 }
 
-/// The new leader came from another shard, which one node does not know yet. The old leader either
-/// stays up or restarts; after a restart, its first message omits its shard ID.
+/// A shard's slots must stay covered on a node that does not know yet that the new leader came from
+/// another shard. This holds even if the old leader restarts, after which its first message omits
+/// its shard ID.
 #[test]
 fn shard_stays_covered_while_new_leader_has_stale_shard_id() {
     for starts_again in [false, true] {
@@ -654,8 +666,8 @@ fn end_pings(world: &mut World) {
     world.run(300);
 }
 
-/// A primary without a log may keep accepting writes until it learns that other nodes can elect its
-/// replica.
+/// A leader must broadcast when it loses or regains its quorum. A primary without a log may keep
+/// accepting writes until it learns that other nodes can elect its replica.
 #[test]
 fn leader_broadcasts_loss_of_quorum() {
     let mut world = three_quorum_shards();
@@ -669,8 +681,8 @@ fn leader_broadcasts_loss_of_quorum() {
     }
 }
 
-/// The leader loses its quorum too briefly to broadcast it, but one node happens to see it. That
-/// node must not rely on gossip, which only says that the leader responds.
+/// A node that happens to see a leader briefly without its quorum must ping that leader directly.
+/// The loss is too short to be broadcast, and gossip only says that the leader responds.
 #[test]
 fn leader_without_quorum_is_pinged_directly() {
     let mut world = three_quorum_shards();
@@ -708,8 +720,9 @@ fn new_leader_broadcasts_its_quorum() {
     assert!(world.buses[..4].iter().all(Bus::is_healthy));
 }
 
-/// Monitoring may query any node. Clients of other shards are still served, and some, such as
-/// ioredis, refuse to connect to a node whose `cluster_state` is `fail`.
+/// Every node must report a shard's loss of quorum, because monitoring may query any node.
+/// `cluster_state` must stay `ok`, since other shards still serve and clients such as ioredis
+/// refuse to connect otherwise.
 #[test]
 fn all_nodes_report_a_shards_loss_of_quorum() {
     let mut world = three_quorum_shards();
@@ -771,8 +784,8 @@ fn shard_learns_successor_of_unreachable_primary() {
     );
 }
 
-/// A witness leaves a shard when its data nodes have moved to other shards, but not when they are
-/// merely silent.
+/// A node must count as moved to another shard only while it is reachable. A witness leaves a shard
+/// when its data nodes have moved to other shards, but not when they are merely silent.
 #[test]
 fn only_reachable_node_counts_as_moved_to_another_shard() {
     let mut world = two_quorum_shards();

@@ -87,7 +87,8 @@ fn log_uses_human_nodenames() {
     }
 }
 
-/// Keys expire by their primary's clock. Each of the other two nodes warns once.
+/// Each peer must warn once about a node whose clock is far ahead, because keys expire by their
+/// primary's clock.
 #[test]
 fn a_clock_that_is_far_ahead_is_reported() {
     for (ahead_ms, told) in [(3000, 0), (60_000, 2)] {
@@ -123,7 +124,8 @@ fn with_replicas() -> World {
     world
 }
 
-/// Tools and operators search the log for Valkey's messages.
+/// A node must log a failover with Valkey's messages even if the old primary announces it first,
+/// because tools and operators search the log for them.
 #[test]
 fn log_reports_failover_announced_first_by_old_primary() {
     let mut world = with_replicas();

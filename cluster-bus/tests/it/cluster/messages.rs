@@ -102,8 +102,8 @@ fn vote_is_persisted_before_sending_and_granted_once_per_epoch() {
     assert!(!drain(bus, now).iter().any(is_vote), "once an epoch");
 }
 
-/// A Valkey node automatically becomes a replica of a durable primary once its last slot has moved
-/// there.
+/// A plain replica of a durable shard must get no votes. A Valkey node automatically becomes a
+/// replica of a durable primary once its last slot has moved there.
 #[test]
 fn plain_replica_of_durable_shard_gets_no_votes() {
     let mut world = World::new(4, |n| if n == 3 { config(n) } else { quorum(n) });
@@ -182,7 +182,8 @@ fn unknown_senders_and_garbage_change_nothing() {
     assert_eq!(world.buses[0].stats().dropped.iter().sum::<u64>(), 6);
 }
 
-/// `CLUSTER INFO` counts dropped messages, and so shows that a `MEET` is being retried.
+/// A dropped message must count as received, so that `CLUSTER INFO` shows that a `MEET` is being
+/// retried.
 #[test]
 fn dropped_message_counts_as_received() {
     let mut world = World::new(2, config);
@@ -201,7 +202,8 @@ fn dropped_message_counts_as_received() {
     assert_eq!(received(&world), sent);
 }
 
-/// No node could ever exceed the maximum epoch.
+/// A node must reject messages with implausibly high epochs, because no node could ever exceed the
+/// maximum epoch.
 #[test]
 fn implausibly_high_epochs_are_rejected() {
     let mut world = three_shards();
@@ -222,7 +224,7 @@ fn implausibly_high_epochs_are_rejected() {
     assert_eq!(world.buses[1].next_slot_epoch(), before);
 }
 
-/// An unknown peer raises one node's epochs, in small steps or all at once. The other nodes must
+/// If an unknown peer raises a node's epochs, in small steps or all at once, the other nodes must
 /// not reject that node and mark it as permanently failed.
 #[test]
 fn node_stays_accepted_after_unknown_peer_raises_its_epochs() {
@@ -246,8 +248,8 @@ fn node_stays_accepted_after_unknown_peer_raises_its_epochs() {
     }
 }
 
-/// The node may have data and slots, which another node could claim forever under the maximum
-/// epoch.
+/// Even a node without peers must reject the maximum epoch. It may have data and slots, which
+/// another node could claim forever under that epoch.
 #[test]
 fn lone_node_rejects_maximum_epoch() {
     let mut world = World::new(1, quorum);
@@ -263,8 +265,8 @@ fn lone_node_rejects_maximum_epoch() {
     assert_eq!(taken, Err(DropReason::EpochTooHigh));
 }
 
-/// Anyone can connect and impersonate a node. A leader that trusted a report that its shard was
-/// rebuilt without it would stop serving or shut down.
+/// A leader must ignore a lineage reported on an inbound link, where anyone can impersonate a node.
+/// Trusting a report that its shard was rebuilt without it would make it stop serving or shut down.
 #[test]
 fn leader_ignores_lineage_on_inbound_link() {
     for lines in [vec![7], vec![7, 9]] {
@@ -312,8 +314,9 @@ fn forgotten(nodes: impl IntoIterator<Item = NodeId>, ttl_s: u64) -> Extensions 
     }
 }
 
-/// An unknown peer can send a blacklist entry over the bus. With an unbounded TTL, nodes that an
-/// operator rejoins would separate again immediately, for as long as any of them keeps the entry.
+/// A node must cap the TTL of a gossiped blacklist entry, which any unknown peer can send.
+/// Otherwise nodes that an operator rejoins would separate again for as long as any of them keeps
+/// the entry.
 #[test]
 fn gossiped_blacklist_ttl_is_capped() {
     let mut world = World::settled(3, config);
@@ -337,7 +340,8 @@ fn gossiped_blacklist_ttl_is_capped() {
     }
 }
 
-/// Every message lists all forgotten nodes, and other nodes would reject an oversized message.
+/// A node must cap the number of blacklist entries that it accepts from gossip. Every message lists
+/// all forgotten nodes, and other nodes would reject an oversized message.
 #[test]
 fn gossiped_blacklist_size_is_capped() {
     const AT_ONCE: u32 = 2000;
@@ -372,8 +376,8 @@ fn gossiped_blacklist_size_is_capped() {
     assert_eq!(named, Some(4096));
 }
 
-/// Valkey can announce any text as its address. Such a node is located by the source address of its
-/// own messages.
+/// A node that announces an invalid address must be located by the source address of its messages,
+/// because Valkey can announce any text as its address.
 #[test]
 fn node_with_invalid_announced_address_is_found() {
     let mut world = World::settled(2, config);
@@ -419,7 +423,8 @@ fn published_messages_reach_all_nodes_or_the_shard() {
     assert_eq!(heard(b"to the shard"), [1]);
 }
 
-/// Valkey before 8.0 does not support the light header.
+/// Published messages must carry the full header for peers that do not support the light one, such
+/// as Valkey before 8.0.
 #[test]
 fn an_old_server_gets_published_messages_with_a_full_header() {
     let mut world = World::settled(2, config);

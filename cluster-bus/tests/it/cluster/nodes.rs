@@ -40,7 +40,8 @@ fn thirty_nodes_find_each_other() {
     }
 }
 
-/// The node that received the `MEET` contacts the other nodes in its gossip.
+/// A node must join the cluster even if the sender of the `MEET` abandons the handshake, by
+/// contacting the other nodes in the sender's gossip.
 #[test]
 fn node_joins_despite_abandoned_handshake() {
     let mut world = World::new(3, config);
@@ -62,7 +63,8 @@ fn node_joins_despite_abandoned_handshake() {
     }
 }
 
-/// Each handshake is answered on a new connection, so the node never appears silent.
+/// A half-open link must be reconnected even while `MEET` is repeated. Each handshake is answered
+/// on a new connection, so the node never appears silent.
 #[test]
 fn half_open_link_reconnects_despite_repeated_meets() {
     let mut world = World::settled(3, config);
@@ -92,8 +94,8 @@ fn tiny_sendbuf_limit_closes_all_links() {
     assert_eq!(world.buses[0].link_views().len(), 4);
 }
 
-/// Two nodes with different `tls-cluster` settings cannot establish a new link. The same command
-/// may also set a node's `tls-port`.
+/// Existing links must survive enabling `tls-cluster` node by node, with or without setting
+/// `tls-port` in the same command. Two nodes with different settings cannot establish a new link.
 #[test]
 fn links_survive_rolling_tls_enablement() {
     for had_port in [true, false] {
@@ -170,7 +172,8 @@ fn one_suspicion_is_no_failure_and_a_minority_is_down() {
     assert!(world.buses.iter().all(Bus::is_ok));
 }
 
-/// Monitoring and tools rely on these counts.
+/// `CLUSTER INFO` must count slots and nodes by their state, because monitoring and tools rely on
+/// these counts.
 #[test]
 fn cluster_info_counts_slots_and_nodes_by_their_state() {
     let mut world = World::settled(5, config);
@@ -208,7 +211,8 @@ fn cluster_info_counts_slots_and_nodes_by_their_state() {
     assert_eq!(bytes, expect);
 }
 
-/// The primary's replica may have taken over during the stall.
+/// A primary must briefly stop serving after a stall, because its replica may have taken over in
+/// the meantime.
 #[test]
 fn stalled_primary_is_briefly_down() {
     let mut world = World::settled(3, config);
@@ -222,7 +226,8 @@ fn stalled_primary_is_briefly_down() {
     assert!(world.buses[0].serves());
 }
 
-/// The other nodes have had time to elect its replica, while clients may still reach the primary.
+/// After a long stall, a primary must not serve until its peers respond. They have had time to
+/// elect its replica, while clients may still reach the primary.
 #[test]
 fn stalled_primary_does_not_serve_until_peers_respond() {
     let mut world = World::settled(3, config);
@@ -240,8 +245,8 @@ fn stalled_primary_does_not_serve_until_peers_respond() {
     }
 }
 
-/// The next regular pings may be half a node timeout away, and clients would have to wait that
-/// long.
+/// A primary must ping its peers immediately after a stall. The next regular pings may be half a
+/// node timeout away, and clients would have to wait that long.
 #[test]
 fn stalled_primary_pings_peers_immediately() {
     let mut world = World::settled(3, |n| BusConfig {
@@ -258,8 +263,8 @@ fn stalled_primary_pings_peers_immediately() {
     assert!(world.buses[0].serves());
 }
 
-/// The primary stalls repeatedly, each time for less than a node timeout. The other nodes' timeouts
-/// keep running.
+/// A partitioned primary must stop serving even if it stalls repeatedly, each time for less than a
+/// node timeout, because the other nodes' timeouts keep running.
 #[test]
 fn partitioned_primary_counts_its_own_stalls() {
     let mut world = World::settled(3, config);
@@ -275,8 +280,8 @@ fn partitioned_primary_counts_its_own_stalls() {
     assert!(!suspects, "stalls do not count toward suspicion");
 }
 
-/// No other node can have taken its slots. The view is republished because the executor may have
-/// stopped serving during the stall.
+/// A primary without peers must resume right after a stall, since no other node can have taken its
+/// slots. It must republish the view, because the executor may have stopped serving.
 #[test]
 fn lone_primary_resumes_immediately() {
     let mut world = World::settled(1, config);
@@ -289,8 +294,8 @@ fn lone_primary_resumes_immediately() {
     assert!(log.iter().any(|it| it == "0 ViewChanged"), "{log:?}");
 }
 
-/// A node that a queued message reports as failed may have recovered, and all recipients would
-/// trust the report.
+/// A node must drop its queued messages after a stall. A node that a queued message reports as
+/// failed may have recovered, and all recipients would trust the report.
 #[test]
 fn stalled_node_drops_queued_messages() {
     let mut world = World::settled(3, config);
@@ -370,7 +375,8 @@ fn forgotten_node_is_blacklisted_temporarily() {
     );
 }
 
-/// The shard looks up its members' addresses on the bus.
+/// A shard's nodes must keep a member that other nodes have forgotten, because the shard looks up
+/// its members' addresses on the bus.
 #[test]
 fn shard_keeps_member_forgotten_by_other_nodes() {
     let mut world = two_quorum_shards();
@@ -422,7 +428,8 @@ fn reset_makes_a_node_new() {
     assert!(world.buses[0].node(&name(2)).unwrap().failed);
 }
 
-/// Leftover state would affect the next cluster: votes, claims and keys pending deletion.
+/// A reset must leave no state of the old cluster behind. Leftover state would affect the next
+/// cluster: votes, claims and keys pending deletion.
 #[test]
 fn nothing_of_the_old_cluster_outlives_a_reset() {
     let cfg = |n| BusConfig {
@@ -445,8 +452,9 @@ fn nothing_of_the_old_cluster_outlives_a_reset() {
     assert_eq!(bus.nodes_conf(now), new.nodes_conf(now));
 }
 
-/// If the other node's greater epoch were attributed to it, the original node's messages would look
-/// stale, even the announcement that it follows its successor. It would get no votes.
+/// The epoch of a new node at a reused address must not be attributed to the old node. Otherwise
+/// the old node's messages would look stale, even the announcement that it follows its successor,
+/// and it would get no votes.
 #[test]
 fn reused_address_is_not_attributed_to_old_node() {
     let mut world = World::settled(3, config);
@@ -460,8 +468,8 @@ fn reused_address_is_not_attributed_to_old_node() {
     assert_eq!(seen(&world).epoch, epoch);
 }
 
-/// A node restarts and has missed another node's address change. If it broadcast a failure, that
-/// node's replica would take over.
+/// A restarted node that has missed a peer's address change must not broadcast that the peer has
+/// failed, or the peer's replica would take over.
 #[test]
 fn stale_address_does_not_cause_failure_broadcast() {
     let mut world = World::settled(4, config);
@@ -595,8 +603,8 @@ fn valkey_nodes_conf_round_trips() {
     );
 }
 
-/// Connections to the node's old address may hang, and its shard cannot hold an election until the
-/// node is found.
+/// A reconnect must quickly fall back from a node's IP address to its hostname. Connections to the
+/// node's old address may hang, and its shard cannot hold an election until the node is found.
 #[test]
 fn reconnect_falls_back_to_hostname_quickly() {
     let line = |n: usize, flags: &str| {

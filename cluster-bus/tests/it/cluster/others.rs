@@ -16,8 +16,8 @@ fn read_log(world: &mut World, n: usize) {
     world.buses[n].set_followed(n == 0, now);
 }
 
-/// Links break, and the leader is partitioned, restarts or briefly loses its quorum. Whenever any
-/// of the shard's nodes is reachable, one of them must carry the shard's claims.
+/// Whenever any node of a shard is reachable, one such node must carry the shard's claims. This
+/// must hold while links break and the leader is partitioned, restarts or briefly loses its quorum.
 #[test]
 fn reachable_shard_always_reports_its_slots() {
     let mut world = World::new(3, quorum);

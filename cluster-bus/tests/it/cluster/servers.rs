@@ -49,7 +49,8 @@ fn free_nodes_come_to_know_each_other_and_the_members_of_a_server() {
     assert_eq!(seen.membership, server);
 }
 
-/// A node appears in two node lists by mistake.
+/// Free nodes with different node lists must not connect, even if a node appears in both lists by
+/// mistake.
 #[test]
 fn free_nodes_with_other_lists_stay_apart() {
     let lists = [1, 1, 2].map(|n| Some(Membership::Free([n; 20])));
@@ -61,7 +62,8 @@ fn free_nodes_with_other_lists_stay_apart() {
     }
 }
 
-/// A machine's own hostname may resolve to a different address than the one that its peers use.
+/// A node that meets itself must keep its address. A machine's own hostname may resolve to a
+/// different address than the one that its peers use.
 #[test]
 fn node_that_meets_itself_keeps_its_address() {
     let mut world = world(&[Some(Membership::Free([1; 20])); 2]);
@@ -74,7 +76,8 @@ fn node_that_meets_itself_keeps_its_address() {
     assert_eq!(world.buses[0].myself().ip, before);
 }
 
-/// Models a typo in a node list, or `CLUSTER MEET` with the wrong address.
+/// A cluster and a durable server must not connect, even after a typo in a node list or a
+/// `CLUSTER MEET` with the wrong address.
 #[test]
 fn a_cluster_and_a_durable_server_stay_apart() {
     for membership in [Membership::Free([1; 20]), Membership::Server(shard(1))] {
@@ -98,7 +101,8 @@ fn free_node_joins_only_one_of_two_servers() {
     assert!(knows(&world, 2, 0) != knows(&world, 2, 1));
 }
 
-/// Either node may have had its disk restored from a backup, or may have a new address.
+/// Nodes that know each other must stay connected even if their memberships differ. Either may have
+/// had its disk restored from a backup, or may have a new address.
 #[test]
 fn known_nodes_stay_connected_regardless_of_membership() {
     let mut world = world(&[

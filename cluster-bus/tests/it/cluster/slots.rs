@@ -26,7 +26,8 @@ fn the_greater_epoch_takes_slots_under_async() {
     assert_eq!(lost, SlotSet::from_ranges([(0, 9)]));
 }
 
-/// Tools send `SETSLOT` to every primary and wait for each reply, and syncing a file is slow.
+/// A `SETSLOT` that changes nothing must not save `nodes.conf`. Tools send `SETSLOT` to every
+/// primary and wait for each reply, and syncing a file is slow.
 #[test]
 fn redundant_setslot_is_not_saved() {
     let mut world = World::settled(3, config);
@@ -50,8 +51,8 @@ fn redundant_setslot_is_not_saved() {
     assert!(bus.poll_action(now).as_ref().is_some_and(saves));
 }
 
-/// Keys start moving as soon as both sides have acknowledged `SETSLOT`, and either node may be
-/// killed right afterwards.
+/// Migrating and importing slots must be persisted before `SETSLOT` replies. Keys start moving as
+/// soon as both sides have acknowledged `SETSLOT`, and either node may be killed right afterwards.
 #[test]
 fn open_slots_are_persisted_before_the_reply() {
     let mut world = World::settled(3, config);
@@ -71,9 +72,9 @@ fn open_slots_are_persisted_before_the_reply() {
     assert!(world.buses[0].migrating().is_empty());
 }
 
-/// The keys are deleted after `nodes.conf` records the new owner. The process may exit in between,
-/// or restart from an older data file. Nothing would trigger the deletion again, and leftover keys
-/// block migrating the slots back.
+/// A node must delete the keys of lost slots again at its next start, since it may have exited
+/// after recording the new owner or restarted from an older data file. Leftover keys would block
+/// migrating the slots back.
 #[test]
 fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
     let mut world = World::settled(3, config);
@@ -98,8 +99,8 @@ fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
     assert_eq!(world.lost, [(0, SlotSet::from_ranges([(5, 5)]))]);
 }
 
-/// The slot's owner is permanently lost, and this node may start from a file with the last copies
-/// of its keys. They are kept even if an operator assigns the slot to another node.
+/// A node must keep the keys of a slot whose new owner is permanently lost, even if an operator
+/// assigns the slot to another node. Its data file may hold the last copies.
 #[test]
 fn keys_of_lost_slots_are_kept_if_the_owner_is_lost() {
     let mut world = World::settled(3, config);
@@ -123,7 +124,8 @@ fn keys_of_lost_slots_are_kept_if_the_owner_is_lost() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// `SETSLOT … IMPORTING` names a source that never owned the slot.
+/// An importing node must not take a slot if `SETSLOT … IMPORTING` named a source that never owned
+/// it.
 #[test]
 fn import_from_non_owner_does_not_take_the_slot() {
     let mut world = World::settled(3, config);
@@ -142,8 +144,8 @@ fn import_from_non_owner_does_not_take_the_slot() {
     world.agreed(6001, 2);
 }
 
-/// Slots move in both directions at once. Each side takes a new epoch for its incoming slots before
-/// it sees the other's claim.
+/// Granted slots must change owner regardless of epochs, even when slots move in both directions
+/// and each side takes a new epoch before it sees the other's claim.
 #[test]
 fn granted_slots_change_their_owner_whatever_the_epochs_are() {
     let mut world = World::settled(3, config);
@@ -176,9 +178,9 @@ fn granted_slots_change_their_owner_whatever_the_epochs_are() {
     }
 }
 
-/// Slots move manually in both directions at once. Two nodes take the same epoch, and one of them
-/// then takes the next, before it knows that one of its slots has moved. Its stale claim would make
-/// the new owner delete the keys.
+/// A manually imported slot must stay with its new owner even if the source, which is importing
+/// too, resolves an epoch collision before it learns of the move. The source's stale claim would
+/// make the new owner delete the keys.
 #[test]
 fn manually_imported_slot_survives_greater_epoch_of_source() {
     let mut world = World::settled(3, config);
@@ -196,8 +198,9 @@ fn manually_imported_slot_survives_greater_epoch_of_source() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
 }
 
-/// `valkey-cli --cluster fix` assigns a half-migrated slot to the node with most of its keys. It
-/// then notifies the old owner and migrates the remaining keys.
+/// The old owner of a half-migrated slot must keep its keys while `valkey-cli --cluster fix` runs.
+/// The tool first assigns the slot to the node with most of the keys, then notifies the old owner
+/// and migrates the rest.
 #[test]
 fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
     let mut world = World::settled(3, config);
@@ -220,7 +223,8 @@ fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A partitioned node may have been replaced by its replica. A new epoch would undo that failover.
+/// A node must refuse granted slots during and right after a minority partition. Its replica may
+/// have replaced it, and a new epoch would undo that failover.
 #[test]
 fn granted_slots_are_refused_during_and_after_minority_partition() {
     let mut world = World::settled(5, config);
@@ -252,7 +256,8 @@ fn granted_slots_are_refused_during_and_after_minority_partition() {
     world.agreed(5, 1);
 }
 
-/// The node's replica may have replaced it while it was down.
+/// A node must refuse granted slots right after a restart, because its replica may have replaced it
+/// while it was down.
 #[test]
 fn granted_slots_are_refused_right_after_restart() {
     let mut world = World::settled(3, config);
@@ -270,7 +275,8 @@ fn granted_slots_are_refused_right_after_restart() {
     world.agreed(5, 1);
 }
 
-/// The restarted node has not yet detected that the other nodes are unreachable.
+/// A restarted node must refuse granted slots until a majority responds, even before it has
+/// detected that the other nodes are unreachable.
 #[test]
 fn granted_slots_are_refused_until_a_majority_responds() {
     let mut world = World::settled(5, config);
@@ -290,8 +296,8 @@ fn granted_slots_are_refused_until_a_majority_responds() {
     world.agreed(5, 1);
 }
 
-/// The node's replica may have been elected. Defending a manually imported slot has to wait, even
-/// though its old owner claims it again.
+/// After a stall, a node must wait for its peers before it takes a new epoch, even to defend a
+/// manually imported slot against its old owner. Its replica may have been elected.
 #[test]
 fn stalled_node_waits_for_peers_before_taking_a_new_epoch() {
     let mut world = World::settled(3, config);
@@ -316,7 +322,8 @@ fn stalled_node_waits_for_peers_before_taking_a_new_epoch() {
     world.agreed(8000, 0);
 }
 
-/// A new node can take slots as soon as it has met the others.
+/// A new node must be able to take slots as soon as it has met the others, because it cannot have
+/// missed an election.
 #[test]
 fn a_new_node_has_missed_no_elections() {
     let mut world = World::new(4, config);
@@ -340,7 +347,8 @@ fn a_new_node_has_missed_no_elections() {
     world.agreed(5, 3);
 }
 
-/// Two nodes learn of each other's claims only through a third, after the grant has already ended.
+/// A granted slot must be able to move back and forth between two disconnected nodes, which learn
+/// of each other's claims only through a third node after the grant has ended.
 #[test]
 fn slot_moves_back_between_disconnected_nodes() {
     let mut world = World::settled(3, config);
@@ -392,7 +400,8 @@ fn no_epoch_takes_a_slot_from_a_quorum_shard() {
     assert!(world.buses[0].myself().epoch > before);
 }
 
-/// A durable shard hands off slots only to nodes that have a log.
+/// A restarted node must treat it as unknown whether a peer has a log until it hears from that
+/// peer. A durable shard hands off slots only to nodes that have a log.
 #[test]
 fn a_node_that_has_started_does_not_know_who_has_a_log() {
     let mut world = World::new(3, |n| if n == 2 { config(n) } else { quorum(n) });
@@ -408,7 +417,8 @@ fn a_node_that_has_started_does_not_know_who_has_a_log() {
     assert_eq!(known(&world), [Some(true), Some(false)]);
 }
 
-/// A durable node was manually importing a slot, which moved elsewhere while the node was down.
+/// A restarted durable node must not take a slot that it was importing before it has read its log,
+/// because the slot may have moved elsewhere while it was down.
 #[test]
 fn a_durable_node_takes_no_slot_before_it_has_read_its_log() {
     let mut world = World::settled(3, |n| if n == 0 { quorum(n) } else { config(n) });
@@ -424,8 +434,8 @@ fn a_durable_node_takes_no_slot_before_it_has_read_its_log() {
     assert!(world.lost.iter().all(|(n, _)| *n != 2), "{:?}", world.lost);
 }
 
-/// A node without a log was importing a slot, which moved elsewhere while the node was down. Taking
-/// it would make the new owner delete the keys.
+/// A restarted node without a log must not take a slot that it was importing if the slot moved
+/// elsewhere while it was down. Taking it would make the new owner delete the keys.
 #[test]
 fn a_node_that_has_just_started_takes_no_slot_that_went_elsewhere() {
     // Node 3 has no slots. If the slot does not move elsewhere, the importing node gets it after
@@ -474,14 +484,15 @@ fn give_up_shard(world: &mut World, nodes: usize) {
     world.run(2000);
 }
 
-/// A node was down while a lost node was forgotten, and still remembers the lost node's claim.
+/// Slots that were added after their lost owner was forgotten must survive the stale claim
+/// remembered by a node that was down at the time.
 #[test]
 fn added_slots_survive_stale_claim_of_forgotten_node() {
     add_slots_of_a_lost_node(false);
 }
 
-/// The new owner has just restarted and waits for possible owners of the slots, which never
-/// respond.
+/// A lost node's slots must survive its stale claim even if their new owner has just restarted and
+/// waits for possible owners that never respond.
 #[test]
 fn slots_added_right_after_restart_survive_stale_claim() {
     add_slots_of_a_lost_node(true);
@@ -519,8 +530,8 @@ fn add_slots_of_a_lost_node(starts_again: bool) {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A new node is asked to add a slot. It already knows the newest epoch, but not yet the slot's
-/// owner, which would delete the keys if outbid.
+/// A new node that is asked to add a slot must not outbid an owner that it has not contacted yet,
+/// even if it knows the newest epoch. The owner would delete the keys.
 #[test]
 fn new_node_does_not_outbid_uncontacted_owner() {
     let mut world = World::new(4, config);
@@ -568,7 +579,8 @@ fn newcomer_while_one_is_down() -> World {
     world
 }
 
-/// The slots look free to the new node. Their owner would delete the keys on its return.
+/// A new node must not take the slots of a node that is down, although they look free. Their owner
+/// would delete the keys on its return.
 #[test]
 fn a_new_node_takes_no_slots_of_one_that_is_down() {
     let mut world = newcomer_while_one_is_down();
@@ -581,8 +593,8 @@ fn a_new_node_takes_no_slots_of_one_that_is_down() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
 }
 
-/// A lost shard was forgotten and the new node got its slots. It must take an epoch for them even
-/// though another node has never responded, or the lost shard would take them back.
+/// A new node that was given a forgotten shard's slots must take an epoch for them even though
+/// another node has never responded. Otherwise the lost shard would take them back.
 #[test]
 fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
     let mut world = newcomer_while_one_is_down();
@@ -598,8 +610,8 @@ fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
     world.agreed(5, 3);
 }
 
-/// A lost shard was abandoned and a node without a log got its slots. One of the shard's nodes then
-/// restarts.
+/// A restarted node of an abandoned shard has no quorum, and must not take the slots back from the
+/// node without a log that now owns them.
 #[test]
 fn durable_node_without_quorum_takes_no_slots() {
     let mut world = World::new(3, |n| BusConfig {
@@ -724,7 +736,8 @@ fn handed_off_slots_are_advertised_until_new_owner_claims_them() {
     world.agreed(100, 0);
 }
 
-/// The slot's migrated keys are in the target shard, regardless of which node leads it.
+/// A migrating slot must stay open when the target node is forgotten, because the migrated keys are
+/// in the target shard, whichever node leads it.
 #[test]
 fn slot_stays_open_when_migration_peer_is_forgotten() {
     let mut world = two_quorum_shards();
@@ -739,8 +752,8 @@ fn slot_stays_open_when_migration_peer_is_forgotten() {
     assert_eq!(world.buses[0].migrating(), [(50, name(3))].into());
 }
 
-/// The entire target shard of a migration is forgotten. The slot is still open in the log, and
-/// `valkey-cli --cluster fix` closes only the open slots that it can see.
+/// `CLUSTER NODES` must show a slot that is open in the log even if the entire target shard is
+/// forgotten, because `valkey-cli --cluster fix` closes only the open slots that it can see.
 #[test]
 fn an_open_slot_is_shown_though_the_other_shard_is_forgotten() {
     let mut world = two_quorum_shards();
@@ -761,7 +774,8 @@ fn an_open_slot_is_shown_though_the_other_shard_is_forgotten() {
     assert!(!is_shown(&world.buses[0]));
 }
 
-/// The log has kept the slot open throughout, and its migrated keys are in that shard.
+/// A slot must be migrating again once its forgotten target shard is met again. The log has kept
+/// the slot open throughout, and its migrated keys are in that shard.
 #[test]
 fn a_slot_is_open_again_when_the_other_shard_is_met_again() {
     let mut world = two_quorum_shards();
@@ -779,8 +793,8 @@ fn a_slot_is_open_again_when_the_other_shard_is_met_again() {
     assert_eq!(world.buses[0].migrating(), open.into());
 }
 
-/// The old leader releases a slot and then steps down. No node claims the slot, so the new leader
-/// can take it again.
+/// A slot that the old leader released before stepping down must be free on the new leader, because
+/// no node claims it.
 #[test]
 fn a_slot_that_was_given_up_is_free_after_a_failover() {
     let mut world = two_quorum_shards();

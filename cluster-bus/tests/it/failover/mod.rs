@@ -167,7 +167,8 @@ fn replicate_is_refused_as_by_valkey() {
     );
 }
 
-/// The shard has acknowledged writes that the replica may lack.
+/// A plain replica of a durable shard must not be elected, because the shard has acknowledged
+/// writes that the replica may lack.
 #[test]
 fn a_plain_replica_of_a_quorum_shard_is_not_elected() {
     let mut world = World::new(3, |n| BusConfig {
@@ -304,7 +305,8 @@ fn election_requires_majority_recent_data_and_permission() {
     }
 }
 
-/// After a partition the two links between two nodes come back at different times.
+/// An election must succeed with only one of the two links between candidate and voter, because the
+/// links come back at different times after a partition.
 #[test]
 fn one_link_between_two_nodes_is_enough_for_a_vote() {
     let voters_lack = [(1, 3), (2, 3)];
@@ -322,8 +324,9 @@ fn one_link_between_two_nodes_is_enough_for_a_vote() {
     }
 }
 
-/// A voter that has just started must first catch up with the cluster. Without a retry, the next
-/// election would be several timeouts away, with writes paused in the meantime.
+/// A candidate must ask again for the votes of nodes that have just started and were still catching
+/// up. Otherwise the next election would be several timeouts away, with writes paused in the
+/// meantime.
 #[test]
 fn voters_that_have_just_started_are_asked_again() {
     let mut world = cluster(3, &[0], config);
@@ -341,7 +344,8 @@ fn voters_that_have_just_started_are_asked_again() {
     assert!(world.paused.is_empty());
 }
 
-/// The replica has missed its primary's recovery. Taking over would lose all writes since then.
+/// A replica that has missed its primary's recovery must not force an election. Taking over would
+/// lose all writes since the recovery.
 #[test]
 fn replica_does_not_force_votes_against_reachable_primary() {
     let careless = |n| BusConfig {
@@ -363,8 +367,8 @@ fn replica_does_not_force_votes_against_reachable_primary() {
     world.agreed(0, 0);
 }
 
-/// The primary moved while the replica was down. The replica finds another node at the old address
-/// and copies its data, and must not take over with that data.
+/// A replica must not be elected if its primary moved while it was down and it finds another node
+/// at the old address, because it copies that node's data.
 #[test]
 fn replica_with_stale_primary_address_is_not_elected() {
     let mut world = cluster(3, &[0], config);
@@ -380,8 +384,8 @@ fn replica_with_stale_primary_address_is_not_elected() {
     follows(&world, 3, 0);
 }
 
-/// Containers often reuse each other's addresses. A premature failover would lose the latest
-/// writes, which the replica lacks.
+/// Finding another node at a primary's address, as is common with containers, must not trigger an
+/// immediate failover. That would lose the latest writes, which the replica lacks.
 #[test]
 fn reused_primary_address_does_not_trigger_immediate_failover() {
     let mut world = cluster(3, &[0, 1], config);
@@ -406,8 +410,8 @@ fn reused_primary_address_does_not_trigger_immediate_failover() {
     }
 }
 
-/// The lost primary's hostname also resolves to the other node. If it were never marked as failed,
-/// its slots would stay unserved.
+/// A lost primary must be marked as failed even if its address and hostname now lead to another
+/// node. Otherwise its slots would stay unserved.
 #[test]
 fn a_lost_primary_fails_although_another_node_has_its_address() {
     for has_name in [false, true] {
@@ -429,8 +433,8 @@ fn a_lost_primary_fails_although_another_node_has_its_address() {
     }
 }
 
-/// The primary may have recovered during the replica's stall. A replica that does not know this
-/// would replace it.
+/// After a stall, a replica must hear from its peers before it starts an election, because its
+/// primary may have recovered in the meantime.
 #[test]
 fn stalled_replica_waits_for_peers_before_election() {
     let mut world = cluster(3, &[0], config);
@@ -445,7 +449,8 @@ fn stalled_replica_waits_for_peers_before_election() {
     world.agreed(0, 3);
 }
 
-/// A primary's failover request at shutdown applies only to its own replicas.
+/// `is_replica_of` must match only the current primary, because a primary's failover request at
+/// shutdown applies only to its own replicas.
 #[test]
 fn is_replica_of_tracks_the_current_primary() {
     let mut world = cluster(3, &[0, 0], config);
@@ -459,7 +464,8 @@ fn is_replica_of_tracks_the_current_primary() {
     assert!(is_of(&world, 4) && !is_of(&world, 0));
 }
 
-/// Promotion would abort the load, and the replica may have no other data.
+/// A replica must not start an election while it loads its primary's RDB file. Promotion would
+/// abort the load, and the replica may have no other data.
 #[test]
 fn no_election_while_loading_primarys_rdb() {
     let careless = |n| BusConfig {
@@ -531,8 +537,9 @@ fn a_manual_failover_loses_nothing() {
     assert!(!log.iter().any(|it| it.contains("is_foreign: true")));
 }
 
-/// Offset 0 is ambiguous: it applies both to a primary that has had nothing to send and to a
-/// replica without data.
+/// A manual failover at offset 0 must proceed only if the replication link is up. Offset 0 is
+/// ambiguous: it applies both to a primary that has had nothing to send and to a replica without
+/// data.
 #[test]
 fn manual_failover_at_offset_zero_requires_replication_link() {
     for (is_linked, owner) in [(false, 0), (true, 3)] {
@@ -571,8 +578,9 @@ fn manual_failover_times_out() {
     world.agreed(0, 3);
 }
 
-/// The replica would take the granted slots too, and both nodes would acknowledge writes until it
-/// saw the target's claim.
+/// A manual failover must wait until slots that the primary has granted are taken. Otherwise the
+/// replica would take them too, and both it and the target would acknowledge writes until it saw
+/// the target's claim.
 #[test]
 fn manual_failover_waits_for_granted_slots() {
     let mut world = cluster(3, &[0], config);
@@ -592,7 +600,8 @@ fn manual_failover_waits_for_granted_slots() {
     assert!(world.write(3));
 }
 
-/// The replica may not learn of the slot in time, and each node would then lead part of the shard.
+/// A primary must refuse to add slots while its replica is taking over. The replica may not learn
+/// of the slot in time, and each node would then lead part of the shard.
 #[test]
 fn no_slot_is_added_while_a_replica_takes_over() {
     let mut world = cluster(3, &[0], config);
@@ -610,9 +619,9 @@ fn no_slot_is_added_while_a_replica_takes_over() {
     world.agreed(5, 0);
 }
 
-/// The primary gains a slot by manual migration during the failover. A new epoch would exceed the
-/// election's, so the replica would give all slots back and lose the writes that it has
-/// acknowledged since.
+/// A primary that gains a slot by manual migration during a failover must not take a new epoch.
+/// That epoch would exceed the election's, so the replica would give all slots back and lose the
+/// writes that it has acknowledged since.
 #[test]
 fn a_primary_takes_no_epoch_while_its_replica_takes_over() {
     let mut world = cluster(3, &[0], config);
@@ -639,8 +648,9 @@ fn a_primary_takes_no_epoch_while_its_replica_takes_over() {
     follows(&world, 0, 3);
 }
 
-/// The primary's control loop may be blocked on its disk, so that the executor does not learn of
-/// the takeover. The executor stops serving after one node timeout of that.
+/// A manual failover's write pause must outlast the election by a node timeout. If the primary's
+/// control loop is blocked on its disk, the executor misses the takeover and stops serving only
+/// after that long.
 #[test]
 fn write_pause_lasts_until_stalled_primary_stops_serving() {
     let mut world = cluster(3, &[0], |n| BusConfig {
@@ -749,8 +759,8 @@ fn a_replica_moves_to_an_orphan() {
     }
 }
 
-/// Nodes crash, restart and are partitioned at random. All nodes must eventually agree, and no
-/// epoch may have had two winners.
+/// After random crashes, restarts and partitions, all nodes must eventually agree, and no epoch may
+/// have had two winners.
 #[test]
 fn nodes_converge_after_random_faults() {
     for seed in 0..12_u64 {

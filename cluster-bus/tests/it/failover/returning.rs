@@ -5,8 +5,8 @@ use crate::world::{World, config, name};
 use holdfast_cluster_bus::{BusConfig, DebugFault, Failover};
 use holdfast_ids::SlotSet;
 
-/// No node voted for the old primary's epoch. If its claim won, all writes since the election would
-/// be lost.
+/// An elected replica must win an epoch tie with its old primary, whose epoch no node voted for.
+/// Otherwise all writes since the election would be lost.
 #[test]
 fn elected_replica_wins_epoch_tie_with_old_primary() {
     let mut world = cluster(3, &[0], config);
@@ -51,8 +51,8 @@ fn returning_primary_yields_before_resolving_epoch_collision() {
     follows(&world, 0, 3);
 }
 
-/// The old primary sees a newer epoch before it learns whose it is, and an operator then adds an
-/// unassigned slot. Exceeding that epoch would take all its other slots back.
+/// A returning primary that is asked to add a slot must not exceed a newer epoch before it learns
+/// whose that epoch is. Otherwise it would take all its other slots back from its successor.
 #[test]
 fn returning_primary_does_not_outbid_successor_for_added_slot() {
     let mut world = cluster(3, &[0], config);
@@ -120,9 +120,8 @@ fn returning_primary_does_not_outbid_successor_for_its_first_slots() {
     world.agreed(16_383, 4);
 }
 
-/// Two primaries of a shard fail in succession. The first returns and reports its new primary to
-/// the second, which cannot reach that node directly. Unless it trusts the report, both would serve
-/// the slots.
+/// A returning primary must trust another former primary's report of their successor, even if it
+/// cannot reach the successor directly. Otherwise both it and the successor would serve the slots.
 #[test]
 fn returning_primary_trusts_indirect_report_of_successor() {
     let mut world = cluster(3, &[0, 0], config);
@@ -145,9 +144,9 @@ fn returning_primary_trusts_indirect_report_of_successor() {
     assert_eq!(world.sources[3], Some(4));
 }
 
-/// While the primary was down, another node joined its shard and now leads it. The primary first
-/// learns this from other nodes, which do not report the new leader's shard. Its own keys may be
-/// one of only two remaining copies.
+/// A returning primary must keep its keys until its successor responds, because other nodes do not
+/// report that the successor has joined its shard. Those keys may be one of only two remaining
+/// copies.
 #[test]
 fn returning_primary_keeps_keys_until_successor_responds() {
     let mut world = cluster(3, &[0, 1], |n| BusConfig {
@@ -198,7 +197,8 @@ fn primary_without_slots_follows_their_new_owner() {
     }
 }
 
-/// The durable shard has replaced the primary. Rolling back requires a copy outside the shard.
+/// A primary that a durable shard has replaced must become that shard's replica if replica
+/// migration is allowed, because rolling back requires a copy outside the shard.
 #[test]
 fn a_primary_without_slots_follows_a_durable_shard_as_well() {
     for allowed in [true, false] {
@@ -235,8 +235,8 @@ fn a_primary_without_slots_follows_a_durable_shard_as_well() {
     }
 }
 
-/// The successor has given a slot to another shard in the meantime, which the old primary learns
-/// last.
+/// A returning primary must follow its successor, even if it learns last that the successor has
+/// given a slot to another shard.
 #[test]
 fn returning_primary_stays_in_its_shard() {
     for allowed in [true, false] {
@@ -265,7 +265,7 @@ fn returning_primary_stays_in_its_shard() {
     }
 }
 
-/// No slot claims identify the shard's leader.
+/// A shard without slots must have a single primary, although no slot claims identify it.
 #[test]
 fn a_shard_without_slots_has_one_primary() {
     let mut world = World::new(5, config);
@@ -295,8 +295,8 @@ fn a_shard_without_slots_has_one_primary() {
     follows(&world, 4, 3);
 }
 
-/// The old primary has released its slots and learns late that its replica has taken over. Until
-/// then both advertise themselves as primaries.
+/// A primary without slots and the replica that took over must not end up replicating each other,
+/// although both advertise themselves as primaries until the old one learns of the takeover.
 #[test]
 fn slotless_nodes_do_not_replicate_each_other() {
     let mut world = cluster(3, &[0], config);
@@ -342,7 +342,9 @@ fn left_without_slots() -> World {
     world
 }
 
-/// If other nodes discarded its announcement as stale, they would never vote for it later.
+/// Other nodes must accept that a node without slots has become a replica, even if its epoch
+/// exceeds its primary's. If they discarded the announcement as stale, they would never vote for it
+/// later.
 #[test]
 fn slotless_node_is_seen_as_replica_despite_greater_epoch() {
     let mut world = left_without_slots();
@@ -351,8 +353,8 @@ fn slotless_node_is_seen_as_replica_despite_greater_epoch() {
     follows(&world, 0, 3);
 }
 
-/// The old primary fails before it can announce its new role. A durable shard that replicates this
-/// shard must still find the node with the slots.
+/// The node with the slots must count as its shard's leader even if the old primary fails before
+/// announcing its new role, so that a durable shard that replicates this shard can find it.
 #[test]
 fn slot_owner_leads_the_shard_regardless_of_epochs() {
     let mut world = left_without_slots();
@@ -365,8 +367,8 @@ fn slot_owner_leads_the_shard_regardless_of_epochs() {
     assert_eq!(world.buses[1].successor_of(&old.0, old.1), Some(next));
 }
 
-/// The imported keys exist nowhere else, and replicating the new owner of the last slot would
-/// replace them.
+/// A primary that is importing keys must not become a replica when it loses its last slot. The
+/// imported keys exist nowhere else, and replication would replace them.
 #[test]
 fn slotless_primary_keeps_manually_imported_keys() {
     let mut world = cluster(3, &[0], config);
@@ -389,8 +391,9 @@ fn slotless_primary_keeps_manually_imported_keys() {
     world.agreed(8000, 0);
 }
 
-/// The slot went to the successor, but the returning primary first sees that the old owner has
-/// released it. A new epoch would take all slots back and lose the writes made since the election.
+/// A returning primary must not complete an import whose slot went to its successor, even if it
+/// first sees that the old owner has released the slot. A new epoch would take all slots back and
+/// lose the writes made since the election.
 #[test]
 fn returning_primary_does_not_complete_stale_import() {
     let mut world = cluster(3, &[0], config);
@@ -445,8 +448,8 @@ fn returning_primary_with_late_network_does_not_complete_stale_import() {
     follows(&world, 0, 3);
 }
 
-/// The primary has been silent since the voters restarted. They must not conclude that it has a
-/// log.
+/// Restarted voters must elect the replica of a primary that has been silent since their restart.
+/// They must not conclude from the silence that the primary has a log.
 #[test]
 fn voters_that_have_started_again_elect_the_replica_of_a_primary_that_stays_down() {
     for replica_starts_again in [false, true] {

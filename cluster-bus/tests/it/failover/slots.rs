@@ -60,7 +60,8 @@ fn an_election_leaves_out_slots_that_were_given_away() {
     stay_where_they_went(world, &slots);
 }
 
-/// The slots that the successor leaves out remain assigned to the dead old primary.
+/// Other replicas must follow a successor even if it leaves out slots, which remain assigned to the
+/// dead old primary.
 #[test]
 fn other_replicas_follow_a_successor_that_leaves_slots_out() {
     let (mut world, _) = slots_given_away(5, 2);
@@ -74,8 +75,8 @@ fn other_replicas_follow_a_successor_that_leaves_slots_out() {
     follows(&world, 6, 5);
 }
 
-/// Rolling back from a durable shard: the shard releases its slots, and its plain replica takes
-/// them.
+/// A plain replica's takeover must include the slots that its durable shard has released, which is
+/// how a durable shard is rolled back.
 #[test]
 fn takeover_includes_slots_released_by_durable_shard() {
     let mut world = World::new(2, |n| BusConfig {
@@ -112,7 +113,8 @@ fn replica_takes_open_slots_from_primarys_rdb() {
     assert_eq!(replica.importing(), [(6001, name(1))].into());
 }
 
-/// No other node has the keys any more.
+/// A replica that takes over must keep the keys of a slot that was just migrated in, even if it
+/// missed the claim, because no other node has them any more.
 #[test]
 fn takeover_keeps_keys_of_just_migrated_slots() {
     let mut world = cluster(3, &[0], config);
@@ -159,7 +161,8 @@ fn restart_after_takeover_keeps_keys_of_just_migrated_slots() {
     assert!(!world.lost.iter().any(dropped));
 }
 
-/// An operator has abandoned a manual migration halfway. The imported keys exist nowhere else.
+/// A replica that takes over must keep the keys of a manual migration that was abandoned halfway,
+/// because they exist nowhere else.
 #[test]
 fn takeover_keeps_manually_imported_keys() {
     let mut world = cluster(3, &[0], config);
@@ -175,9 +178,9 @@ fn takeover_keeps_manually_imported_keys() {
     keeps_keys(&world, 3);
 }
 
-/// A primary notifies its replica before it takes a slot, and fails in between. The manually
-/// imported keys exist nowhere else. The replica may not know yet that another node owns the slot,
-/// or may have restarted since.
+/// A replica must keep manually imported keys, which exist nowhere else, if its primary fails
+/// between notifying it and taking the slot. This holds even if the replica does not know the
+/// slot's owner yet or has restarted since.
 #[test]
 fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
     for (hears_owner, starts_again) in [(true, false), (false, false), (true, true)] {
@@ -204,8 +207,9 @@ fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
     }
 }
 
-/// The primary takes the slot and fails before its replica sees the claim. The old owner has
-/// released the slot, so no other node would serve it, and the keys exist nowhere else.
+/// A takeover must include a slot that the primary took just before failing, even if the replica
+/// never saw the claim. The old owner has released the slot, so no other node would serve it, and
+/// the keys exist nowhere else.
 #[test]
 fn takeover_includes_just_imported_slot() {
     let mut world = cluster(3, &[0], config);
@@ -231,8 +235,8 @@ fn takeover_includes_just_imported_slot() {
     keeps_keys(&world, 3);
 }
 
-/// The replica learns from its primary that the slot is importing, and only later from other nodes
-/// that the slot had left the shard.
+/// A replica that takes over must keep the keys of a slot that is being imported back, even if it
+/// learns of the import before it learns that the slot had left the shard.
 #[test]
 fn takeover_keeps_keys_of_slot_being_imported_back() {
     let (mut world, _) = slots_given_away(3, 1);
@@ -250,8 +254,8 @@ fn takeover_keeps_keys_of_slot_being_imported_back() {
     assert!(!world.lost.iter().any(dropped), "{:?}", world.lost);
 }
 
-/// A shard is manually importing its first slot. The primary has notified its replica but has not
-/// taken the slot yet.
+/// A replica must keep following a primary that has announced its shard's first manually imported
+/// slot but has not taken it yet.
 #[test]
 fn a_replica_stays_with_a_primary_that_was_about_to_take_its_first_slot() {
     let mut world = World::new(5, config);
@@ -277,9 +281,9 @@ fn a_replica_stays_with_a_primary_that_was_about_to_take_its_first_slot() {
     follows(&world, 4, 3);
 }
 
-/// Redis, and Valkey before 8.0, do not replicate the importing state, and imported keys exist
-/// nowhere else. One of the two slots used to belong to this shard. The other was released by its
-/// owner, and an operator adds it elsewhere.
+/// A replica that takes over from Redis, or Valkey before 8.0, must keep the keys of slots that
+/// left the shard or were reassigned elsewhere. Those servers do not replicate the importing state,
+/// and imported keys exist nowhere else.
 #[test]
 fn a_takeover_from_an_old_server_keeps_all_keys() {
     let mut world = cluster(3, &[0], config);
@@ -303,9 +307,9 @@ fn a_takeover_from_an_old_server_keeps_all_keys() {
     keeps_keys(&world, 3);
 }
 
-/// Slots move in both directions at once, so the source has a greater epoch than the target. The
-/// source fails before other nodes learn that it released the slot. If its replica claimed the
-/// slot, the new owner would delete the only copies of the keys.
+/// The source's replica must not reclaim a migrated slot if the source, whose epoch exceeds the
+/// target's, fails before other nodes learn of the release. The new owner would delete the only
+/// copies of the keys.
 #[test]
 fn migrated_slot_does_not_return_to_sources_replica() {
     let mut world = cluster(3, &[0], config);
@@ -370,7 +374,8 @@ fn node_that_missed_migration_votes_for_new_owners_replica() {
     world.agreed(8000, 3);
 }
 
-/// Once a grant ends, its job has failed and the source accepts writes to the slot again.
+/// A source must honor the target's claim only until the grant ends, because the job has then
+/// failed and the source accepts writes to the slot again.
 #[test]
 fn a_grant_counts_until_it_ends() {
     let mut world = cluster(3, &[], config);
@@ -387,8 +392,8 @@ fn a_grant_counts_until_it_ends() {
     assert_eq!([5, 6].map(|slot| world.owner(0, slot)), [Some(0), Some(1)]);
 }
 
-/// A delayed message from the former primary claims its only remaining slot. That node then becomes
-/// a replica of its successor, so no other node would have the keys.
+/// A successor must not delete keys when a delayed message from its former primary claims a slot.
+/// That node then becomes its replica, so no other node would have the keys.
 #[test]
 fn successor_deletes_no_keys_for_claim_from_own_shard() {
     let mut world = cluster(3, &[0], config);

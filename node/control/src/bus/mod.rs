@@ -795,7 +795,8 @@ mod tests {
         timeout(LIMIT, happens).await.expect("it happens");
     }
 
-    /// Other nodes must still learn that this node is alive and is the leader.
+    /// A durable node's bus must keep running while the disk hangs, so that other nodes still learn
+    /// that the node is alive and is the leader.
     #[tokio::test]
     async fn durable_bus_continues_while_disk_hangs() {
         let disk = MemDisk::new();
@@ -857,8 +858,9 @@ mod tests {
         node
     }
 
-    /// The current owner would only see the claim once disk space is free, possibly hours later. It
-    /// would then delete the slots' keys, including all writes made in the meantime.
+    /// A node must not claim granted slots while it cannot write `nodes.conf`. The current owner
+    /// would see the claim only once disk space is free, possibly hours later, and would then
+    /// delete the keys, including all writes made in the meantime.
     #[tokio::test]
     async fn slots_are_not_claimed_while_conf_is_unwritable() {
         let disk = MemDisk::new();
@@ -873,8 +875,8 @@ mod tests {
         assert!(node.take_granted(&slots, soon).await);
     }
 
-    /// The process is killed while replacing the file. The next process announces what it read, and
-    /// then power fails.
+    /// The `nodes.conf` that a node reads at startup must survive a power failure, even if the
+    /// previous process was killed while replacing it, because the node announces what it read.
     #[tokio::test]
     async fn conf_read_at_startup_survives_a_crash() {
         let disk = MemDisk::new();
@@ -945,7 +947,8 @@ mod tests {
         drop(unknown_peer);
     }
 
-    /// After the process was stopped, the first messages that it receives may be stale.
+    /// A node must consider itself down after its process was stopped, because the first messages
+    /// that it receives may be stale.
     #[tokio::test]
     async fn node_is_down_after_process_was_stopped() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -954,8 +957,8 @@ mod tests {
         assert_eq!(node.bus.down_reason(), Some(DownReason::Minority));
     }
 
-    /// `Instant` does not advance during a suspend. No message has arrived yet, and writes are
-    /// about to resume.
+    /// A node must consider itself down after a machine suspend, before any message arrives and
+    /// writes resume, although `Instant` does not advance during a suspend.
     #[tokio::test]
     async fn node_is_down_after_machine_suspend() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -964,8 +967,8 @@ mod tests {
         assert_eq!(node.bus.down_reason(), Some(DownReason::Minority));
     }
 
-    /// The node's replica may have been elected meanwhile. The first routing table that the
-    /// executor gets must already mark the node as down.
+    /// After a long wait for the disk, the first routing table that the executor gets must mark the
+    /// node as down, because its replica may have been elected meanwhile.
     #[tokio::test]
     async fn node_is_down_after_long_disk_wait() {
         let disk = MemDisk::new();

@@ -720,8 +720,8 @@ mod tests {
         }
     }
 
-    /// A replica may be elected while this node waits for its disk, and the executor is only
-    /// stopped from serving during waits inside `settle`.
+    /// Cluster commands must wait for the disk only inside `settle`. A replica may be elected
+    /// during the wait, and only `settle` stops the executor from serving.
     #[tokio::test]
     async fn commands_wait_for_the_disk_only_in_settle() {
         let disk = MemDisk::new();
@@ -768,7 +768,8 @@ mod tests {
         assert!(answer.is_some_and(|answer| answer.starts_with(b"-ERR Slot export")));
     }
 
-    /// When a zone fails, each failed node triggers a new table.
+    /// `settle` must yield to other tasks after it builds a routing table, because each node of a
+    /// failed zone triggers a new table.
     #[tokio::test]
     async fn settle_yields_after_a_new_table() {
         let (mut host, _inbox) = host(MemDisk::new()).await;

@@ -536,7 +536,8 @@ mod tests {
         }
     }
 
-    /// A follower's turns may be longer than the leader's, and the leader produces one entry per
+    /// Entries that commit while a follower's executor is busy must be delivered as one batch. A
+    /// follower's turns may be longer than the leader's, and the leader produces one entry per
     /// turn.
     #[tokio::test]
     async fn commits_during_a_busy_turn_are_delivered_as_one_batch() {
@@ -573,8 +574,8 @@ mod tests {
         assert!(app.shard.coming.join(vec![entry(3, other, 9)]).is_err());
     }
 
-    /// Several tasks may hit the fault, and the first to report it ends the process. Each error
-    /// must therefore name the entry.
+    /// After an apply fault, every caller must get an error that names the log entry. Several tasks
+    /// may hit the fault, and the first to report it ends the process.
     #[tokio::test]
     async fn every_caller_after_a_fault_gets_its_cause() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

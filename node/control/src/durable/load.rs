@@ -208,8 +208,8 @@ mod tests {
     use holdfast_raft_log::disk::MemDisk;
     use std::task::{Context, Waker};
 
-    /// Without the retry, a node that has lost leadership would exit if unauthenticated peers hold
-    /// all file descriptors.
+    /// Opening a snapshot must be retried until a file descriptor is available. Otherwise a node
+    /// that has lost leadership would exit if unauthenticated peers hold all descriptors.
     #[tokio::test]
     async fn a_snapshot_waits_for_a_file_descriptor() {
         let (disk, path) = (MemDisk::new(), Path::new("/snapshot"));

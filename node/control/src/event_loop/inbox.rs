@@ -164,7 +164,8 @@ mod tests {
         ));
     }
 
-    /// Clients may keep reconnecting and sending commands while a disk hangs.
+    /// The inbox must bound its buffer and still receive a shutdown request, because clients may
+    /// keep reconnecting and sending commands while a disk hangs.
     #[tokio::test]
     async fn buffer_is_bounded_and_shutdown_is_still_received() {
         let (mut out, queue) = control_queue();
@@ -182,7 +183,8 @@ mod tests {
         end.await;
     }
 
-    /// An operator who is waiting for the node may run `INFO ALL`.
+    /// The inbox must answer commands during log replay, because an operator who is waiting for the
+    /// node may run `INFO ALL`.
     #[tokio::test]
     async fn commands_are_answered_during_log_replay() {
         let (mut out, queue) = control_queue();
@@ -209,7 +211,8 @@ mod tests {
         }
     }
 
-    /// Thousands of clients may request the slot map of a large cluster at once.
+    /// The inbox must yield to other tasks between commands, because thousands of clients may
+    /// request the slot map of a large cluster at once.
     #[tokio::test]
     async fn yields_between_commands() {
         let (mut out, queue) = control_queue();

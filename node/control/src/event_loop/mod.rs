@@ -513,8 +513,9 @@ mod tests {
         }
     }
 
-    /// `cluster-enabled` is easily omitted from a command line. The node would then accept writes
-    /// for other nodes' slots, and those keys would be hidden once it rejoins its cluster.
+    /// A cluster node must refuse to start without `cluster-enabled`, which is easily omitted from
+    /// a command line. It would accept writes for other nodes' slots, and those keys would be
+    /// hidden once it rejoins its cluster.
     #[tokio::test]
     async fn cluster_node_refuses_to_start_standalone() {
         let args = ["--durability", "quorum", "--dir", "/node"];
@@ -531,8 +532,8 @@ mod tests {
         assert!(text.contains("'cluster-enabled yes'"), "{text}");
     }
 
-    /// Startup may be replaying a long log or waiting for disk space, while the service manager
-    /// waits for the process to exit.
+    /// A shutdown request must interrupt startup. Startup may be replaying a long log or waiting
+    /// for disk space, while the service manager waits for the process to exit.
     #[tokio::test]
     async fn shutdown_interrupts_startup() {
         let config = holdfast_executor::config::from_args(&["--durability", "quorum"])

@@ -191,7 +191,8 @@ mod tests {
         group
     }
 
-    /// openraft refuses to start otherwise.
+    /// The heartbeat interval must be shorter than the election timeout for every setting, or
+    /// openraft refuses to start.
     #[test]
     fn heartbeat_is_shorter_than_election_timeout() {
         for ms in 50..=60_000 {
@@ -201,8 +202,8 @@ mod tests {
         }
     }
 
-    /// Clocks may run at different rates, so without a margin an old leader could still serve
-    /// alongside a new one.
+    /// A lease must end well before other members may vote. Clocks may run at different rates, so
+    /// without a margin an old leader could still serve alongside a new one.
     #[test]
     fn a_lease_ends_well_before_others_are_free_to_vote() {
         for ms in [50, 450, 60_000] {

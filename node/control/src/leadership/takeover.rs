@@ -589,7 +589,8 @@ mod tests {
         assert_eq!(told.recv().await, None);
     }
 
-    /// Without a longer pause, it would accept writes before learning the slots' new owner.
+    /// The old primary's write pause must be extended once the takeover is committed. Otherwise it
+    /// would accept writes before learning the slots' new owner.
     #[tokio::test]
     async fn pause_is_extended_after_commit() {
         let (old, mut told) = old_primary().await;
@@ -602,8 +603,8 @@ mod tests {
         assert!(line.contains("PAUSE") && line.contains(&ms), "{line}");
     }
 
-    /// Without a renewed pause, it would accept writes again and only later learn the slots' new
-    /// owner.
+    /// The write pause must be renewed on a new connection while the old primary is unresponsive.
+    /// Otherwise it would accept writes again before learning the slots' new owner.
     #[tokio::test]
     async fn pause_is_renewed_while_the_old_primary_is_unresponsive() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -620,7 +621,8 @@ mod tests {
         assert!(text.contains("PAUSE"), "{text}");
     }
 
-    /// Only this node lifts the pause, which by then lasts a minute.
+    /// The new owner must lift the old primary's write pause even if its first connections fail. No
+    /// other node lifts the pause, which by then lasts a minute.
     #[tokio::test]
     async fn pause_is_lifted_after_initial_connection_failures() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -668,7 +668,8 @@ mod tests {
         assert_eq!(next(&of_witness), Step::Wait);
     }
 
-    /// The older server's data nodes may be only temporarily down, and still have its data.
+    /// Nodes must not bootstrap a new server while a member of an older one exists, because its
+    /// data nodes may be only temporarily down and still have the data.
     #[test]
     fn no_bootstrap_while_a_member_of_an_older_server_exists() {
         let member = NodeView {

@@ -721,7 +721,8 @@ mod tests {
         assert!(!is_far_behind(Some(3), Some(7)));
     }
 
-    /// The healthy group may be held by a task that is joining or leaving its shard.
+    /// A witness must keep running while any of its logs is healthy, even if that log's group is
+    /// held by a task that is joining or leaving its shard.
     #[tokio::test]
     async fn witness_keeps_running_while_any_log_is_healthy() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));

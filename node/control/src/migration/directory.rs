@@ -213,8 +213,8 @@ mod tests {
     use super::*;
     use holdfast_ids::{SETTLED, SlotEpoch};
 
-    /// In a tie, the slot's actual owner might quarantine its keys instead of the shard that
-    /// intends to.
+    /// A claim under the lowest epoch must not outrank another such claim. In a tie, the slot's
+    /// actual owner might quarantine its keys instead of the shard that intends to.
     #[test]
     fn lowest_epoch_claims_do_not_outrank_each_other() {
         for (taken, expected) in [(0, false), (SETTLED, true)] {

@@ -495,7 +495,8 @@ mod tests {
         (held, cx)
     }
 
-    /// The source has no claims, because it may have handed off its last slots.
+    /// Keys in doubt must not be dropped while their forgotten source still answers, even without
+    /// claims, because it may have handed off its last slots.
     #[test]
     fn keys_in_doubt_are_kept_while_a_forgotten_source_answers() {
         let (held, mut cx) = in_doubt();
@@ -508,8 +509,8 @@ mod tests {
         assert!(may_drop(&held, &cx).is_err());
     }
 
-    /// The source was rebuilt and can never report the job's outcome. Its slots have since moved to
-    /// a node without a log.
+    /// Keys in doubt may be dropped once their slots have moved on to a third node, here one
+    /// without a log. A rebuilt source can never report the job's outcome.
     #[test]
     fn in_doubt_keys_can_be_dropped_once_a_third_party_owns_the_slots() {
         let (held, mut cx) = in_doubt();
@@ -530,7 +531,8 @@ mod tests {
         }
     }
 
-    /// The awaited node's claim would be outranked by the new epoch.
+    /// Held keys must not be adopted while a possible owner is awaited, because the new epoch would
+    /// outrank that node's claim.
     #[test]
     fn adoption_is_refused_while_a_possible_owner_is_awaited() {
         let (held, mut cx) = in_doubt();

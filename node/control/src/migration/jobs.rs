@@ -458,8 +458,8 @@ mod tests {
     use holdfast_ids::SlotRanges;
     use holdfast_slot_migration::{ShardSlots, SourceAction};
 
-    /// A target without a log would drop the only copy of the keys if the link failed after the
-    /// hand-off.
+    /// Slots must migrate only to a target that is known to have a log. A target without a log
+    /// would drop the only copy of the keys if the link failed after the hand-off.
     #[tokio::test]
     async fn slots_migrate_only_to_known_durable_targets() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);

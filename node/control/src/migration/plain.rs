@@ -851,8 +851,9 @@ mod tests {
             .collect()
     }
 
-    /// Only the control loop knows whether slots can be taken. It may also have received the
-    /// target's claim while waiting for disk space to write `nodes.conf`.
+    /// A migration must pause and resume writes through the control loop, which alone knows whether
+    /// slots can be taken. The loop may also have received the target's claim while waiting for
+    /// disk space to write `nodes.conf`.
     #[tokio::test]
     async fn pause_and_resume_go_through_the_control_loop() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

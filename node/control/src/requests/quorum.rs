@@ -810,7 +810,8 @@ mod tests {
 
     const SHARD: ShardId = ShardId([1; 20]);
 
-    /// A follower may not have applied the slots' assignment yet.
+    /// Only the leader may report that there are no slots to drop, because a follower may not have
+    /// applied the slots' assignment yet.
     #[test]
     fn only_the_leader_reports_no_slots_to_drop() {
         let owned = SlotRanges::new(&[(0, 9)]).expect("slots");
@@ -824,8 +825,8 @@ mod tests {
         assert_eq!(refused, Err(ShardError::NotLeader));
     }
 
-    /// A join is slow if the shard has a lot of data. Reporting a refusal would wrongly suggest
-    /// that the node is not joining.
+    /// A slow join, as into a shard with a lot of data, must be reported as uncertain. A refusal
+    /// would wrongly suggest that the node is not joining.
     #[test]
     fn slow_join_is_uncertain_not_refused() {
         let late = join_error(SHARD, ChangeError::Busy("no answer".into()));
@@ -854,8 +855,8 @@ mod tests {
         assert!(next.is_ok(), "{next:?}");
     }
 
-    /// If the live witness went first, the two remaining members would have no majority to remove
-    /// the other one.
+    /// A witness that is down must be removed before a live one. Otherwise the two remaining
+    /// members would have no majority to remove it.
     #[test]
     fn a_witness_that_is_down_is_removed_first() {
         let witness = |n, heard| MemberStatus {
@@ -892,8 +893,8 @@ mod tests {
         assert!(joined.result.is_err() && joined.witness.is_empty());
     }
 
-    /// The log's disk may be hung. Once it recovers, the old log would write into the files of its
-    /// replacement.
+    /// A log's files must not be removed while the log is open. Its disk may be hung, and on
+    /// recovery the old log would write into the files of its replacement.
     #[tokio::test]
     async fn files_of_an_open_log_are_kept() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -910,7 +911,8 @@ mod tests {
         }
     }
 
-    /// A leftover directory would make the witness count as missing from that shard, and prevent a
+    /// A witness that fails to join a shard on a full disk must leave no directory behind. A
+    /// leftover directory would make the witness count as missing from that shard, and prevent a
     /// reset.
     #[tokio::test]
     async fn witness_join_on_a_full_disk_leaves_no_directory() {

@@ -142,8 +142,9 @@ fn clients_get_reachable_endpoints() {
     assert_eq!(unformed.ask("SENTINEL masters"), "[]");
 }
 
-/// StackExchange.Redis needs the `mode` field and node-redis needs `HELLO`. Both, and redis-py,
-/// expect maps.
+/// The Sentinel port must answer `HELLO` with a `mode` field and send maps to RESP3 clients.
+/// StackExchange.Redis needs the field, node-redis needs `HELLO`, and both, like redis-py, expect
+/// maps.
 #[test]
 fn clients_of_protocol_3_get_maps() {
     let mut asker = TestClient::of(view(1, &[2]), false);

@@ -506,7 +506,8 @@ mod tests {
         context.arrive(to).await
     }
 
-    /// `witness yes` is easily omitted from a command line.
+    /// The error for starting a witness as a data node must name `witness yes`, which is easily
+    /// omitted from a command line.
     #[tokio::test]
     async fn starting_a_witness_as_a_data_node_names_the_missing_directive() {
         let server = RaftServer::new(Arc::new(NodeLinks::default()));

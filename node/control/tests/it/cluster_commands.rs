@@ -269,8 +269,9 @@ fn a_node_alone() {
     assert_eq!(s.bus.node_count(), 1);
 }
 
-/// The node's replica may have been elected, even while the node was down. Bumping the epoch would
-/// undo that failover and lose all later writes.
+/// `SETSLOT … NODE` must be refused until the node is in contact with the cluster. Its replica may
+/// have been elected, even while it was down, and bumping the epoch would undo that failover and
+/// lose all later writes.
 #[test]
 fn setslot_node_requires_contact_with_the_cluster() {
     let [me, source, other] = [1, 2, 3].map(name);
@@ -300,8 +301,8 @@ fn setslot_node_requires_contact_with_the_cluster() {
     }
 }
 
-/// The slot had moved away. The node restarted from an older data file and has not yet learned the
-/// slot's owner.
+/// `SETSLOT … IMPORTING` must be refused while the node has stale keys of a slot that moved away,
+/// as after a restart from an older data file before it learns the slot's owner.
 #[test]
 fn importing_is_refused_while_stale_keys_remain() {
     let [me, source] = [1, 2].map(name);
@@ -321,6 +322,7 @@ fn importing_is_refused_while_stale_keys_remain() {
     s.check(&format!("SETSLOT 1 IMPORTING {source}"), "+OK");
 }
 
+/// A primary that is not involved in a move must answer `SETSLOT` without delay, because
 /// `valkey-cli --cluster reshard` notifies every primary of every slot, sequentially.
 #[test]
 fn uninvolved_primary_does_not_delay_a_move() {
@@ -359,7 +361,8 @@ fn endpoints_by_preference() {
     assert_eq!(routing.owner(0).map(|owner| owner.host.as_str()), Some(""));
 }
 
-/// Many IPv6 clients cannot reach IPv4 addresses, and vice versa.
+/// Replies and redirects must carry addresses of the client's IP family, because many IPv6 clients
+/// cannot reach IPv4 addresses, and vice versa.
 #[test]
 fn clients_get_addresses_of_their_ip_family() {
     let mut s = setup();
@@ -387,7 +390,8 @@ fn clients_get_addresses_of_their_ip_family() {
     }
 }
 
-/// The node replays its log next, and receives no bus messages during that time.
+/// A starting node must redirect clients based on `nodes.conf`, because it receives no bus messages
+/// while it replays its log.
 #[test]
 fn starting_node_redirects_from_nodes_conf() {
     let [me, mate, other] = [1, 2, 3].map(name);
@@ -408,7 +412,8 @@ fn starting_node_redirects_from_nodes_conf() {
     }
 }
 
-/// Checks the requests sent to a quorum shard and the replies that follow from its results.
+/// In a quorum shard, cluster commands must become requests to the log, and their replies must
+/// follow from the results.
 #[test]
 fn in_a_quorum_shard_the_log_decides() {
     let mut s = setup();
@@ -503,7 +508,8 @@ fn in_a_quorum_shard_the_log_decides() {
     assert_eq!(done.reply, b"+OK\r\n");
 }
 
-/// A false success would lead the operator to assign the slots to other nodes.
+/// `CLUSTER DELSLOTS` must fail on a durable shard's replica. A false success would lead the
+/// operator to assign the slots to other nodes.
 #[test]
 fn delslots_on_a_replica_fails() {
     let mut s = setup();
@@ -556,7 +562,8 @@ impl ShardControl for Following {
     }
 }
 
-/// The other nodes may have elected the primary's replica, whose acknowledged writes would be lost.
+/// A durable shard that is cut off from the cluster must not take over from its primary. The other
+/// nodes may have elected the primary's replica, whose acknowledged writes would be lost.
 #[test]
 fn isolated_shard_does_not_fail_over() {
     let mut s = setup();
@@ -643,8 +650,8 @@ fn durable_and_plain(is_told: bool) -> [Bus; 2] {
     })
 }
 
-/// A node that has just joined or started may not know the owner yet, and its claim would win as
-/// the newest.
+/// `CLUSTER ADDSLOTS` must wait until the node has heard from the other nodes. A node that has just
+/// joined or started may not know the owner yet, and its claim would win as the newest.
 #[test]
 fn addslots_waits_for_other_nodes() {
     let mut s = setup();
@@ -670,7 +677,8 @@ fn addslots_waits_for_other_nodes() {
     assert_eq!(told[0].reply, b"-ERR Slot 5 is already busy\r\n");
 }
 
-/// A `MEET` for the node may still be in progress, here or on another node.
+/// `CLUSTER REPLICATE` must wait for an unknown node, because a `MEET` for it may still be in
+/// progress, here or on another node.
 #[test]
 fn replicate_waits_for_a_pending_meet() {
     let at = |ms| Now {
@@ -735,7 +743,8 @@ fn replicate_waits_for_a_pending_meet() {
     }
 }
 
-/// Right after a `MEET`, it is not yet known whether the old primary has a log.
+/// A durable shard must follow a primary only once it knows that the primary has no log, which is
+/// still unknown right after a `MEET`.
 #[test]
 fn shard_follows_a_primary_once_known_to_be_plain() {
     let mut s = setup();
@@ -780,7 +789,8 @@ fn primary_of_unknown_kind_is_pinged() {
     assert!(actions.any(|action| matches!(action, Action::Send { .. })));
 }
 
-/// The target may be a node without a log, which would delete the keys sent to it.
+/// A durable shard must refuse `SETSLOT … MIGRATING` until it has heard from the target. The target
+/// may be a node without a log, which would delete the keys sent to it.
 #[test]
 fn migrating_requires_contact_with_the_target() {
     let mut s = setup();
@@ -816,7 +826,8 @@ fn migrating_requires_contact_with_the_target() {
     assert!(told[0].reply.starts_with(b"-ERR"));
 }
 
-/// `valkey-cli --cluster reshard` notifies every primary, and a witness looks like one.
+/// A witness must accept `SETSLOT` for other nodes' slots, because `valkey-cli --cluster reshard`
+/// notifies every primary and a witness looks like one.
 #[test]
 fn witness_accepts_setslot_for_other_nodes() {
     let mut s = setup();
@@ -856,7 +867,8 @@ fn witness_accepts_setslot_for_other_nodes() {
     assert!(routing.endpoint(&me).is_some());
 }
 
-/// A node that the bus forgot through gossip is still a member of the shard.
+/// `CLUSTER FORGET` must be sent to the shard even for a node that the bus no longer knows, because
+/// a node forgotten through gossip is still a member.
 #[test]
 fn forget_always_asks_the_shard() {
     let mut s = setup();

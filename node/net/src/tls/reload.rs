@@ -174,7 +174,7 @@ mod tests {
         assert!(r.begin(16_000, 5000));
     }
 
-    /// A node may run for years, so warning only at startup is not enough.
+    /// The certificate expiry warning must repeat daily, because a node may run for years.
     #[test]
     fn expiry_warning_repeats_daily() {
         let mut r = Reload::default();
@@ -184,7 +184,8 @@ mod tests {
         assert_eq!(warned, [false, false, true, false, true]);
     }
 
-    /// For example, the `CONFIG SET` may have enabled `tls-cluster` and named different files.
+    /// A certificate reload that finishes late must not undo a `CONFIG SET`, which may have enabled
+    /// `tls-cluster` and named different files.
     #[test]
     fn late_reload_does_not_undo_config_set() {
         let tls = Tls::default();

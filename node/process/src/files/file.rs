@@ -642,8 +642,8 @@ mod tests {
         assert_eq!(files.count(), 1);
     }
 
-    /// Without the notice, the keys would never be deleted if the node is killed before it owns the
-    /// slots.
+    /// A base file written as commands must include a notice of each slot import. Otherwise the
+    /// imported keys would never be deleted if the node is killed before it owns the slots.
     #[test]
     fn command_base_records_slot_imports() {
         let dir = tempfile::tempdir().expect("a folder");

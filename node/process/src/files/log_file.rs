@@ -495,7 +495,8 @@ mod tests {
         (log.expect("a log"), dir)
     }
 
-    /// A retained buffer would permanently count as used memory and cause evictions.
+    /// The log must release its buffer after a large write. A retained buffer would permanently
+    /// count as used memory and cause evictions.
     #[test]
     fn a_large_write_leaves_no_large_buffer() {
         let (mut log, _dir) = file_log(SyncPolicy::EverySecond);

@@ -64,8 +64,8 @@ fn data_round_trips_through_every_format() {
     assert!(starts > 2 * SEEDS, "only {starts} snapshots were whole");
 }
 
-/// The member may become leader and have to evict. Without this metadata, all loaded keys would be
-/// evicted first.
+/// Loading a snapshot must restore the keys' LRU and LFU metadata. Otherwise a member that becomes
+/// leader would evict all loaded keys first.
 #[test]
 fn snapshot_restores_lru_and_lfu_metadata() {
     let (idle, used) = (AccessNote::IdleSeconds, AccessNote::Frequency);

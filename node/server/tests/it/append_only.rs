@@ -86,7 +86,8 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     }
 }
 
-/// Commands after the base file may have changed a key's expiry.
+/// A key that has expired according to the base file must still be loaded, because later commands
+/// may have changed its expiry.
 #[test]
 fn logged_commands_override_base_expiry() {
     let (mut cluster, node) = alone(&["save 3600 100000"]);
@@ -193,8 +194,8 @@ fn corrupt_file_is_refused_until_repaired() {
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
-/// The partial RDB file may be what fills the disk. Every restart would then fail at its first
-/// write.
+/// A node that exits on an AOF write error must remove its partial RDB file. That file may be what
+/// fills the disk, so every restart would fail at its first write.
 #[test]
 fn exit_on_write_error_removes_partial_rdb() {
     let (mut cluster, node) = alone(&["appendfsync always", "rdb-key-save-delay 1000000"]);
@@ -225,7 +226,8 @@ fn exit_on_write_error_removes_partial_rdb() {
     assert!(!has_part(&cluster));
 }
 
-/// Redis before version 5 logged `EVAL` commands as the client sent them.
+/// The server must load an append-only file that contains `EVAL`, because Redis before version 5
+/// logged scripts as the client sent them.
 #[test]
 fn a_file_may_have_scripts() {
     let (mut cluster, node) = alone(&[]);

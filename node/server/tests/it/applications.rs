@@ -194,8 +194,8 @@ fn bullmq_has_one_address() {
     run_application("bullmq:witness", "bullmq");
 }
 
-/// Runs all libraries over all connection methods. A job may be lost only if a worker loses its
-/// connection while fetching it.
+/// Every library must keep working through twenty kills, over every connection method. A job may be
+/// lost only if a worker loses its connection while fetching it.
 #[test]
 #[ignore = "takes five minutes"]
 fn all_applications_through_twenty_kills() {

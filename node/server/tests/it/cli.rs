@@ -161,7 +161,8 @@ fn fix_half_moved(cluster: &mut Cluster, cli: &Path, from: NodeRef, to: NodeRef,
     }
 }
 
-/// The tool completes the move from the slot's owner, whichever node has more of the keys.
+/// `valkey-cli --cluster fix` must complete a half-finished move from the slot's owner, whichever
+/// node has more of the keys.
 #[test]
 fn a_half_moved_slot_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -172,7 +173,8 @@ fn a_half_moved_slot_is_fixed() {
     }
 }
 
-/// A node without a log deletes a slot's keys as soon as it learns that another node owns the slot.
+/// `valkey-cli --cluster fix` must complete a half-finished move from a node without a log,
+/// although such a node deletes a slot's keys as soon as it learns of another owner.
 #[test]
 fn half_moved_slot_of_a_plain_node_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -188,8 +190,8 @@ fn half_moved_slot_of_a_plain_node_is_fixed() {
     fix_half_moved(&mut cluster, &cli, plain, durable, 2);
 }
 
-/// The slot is still migrating in the shard's log, and the tool fixes only what `CLUSTER NODES`
-/// shows.
+/// `valkey-cli --cluster fix` must be able to close a slot that the shard's log has as migrating to
+/// a forgotten node. The tool fixes only what `CLUSTER NODES` shows.
 #[test]
 fn a_slot_that_was_moving_to_a_forgotten_node_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -213,7 +215,8 @@ fn a_slot_that_was_moving_to_a_forgotten_node_is_fixed() {
     source.ok("SET {b} 1");
 }
 
-/// `valkey-cli` sends transactions like this.
+/// `CLUSTER DELSLOTS` and `ADDSLOTS` of the same slot must succeed in one transaction, because
+/// `valkey-cli` sends them that way.
 #[test]
 fn a_slot_is_given_up_and_added_again_in_a_transaction() {
     for durability in ["durability async", "durability quorum"] {
@@ -332,8 +335,8 @@ fn form(cluster: &Cluster) -> (bool, String) {
     tools::run(command.arg("form").args(addresses), TIME_LIMIT)
 }
 
-/// `deploy/compose.yaml` runs `holdfast form` on every start. A node that has lost its disk looks
-/// new, but its slots still belong to its shard.
+/// `holdfast form` must not assign slots to a node that has lost its disk and only looks new,
+/// because they still belong to its shard. `deploy/compose.yaml` runs the command on every start.
 #[test]
 fn form_gives_slots_to_new_nodes_only() {
     let mut cluster = Cluster::new();
@@ -360,8 +363,8 @@ fn form_gives_slots_to_new_nodes_only() {
     });
 }
 
-/// An earlier run was interrupted before the witness joined, and the first shard has since failed
-/// over.
+/// `holdfast form` must complete a run that was interrupted before the witness joined, even if a
+/// shard has since failed over.
 #[test]
 fn form_resumes_after_a_failover() {
     let mut cluster = Cluster::new();
@@ -383,8 +386,8 @@ fn form_resumes_after_a_failover() {
     cluster.wait_voters(&[replica, data[1], data[2]], 3);
 }
 
-/// Takes backups of the primary and the replica under write load, with `BGSAVE`, `valkey-cli --rdb`
-/// and `valkey-cli --cluster backup`. Loads each file into another server.
+/// Backups of the primary and the replica, taken under write load with `BGSAVE`, `valkey-cli --rdb`
+/// and `valkey-cli --cluster backup`, must load into another server.
 #[test]
 fn a_durable_shard_is_backed_up_and_restored() {
     let Some(cli) = cli() else { return };

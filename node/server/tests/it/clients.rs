@@ -117,13 +117,14 @@ fn ioredis() {
     node_through_a_failover("ioredis", "ioredis.js");
 }
 
-/// BullMQ implements its job queues with Lua scripts.
+/// BullMQ, which implements its job queues with Lua scripts, must keep working through a failover.
 #[test]
 fn bullmq() {
     node_through_a_failover("bullmq", "bullmq.js");
 }
 
-/// Locks and a rate limiter implemented with Lua scripts.
+/// redis-py's locks and a rate limiter, both implemented with Lua scripts, must keep working
+/// through a failover.
 #[test]
 fn locks_of_redis_py() {
     match python_with("redis") {
@@ -136,7 +137,7 @@ fn locks_of_redis_py() {
     }
 }
 
-/// Runs valkey-py's own tests for scripts, functions, locks and ACLs.
+/// valkey-py's own tests for scripts, functions, locks and ACLs must pass.
 #[test]
 fn the_suite_of_valkey_py() {
     let suite = tools::tools_dir().join("valkey-py");
@@ -175,7 +176,8 @@ fn the_suite_of_valkey_py() {
     assert!(passes, "{said}");
 }
 
-/// redis-rs is a crate, so this client runs in the test process.
+/// The redis-rs cluster client must lose no acknowledged write in a failover. It is a crate, so it
+/// runs in the test process.
 #[test]
 fn redis_rs() {
     use redis::Commands;

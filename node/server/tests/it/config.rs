@@ -43,7 +43,8 @@ fn a_bad_value_is_named_with_its_line() {
     assert!(text.contains("durability") && text.contains('2'), "{text}");
 }
 
-/// Configuration files from servers that use these modules contain `loadmodule` lines.
+/// The server must accept `loadmodule` for its built-in modules and reject any other. Configuration
+/// files from servers that use these modules contain such lines.
 #[test]
 fn only_modules_that_the_server_has_may_be_loaded() {
     let mut cluster = Cluster::new();
@@ -98,7 +99,8 @@ fn redisbloom_arguments_and_directives_configure_filters() {
     assert!(made.contains("buckets:32 "), "{made}");
 }
 
-/// Test suites of client libraries start servers this way.
+/// The server must read its configuration from standard input when given `-`, because test suites
+/// of client libraries start servers this way.
 #[test]
 fn the_configuration_may_come_from_the_standard_input() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -192,8 +194,8 @@ fn directives_on_the_command_line_win() {
     );
 }
 
-/// The container image uses this variable to disable protected mode unless it is configured
-/// explicitly.
+/// `HOLDFAST_PROTECTED_MODE` must set only the default of `protected-mode`. The container image
+/// uses it to disable protected mode unless that is configured explicitly.
 #[test]
 fn environment_sets_protected_mode_default() {
     for (lines, value) in [(&[][..], "no"), (&["protected-mode yes"], "yes")] {
@@ -235,8 +237,8 @@ fn the_example_file_is_accepted() {
     child.wait().expect("waited for");
 }
 
-/// A ten-second storage outage can make all nodes of a shard fail to start, so systemd must keep
-/// retrying.
+/// The systemd unit must retry a failed start indefinitely, because a ten-second storage outage can
+/// make all nodes of a shard fail to start.
 #[test]
 fn systemd_unit_restarts_indefinitely() {
     let file = tools::workspace().join("deploy/holdfast.service");
@@ -246,7 +248,8 @@ fn systemd_unit_restarts_indefinitely() {
     assert!(rest.contains("\nRestart=on-failure\n"), "{rest}");
 }
 
-/// The Debian package installs `holdfast` as a symlink to the server binary.
+/// The server binary must run the CLI when invoked as `holdfast`, because the Debian package
+/// installs that name as a symlink to it.
 #[test]
 fn symlink_named_holdfast_runs_the_cli() {
     let dir = tempfile::tempdir().expect("a temporary folder");
@@ -400,7 +403,8 @@ fn a_file_that_a_node_may_not_write_is_named() {
     assert!(!success && output.contains("holdfast.lock: "), "{output}");
 }
 
-/// Valkey's `create-cluster` script keeps the files of all nodes in one directory.
+/// Plain nodes may share a directory, but not a `nodes.conf`. Valkey's `create-cluster` script
+/// keeps the files of all nodes in one directory.
 #[test]
 fn plain_nodes_may_share_a_directory_but_not_a_cluster_file() {
     let mut cluster = Cluster::new();
@@ -415,7 +419,8 @@ fn plain_nodes_may_share_a_directory_but_not_a_cluster_file() {
     assert!(!success && named, "{output}");
 }
 
-/// The directory does not exist until the first start creates it.
+/// A new node must be able to write its `logfile` in its own directory, which does not exist until
+/// the first start creates it.
 #[test]
 fn a_new_node_keeps_its_log_in_its_own_directory() {
     let mut cluster = Cluster::new();
@@ -429,7 +434,8 @@ fn a_new_node_keeps_its_log_in_its_own_directory() {
     child.wait().expect("waited for");
 }
 
-/// systemd and rolling restarts wait for this readiness notification.
+/// A durable node must notify systemd that it is ready only after reading its log, because systemd
+/// and rolling restarts wait for that notification.
 #[test]
 fn a_durable_node_is_ready_once_it_has_read_its_log() {
     let directory = tempfile::tempdir().expect("a temporary folder");
@@ -458,8 +464,9 @@ fn a_durable_node_is_ready_once_it_has_read_its_log() {
     assert!(manager.recv(&mut said).is_err(), "it was never ready");
 }
 
-/// No log records that the node is a witness. An error about a missing log would lead the operator
-/// to empty the directory, turning it into a data node.
+/// A witness without a shard, and so without a log, must refuse to start as a data node and suggest
+/// `witness yes`. An error about a missing log would lead the operator to empty the directory,
+/// turning it into a data node.
 #[test]
 fn a_witness_of_no_shard_does_not_start_as_a_data_node() {
     let mut cluster = Cluster::new();
@@ -474,8 +481,8 @@ fn a_witness_of_no_shard_does_not_start_as_a_data_node() {
     assert!(!success && is_told, "{output}");
 }
 
-/// Client library test tools parse the Valkey version from this output. The Holdfast version is for
-/// people.
+/// `--version` of both programs must print the Holdfast version for people, and the compatible
+/// Valkey version for client library test tools, which parse it.
 #[test]
 fn both_programs_say_their_version_and_that_of_valkey() {
     for program in [server_program(), env!("CARGO_BIN_EXE_holdfast").into()] {
@@ -493,7 +500,8 @@ fn both_programs_say_their_version_and_that_of_valkey() {
     }
 }
 
-/// Notepad adds a byte order mark when it saves a file.
+/// The server must read files that start with a byte order mark, which Notepad adds when it saves a
+/// file.
 #[test]
 fn files_with_a_byte_order_mark_are_read() {
     let mut cluster = Cluster::new();

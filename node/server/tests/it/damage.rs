@@ -78,7 +78,8 @@ fn the_scrub_finds_damage_at_the_primary_and_at_the_witness() {
     }
 }
 
-/// A deposed primary with uncommitted writes rebuilds its keyspace from the log.
+/// A deposed primary with uncommitted writes rebuilds its keyspace from the log, and must fetch a
+/// damaged entry from the new primary to do so.
 #[test]
 fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
     let mut cluster = Cluster::new().common("raft-scrub-rate 0");

@@ -102,8 +102,8 @@ fn a_node_with_a_corrupt_nodes_conf_answers_no_client() {
     assert_fails_silently(&mut cluster, node, "nodes.conf");
 }
 
-/// Deletion does not depend on the regular expiry cycle, which is paused here after it has seen the
-/// fields once.
+/// A hash must be deleted when its last field expires, even if the regular expiry cycle is paused
+/// after it has seen the fields once.
 #[test]
 fn a_hash_is_deleted_when_its_last_field_is_due() {
     let mut cluster = Cluster::new();

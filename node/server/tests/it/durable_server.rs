@@ -81,7 +81,8 @@ fn the_primary_is_killed_under_load_and_nothing_is_lost() {
     });
 }
 
-/// The cursor stays valid because the new primary uses the same hash seed.
+/// A `SCAN` or `SSCAN` cursor must stay valid after a failover, because the new primary uses the
+/// same hash seed.
 #[test]
 fn scan_continues_after_a_failover() {
     let (mut cluster, _) = Cluster::durable_server();
@@ -118,7 +119,8 @@ fn scan_continues_after_a_failover() {
     }
 }
 
-/// `valkey-cli --replica` sends nothing but `SYNC`.
+/// A durable server must stream later writes to a client that sends nothing but `SYNC`, as
+/// `valkey-cli --replica` does.
 #[test]
 fn plain_sync_streams_later_writes() {
     let (mut cluster, _) = Cluster::durable_server();
@@ -177,7 +179,7 @@ fn forms_once_all_nodes_are_up() {
     client(&mut cluster).ok("SET k v");
 }
 
-/// Operators may query any node for the status of all nodes.
+/// Every node must report the status of all members, because operators may query any node.
 #[test]
 fn every_node_reports_member_status() {
     let (mut cluster, nodes) = Cluster::durable_server();
@@ -327,7 +329,7 @@ fn a_lone_durable_server_keeps_its_data_and_others_join_it() {
     assert_eq!(c.ask("GET k"), "v");
 }
 
-/// `holdfast make-durable` converts the data in the append-only file.
+/// `holdfast make-durable` must keep the data in a plain server's append-only file.
 #[test]
 fn a_plain_server_becomes_durable_with_its_data() {
     let mut cluster = Cluster::new();
@@ -371,7 +373,8 @@ fn nodes_are_found_by_their_names() {
     );
 }
 
-/// Absorbing a node of another server or of a cluster would destroy its data.
+/// A durable server must not absorb a cluster node that is listed in `durable-nodes`. Absorbing a
+/// node of a cluster or of another server would destroy its data.
 #[test]
 fn cluster_node_in_durable_nodes_is_left_alone() {
     let mut cluster = Cluster::new();

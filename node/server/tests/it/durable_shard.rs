@@ -51,8 +51,8 @@ fn the_witness_is_killed_under_load() {
     survives_the_kill_of(|_, [_, _, witness]| witness);
 }
 
-/// Kills the data nodes alternately. The witness must forward the entries that only it and the dead
-/// primary had.
+/// No acknowledged write may be lost when the data nodes are killed alternately. The witness must
+/// forward the entries that only it and the dead primary had.
 #[test]
 fn one_primary_after_the_other_is_killed() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();
@@ -141,8 +141,9 @@ fn all_are_stopped_and_come_back_with_the_data() {
     report.assert_nothing_lost(&mut cluster.router());
 }
 
-/// `valkey-cli --cluster reshard` logs several changes per slot. Startup would deadlock if log
-/// replay waited for the control loop, which itself waits for the replay.
+/// A node must restart with hundreds of slot changes in its log, as `valkey-cli --cluster reshard`
+/// leaves several per slot. Startup would deadlock if log replay waited for the control loop, which
+/// itself waits for the replay.
 #[test]
 fn a_node_starts_again_whose_log_has_hundreds_of_changes_of_slots() {
     const CHANGES: u32 = 300;
@@ -180,7 +181,8 @@ fn without_a_majority_nothing_is_acknowledged() {
     router.run("SET together 1");
 }
 
-/// If the write waited for the quorum instead, its outcome would be unknown to the client.
+/// A primary without its quorum must refuse writes until the quorum is back. If the write waited
+/// for the quorum instead, its outcome would be unknown to the client.
 #[test]
 fn a_primary_without_its_quorum_refuses_writes_until_it_is_back() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -280,8 +282,8 @@ fn conf(cluster: &mut Cluster, node: NodeRef) -> Vec<std::ffi::OsString> {
         .collect()
 }
 
-/// A replica's keys are changed by commands executed elsewhere. These must invalidate `WATCH`,
-/// because the replica may be the primary by the time of `EXEC`.
+/// Replicated writes must wake a replica's blocked clients and invalidate `WATCH`, because the
+/// replica may be the primary by the time of `EXEC`.
 #[test]
 fn replica_notifies_watching_and_blocked_clients() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -338,8 +340,8 @@ fn take_snapshot(cluster: &mut Cluster, node: NodeRef) {
     });
 }
 
-/// Snapshots include keys of unowned slots, and a restart keeps them. They are the only copy if an
-/// operator assigns the slot again.
+/// Keys of unowned slots must survive a snapshot and a restart, because they are the only copy if
+/// an operator assigns the slot again.
 #[test]
 fn keys_of_slots_without_an_owner_are_there_after_a_restart() {
     let mut cluster = Cluster::new();
@@ -404,8 +406,8 @@ fn a_node_that_reads_its_log_shows_no_part_of_its_keys() {
     assert!(first > Some(250), "{first:?}");
 }
 
-/// The owners come from `nodes.conf`. Clients would pass a `-CLUSTERDOWN` error on to the
-/// application.
+/// A node that has just started must redirect clients to the owners listed in `nodes.conf`, because
+/// clients would pass a `-CLUSTERDOWN` error on to the application.
 #[test]
 fn a_node_that_has_just_started_knows_the_owners_of_other_slots() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -424,8 +426,8 @@ fn a_node_that_has_just_started_knows_the_owners_of_other_slots() {
     }
 }
 
-/// A restarted node may not apply its last acknowledged writes until it leads again. Until then it
-/// must not consider itself empty.
+/// A restarted node must refuse `CLUSTER RESET` although it looks empty, because it may not apply
+/// its last acknowledged writes until it leads again.
 #[test]
 fn a_node_that_has_just_started_is_not_reset_with_its_keys() {
     let mut cluster = Cluster::new().common("raft-election-timeout 2000");
@@ -442,8 +444,8 @@ fn a_node_that_has_just_started_is_not_reset_with_its_keys() {
     assert_eq!(cluster.client(node).ask("GET k"), "v");
 }
 
-/// As in Valkey, a blocked client is redirected once, and a `READONLY` client stays blocked on the
-/// demoted node.
+/// After a planned failover, a blocked client must be redirected once and a `READONLY` client must
+/// stay blocked on the demoted node, as in Valkey.
 #[test]
 fn blocked_clients_follow_a_planned_failover() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -476,7 +478,8 @@ fn blocked_clients_follow_a_planned_failover() {
     assert!(answer.contains("stream"), "{answer}");
 }
 
-/// Monitoring tools compare these offsets.
+/// Every node must report both data nodes' replication offsets in `CLUSTER SHARDS`, because
+/// monitoring tools compare them.
 #[test]
 fn all_nodes_report_replication_offsets() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();

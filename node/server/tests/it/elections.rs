@@ -99,7 +99,8 @@ fn planned_failovers_lose_nothing_and_a_dead_primary_is_replaced() {
     });
 }
 
-/// The replication offset is still 0, but the replicas are nevertheless up to date.
+/// Failover must work before any write, when the replicas are up to date although the replication
+/// offset is still 0.
 #[test]
 fn failover_works_without_any_writes() {
     let (mut cluster, shards) = three_shards(None);
@@ -112,8 +113,8 @@ fn failover_works_without_any_writes() {
     });
 }
 
-/// Containers often reuse each other's addresses, and the replica may hold the last copy of the
-/// data.
+/// A replica must not sync from an unknown node at its primary's address. Containers often reuse
+/// each other's addresses, and the replica may hold the last copy of the data.
 #[test]
 fn replica_ignores_an_unknown_node_at_its_primarys_address() {
     for is_in_a_cluster in ["yes", "no"] {
@@ -142,7 +143,8 @@ fn replica_ignores_an_unknown_node_at_its_primarys_address() {
     }
 }
 
-/// The bus runs on its own thread, which must not keep reporting a hung node as healthy.
+/// A primary whose executor hangs must be replaced. The bus runs on its own thread, and must not
+/// keep reporting the node as healthy.
 #[test]
 fn hung_primary_is_replaced() {
     let (mut cluster, shards) = three_shards(None);
@@ -177,7 +179,8 @@ fn hung_primary_is_replaced() {
     takes_over(&mut cluster, replica);
 }
 
-/// Migrates a running Valkey cluster to Holdfast shard by shard, under write load.
+/// Migrating a running Valkey cluster to Holdfast shard by shard, under write load, must lose no
+/// acknowledged write.
 #[test]
 fn valkey_cluster_is_taken_over_under_load() {
     let valkey = tools::valkey_server();

@@ -56,7 +56,8 @@ fn an_append_only_file_begins_with_the_saved_data() {
     }
 }
 
-/// The server cannot tell which of the two files is wanted.
+/// The server must refuse to start if its RDB file and its append-only file hold different data,
+/// because it cannot tell which is wanted.
 #[test]
 fn two_files_with_different_data_stop_the_start() {
     let (mut cluster, node) = alone(&["appendonly yes"]);

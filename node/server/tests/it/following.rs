@@ -125,8 +125,8 @@ fn a_durable_shard_takes_over_from_a_plain_primary_though_it_loses_its_leader() 
     assert_eq!(own, Reply::Int(0));
 }
 
-/// A partially loaded snapshot is never served to clients, and the new leader does not resume from
-/// it.
+/// If the leader is lost during a full sync, the new leader must restart the sync, and the
+/// partially loaded snapshot must never be served to clients.
 #[test]
 fn full_sync_restarts_after_leader_loss() {
     let (mut cluster, nodes, plain) = shard_and_primary();
@@ -149,7 +149,8 @@ fn full_sync_restarts_after_leader_loss() {
     assert_eq!(full_syncs(&cluster, plain).as_deref(), Some("2"));
 }
 
-/// The value is larger than the log's in-flight limit.
+/// A shard must replicate a value from an external primary even if the value exceeds the log's
+/// in-flight limit.
 #[test]
 fn a_long_value_of_a_primary_comes_in_parts() {
     let (mut cluster, [a, b], plain) = shard_and_primary();
@@ -162,7 +163,8 @@ fn a_long_value_of_a_primary_comes_in_parts() {
     wait_equal(&mut cluster, [plain, a, b]);
 }
 
-/// An operator copying a server under heavy write load needs to know why the sync restarts.
+/// A shard must log a warning when its sync buffer overflows, so that an operator copying a server
+/// under heavy write load knows why the sync restarts.
 #[test]
 fn shard_warns_when_its_sync_buffer_overflows() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -180,8 +182,9 @@ fn shard_warns_when_its_sync_buffer_overflows() {
     });
 }
 
-/// The operator has paused the old server and will next run the command that the error suggests.
-/// Writes accepted in between would be lost.
+/// A refused failover must not lift the operator's pause on the old standalone primary. The
+/// operator will next run the command that the error suggests, and writes accepted in between would
+/// be lost.
 #[test]
 fn standalone_primary_stays_paused_after_a_refused_failover() {
     let (mut cluster, _, plain) = shard_and_primary();
@@ -198,8 +201,8 @@ fn standalone_primary_stays_paused_after_a_refused_failover() {
     assert_eq!(paused.as_deref(), Some("write"));
 }
 
-/// Each shard replicates from a server loaded with the file of the old shard that owned its slots
-/// (docs/clusters.md, "Restore").
+/// A cluster can be restored by having each shard replicate from a server loaded with the file of
+/// the old shard that owned its slots (docs/clusters.md, "Restore").
 #[test]
 fn a_cluster_is_restored_from_the_files_of_another_one() {
     const LIBRARY: &[u8] =
@@ -246,7 +249,8 @@ fn a_cluster_is_restored_from_the_files_of_another_one() {
     }
 }
 
-/// The rollback path. The plain server receives committed data, also after a leader change.
+/// A plain server that replicates a durable shard must receive its committed data, also after a
+/// leader change. This is the rollback path.
 #[test]
 fn a_plain_server_follows_a_durable_shard() {
     let (mut cluster, nodes, plain) = shard_and_primary();
@@ -273,7 +277,7 @@ fn a_plain_server_follows_a_durable_shard() {
     cluster.client(plain).ok("SET own 1");
 }
 
-/// `REPLICAOF` on a shard that is in use would destroy its data.
+/// A shard that has keys must refuse `REPLICAOF`, which would destroy its data.
 #[test]
 fn non_empty_shard_refuses_replicaof() {
     let (mut cluster, _, plain) = shard_and_primary();

@@ -209,8 +209,8 @@ fn the_primary_is_killed_while_clients_of_all_nodes_write() {
     kill_primaries(cluster, |cluster, _| cluster.primary());
 }
 
-/// Rolling restarts use `FAILOVER`. No forwarded command is in flight when leadership is
-/// transferred.
+/// Clients must see no errors during a `FAILOVER`, which rolling restarts use. No forwarded command
+/// is in flight when leadership is transferred.
 #[test]
 fn clients_do_not_notice_a_failover_that_was_asked_for() {
     let (mut cluster, nodes) = Cluster::durable_server();
@@ -243,7 +243,8 @@ fn spread() -> (Cluster, Vec<NodeRef>) {
     (cluster, nodes)
 }
 
-/// `b` hashes to slot 3300 and `a` to slot 15495.
+/// With forwarding, every node must serve keys of every shard. Key `b` hashes to slot 3300 and `a`
+/// to slot 15495.
 #[test]
 fn every_node_of_a_cluster_serves_every_client() {
     let (mut cluster, nodes) = spread();
@@ -288,8 +289,9 @@ fn every_node_of_a_cluster_serves_every_client() {
     }
 }
 
-/// Nodes without a log do not accept forwarded commands, nor do nodes without `cluster-pass-on`,
-/// such as those of earlier versions.
+/// A client must be redirected if the slot's owner does not accept forwarded commands. That applies
+/// to nodes without a log and to nodes without `cluster-pass-on`, such as those of earlier
+/// versions.
 #[test]
 fn clients_are_redirected_to_nodes_without_forwarding() {
     let mut cluster = Cluster::new().common("cluster-pass-on yes");

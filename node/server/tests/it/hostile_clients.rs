@@ -78,8 +78,8 @@ fn announced_arguments_take_no_memory_before_they_come() {
     });
 }
 
-/// A client that knew the hash function could choose colliding members and make inserts quadratic.
-/// The iteration order of a large set reflects the hash function.
+/// Each process must hash set members differently, as seen in the iteration order of a large set. A
+/// client that knew the hash function could choose colliding members and make inserts quadratic.
 #[test]
 fn member_hashes_differ_between_processes() {
     let members = (0..50_000).map(|n| format!("m{n}").into_bytes());
@@ -179,8 +179,8 @@ fn all_clients_together_stay_below_their_limit() {
     assert!(longest_answer(&mut neighbour) < NOTICEABLE);
 }
 
-/// Invalidation messages use memory too. If that triggered further evictions, all keys would be
-/// evicted.
+/// The memory used by invalidation messages must not trigger further evictions, or all keys would
+/// be evicted.
 #[test]
 fn invalidation_messages_do_not_cascade_evictions() {
     const KEYS: i64 = 1000;
@@ -285,8 +285,8 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
     }
 }
 
-/// Running all the slow commands in one turn (event loop iteration) would stall the node and cost a
-/// primary its leadership.
+/// Slow commands from many clients must be spread over several turns (event loop iterations).
+/// Running them all in one would stall the node and cost a primary its leadership.
 #[test]
 fn many_clients_with_slow_commands_are_served_in_several_turns() {
     for threads in ["io-threads 1", "io-threads 3"] {

@@ -149,7 +149,8 @@ fn replies_stay_in_order_while_threads_come_and_go() {
     }
 }
 
-/// Each argument needs several reads, and no thread may go to sleep while data is pending.
+/// Large arguments must arrive with I/O threads enabled. Each needs several reads, and no thread
+/// may go to sleep while data is pending.
 #[test]
 fn large_arguments_arrive() {
     let (cluster, node) = node_with(2, &[]);

@@ -150,7 +150,8 @@ fn too_large_a_write_is_refused_before_it_is_executed() {
     assert_eq!(client.ask("EXISTS k"), "0");
 }
 
-/// If keys were created outside the log, later logged commands would not find them on the replicas.
+/// `DEBUG POPULATE` must create its keys through the log. Otherwise later logged commands would not
+/// find them on the replicas.
 #[test]
 fn debug_populate_makes_keys_on_all_members() {
     let (mut cluster, nodes) = Cluster::one_durable_shard();

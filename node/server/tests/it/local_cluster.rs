@@ -189,7 +189,8 @@ fn local_server_survives_primary_loss_and_restarts() {
     again.interrupt();
 }
 
-/// Parses the JSON line, which is a single list of flat objects without escapes.
+/// `local-server` must report each new primary and restart killed nodes without backoff. The test
+/// parses its JSON line, which is a single list of flat objects without escapes.
 #[test]
 fn a_local_server_names_each_new_primary_and_restarts_killed_nodes_without_backoff() {
     let parent = tempfile::tempdir().expect("a temporary directory");
@@ -375,8 +376,8 @@ fn forms_survives_a_kill_stops_and_comes_back() {
     again.interrupt();
 }
 
-/// The cluster must start, because an operator can replace the lost node only while the others are
-/// running.
+/// A local cluster must start even if a node's directory is lost, because an operator can replace
+/// that node only while the others are running.
 #[test]
 fn cluster_restarts_with_a_lost_node_directory() {
     let parent = tempfile::tempdir().expect("a temporary folder");

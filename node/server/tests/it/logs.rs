@@ -14,7 +14,8 @@ fn signal(cluster: &Cluster, node: NodeRef, signal: Signal) {
     kill_process(pid, signal).expect("a signal");
 }
 
-/// The log may be the only evidence of a crash that an operator gets.
+/// The log must name the signal that killed the process, because it may be the only evidence of a
+/// crash that an operator gets.
 #[test]
 fn the_log_names_the_signal_that_has_ended_the_process() {
     let mut cluster = Cluster::new();
@@ -36,8 +37,8 @@ fn the_log_names_the_signal_that_has_ended_the_process() {
     }
 }
 
-/// The default action of SIGALRM terminates the process. Valkey uses the signal to print stack
-/// traces.
+/// The server must survive SIGALRM, which terminates a process by default. Valkey uses the signal
+/// to print stack traces.
 #[test]
 fn server_survives_sigalrm() {
     let mut cluster = Cluster::new();

@@ -142,7 +142,8 @@ fn returning_shard_quarantines_reassigned_slots() {
     assert_eq!(cluster.client(successor).ask("GET {b}both"), "2");
 }
 
-/// A node without a log resolves slot ownership by config epoch alone.
+/// A lost shard that returns must not take its slots back from a node without a log, although such
+/// a node resolves ownership by config epoch alone.
 #[test]
 fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
     let (mut cluster, nodes) = primaries(2);
@@ -250,8 +251,8 @@ fn undecided_move_in(cluster: Cluster) -> (Cluster, [NodeRef; 3], [String; 3]) {
     (cluster, [source, replica, target], ids)
 }
 
-/// The source of a migration is lost before it reports whether the hand-off happened. The target
-/// has all keys.
+/// An operator must be able to settle a migration by command if the target has all keys and the
+/// source is lost before it reports whether the hand-off happened.
 #[test]
 fn a_migration_in_doubt_is_settled_by_command() {
     let (mut cluster, [source, replica, target], ids) = undecided_move();
@@ -304,7 +305,7 @@ fn a_migration_in_doubt_is_settled_by_command() {
     );
 }
 
-/// The target is rebuilt while the migration is in doubt. It keeps the keys until it learns which
+/// A target that is rebuilt while a migration is in doubt must keep the keys until it learns which
 /// shard has them.
 #[test]
 fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
@@ -340,8 +341,8 @@ fn a_rebuilt_target_drops_keys_only_when_another_shard_has_them() {
     });
 }
 
-/// While the target is in doubt, the source is rebuilt from a node that lacks the end of the log.
-/// The slot may have been handed off, so the target's keys may be newer.
+/// A target in doubt must keep its keys if the source is rebuilt from a node that lacks the end of
+/// the log. The slot may have been handed off, so the target's keys may be newer.
 #[test]
 fn target_keeps_keys_if_the_rebuilt_source_is_stale() {
     let (mut cluster, [source, replica, target], _) = undecided_move();
@@ -376,8 +377,8 @@ fn target_keeps_keys_if_the_rebuilt_source_is_stale() {
     assert_eq!(warnings(&cluster), 1);
 }
 
-/// The source is rebuilt from a node whose log ends with an uncommitted hand-off, which the target
-/// never learned of.
+/// A source that is rebuilt from a log ending in an uncommitted hand-off must serve the slot again,
+/// because the target never learned of the hand-off.
 #[test]
 fn a_rebuilt_source_takes_back_a_hand_off_that_was_never_committed() {
     // A leader stops appending once its lease expires, and the paused replica does not renew the
@@ -439,7 +440,8 @@ fn handed_off_move() -> (Cluster, [NodeRef; 3], [String; 3]) {
     (cluster, nodes, ids)
 }
 
-/// The source has handed the slot off, and the target is paused before adopting it.
+/// Clients must get an error instead of hanging when the source has handed a slot off and the
+/// target is paused before adopting it.
 #[test]
 fn clients_do_not_hang_on_an_unserved_slot() {
     let (mut cluster, [source, replica, target], ids) = handed_off_move();
@@ -466,8 +468,9 @@ fn clients_do_not_hang_on_an_unserved_slot() {
     });
 }
 
-/// The source has handed the slot off, and the target is permanently lost before adopting it. The
-/// source still claims the slot without serving it, so no other shard can be assigned it.
+/// `CLUSTER ADDSLOTS` on the source must take back a handed-off slot whose target was permanently
+/// lost before adopting it. The source still claims the slot without serving it, so no other shard
+/// can be assigned it.
 #[test]
 fn a_slot_is_taken_back_by_command_if_its_new_owner_is_lost() {
     let (mut cluster, [source, replica, target], ids) = handed_off_move();
@@ -482,8 +485,8 @@ fn a_slot_is_taken_back_by_command_if_its_new_owner_is_lost() {
     client.ok("SET {b} 1");
 }
 
-/// `valkey-cli --cluster fix` takes slots one by one. The claims must be merged, because every bus
-/// message carries all of them.
+/// Slots that are taken one by one, as by `valkey-cli --cluster fix`, must merge into one claim,
+/// because every bus message carries all claims.
 #[test]
 fn slots_that_are_taken_one_by_one_are_one_claim() {
     let (mut cluster, nodes) = primaries(2);
@@ -540,8 +543,8 @@ fn reassigned_slots_survive_a_full_restart() {
     });
 }
 
-/// Some keys were moved with `MIGRATE`, the slot was set to `STABLE` on both sides, and
-/// `MIGRATESLOTS` was tried next.
+/// Keys that were moved with `MIGRATE` must be kept if the slot is then set to `STABLE` on both
+/// sides and `MIGRATESLOTS` is tried next.
 #[test]
 fn keys_left_by_a_move_by_hand_are_kept() {
     let (mut cluster, nodes) = primaries(2);
@@ -583,7 +586,8 @@ fn keys_left_by_a_move_by_hand_are_kept() {
     }
 }
 
-/// A restore can also leave such keys, because its file may contain keys of any slot.
+/// Dropping the keys of a slot that a shard does not own must take effect on all its nodes. A
+/// restore can also leave such keys, because its file may contain keys of any slot.
 #[test]
 fn keys_of_slots_that_a_shard_does_not_own_are_dropped_on_all_its_nodes() {
     let (mut cluster, nodes) = primaries(2);
@@ -634,7 +638,8 @@ fn keys_of_slots_that_a_shard_does_not_own_are_dropped_on_all_its_nodes() {
     });
 }
 
-/// The target of a manual move has lost its quorum when it should take over the slot.
+/// `SETSLOT … NODE` must time out with `UNCERTAIN` if the target of a manual move has lost its
+/// quorum.
 #[test]
 fn setslot_without_a_quorum_times_out() {
     let (mut cluster, nodes) = primaries(2);

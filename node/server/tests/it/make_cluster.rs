@@ -81,7 +81,8 @@ fn a_durable_server_becomes_a_cluster_and_grows_without_losing_a_write() {
     }
 }
 
-/// A node still in standalone mode would keep serving slots that the shard has given away.
+/// `CLUSTER MEET` must be refused until all nodes of a durable server are in cluster mode. A node
+/// still in standalone mode would keep serving slots that the shard has given away.
 #[test]
 fn other_nodes_are_met_when_all_of_the_server_are_in_the_cluster() {
     let (mut cluster, [a, _, _]) = Cluster::durable_server();

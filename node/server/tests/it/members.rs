@@ -65,7 +65,8 @@ fn replica_killed_while_joining_returns_to_its_new_shard() {
     });
 }
 
-/// The shard resumes sending the log, so the command does not have to be repeated.
+/// A replica that is killed while catching up must finish joining after a restart without a
+/// repeated command, because the shard resumes sending the log.
 #[test]
 fn replica_killed_while_catching_up_resumes_joining() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
@@ -92,8 +93,9 @@ fn replica_killed_while_catching_up_resumes_joining() {
     cluster.wait_voters(&[primary], 2);
 }
 
-/// `nodes.conf` is written only after the bus learns of a change and if the disk has space. By then
-/// the node may already be joining the next shard.
+/// A replica that is killed while joining a third shard must return to the second, even if
+/// `nodes.conf` still names the first. That file is written only after the bus learns of a change
+/// and if the disk has space.
 #[test]
 fn replica_killed_while_joining_a_third_shard_returns_to_the_second() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
@@ -141,7 +143,8 @@ fn a_node_starts_whose_first_two_starts_were_cut_short() {
     cluster.client(node).ok("SET x 1");
 }
 
-/// A previous Valkey may have left an empty file, because it creates the file before writing to it.
+/// A new node must start despite an empty `nodes.conf`. A previous Valkey may have left an empty
+/// file, because it creates the file before writing to it.
 #[test]
 fn new_node_ignores_an_empty_nodes_conf() {
     let mut cluster = Cluster::new();
@@ -154,8 +157,8 @@ fn new_node_ignores_an_empty_nodes_conf() {
     cluster.client(node).ok("SET x 1");
 }
 
-/// `CLUSTER RESET` is allowed on a replica with keys, because other nodes have them. Here the
-/// replica has meanwhile become the shard's last data node, but does not know it yet.
+/// A replica with keys must refuse `CLUSTER RESET` if it has become the shard's last data node,
+/// even before it knows that. The reset is normally allowed because other nodes have the keys.
 #[test]
 fn the_last_data_node_of_a_shard_is_not_reset_with_its_keys() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -199,8 +202,9 @@ fn a_shard_that_ends_acknowledges_no_write() {
     assert!(refused || written == 0, "{written} writes are lost");
 }
 
-/// No leader remains to remove the witnesses. But a witness that left while the data node is merely
-/// unreachable would cost the shard its quorum.
+/// Witnesses must be able to reset once the last data node has left, although no leader remains to
+/// remove them. They must stay while that node is merely unreachable, or the shard would lose its
+/// quorum.
 #[test]
 fn witnesses_are_free_when_the_last_data_node_has_left() {
     let (mut cluster, [primary, first, second]) = lone_primary(["witness", "witness"]);
@@ -347,7 +351,8 @@ fn a_replica_with_the_wrong_password_stays_in_its_shard() {
     cluster.client(primary).ok("SET x 1");
 }
 
-/// Forgetting a node at this point would not remove it from either shard.
+/// A node must refuse `CLUSTER FORGET` while it is changing shards, because the command would not
+/// remove the forgotten node from either shard.
 #[test]
 fn forget_is_refused_during_a_shard_change() {
     let (mut cluster, [primary, joining, other]) = lone_primary(["data", "data"]);
@@ -370,7 +375,8 @@ fn forget_is_refused_during_a_shard_change() {
     cluster.client(joining).ok(&forget);
 }
 
-/// The node is the last data node of its shard, so a reset would destroy the migrated keys.
+/// Resetting the last data node of a shard while slots are moving to it must not destroy the
+/// migrated keys.
 #[test]
 fn a_node_to_which_slots_are_moving_is_not_reset() {
     let mut cluster = Cluster::new().common("cluster-node-timeout 2000");

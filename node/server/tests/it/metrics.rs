@@ -194,7 +194,8 @@ fn dashboard_metrics_exist_and_are_correct() {
     assert_eq!(listed.count(), 3);
 }
 
-/// Prometheus interprets any decrease of a counter as a reset.
+/// Metrics that can decrease must not be exported as counters, because Prometheus interprets any
+/// decrease of a counter as a reset.
 #[test]
 fn decreasing_metrics_are_not_counters() {
     let mut cluster = Cluster::new();

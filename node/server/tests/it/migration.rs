@@ -86,8 +86,8 @@ fn a_slot_moves_under_load() {
     }
 }
 
-/// The target logs the keys in batches, and replaying the log after a restart must restore all of
-/// them.
+/// Every member of the target shard must have the migrated keys of all types. The target logs them
+/// in batches, and replaying the log after a restart must restore all of them.
 #[test]
 fn keys_of_all_kinds_move_and_each_member_has_them() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -136,7 +136,8 @@ fn keys_of_all_kinds_move_and_each_member_has_them() {
     });
 }
 
-/// After the move, the loss of a single disk would lose the slots.
+/// Source and target must each warn once if the target shard has one voter, because after the move
+/// the loss of a single disk would lose the slots.
 #[test]
 fn both_sides_warn_of_a_target_with_one_voter() {
     let mut cluster = Cluster::new();
@@ -302,8 +303,8 @@ fn the_log_of_finished_moves_is_as_long_as_configured() {
     });
 }
 
-/// A slot is migrating to a node that loses its shard's leadership. Clients are redirected to its
-/// successor, which eventually takes the slot.
+/// A manual migration must complete even if the target node loses its shard's leadership. Clients
+/// are redirected to its successor, which eventually takes the slot.
 #[test]
 fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);

@@ -252,7 +252,8 @@ fn move_to_and_fro(cluster: &mut Cluster, old: NodeRef, data: [NodeRef; 2], name
     assert_eq!(roles(cluster, [old, new]), ["master", "master"]);
 }
 
-/// The address of any node of the durable server works.
+/// `holdfast migrate` must move clients to a durable server and back, given the address of any of
+/// its nodes.
 #[test]
 fn clients_move_to_a_durable_server_and_back() {
     let mut cluster = Cluster::new();
@@ -290,7 +291,8 @@ fn clients_move_to_a_durable_cluster_and_back() {
     move_to_and_fro(&mut cluster, old, [new, replica], named);
 }
 
-/// The other shards would own some of the keys.
+/// `holdfast migrate` must refuse a target that is one of several shards, because the other shards
+/// would own some of the keys.
 #[test]
 fn clients_do_not_move_to_one_shard_of_several() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -302,7 +304,8 @@ fn clients_do_not_move_to_one_shard_of_several() {
     );
 }
 
-/// The old server is not notified of failovers in the durable server.
+/// `holdfast migrate --back` must work after a failover in the durable server, although the old
+/// server is not notified of failovers.
 #[test]
 fn the_old_server_follows_the_next_primary_of_a_durable_one() {
     let mut cluster = Cluster::new();
@@ -328,7 +331,8 @@ fn the_old_server_follows_the_next_primary_of_a_durable_one() {
     assert_eq!(cluster.client(old).ask("GET after"), "2");
 }
 
-/// One run would end the write pause that the other relies on, and writes would be lost.
+/// `holdfast migrate` must refuse to run while another run is in progress. One run would end the
+/// write pause that the other relies on, and writes would be lost.
 #[test]
 fn concurrent_switchovers_are_refused() {
     let (cluster, both) = two(&[]);
@@ -425,7 +429,8 @@ fn a_copy_that_was_tried_out_does_not_replace_the_old_data() {
     assert_eq!(cluster.client(new).ask("GET a"), "2");
 }
 
-/// An operator may promote the replica manually after the tool has refused to.
+/// `holdfast migrate` must refuse to complete a switchover to a copy whose data differs, because an
+/// operator may promote the replica manually after the tool has refused to.
 #[test]
 fn a_copy_that_differs_is_not_taken_for_a_switch() {
     let (mut cluster, both) = two(&[]);
@@ -443,7 +448,8 @@ fn a_copy_that_differs_is_not_taken_for_a_switch() {
     assert_eq!(cluster.client(old).ask("GET a"), "2");
 }
 
-/// The data lost to a rejected command is unlikely to be among the sampled keys.
+/// `holdfast migrate` must refuse to switch to a copy that has rejected replicated commands,
+/// because the lost data is unlikely to be among the sampled keys.
 #[test]
 fn clients_do_not_move_to_a_copy_that_has_refused_commands() {
     let (mut cluster, both) = two(&["enable-debug-command no"]);
@@ -493,7 +499,8 @@ fn nothing_is_deleted_unasked() {
     assert_eq!(cluster.client(new).ask("EXISTS mine a"), "1");
 }
 
-/// Another run may switch the clients while a prompt is waiting.
+/// Confirming a prompt must change nothing if another run has switched the clients while the prompt
+/// was waiting.
 #[test]
 fn stale_confirmation_changes_nothing() {
     let (cluster, both) = two(&[]);
@@ -516,7 +523,8 @@ fn stale_confirmation_changes_nothing() {
     assert_eq!(cluster.client(new).ask("GET a"), "2");
 }
 
-/// A user may press a key while the data is being copied.
+/// `holdfast migrate` must discard input typed before a prompt, because a user may press a key
+/// while the data is being copied.
 #[test]
 fn input_before_a_prompt_is_discarded() {
     let (cluster, both) = two(&[]);
@@ -533,7 +541,8 @@ fn input_before_a_prompt_is_discarded() {
     assert_eq!(roles(&cluster, both), ["master", "slave"]);
 }
 
-/// Writes to the old server are lost once it is detached.
+/// `--finish` must not detach an old server that clients still use unless told to ignore them,
+/// because writes to that server are lost once it is detached.
 #[test]
 fn a_server_that_clients_use_is_not_detached_unasked() {
     let (cluster, both) = two(&[]);
@@ -592,7 +601,8 @@ fn each_server_has_its_own_password() {
     assert_eq!(link.as_deref(), Some("up"));
 }
 
-/// Sentinels treat a primary that has become a replica as failed, and promote another server.
+/// `holdfast migrate` must refuse to switch while Sentinels watch either server. Sentinels treat a
+/// primary that has become a replica as failed, and promote another server.
 #[test]
 fn clients_do_not_move_while_sentinels_watch() {
     let (cluster, both) = two(&[]);
@@ -626,7 +636,8 @@ fn clients_do_not_move_while_sentinels_watch() {
     assert!(output.contains("Stop 127.0.0.1:"), "{output}");
 }
 
-/// An operator who started the pause may rely on it for a manual switchover.
+/// A failed switchover must keep a write pause that already existed, because the operator who
+/// started it may rely on it for a manual switchover.
 #[test]
 fn failed_switchover_keeps_an_existing_pause() {
     let (cluster, both) = two(&[]);
@@ -654,8 +665,8 @@ fn failed_switchover_keeps_an_existing_pause() {
     }
 }
 
-/// A run that is killed during the switchover leaves a pause behind, which stops the replica from
-/// applying its primary's stream.
+/// `holdfast migrate` must lift a pause left behind by a run that was killed during the switchover,
+/// because the pause stops the replica from applying its primary's stream.
 #[test]
 fn a_pause_that_an_earlier_run_has_left_is_ended() {
     let (cluster, both) = two(&[]);
@@ -677,7 +688,8 @@ fn a_pause_that_an_earlier_run_has_left_is_ended() {
     assert_eq!(paused(new).as_deref(), Some("write"));
 }
 
-/// After a crash, the new server would restart with stale data, and the old server would replicate
+/// `holdfast migrate` must require `appendonly` on the new server if the old one has it. Otherwise
+/// the new server would restart from a crash with stale data, and the old server would replicate
 /// that.
 #[test]
 fn target_needs_appendonly_if_the_source_has_it() {
@@ -717,8 +729,8 @@ fn names_primary(config: &str) -> bool {
     config.lines().any(|line| line.starts_with("replicaof "))
 }
 
-/// Sentinel writes `replicaof` into a replica's configuration file. If the line stayed, the
-/// promoted server would become a replica again on restart.
+/// `holdfast migrate` must remove `replicaof`, which Sentinel writes, from the promoted server's
+/// configuration file. Otherwise the server would become a replica again on restart.
 #[test]
 fn promoted_server_stays_primary_after_a_restart() {
     // A primary without a password would reject this `primaryauth`.
@@ -734,8 +746,8 @@ fn promoted_server_stays_primary_after_a_restart() {
     }
 }
 
-/// Several servers may share the file, each with its own directory. A rewrite would pin them all to
-/// the same one.
+/// `holdfast migrate` must not rewrite a configuration file that has no `replicaof`. Several
+/// servers may share the file, and a rewrite would pin them all to the same directory.
 #[test]
 fn a_configuration_file_without_a_primary_is_left_alone() {
     let (cluster, both) = two(&[]);
@@ -746,7 +758,8 @@ fn a_configuration_file_without_a_primary_is_left_alone() {
     assert_eq!(config_file(&cluster, new), before);
 }
 
-/// The tool cannot change a command line, so it warns the user.
+/// `holdfast migrate` must warn if the promoted server has `--replicaof` on its command line, which
+/// the tool cannot change.
 #[test]
 fn warns_about_replicaof_on_the_command_line() {
     let (mut cluster, both) = two(&[]);

@@ -16,7 +16,8 @@ fn own_line(cluster: &Cluster, node: NodeRef) -> Vec<String> {
     line.split_ascii_whitespace().map(str::to_owned).collect()
 }
 
-/// `FORCE` waits neither for the primary nor for the replica's election timeout.
+/// `CLUSTER FAILOVER FORCE` must start an election without waiting for the primary or for the
+/// replica's election timeout.
 #[test]
 fn failover_force_campaigns_although_the_primary_does_not_answer() {
     let parent = std::env::temp_dir();
@@ -64,7 +65,8 @@ fn failover_force_campaigns_although_the_primary_does_not_answer() {
     }
 }
 
-/// A live primary cannot be overruled, but it can be asked to transfer leadership.
+/// `CLUSTER FAILOVER FORCE` must also work with a live primary, which cannot be overruled but can
+/// be asked to transfer leadership.
 #[test]
 fn failover_force_works_with_a_healthy_primary() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -85,8 +87,8 @@ fn failover_force_works_with_a_healthy_primary() {
     load.finish().assert_nothing_lost(&mut cluster.router());
 }
 
-/// The old primary's bus keeps running during the command. It must not reclaim slots that its
-/// successor now serves.
+/// A primary that is replaced during a long command must not reclaim its successor's slots,
+/// although its bus keeps running.
 #[test]
 fn a_primary_that_is_busy_for_long_does_not_fight_its_successor() {
     let mut cluster = Cluster::new().common("cluster-node-timeout 1500");
@@ -122,8 +124,8 @@ fn a_primary_that_is_busy_for_long_does_not_fight_its_successor() {
     });
 }
 
-/// The shard may already count on the joining node, so the node keeps its state and resumes when
-/// the command is repeated.
+/// A join that times out must be reported as uncertain and must resume when the command is
+/// repeated. The node keeps its state, because the shard may already count on it.
 #[test]
 fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     let mut cluster = Cluster::new();
@@ -160,8 +162,8 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     assert_eq!(reply.as_bytes(), Some(&b"1"[..]));
 }
 
-/// The `REPLICATE` request goes unanswered for 30 s. The replica is the only node with the data, so
-/// it must announce its leadership without waiting for that.
+/// A replica that is the only node left with the data must announce its leadership without waiting
+/// for a pending `CLUSTER REPLICATE`, which goes unanswered for 30 s.
 #[test]
 fn replica_with_a_pending_replicate_takes_over() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -256,7 +258,8 @@ fn primary_port(cluster: &Cluster, node: NodeRef, slot: u16) -> Option<u16> {
     })
 }
 
-/// Other nodes keep redirecting clients to the old primary until they learn of the new one.
+/// A primary that is shutting down must redirect clients until all nodes know its successor,
+/// because they keep sending clients to it until then.
 #[test]
 fn a_primary_that_is_stopped_redirects_clients_until_all_know_the_next_one() {
     let (mut cluster, shards, _) = Cluster::durable_shards(2);
@@ -395,7 +398,8 @@ fn a_replica_that_is_reset_leaves_its_shard_and_can_come_back() {
     cluster.start(primary);
 }
 
-/// Simulates restoring the wrong file. Two nodes with the same ID would both be unreachable.
+/// A node must refuse to start with another member's `nodes.conf`, as after restoring the wrong
+/// file. Two nodes with the same ID would both be unreachable.
 #[test]
 fn a_node_does_not_start_with_the_nodes_conf_of_another_member() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -503,7 +507,8 @@ fn forget_on_a_follower_removes_the_member() {
     assert_eq!(reply.as_bytes(), Some(&b"1"[..]));
 }
 
-/// The leader would no longer be a member while it is still serving.
+/// Members must refuse to forget their shard's leader, which would keep serving although it is no
+/// longer a member.
 #[test]
 fn no_member_forgets_the_node_that_leads_the_shard() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -520,7 +525,8 @@ fn no_member_forgets_the_node_that_leads_the_shard() {
     assert_eq!(voters.as_deref(), Some("3"));
 }
 
-/// Operators know nodes by the IDs that `CLUSTER NODES` shows.
+/// The server log must name a new voter by the ID that `CLUSTER NODES` shows, because operators
+/// know nodes by those IDs.
 #[test]
 fn the_log_names_a_new_voter_as_the_cluster_does() {
     let (cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -532,7 +538,8 @@ fn the_log_names_a_new_voter_as_the_cluster_does() {
     assert!(votes.any(|line| line.contains(&id)), "{log}");
 }
 
-/// A shard gets its members' addresses from the bus, so forgetting one there would cost it a voter.
+/// A shard must keep a live member that a node outside the shard has forgotten. A shard gets its
+/// members' addresses from the bus, so forgetting one there would cost it a voter.
 #[test]
 fn shard_keeps_a_live_member_forgotten_elsewhere() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -560,7 +567,8 @@ fn shard_keeps_a_live_member_forgotten_elsewhere() {
     }
 }
 
-/// A lost witness votes in shards that the node receiving `FORGET` knows nothing about.
+/// `CLUSTER FORGET` must remove a failed node from all its shards. A lost witness votes in shards
+/// that the node receiving the command knows nothing about.
 #[test]
 fn forgetting_a_failed_node_removes_it_from_all_shards() {
     for (is_witness, left) in [(false, ["3", "2"]), (true, ["2", "2"])] {
@@ -586,7 +594,8 @@ fn forgetting_a_failed_node_removes_it_from_all_shards() {
     }
 }
 
-/// The member may just be restarting, and its data may be the only other copy.
+/// A node of another shard must refuse to forget a member that is not marked as failed. The member
+/// may just be restarting, and its data may be the only other copy.
 #[test]
 fn other_shard_cannot_forget_a_member_that_has_not_failed() {
     let (mut cluster, shards, witness) = Cluster::durable_shards(2);
@@ -617,8 +626,8 @@ fn other_shard_cannot_forget_a_member_that_has_not_failed() {
     assert_eq!(voters.as_deref(), Some("3"));
 }
 
-/// A rolling upgrade restarts the next node as soon as this one is ready. That next node may be the
-/// only one with a recent write.
+/// A restarted node must report ready only once it has caught up. A rolling upgrade then restarts
+/// the next node, which may be the only one with a recent write.
 #[test]
 fn a_node_that_was_restarted_is_ready_once_it_has_caught_up() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();
@@ -652,8 +661,8 @@ fn count_logs(cluster: &Cluster, node: NodeRef) -> usize {
     logs.map(is_log).filter(|is| *is).count()
 }
 
-/// With most primaries down, no majority can mark a node as failed. `FORGET` must still be able to
-/// abandon the lost shard.
+/// A witness must be able to forget the only shard with slots once its data nodes are lost,
+/// although no majority of primaries remains to mark them as failed.
 #[test]
 fn a_witness_forgets_the_only_shard_with_slots() {
     let (mut cluster, [a, b, witness]) = Cluster::one_durable_shard();
@@ -716,9 +725,9 @@ fn a_witness_that_is_reset_leaves_its_shards() {
     cluster.start(primary);
 }
 
-/// A partial reset would silently leave the other shards without their witness. Only the abandoned
-/// shard's log is deleted, because the shard that needs the witness may be waiting for that disk
-/// space.
+/// If one shard needs the witness, `CLUSTER RESET` must fail rather than silently leave the other
+/// shards without it. Only an abandoned shard's log is deleted, because the shard that needs the
+/// witness may be waiting for that disk space.
 #[test]
 fn a_witness_that_one_shard_needs_stays_in_all() {
     let (mut cluster, mut shards, witness) = Cluster::durable_shards(3);
@@ -837,7 +846,8 @@ fn a_primary_that_executes_nothing_hands_its_leadership_over() {
     });
 }
 
-/// The bus does not wait for the executor.
+/// A node that runs a long command must not be marked as failed, because the bus does not wait for
+/// the executor.
 #[test]
 fn a_long_command_does_not_silence_the_bus() {
     let parent = std::env::temp_dir();
@@ -869,7 +879,8 @@ fn a_long_command_does_not_silence_the_bus() {
     assert!(forgetter.receive().expect("a reply").is_ok());
 }
 
-/// By default a node listens on all IPv4 and IPv6 addresses.
+/// Nodes must be able to form a shard over IPv6. By default a node listens on all IPv4 and IPv6
+/// addresses.
 #[test]
 fn a_shard_forms_by_ipv6() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {

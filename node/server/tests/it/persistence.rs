@@ -279,8 +279,8 @@ fn a_node_does_not_start_with_data_of_another_durability() {
     );
 }
 
-/// A durable node's RDB file is only a backup, and is older than the data on the other nodes of its
-/// shard.
+/// A durable node with an RDB file but no log must refuse to start and explain how to recover. The
+/// file is only a backup, and is older than the data on the other nodes of its shard.
 #[test]
 fn durable_node_with_a_backup_but_no_log_explains_recovery() {
     let (mut cluster, node) = alone(&["durability quorum"]);

@@ -128,8 +128,8 @@ fn slots_move_between_valkey_and_holdfast_nodes() {
     wait_equal(&mut cluster, ours, old);
 }
 
-/// Each node bumps its config epoch for the incoming slot, possibly before it learns of the other
-/// node's new epoch.
+/// Two nodes must be able to swap slots at the same time without losing writes, although each may
+/// bump its config epoch before it learns of the other's new epoch.
 #[test]
 fn slots_move_both_ways_at_once() {
     let (mut cluster, shards) = three_shards(None);

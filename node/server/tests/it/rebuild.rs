@@ -151,8 +151,8 @@ fn shard_is_rebuilt_from_the_last_surviving_voter() {
     assert_eq!(reply.as_bytes(), Some(&b"2"[..]));
 }
 
-/// The lost nodes form a majority of the old membership. The survivor has since been replaced, and
-/// the node that now leads the shard is unknown to them.
+/// Lost nodes that form a majority of the old membership must learn of a rebuild, even if the
+/// survivor has since been replaced by a leader that they do not know.
 #[test]
 fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     let (mut cluster, nodes) = shard_of_three();
@@ -216,7 +216,8 @@ fn lost_nodes_hear_of_a_rebuild_although_its_survivor_is_gone() {
     }
 }
 
-/// The operator mistakes a second node for the only survivor and rebuilds the shard from it too.
+/// If the operator mistakes a second node for the only survivor and rebuilds the shard from it too,
+/// that node must stop.
 #[test]
 fn second_rebuild_of_the_same_shard_stops_its_node() {
     let (mut cluster, nodes) = shard_of_three();

@@ -167,7 +167,8 @@ fn a_node_at_another_address_replaces_a_running_primary() {
     assert_survives(&mut cluster, left, new);
 }
 
-/// The primary still has the old list, according to which the new node is the surplus member.
+/// A primary that still has the old node list must not remove its replacement, although that list
+/// makes the new node the surplus member.
 #[test]
 fn a_primary_does_not_remove_the_node_that_replaces_it() {
     let (mut cluster, [old, left, witness]) = server(Cluster::new());
@@ -214,7 +215,8 @@ fn disks_are_replaced_after_the_password_has_changed() {
     cluster.wait("the key", |_| words(&client.run("GET k")) == "v");
 }
 
-/// Simulates stale DNS records that point a node at the addresses of another server.
+/// A durable server must not admit an empty node with a different `cluster-name` or node list,
+/// because stale DNS records may point a node at another server's addresses.
 #[test]
 fn an_empty_node_with_another_name_or_list_is_not_admitted() {
     let (mut cluster, nodes @ [primary, lost, witness]) = server(Cluster::new());

@@ -127,7 +127,8 @@ fn valkey_and_holdfast_replicate_from_each_other() {
     chain([ours(), theirs, ours()]);
 }
 
-/// A source address that this machine does not have is ignored.
+/// A replica must connect from `bind-source-addr`, and must ignore an address that this machine
+/// does not have.
 #[test]
 fn a_replica_connects_from_the_configured_address() {
     let mut cluster = Cluster::new();
@@ -301,7 +302,7 @@ fn replica_disconnected_while_loading_resyncs_partially() {
     assert_eq!(full.as_deref(), Some("1"));
 }
 
-/// Clients keep writing while the primary hands over to its replica.
+/// `FAILOVER` must lose no acknowledged write while clients keep writing during the handover.
 #[test]
 fn a_planned_failover_loses_no_write() {
     let mut cluster = Cluster::new();
@@ -443,7 +444,8 @@ fn scan_continues_on_a_replica_with_the_same_hash_seed() {
     }
 }
 
-/// Automated deployments configure replicas this way.
+/// A replica with `replicaof` in its configuration file, as in automated deployments, must need
+/// only a partial resync after a restart.
 #[test]
 fn configured_replica_resyncs_partially_after_a_restart() {
     let mut cluster = Cluster::new();

@@ -173,7 +173,8 @@ fn a_durable_shard_moves_back_to_valkey_under_writes() {
     }
 }
 
-/// The shard keeps every write that the old primary's promoted replica has.
+/// A shard that replicates a plain primary must follow that primary's promoted replica, and keep
+/// every write that the replica has.
 #[test]
 fn shard_follows_the_successor_of_its_primary() {
     let mut cluster = Cluster::new();
@@ -241,7 +242,8 @@ fn followed_primary() -> (Cluster, [NodeRef; 2]) {
     (cluster, [old, durable])
 }
 
-/// The operator who started the pause may rely on it for a manual switchover.
+/// A failed `CLUSTER FAILOVER` must keep an existing `CLIENT PAUSE` on the old primary, because the
+/// operator who started it may rely on it for a manual switchover.
 #[test]
 fn failed_failover_keeps_an_existing_client_pause() {
     let (mut cluster, [old, durable]) = followed_primary();
@@ -258,8 +260,9 @@ fn failed_failover_keeps_an_existing_client_pause() {
     assert_eq!(paused.as_deref(), Some("write"));
 }
 
-/// The primary may return before the shard stops replicating from it. It would then delete the keys
-/// of the slots it has lost, and the shard would replicate those deletions.
+/// A shard must refuse `CLUSTER ADDSLOTSRANGE` while it replicates a primary. If that primary
+/// returned, it would delete the keys of the slots it has lost, and the shard would replicate those
+/// deletions.
 #[test]
 fn a_shard_is_given_no_slots_while_it_follows_a_primary() {
     let (mut cluster, [old, durable]) = followed_primary();
@@ -282,7 +285,8 @@ fn a_shard_is_given_no_slots_while_it_follows_a_primary() {
     });
 }
 
-/// The owners of these slots in this cluster would otherwise lose their keys.
+/// A shard must refuse to take over the slots of a primary in another cluster, because the owners
+/// of those slots in its own cluster would lose their keys.
 #[test]
 fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
     let mut cluster = Cluster::new();
@@ -311,8 +315,8 @@ fn a_shard_takes_no_slots_of_a_primary_in_another_cluster() {
     }
 }
 
-/// A durable source shard can change leaders at any time, and the new leader's clients would not be
-/// paused.
+/// A shard must refuse `CLUSTER FAILOVER` while it replicates another durable shard. That shard can
+/// change leaders at any time, and the new leader's clients would not be paused.
 #[test]
 fn shard_cannot_fail_over_from_another_durable_shard() {
     let mut cluster = Cluster::new();

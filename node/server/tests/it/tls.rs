@@ -37,7 +37,7 @@ fn one_node_to_be_started(authority: &Authority, more: &[&str]) -> (Cluster, Nod
     (cluster, node)
 }
 
-/// Each bind address has its own TLS listener.
+/// A node must stay idle when it has several bind addresses, each with its own TLS listener.
 #[test]
 fn a_node_with_tls_at_several_addresses_is_idle() {
     let authority = Authority::new();
@@ -530,8 +530,8 @@ fn the_command_line_client_speaks_tls() {
     assert_eq!(text.trim(), "OK");
 }
 
-/// Covers the cluster bus, log replication and slot migration between nodes that only use TLS with
-/// each other.
+/// The cluster bus, log replication and slot migration must work between nodes that use only TLS
+/// with each other.
 #[test]
 fn durable_shards_speak_tls_to_each_other() {
     let authority = Authority::new();
@@ -619,8 +619,8 @@ fn durable_shards_speak_tls_to_each_other() {
     }
 }
 
-/// Simulates certificates that were replaced before all nodes trusted the new CA, which can make a
-/// shard unavailable.
+/// A node must log that it does not trust a peer's certificate. Replacing certificates before all
+/// nodes trust the new CA can make a shard unavailable.
 #[test]
 fn untrusted_peer_certificate_is_logged() {
     let mut cluster = Cluster::new();

@@ -86,7 +86,8 @@ fn a_shard_is_upgraded_node_by_node_under_load() {
     wait_for_equal_data(&mut cluster, [a, b]);
 }
 
-/// The shard has no leader at the time the nodes announce their supported levels.
+/// The log format level must rise when all nodes are upgraded at once, although the shard has no
+/// leader when they announce their supported levels.
 #[test]
 fn the_level_rises_when_all_nodes_are_upgraded_at_once() {
     let (mut cluster, nodes @ [a, b, _]) = shard_of_level_1();
@@ -144,7 +145,8 @@ fn older_node_stops_without_affecting_the_shard() {
     wait_for_equal_data(&mut cluster, [a, b]);
 }
 
-/// A level 1 log cannot record the epoch under which its shard owns a slot.
+/// Slots may move to a shard of an older version only if they have no epochs, because a level 1 log
+/// cannot record the epoch under which its shard owns a slot.
 #[test]
 fn slots_move_to_a_shard_of_an_older_version_unless_they_have_epochs() {
     let mut cluster = Cluster::new();

@@ -471,7 +471,8 @@ mod tests {
         }
     }
 
-    /// With `aof-timestamp-enabled`, every command file starts with an annotation.
+    /// A file that starts with an annotation must not be mistaken for a manifest. With
+    /// `aof-timestamp-enabled`, every command file starts with one.
     #[test]
     fn aof_may_start_with_an_annotation() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -310,7 +310,8 @@ mod tests {
         }
     }
 
-    /// The node may be a stale copy of a shard that is still healthy.
+    /// The rebuild report must warn if the node was expelled, because it may be a stale copy of a
+    /// shard that is still healthy.
     #[test]
     fn report_warns_if_the_node_was_expelled() {
         let found = Survivor {
@@ -321,8 +322,9 @@ mod tests {
         assert!(text.contains("\nan old copy.\n"), "{text}");
     }
 
-    /// If both surviving logs end in the same term, the longer one may hold uncommitted entries in
-    /// place of acknowledged writes. Only the leader id distinguishes them.
+    /// The rebuild report must name the leader of the last entry. If two surviving logs end in the
+    /// same term, only the leader id shows whether the longer one holds uncommitted entries in
+    /// place of acknowledged writes.
     #[test]
     fn report_names_the_leader_of_the_last_entry() {
         let leader = MemberId([0xb7; 20]);
@@ -340,15 +342,16 @@ mod tests {
         assert!(text.contains("the greater\nleader"), "{text}");
     }
 
-    /// The actual members would yield to the rebuilt node.
+    /// The rebuild report must warn if the node is not a member, because the actual members would
+    /// yield to the rebuilt node.
     #[test]
     fn report_warns_if_the_node_is_not_a_member() {
         let text = describe(&found(), &BTreeMap::new());
         assert!(text.contains("This node is none of them"), "{text}");
     }
 
-    /// Wiping the witness would also remove it from other shards, one of which may already be
-    /// missing a data node.
+    /// The rebuild report must advise keeping the witness. Wiping the witness would also remove it
+    /// from other shards, one of which may already be missing a data node.
     #[test]
     fn report_advises_keeping_the_witness() {
         let text = describe(&found(), &BTreeMap::new());

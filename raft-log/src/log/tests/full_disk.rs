@@ -34,8 +34,8 @@ fn a_failed_sync_is_final_and_a_full_disk_is_waited_for() {
     });
 }
 
-/// The log releases its preallocated space, because the task that would free more space may first
-/// need a little itself.
+/// A log that is stalled on a full disk must release its preallocated space, because the task that
+/// would free more space may first need a little itself.
 #[test]
 fn stalled_log_releases_preallocated_space() {
     run(async {
@@ -62,7 +62,8 @@ fn stalled_log_releases_preallocated_space() {
     });
 }
 
-/// The disk is filled by entries that were retained for an absent member, which has now caught up.
+/// A log that is stalled on a full disk must still purge, because the disk may be filled by entries
+/// retained for an absent member that has now caught up.
 #[test]
 fn stalled_log_purges_to_free_space() {
     run(async {
@@ -98,8 +99,9 @@ fn stalled_log_purges_to_free_space() {
     });
 }
 
-/// The disk fills up just as a segment ends, leaving no space for the next segment or for the
-/// identity file update. The power may fail at any point during the purge that follows.
+/// A log must be able to purge when the disk fills up just as a segment ends, leaving no space for
+/// the next segment or the identity file update. It must survive a power failure at any point of
+/// that purge.
 #[test]
 fn log_without_space_for_a_new_segment_purges_to_free_space() {
     async fn begin(disk: &MemDisk) -> LogStore {
@@ -169,8 +171,9 @@ fn log_without_space_for_a_new_segment_purges_to_free_space() {
     });
 }
 
-/// The disk holds entries from a leader that was elected without an earlier leader's entries. A
-/// later leader has since committed those earlier entries.
+/// A stalled log must not purge past a pending truncation. The disk still holds entries from a
+/// leader that was elected without an earlier leader's entries, which a later leader has since
+/// committed.
 #[test]
 fn stalled_log_does_not_purge_past_a_pending_truncation() {
     run(async {
@@ -212,7 +215,8 @@ fn stalled_log_does_not_purge_past_a_pending_truncation() {
     });
 }
 
-/// A node that leaves its shard must be able to free the space used by its log.
+/// A log that is stalled on a full disk must close without waiting for space, so that a node that
+/// leaves its shard can free the space used by its log.
 #[test]
 fn stalled_log_can_be_closed() {
     run(async {

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Unflushed entries exist only in the cache. Followers need them, because the shard can commit
-/// without this node's disk.
+/// The cache must keep unflushed entries, which exist nowhere else on this node. Followers need
+/// them, because the shard can commit without this node's disk.
 #[test]
 fn entries_stay_in_memory_until_they_are_on_the_disk() {
     run(async {
@@ -157,8 +157,9 @@ fn many_appends_share_a_sync() {
     });
 }
 
-/// If a new leader sent no heartbeats until its election was persisted, other members would stand
-/// for election.
+/// `save_vote` must wait for the disk for a new vote, but not for marking it committed. If a new
+/// leader sent no heartbeats until its election was persisted, other members would stand for
+/// election.
 #[test]
 fn save_vote_waits_for_a_new_vote_but_not_for_its_commit() {
     run(async {
@@ -191,8 +192,8 @@ fn save_vote_waits_for_a_new_vote_but_not_for_its_commit() {
     });
 }
 
-/// Once the vote is saved, openraft acknowledges to the new leader the entries received from an
-/// earlier one, so they must be durable by then.
+/// `save_vote` must wait until earlier appends are durable, because openraft then acknowledges to
+/// the new leader the entries received from an earlier one.
 #[test]
 fn save_vote_waits_for_earlier_appends() {
     run(async {
@@ -280,8 +281,8 @@ fn flush_notification_is_deferred_until_a_member_responds() {
     });
 }
 
-/// While the disk is stalled, one leader sends a large entry that is never committed, and a later
-/// leader replaces it.
+/// Recovery must not report an entry as committed if it was about to be replaced, as when one
+/// leader sends a large entry while the disk is stalled and a later leader replaces it.
 #[test]
 fn entries_about_to_be_replaced_are_not_recovered_as_committed() {
     run(async {
@@ -322,7 +323,8 @@ fn entries_about_to_be_replaced_are_not_recovered_as_committed() {
     });
 }
 
-/// A snapshot may be adopted based on `has_flushed`, and nothing on disk may conflict with it.
+/// `has_flushed` must exclude entries with a pending append or truncation. A snapshot may be
+/// adopted based on it, and nothing on disk may conflict with that snapshot.
 #[test]
 fn has_flushed_excludes_pending_appends_and_truncations() {
     run(async {
@@ -350,8 +352,8 @@ fn has_flushed_excludes_pending_appends_and_truncations() {
     });
 }
 
-/// A leader with a slow disk uses this value to hold proposals back. Otherwise its memory would
-/// fill up.
+/// `overdue_bytes` must count entries that are committed but not yet flushed. A leader with a slow
+/// disk uses it to hold proposals back, or its memory would fill up.
 #[test]
 fn overdue_bytes_counts_committed_unflushed_entries() {
     run(async {

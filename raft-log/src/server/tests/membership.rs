@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A network failure has delayed the removal request until after the node rejoined.
+/// A removal request that a network failure has delayed until after the node rejoined must not
+/// remove the node.
 #[tokio::test]
 async fn late_removal_does_not_affect_a_rejoined_node() {
     use wire::member_reply::Outcome;
@@ -66,8 +67,9 @@ async fn late_removal_does_not_affect_a_rejoined_node() {
     server.stop().await;
 }
 
-/// The others may have elected a new leader that this node cannot reach, and that has admitted the
-/// requester. A `Removed` reply would make the requester delete its log.
+/// A leader that is transferring leadership must never reply `Removed`, which would make the
+/// requester delete its log. The others may have elected a new leader that this node cannot reach
+/// and that has admitted the requester.
 #[tokio::test]
 async fn transferring_leader_never_replies_removed() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -93,8 +95,8 @@ async fn transferring_leader_never_replies_removed() {
     server.stop().await;
 }
 
-/// The copy predates the other member's admission, and acts as leader until a real leader or a
-/// greeting reaches it.
+/// A stale copy of a sole voter must never reply `Removed` to a member that was admitted later. The
+/// copy acts as leader until a real leader or a greeting reaches it.
 #[tokio::test]
 async fn stale_sole_voter_never_replies_removed() {
     use wire::member_reply::Outcome;
@@ -153,7 +155,8 @@ async fn stale_sole_voter_never_replies_removed() {
     server.stop().await;
 }
 
-/// The node asks a member that others have reported, and that may just be offline.
+/// A node must not consider itself removed when its membership check goes unanswered, because the
+/// member that it asked may just be offline.
 #[tokio::test]
 async fn unanswered_membership_check_is_not_a_removal() {
     let server = RaftServer::new(Arc::new(Nowhere));

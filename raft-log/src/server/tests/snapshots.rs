@@ -2,9 +2,9 @@
 
 use super::*;
 
-/// The member's disk is slow, and the leader has compacted entries that the member has not
-/// acknowledged yet. Witnesses discard what all data nodes have acknowledged, so a premature
-/// acknowledgement could lose the entries in a crash.
+/// A member with a slow disk must not acknowledge a snapshot until the entries that it covers are
+/// durable. Witnesses discard what all data nodes have acknowledged, so a premature acknowledgement
+/// could lose the entries in a crash.
 #[tokio::test]
 async fn snapshot_is_acknowledged_only_once_its_entries_are_durable() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -65,8 +65,9 @@ async fn snapshot_is_acknowledged_only_once_its_entries_are_durable() {
     server.stop().await;
 }
 
-/// The power failed after a leader's snapshot was stored, but before the log was purged. The log
-/// ends with an uncommitted entry of a later term than the snapshot's last entry.
+/// A log must continue after the snapshot if the power failed between storing a leader's snapshot
+/// and purging the log, even if the log ends with an uncommitted entry of a later term than the
+/// snapshot's last entry.
 #[tokio::test]
 async fn log_that_ends_before_the_snapshot_continues_after_it() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -118,8 +119,9 @@ async fn log_that_ends_before_the_snapshot_continues_after_it() {
     server.stop().await;
 }
 
-/// The directory was copied while the node was running: first the snapshot, then the log, which by
-/// then had been compacted up to a later snapshot. The error must tell the operator what to do.
+/// A gap between snapshot and log must fail startup with an error that tells the operator what to
+/// do. It arises when a running node's snapshot is copied first, and its log only after a later
+/// compaction.
 #[tokio::test]
 async fn gap_between_snapshot_and_log_fails_startup() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -139,8 +141,8 @@ async fn gap_between_snapshot_and_log_fails_startup() {
     server.stop().await;
 }
 
-/// The `App` may be loading an earlier snapshot, for example, while the node falls far behind. If
-/// the leader dies, the others may need this node's vote.
+/// A voter must still vote while a snapshot waits for the `App`, which may be loading an earlier
+/// one. If the leader dies, the others may need this node's vote.
 #[tokio::test]
 async fn voter_votes_while_a_snapshot_waits_for_the_app() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -204,8 +206,9 @@ async fn voter_votes_while_a_snapshot_waits_for_the_app() {
     server.stop().await;
 }
 
-/// The `App` may be busy for minutes. openraft would then wait for space that the snapshot itself
-/// occupies, and neither vote nor accept entries.
+/// A snapshot that waits for the `App`, possibly for minutes, must be discarded if the disk fills
+/// up meanwhile. Otherwise openraft would wait for space that the snapshot itself occupies, and
+/// neither vote nor accept entries.
 #[tokio::test]
 async fn waiting_snapshot_is_discarded_if_the_disk_has_filled_up() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -256,7 +259,8 @@ async fn waiting_snapshot_is_discarded_if_the_disk_has_filled_up() {
     server.stop().await;
 }
 
-/// The witness would compact its log up to that snapshot.
+/// A witness must reject a snapshot of entries that it does not know to be committed, because it
+/// would compact its log up to that snapshot.
 #[tokio::test]
 async fn witness_rejects_a_snapshot_of_entries_not_known_to_be_committed() {
     let server = RaftServer::new(Arc::new(Nowhere));

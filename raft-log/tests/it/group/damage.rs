@@ -51,7 +51,8 @@ fn scrub_often(config: &mut GroupConfig) {
     config.scrub_pause = Duration::from_millis(50);
 }
 
-/// Only the stopped leader has an intact copy of the write, so no other node may become leader.
+/// While only the stopped leader has an intact copy of an acknowledged write, no other node may
+/// become leader.
 #[test]
 fn a_damaged_last_entry_is_not_lost_in_an_election() {
     for damage in 0..3 {
@@ -98,7 +99,8 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
     }
 }
 
-/// A member that knows which entries it has lost still votes for a candidate that has them.
+/// A damaged snapshot or segment must be repaired even while the witness is down, because a member
+/// that knows which entries it has lost still votes for a candidate that has them.
 #[test]
 fn a_damaged_snapshot_or_segment_is_repaired_while_the_witness_is_away() {
     for extension in ["snapshot", "log"] {
@@ -128,7 +130,8 @@ fn a_damaged_snapshot_or_segment_is_repaired_while_the_witness_is_away() {
     }
 }
 
-/// According to the valid prefix of its log, the founding member is the only voter.
+/// The founding member must not lead with a damaged log, although the valid prefix of that log
+/// lists it as the only voter.
 #[test]
 fn the_founder_does_not_lead_with_the_prefix_of_its_log() {
     run(async {
@@ -238,7 +241,8 @@ fn a_member_whose_peers_were_removed_does_not_wait_for_them() {
     });
 }
 
-/// The node repairs itself without a peer, and stays leader.
+/// When the scrub finds damaged files on a running data node, the node must replace them without a
+/// peer and stay leader.
 #[test]
 fn the_scrub_replaces_damaged_files_of_a_running_data_node() {
     run(async {

@@ -9,7 +9,8 @@ use holdfast_raft_log::{ChangeError, Role};
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// The pre-vote timeout is shorter than the time needed to open a new connection.
+/// An election must succeed with a distant witness, even if opening a new connection to it takes
+/// longer than the pre-vote timeout.
 #[test]
 fn a_leader_is_replaced_though_the_witness_is_far_away() {
     run(async {
@@ -26,8 +27,9 @@ fn a_leader_is_replaced_though_the_witness_is_far_away() {
     });
 }
 
-/// A connection takes several round trips, and a response one more. The election timeout bounds the
-/// expected latency, so all other timeouts must scale with it.
+/// A distant member must take part again after a restart, although a connection takes several round
+/// trips and a response one more. The election timeout bounds the expected latency, so all other
+/// timeouts must scale with it.
 #[test]
 fn a_member_that_is_far_away_takes_part_again_after_a_restart() {
     run(async {
@@ -81,8 +83,8 @@ async fn three_on_slow_disks(sync_ms: [u64; 3]) -> [Node; 3] {
     [a, b, c]
 }
 
-/// A voter persists its vote before granting it, and a candidate persists its own before requesting
-/// others.
+/// An election must succeed when all disks are slow, although a candidate persists its own vote
+/// before requesting others, and each voter persists its vote before granting it.
 #[test]
 fn a_leader_is_replaced_though_all_disks_are_slow() {
     run(async {
@@ -100,7 +102,8 @@ fn a_leader_is_replaced_though_all_disks_are_slow() {
     });
 }
 
-/// The new leader's heartbeats reach the others before they start elections of their own.
+/// A leadership transfer must take only one election when all disks are slow: the new leader's
+/// heartbeats must reach the others before they start elections of their own.
 #[test]
 fn one_election_is_enough_though_all_disks_are_slow() {
     run(async {
@@ -128,7 +131,8 @@ fn a_voter_that_has_crashed_delays_no_election() {
     });
 }
 
-/// The voter's machine may have lost power, or a firewall may have dropped the connection.
+/// A candidate must soon ask a voter again whose answer was lost, because the voter's machine may
+/// have lost power or a firewall may have dropped the connection.
 #[test]
 fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
     run(async {
@@ -165,7 +169,8 @@ fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
     });
 }
 
-/// A node that spends minutes loading a snapshot still counts towards the majority.
+/// A member must vote while its `App` is busy, so that a node that spends minutes loading a
+/// snapshot still counts towards the majority.
 #[test]
 fn member_votes_while_its_app_is_busy() {
     run(async {
@@ -280,7 +285,8 @@ fn leader_with_a_hung_disk_transfers_leadership() {
     });
 }
 
-/// A dead leader's connections close. A merely silent leader is given twice as long.
+/// When a dead leader's connections close, the others must wait only until their promises expire
+/// before electing a successor. A merely silent leader is given twice as long.
 #[test]
 fn failover_after_leader_death_waits_only_for_promises() {
     run(async {

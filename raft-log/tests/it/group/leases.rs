@@ -7,7 +7,8 @@ use holdfast_raft_log::Role;
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// Reads that do not rely on clocks wait for a confirmation round, which starts immediately.
+/// A requested confirmation round must start immediately, because reads that do not rely on clocks
+/// wait for it.
 #[test]
 fn a_quorum_confirms_when_it_is_asked_to() {
     run(async {
@@ -41,8 +42,8 @@ fn a_quorum_confirms_when_it_is_asked_to() {
     });
 }
 
-/// Settings can differ during a rolling restart, so other members may elect a new leader long
-/// before this one's own timeout.
+/// A leader's lease must be no longer than its members' promises. Settings can differ during a
+/// rolling restart, so other members may elect a new leader long before this one's own timeout.
 #[test]
 fn a_lease_is_no_longer_than_what_the_members_promise() {
     run(async {
@@ -63,7 +64,8 @@ fn a_lease_is_no_longer_than_what_the_members_promise() {
     });
 }
 
-/// The others may have elected a leader that these two nodes cannot reach.
+/// A leader without a quorum must stop sending fresh commit counts to its remaining follower,
+/// because the others may have elected a leader that these two cannot reach.
 #[test]
 fn leader_without_a_quorum_sends_no_fresh_commit_count() {
     run(async {

@@ -160,7 +160,8 @@ fn a_long_entry_reaches_a_member_behind_a_slow_network() {
     });
 }
 
-/// Large packets from the leader are silently dropped, while its small heartbeats still arrive.
+/// A leader must be replaced if its large packets are silently dropped, even though its small
+/// heartbeats still arrive.
 #[test]
 fn a_leader_whose_entries_get_lost_is_replaced() {
     run(async {
@@ -239,7 +240,8 @@ fn a_refused_proposal_ends_the_leadership_and_leaves_no_gap() {
     });
 }
 
-/// The next leadership starts with an opening entry, which must wait for the slow disk.
+/// When a backlog ends a leadership, the node must start another one, although its opening entry
+/// has to wait for the slow disk.
 #[test]
 fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
     run(async {
@@ -260,7 +262,7 @@ fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
     });
 }
 
-/// `WAITAOF` depends on the number of disks that have an entry.
+/// The leader must count the disks that have an entry, because `WAITAOF` depends on that number.
 #[test]
 fn leader_counts_durable_copies_of_an_entry() {
     run(async {

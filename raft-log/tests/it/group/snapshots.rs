@@ -95,8 +95,8 @@ fn log_is_compacted_and_a_new_member_gets_a_snapshot() {
     });
 }
 
-/// The snapshot is fully written, and then the log runs out of space. If each waited for the other,
-/// the node would deadlock.
+/// A fully written snapshot must be discarded if the log then runs out of space. If each waited for
+/// the other, the node would deadlock.
 #[test]
 fn snapshot_is_discarded_when_the_log_runs_out_of_space() {
     run(async {
@@ -172,7 +172,8 @@ fn partial_snapshot_is_removed_when_its_connection_closes() {
     });
 }
 
-/// Data damaged on one disk must not replace the intact data of other members.
+/// A leader must rewrite a damaged snapshot and no member may install it, so that damage on one
+/// disk does not replace the intact data of other members.
 #[test]
 fn damaged_snapshot_is_rewritten_and_never_installed() {
     run(async {
@@ -254,8 +255,9 @@ async fn until_recognised(a: &Node, witness: u8) {
     .await;
 }
 
-/// A witness has disk space for the snapshots of only a few shards, and this shard may see too few
-/// writes to trigger another compaction.
+/// A witness must drop its snapshot once no data node needs it. A witness has disk space for the
+/// snapshots of only a few shards, and this shard may see too few writes to trigger another
+/// compaction.
 #[test]
 fn a_witness_drops_a_snapshot_that_no_data_node_lacks_any_more() {
     run(async {
@@ -283,7 +285,8 @@ fn a_witness_drops_a_snapshot_that_no_data_node_lacks_any_more() {
     });
 }
 
-/// The log is stalled, waiting for the space that the snapshot occupies.
+/// A witness must drop an unneeded snapshot even while its log is stalled, waiting for the space
+/// that the snapshot occupies.
 #[test]
 fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
     run(async {
@@ -325,7 +328,8 @@ fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
     });
 }
 
-/// Sending a snapshot to another member may take hours.
+/// An old snapshot's file must be kept until its last reader is done, because sending a snapshot to
+/// another member may take hours.
 #[test]
 fn old_snapshot_file_is_removed_after_its_last_reader() {
     run(async {
@@ -350,7 +354,8 @@ fn old_snapshot_file_is_removed_after_its_last_reader() {
     });
 }
 
-/// The transfer can take hours on a slow network, and the log would keep growing during that time.
+/// A leader must keep compacting its log while a witness receives a snapshot. The transfer can take
+/// hours on a slow network, and the log would keep growing during that time.
 #[test]
 fn leader_compacts_its_log_while_a_witness_receives_a_snapshot() {
     run(async {
@@ -378,6 +383,7 @@ fn leader_compacts_its_log_while_a_witness_receives_a_snapshot() {
     });
 }
 
+/// A snapshot transfer to a witness must be aborted once no data node needs the snapshot.
 /// Continuing the transfer would waste the witness's disk space and the bandwidth of a slow
 /// network.
 #[test]
@@ -470,7 +476,8 @@ fn witness_compacts_its_log_under_continuous_writes() {
     });
 }
 
-/// Each snapshot writes the entire data set.
+/// A node must take no snapshot until enough has been logged, because each snapshot writes the
+/// entire data set.
 #[test]
 fn no_snapshot_is_taken_before_much_was_written() {
     run(async {

@@ -67,7 +67,8 @@ impl App for Unloadable {
     }
 }
 
-/// An immediate retry must not find the directory locked.
+/// A start that fails to load its snapshot must release the directory lock, so that an immediate
+/// retry does not find the directory locked.
 #[test]
 fn failed_start_releases_the_directory_lock() {
     run(async {
@@ -101,7 +102,7 @@ fn failed_start_releases_the_directory_lock() {
     });
 }
 
-/// The directory lock is also released when the failure is not caused by a snapshot.
+/// A start that fails on a damaged file other than a snapshot must also release the directory lock.
 #[test]
 fn start_with_a_damaged_file_releases_the_directory_lock() {
     run(async {

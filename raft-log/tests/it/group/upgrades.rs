@@ -9,7 +9,8 @@ use holdfast_raft_log::Role;
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// Witnesses need salted segments too, because their logs also contain client data.
+/// Every member must switch to salted segments, including witnesses, because their logs also
+/// contain client data.
 #[test]
 fn all_members_switch_to_salted_segments() {
     run(async {
@@ -32,8 +33,8 @@ fn all_members_switch_to_salted_segments() {
     });
 }
 
-/// Older versions do not encrypt their connections. Once all members do, an unencrypted peer may be
-/// an attacker posing as an older member.
+/// Members must refuse unencrypted connections once all of them are upgraded. Only older versions
+/// do not encrypt, so an unencrypted peer may be an attacker posing as an older member.
 #[test]
 fn members_require_encryption_once_all_are_upgraded() {
     run(async {
@@ -80,8 +81,8 @@ fn members_require_encryption_once_all_are_upgraded() {
     });
 }
 
-/// The others require encryption once it is removed, but it may ask about its membership only after
-/// that.
+/// The last member of an older version must learn of its removal, even if it asks only after the
+/// others have begun to require encryption.
 #[test]
 fn last_older_member_learns_of_its_removal() {
     run(async {

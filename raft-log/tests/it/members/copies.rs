@@ -82,7 +82,8 @@ fn stale_copy_stops_and_the_member_continues() {
     });
 }
 
-/// The copy has the member's entire log and incarnation history, so it looks like a normal restart.
+/// A fresh copy of a running member must stop, although it has the member's entire log and
+/// incarnation history and so looks like a normal restart.
 #[test]
 fn fresh_copy_of_a_running_member_stops() {
     run(async {
@@ -120,8 +121,8 @@ fn fresh_copy_of_a_running_member_stops() {
     });
 }
 
-/// The directory was copied before its node became a member, so the two nodes have the same name
-/// but different member ids.
+/// A running member must not be replaced by a node with the same name but a different member id, as
+/// results from copying its directory before it became a member.
 #[test]
 fn a_member_that_runs_is_not_replaced_by_another_node_of_its_name() {
     run(async {
@@ -206,7 +207,8 @@ fn a_copy_that_was_taken_while_the_member_ran_stops() {
     });
 }
 
-/// A copy taken since the last report is indistinguishable from the member.
+/// Members must report their log positions often even with long election timeouts, because a copy
+/// taken since the last report is indistinguishable from the member.
 #[test]
 fn log_positions_are_reported_often_despite_long_election_timeouts() {
     run(async {
@@ -230,8 +232,8 @@ fn log_positions_are_reported_often_despite_long_election_timeouts() {
     });
 }
 
-/// The copy was taken while the member was alone, so it contacts no peers and becomes leader before
-/// it learns of the others.
+/// A copy taken while a member was alone must not depose the leader, although it contacts no peers
+/// and becomes leader before it learns of the others.
 #[test]
 fn copy_of_a_former_sole_member_does_not_depose_the_leader() {
     run(async {

@@ -73,7 +73,8 @@ fn leader_resumes_after_an_abandoned_transfer_fails() {
     });
 }
 
-/// The caller of the second transfer may stop the leader next.
+/// A second leadership transfer must wait for the first to finish, because its caller may stop the
+/// leader next.
 #[test]
 fn a_second_transfer_waits_for_the_first_one() {
     run(async {
@@ -121,8 +122,8 @@ fn concurrent_transfers_are_serialized() {
     });
 }
 
-/// The successor is a voter with the entire log, but cannot reach any other voter, like a newly
-/// admitted member.
+/// A leader must refuse to transfer leadership to a voter that has the entire log but, like a newly
+/// admitted member, cannot reach any other voter.
 #[test]
 fn a_leader_stays_until_its_successor_can_be_elected() {
     run(async {
@@ -160,7 +161,8 @@ fn a_leader_stays_until_its_successor_can_be_elected() {
     });
 }
 
-/// The other data node responds, but its outgoing connections fail, so it cannot be elected.
+/// A leader must be able to leave even if its first choice of successor responds but cannot be
+/// elected because its outgoing connections fail.
 #[test]
 fn leader_leaves_despite_a_data_node_without_outgoing_connections() {
     run(async {

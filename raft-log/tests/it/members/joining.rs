@@ -88,8 +88,8 @@ fn leader_completes_an_abandoned_join() {
     });
 }
 
-/// The node keeps retrying its join and has no log yet, so it is readmitted under the same member
-/// id.
+/// A node that is removed while it keeps retrying its join must not count as removed once it is
+/// readmitted. It has no log yet, so it is readmitted under the same member id.
 #[test]
 fn readmitted_node_does_not_count_as_removed() {
     run(async {
@@ -109,8 +109,8 @@ fn readmitted_node_does_not_count_as_removed() {
     });
 }
 
-/// A running script on the new member can block the snapshot from loading, and so delay its
-/// promotion. The node kills the script once it sees that a snapshot is waiting.
+/// A new member must report that a snapshot is waiting to be loaded, so that the node can kill a
+/// running script that blocks the load and delays its promotion.
 #[test]
 fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
     run(async {
@@ -128,8 +128,8 @@ fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
     });
 }
 
-/// Only the node's own log lists it as a member. The leader that admitted it was lost before
-/// replicating that entry to the other voters.
+/// A node must learn that it is not a member if the leader that admitted it was lost before
+/// replicating that entry, so that only the node's own log lists it.
 #[test]
 fn node_admitted_only_by_a_lost_leader_learns_it_is_not_a_member() {
     run(async {
@@ -158,8 +158,8 @@ fn node_admitted_only_by_a_lost_leader_learns_it_is_not_a_member() {
     });
 }
 
-/// Many entries are written while the node loads a large snapshot. If they were compacted, it would
-/// need another snapshot that takes just as long, and so on.
+/// The leader must retain the entries written while a new node loads a large snapshot. Otherwise
+/// the node would need another snapshot that takes just as long, and so on.
 #[test]
 fn a_node_that_loads_much_data_needs_no_second_snapshot() {
     run(async {
@@ -194,8 +194,8 @@ fn a_node_that_loads_much_data_needs_no_second_snapshot() {
     });
 }
 
-/// One request takes longer than the leader's initial response timeout, and each retry starts with
-/// the same entries.
+/// A member on a slow network must catch up even if one request takes longer than the leader's
+/// initial response timeout, since each retry starts with the same entries.
 #[test]
 fn many_entries_reach_a_member_behind_a_slow_network() {
     run(async {
@@ -213,8 +213,8 @@ fn many_entries_reach_a_member_behind_a_slow_network() {
     });
 }
 
-/// The in-flight data delays a ping beyond a typical keep-alive timeout, and each retry would start
-/// from scratch.
+/// A snapshot must reach a member on a slow network even if the in-flight data delays a ping beyond
+/// a typical keep-alive timeout, since each retry would start from scratch.
 #[test]
 fn a_snapshot_reaches_a_member_behind_a_slow_network() {
     run(async {
@@ -238,7 +238,8 @@ fn a_snapshot_reaches_a_member_behind_a_slow_network() {
     });
 }
 
-/// Each attempt would fill the disk, which other writers share.
+/// A member must not start receiving a snapshot that does not fit on its disk, because each attempt
+/// would fill the disk, which other writers share.
 #[test]
 fn snapshot_is_not_received_without_enough_disk_space() {
     run(async {

@@ -35,8 +35,8 @@ fn a_member_that_was_removed_while_it_was_away_learns_of_it() {
     });
 }
 
-/// The first removal attempt gets no response. Before the retry, the node is removed by another
-/// request and rejoins.
+/// The retry of an unanswered removal must be refused if the node has meanwhile been removed by
+/// another request and has rejoined.
 #[test]
 fn slow_removal_spares_a_rejoined_node() {
     run(async {
@@ -73,7 +73,8 @@ fn slow_removal_spares_a_rejoined_node() {
     });
 }
 
-/// All members listed in its log have since left the shard.
+/// A removed member must learn of its removal from newer members if all members listed in its log
+/// have since left the shard.
 #[test]
 fn removed_member_learns_of_it_from_newer_members() {
     run(async {
@@ -98,8 +99,8 @@ fn removed_member_learns_of_it_from_newer_members() {
     });
 }
 
-/// The partitioned node still considers itself leader, and all other members in its log have since
-/// left.
+/// A leader that was removed while partitioned must learn of its removal, although it still
+/// considers itself leader and all other members in its log have since left.
 #[test]
 fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
     run(async {
@@ -173,8 +174,9 @@ fn node_removed_while_catching_up_learns_of_it() {
     });
 }
 
-/// The node has no disk space for its first snapshot. If these requests did nothing, it would stay
-/// a learner, and the operator would get OK for a removal that never happened.
+/// A node that has no disk space for its first snapshot must still be able to leave and to remove
+/// others. If these requests did nothing, it would stay a learner, and the operator would get OK
+/// for a removal that never happened.
 #[test]
 fn node_with_an_empty_log_can_remove_others_and_leave() {
     run(async {
@@ -211,7 +213,8 @@ fn node_with_an_empty_log_can_remove_others_and_leave() {
     });
 }
 
-/// The remaining witness would have the log but no data.
+/// A shard must refuse to remove its last data node, because the remaining witness would have the
+/// log but no data.
 #[test]
 fn the_last_data_node_of_a_shard_is_not_removed() {
     run(async {

@@ -94,8 +94,8 @@ fn membership_check_does_not_block_greetings() {
     });
 }
 
-/// A shard of three has lost a node. Its replacement is promoted and immediately fails. The
-/// remaining two would not be a majority of four.
+/// A shard of three that has lost a node must keep committing if the replacement fails right after
+/// its promotion. The remaining two would not be a majority of four voters.
 #[test]
 fn shard_survives_the_failure_of_a_replacement_node() {
     run(async {
@@ -126,7 +126,8 @@ fn shard_survives_the_failure_of_a_replacement_node() {
     });
 }
 
-/// The member was demoted while offline, and all the members it knew have been replaced.
+/// A member that was demoted while offline must become a voter again when it returns, even if all
+/// the members it knew have been replaced.
 #[test]
 fn demoted_member_returns_to_an_entirely_new_membership() {
     run(async {
@@ -161,8 +162,8 @@ fn demoted_member_returns_to_an_entirely_new_membership() {
     });
 }
 
-/// The absent member's vote went to another node, and a third node has since left. If one of the
-/// two remaining voters is lost, the shard must resume as soon as the absent member returns.
+/// An absent member that lost its vote must get it back when only two voters remain, so that if one
+/// of them is lost, the shard resumes as soon as the absent member returns.
 #[test]
 fn absent_learner_is_promoted_when_only_two_voters_remain() {
     run(async {

@@ -69,8 +69,8 @@ fn node_that_missed_its_promotion_votes_after_a_full_restart() {
     });
 }
 
-/// The voter responds but lags, as after a restart. If another voter were stopped now, nothing
-/// could be committed until it has caught up.
+/// A voter that responds but lags, as after a restart, must not count as spare. If another voter
+/// were stopped, nothing could be committed until it has caught up.
 #[test]
 fn lagging_voter_is_not_a_spare_voter() {
     run(async {
@@ -97,7 +97,8 @@ fn lagging_voter_is_not_a_spare_voter() {
     });
 }
 
-/// The member responds and lacks only one entry, but could not accept a membership entry either.
+/// A membership change must not rely on a member with a full disk. The member responds and lacks
+/// only one entry, but could not accept a membership entry either.
 #[test]
 fn membership_change_does_not_rely_on_a_member_with_a_full_disk() {
     run(async {

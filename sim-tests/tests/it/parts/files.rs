@@ -52,8 +52,8 @@ fn synced_aof_data_survives_a_crash() {
     }
 }
 
-/// After a failed sync, reads return data that is not on disk and the next sync succeeds, so the
-/// data must be rewritten.
+/// Data that is rewritten after a failed sync must survive a crash. The rewrite is needed because
+/// reads return data that is not on disk and the next sync succeeds.
 #[test]
 fn data_rewritten_after_failed_sync_survives_a_crash() {
     for seed in 0..20 {

@@ -143,8 +143,8 @@ fn buggy_stores_are_caught() {
     }
 }
 
-/// Runs the real executor, driver and commands in one process without a log. The clients' history
-/// must be linearizable.
+/// The clients' history must be linearizable when the real executor, driver and commands run in one
+/// process without a log.
 #[test]
 fn standalone_server_is_linearizable() {
     let run = |seed: u64| {

@@ -135,7 +135,8 @@ mod tests {
         );
     }
 
-    /// Every `CLUSTER RESET HARD` starts a new task.
+    /// The migration task must exit when its handles are dropped, because every
+    /// `CLUSTER RESET HARD` starts a new one.
     #[tokio::test]
     async fn task_exits_when_its_handles_are_dropped() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);

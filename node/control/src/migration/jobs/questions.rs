@@ -164,8 +164,8 @@ pub(super) fn job_of(
 mod tests {
     use super::*;
 
-    /// A job that began after the rebuild can safely be reported as aborted, which makes the target
-    /// drop its keys.
+    /// A rebuilt shard must treat only jobs from before the rebuild as possibly lost. A later job
+    /// can safely be reported as aborted, which makes the target drop its keys.
     #[test]
     fn a_rebuilt_shard_is_unsure_of_jobs_that_began_before() {
         let (former, present) = (900, 700);
@@ -175,7 +175,8 @@ mod tests {
         assert!(may_be_lost(old, &lines) && !may_be_lost(new, &lines));
     }
 
-    /// A target that mistakes a reply for an abort would drop the only copy of the keys.
+    /// Only the replies `HANDED-OFF` and `ABORTED` may count as a job's outcome. A target that
+    /// mistakes a reply for an abort would drop the only copy of the keys.
     #[test]
     fn only_explicit_replies_are_outcomes() {
         let outcome = |text: &str| outcome_of(Ok(Reply::Simple(text.into())));

@@ -46,8 +46,8 @@ fn serve_each_other(ca: &Path, certificate: &Path, key: &Path, more: &[&str]) {
     assert!(!success && said.contains("not valid for name"), "{said}");
 }
 
-/// Uses the output of Redis's `utils/gen-test-certs.sh`: a CA with an RSA key, an X.509 version 1
-/// certificate, and DH parameters, which Holdfast does not use.
+/// The output of Redis's `utils/gen-test-certs.sh` must work on all links: a CA with an RSA key, an
+/// X.509 version 1 certificate, and DH parameters, which Holdfast does not use.
 #[test]
 fn certificates_from_the_redis_script_work_on_all_links() {
     let made: PathBuf = tools::workspace().join("node/server/tests/it/tls/redis");

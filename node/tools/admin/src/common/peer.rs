@@ -504,7 +504,8 @@ mod tests {
     use std::net::TcpListener;
     use std::thread::spawn;
 
-    /// A late `REPLICAOF` could demote a server that has accepted client writes in the meantime.
+    /// A command that times out must not be delivered later, because a late `REPLICAOF` could
+    /// demote a server that has accepted client writes in the meantime.
     #[test]
     fn timed_out_command_is_not_retransmitted() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

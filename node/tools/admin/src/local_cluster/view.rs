@@ -312,7 +312,8 @@ mod tests {
         assert!(!map.contains("shard 2") && !map.contains("note"), "{map}");
     }
 
-    /// The second shard has acquired the lowest slots from the first.
+    /// Shards must keep their numbers in the drawn map, even after the second has acquired the
+    /// lowest slots from the first.
     #[test]
     fn shards_keep_their_numbers() {
         let mut members = [

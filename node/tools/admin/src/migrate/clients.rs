@@ -139,7 +139,8 @@ fn described(line: &str, own: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// A longer pause, or a pause of all commands, belongs to someone else and must not be lifted.
+    /// Only a write pause no longer than the tool's own may count as a leftover. A longer pause, or
+    /// a pause of all commands, belongs to someone else and must not be lifted.
     #[test]
     fn unrelated_pauses_are_not_treated_as_leftovers() {
         let may_be = |reason: &str, actions: &str, ms: u32| {

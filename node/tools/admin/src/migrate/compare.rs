@@ -249,7 +249,8 @@ mod tests {
         ));
     }
 
-    /// A rejected command may have affected any key.
+    /// A replica that has rejected commands must fail the comparison, because a rejected command
+    /// may have affected any key.
     #[test]
     fn replica_with_rejected_commands_fails_comparison() {
         for (version, count, is_copy) in

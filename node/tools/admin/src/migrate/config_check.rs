@@ -272,7 +272,8 @@ mod tests {
         other.join(", ")
     }
 
-    /// `databases` has no effect in cluster mode.
+    /// The configuration check must compare `cluster-databases` for a server in cluster mode, where
+    /// `databases` has no effect.
     #[test]
     fn databases_are_counted_by_the_directive_that_is_in_force() {
         let server = |is_clustered, databases, clustered| {
@@ -303,7 +304,8 @@ mod tests {
         assert_eq!(other, "save \"\"");
     }
 
-    /// A durable server does not even start with `appendonly yes`.
+    /// The configuration check must ignore persistence settings for a durable target, which does
+    /// not even start with `appendonly yes`.
     #[test]
     fn persistence_settings_are_ignored_for_a_durable_target() {
         let from = [("appendonly", "yes"), ("timeout", "9")];

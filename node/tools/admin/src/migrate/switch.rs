@@ -289,7 +289,8 @@ impl Move {
 mod tests {
     use super::*;
 
-    /// Writes accepted after the pause expired would be lost.
+    /// A switchover must not rely on a write pause that may have expired, because writes accepted
+    /// after the expiry would be lost.
     #[test]
     fn possibly_expired_pause_is_not_relied_on() {
         // Three commands each took just under the reply timeout.
