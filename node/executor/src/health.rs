@@ -233,7 +233,9 @@ impl Executor {
             return Some(NO_PRIMARY);
         }
         let lacks_vote = |it| matches!(it, Condition::Joining | Condition::Replacing);
-        if self.is_witness() && lacks_vote(self.condition()) {
+        // Without its log, a witness cannot tell whether the server has a primary.
+        let lacks_log = !self.core.shard.health.failed_logs.is_empty();
+        if self.is_witness() && (lacks_log || lacks_vote(self.condition())) {
             let is_explained = self.core.shard.health.explanation.is_some();
             return Some(if is_explained { NO_PRIMARY } else { NO_VOTE });
         }

@@ -352,6 +352,11 @@ pub async fn remove(context: &Context, shard: ShardId) {
     // Remove the record first, so that a crash between the two steps does not look like a lost
     // directory.
     witness_records::remove(context, shard).await;
+    remove_log(context, shard).await;
+}
+
+/// Deletes the directory of `shard`, but keeps a witness's record that the shard counts on it.
+async fn remove_log(context: &Context, shard: ShardId) {
     let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
     if let Err(error) = removed {
         warn!("Failed to remove the files of shard {shard}: {error}");
@@ -382,7 +387,7 @@ async fn enter_as_witness(context: &Context, shard: ShardId) -> Result<Group, Sh
     let is_new = before.map_err(refused)?.is_none();
     let started = context.start_witness(shard, false).await;
     if started.is_err() && is_new {
-        remove(context, shard).await;
+        remove_log(context, shard).await;
     }
     started.map_err(refused)
 }
