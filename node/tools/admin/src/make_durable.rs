@@ -8,6 +8,7 @@
 mod helper;
 mod in_use;
 mod old_files;
+mod same_keys;
 
 use crate::common::facts::{Facts, Link, Role};
 use crate::common::peer::PeerError;
@@ -21,6 +22,7 @@ use holdfast_executor::config::Config;
 use holdfast_os::locks::MAKING;
 use holdfast_raft_log::disk::sync_names;
 use old_files::OldFiles;
+use same_keys::have_same_keys;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
@@ -199,7 +201,8 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
             ("dbfilename", config.get("dbfilename")),
         ];
         let mut saved = start("the server with the RDB file", "rdb.log", &directives)?;
-        if compare(&mut old, &mut saved)?.is_none() {
+        let has_same_functions = old.facts()?.libraries == saved.facts()?.libraries;
+        if !has_same_functions || !have_same_keys(&mut old, &mut saved)? {
             return Err(format!(
                 "{newer}, and their data differs: it has {} keys, the append-only file {}. If the \
                  server last ran with 'appendonly no', move the append-only file away. Otherwise \
