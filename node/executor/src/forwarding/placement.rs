@@ -145,7 +145,7 @@ pub(crate) fn goes_to_primary(
         return false;
     };
     if entry.special != Special::Exec {
-        return must_go(core, scripts, id, entry, argv);
+        return must_go(core, scripts, id, entry, argv) || publishes_at_primary(c, entry);
     }
     let Some(multi) = c.transaction.multi() else {
         return false;
@@ -157,11 +157,26 @@ pub(crate) fn goes_to_primary(
 }
 
 fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> bool {
-    multi.queue.iter().any(|argv| {
+    let (mut publishes, mut has_local_command) = (false, false);
+    for argv in &multi.queue {
         let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-        let entry = core.table.find(&argv);
-        entry.is_some_and(|entry| must_go(core, scripts, id, entry, &argv))
-    })
+        let Some(entry) = core.table.find(&argv) else {
+            continue;
+        };
+        if must_go(core, scripts, id, entry, &argv) {
+            return true;
+        }
+        publishes |= publishes_at_primary(&core.conns[id], entry);
+        has_local_command |= !may_forward_in_transaction(core.table, entry, true);
+    }
+    // Forwarding is optional here, and a command such as `SUBSCRIBE` would abort the transaction.
+    publishes && !has_local_command
+}
+
+/// Returns whether a message is forwarded to keep it in order with those of the client's scripts.
+fn publishes_at_primary(c: &Connection, entry: &Entry) -> bool {
+    matches!(entry.spec.name, "publish" | "spublish")
+        && c.passed().is_some_and(|it| it.publishes_at_primary)
 }
 
 /// Returns whether only the primary can execute a command for this client. A `READONLY` client
@@ -184,10 +199,6 @@ pub(crate) fn must_go(
         let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);
         scripts.is_paused() && entry.spec.group == Group::Scripting && is_control
     };
-    if matches!(entry.spec.name, "publish" | "spublish") {
-        let passed = core.conns.get(id).and_then(Connection::passed);
-        return passed.is_some_and(|it| it.publishes_at_primary);
-    }
     needs_primary(core.table, entry) && !(is_reader && reads_here()) && !controls_script()
 }
 

@@ -397,4 +397,10 @@ fn messages_of_scripts_and_of_publish_keep_their_order() {
             assert_eq!(words(&message), format!("message c {n}"));
         }
     }
+
+    // A transaction that cannot be forwarded still runs at the client's node.
+    let mut client = cluster.client(witness);
+    eval(&mut client, "script");
+    let reply = transaction(&mut client, &["PUBLISH other m", "SUBSCRIBE other"]);
+    assert_eq!(words(&reply), "0 subscribe other 1");
 }
