@@ -259,7 +259,7 @@ fn loadstring(lua: Stack) -> Returned {
     let name = match std::ffi::CString::new(name) {
         Ok(name) => name,
         Err(_) if lua.kind(2) == Type::String => {
-            return Err(lua.bad_argument(2, "chunk name contains a NUL byte"));
+            return Err(lua.bad_argument(2, "chunk name with a zero"));
         }
         Err(_) => c"=?".to_owned(),
     };

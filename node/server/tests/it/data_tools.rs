@@ -433,8 +433,8 @@ fn restore_reports_definitions_that_conflict_with_the_servers() {
     let file = saved(&cluster, node, "definitions.rdb");
     let port = cluster.port(node);
     let identical = [
-        "libraries that are there already, and are left unchanged: 1",
-        "search that are there already, and are left unchanged: 1",
+        "libraries that already exist and are left unchanged: 1",
+        "search that already exist and are left unchanged: 1",
     ];
     succeeds(restore(port, &[&file], &[]), &identical);
 
@@ -455,7 +455,7 @@ fn restore_reports_definitions_that_conflict_with_the_servers() {
     client.ok("FT.CREATE books SCHEMA year NUMERIC");
     fails(
         restore(port, &[&file], &[]),
-        &["'books'", "a different one"],
+        &["'books'", "a different definition"],
     );
     succeeds(restore(port, &[&file], &["--replace"]), &[]);
     succeeds(restore(port, &[&file], &[]), &identical);

@@ -205,7 +205,7 @@ fn a_local_server_names_each_new_primary_and_restarts_killed_nodes_without_backo
         [before.rsplit(' ').next(), after.split(' ').next()]
             .map(|it| it.expect("a word").to_owned())
     };
-    const NEW_PRIMARY: &str = " is the primary now; kill -9 ";
+    const NEW_PRIMARY: &str = " is now the primary; kill -9 ";
     for round in 1..=3 {
         let [_, pid] = around(" kill -9 ");
         let pid = pid.parse().ok().and_then(Pid::from_raw).expect("a process");
@@ -216,7 +216,7 @@ fn a_local_server_names_each_new_primary_and_restarts_killed_nodes_without_backo
                 && output().matches("was started again").count() == round
         });
         assert_eq!(
-            output().matches("started again in 3 s").count(),
+            output().matches("restarting it in 3 s").count(),
             round,
             "{}",
             output()

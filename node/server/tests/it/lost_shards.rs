@@ -459,7 +459,7 @@ fn clients_do_not_hang_on_an_unserved_slot() {
     forget(&cluster, source, &ids[1]);
     let refused = client.error("CLUSTER RESET");
     assert!(
-        refused.contains("slots 3300-3300 were handed off to a shard that has not taken"),
+        refused.contains("Slots 3300-3300 were handed off to a shard that has not taken"),
         "{refused}"
     );
     cluster.pause(target, false);
