@@ -139,7 +139,8 @@ pub struct TargetJob {
 }
 
 impl TargetJob {
-    /// Creates a job for a source's `ESTABLISH`. Its first action proposes the `Stage`.
+    /// Creates the job for a source's `ESTABLISH` request, and queues a proposal of
+    /// `SlotRecord::Stage`.
     pub fn new(
         job: JobId,
         staging: Staging,

@@ -114,7 +114,7 @@ pub struct Replica {
     state: ShardState,
     /// Metadata for the next entry with effects or a slot record.
     next_metadata: Metadata,
-    /// Returns the format level in force.
+    /// The format level in force.
     level: Level,
     /// The newest format level that this node supports.
     knows: Level,

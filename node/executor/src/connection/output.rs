@@ -380,7 +380,8 @@ impl Output {
         self.held_bytes += len;
         match self.held.back_mut() {
             None => self.free = start,
-            // These kinds are not counted individually, so merge adjacent entries.
+            // Merge adjacent entries of these kinds. Read and write replies stay separate, so that
+            // each can be replaced by an error.
             Some(last)
                 if matches!(
                     kind,

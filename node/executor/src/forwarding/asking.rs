@@ -48,7 +48,7 @@ impl Line {
     }
 }
 
-/// Identifies a question: the number of its fan-out and its index within the fan-out.
+/// Identifies a per-shard subrequest: `(fan-out number, index within that fan-out)`.
 pub(crate) type Asker = (u64, usize);
 
 #[derive(Debug)]

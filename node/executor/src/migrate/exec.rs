@@ -190,7 +190,7 @@ pub struct MigrationStats {
 #[derive(Default)]
 pub struct ExecMigrations {
     events: Option<Events>,
-    /// Returns the term in which this node serves.
+    /// The term in which this node serves.
     pub(super) leadership: Option<u64>,
     /// Number of leaderships reported to the control thread. A term may have several, because a
     /// leadership transfer can fail.

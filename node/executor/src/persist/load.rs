@@ -60,7 +60,7 @@ pub struct SyncLoad {
     engine: Option<Engine>,
     /// Whether the file's header was accepted and the existing data has been flushed.
     replaces: bool,
-    /// Returns the database that the stream has selected.
+    /// The database that the stream has selected.
     db: Option<u16>,
     /// The primary's migrating and importing slots, in Valkey's format. Empty if there are none.
     open_slots: Vec<u8>,

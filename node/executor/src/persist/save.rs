@@ -24,7 +24,7 @@ const TURN_US: u64 = 300;
 /// Limit on the bytes serialized per turn. Long strings come in chunks of up to a megabyte, whose
 /// cost earlier steps do not predict.
 const TURN_BYTES: usize = 512 << 10;
-/// Size at which a draft is passed to the writer.
+/// Size at which buffered, not yet compressed RDB data (a `Draft`) is queued for writing.
 const DRAFT_BYTES: usize = 128 << 10;
 /// Delay before a `save` point retries after a failed save.
 const RETRY_S: u64 = 5;

@@ -104,7 +104,8 @@ pub(crate) struct Run<'a> {
     is_scored: bool,
     scoring: Scoring,
     positions: Positions,
-    /// The distances for each distance name, sorted by document.
+    /// One list of `(document, vector distance)` per name in [`Query::distance_names`], sorted by
+    /// document.
     distances: Vec<Distances>,
     /// Steps left until the next timeout check. The next two fields are the remaining memory and
     /// term budgets.
