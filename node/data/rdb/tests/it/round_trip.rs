@@ -79,6 +79,9 @@ fn value() -> impl Strategy<Value = Value> {
                 v.prepare(s.len(), 1, &limits);
                 v.push(End::Right, &s, &limits);
             }
+            // As in Valkey, a push estimates the size of the list and loading measures it. Near the
+            // size limit, they choose different encodings.
+            v.fit(&limits);
             Value::List(v)
         }),
         prop_oneof![many(20), many(300)].prop_map(move |all| {
