@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime, OptionalSend};
+use openraft_rt_sim::SimWatch;
 #[cfg(not(madsim))]
 use openraft_rt_tokio::TokioRuntime as Machine;
 #[cfg(madsim)]
@@ -43,7 +44,9 @@ impl<M: AsyncRuntime> AsyncRuntime for LongTimeouts<M> {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = M::Timeout<R, T>;
     type ThreadLocalRng = M::ThreadLocalRng;
     type Mpsc = M::Mpsc;
-    type Watch = M::Watch;
+    // A watch channel with a single waiter list. tokio's notifies eight lists on every send, and
+    // openraft sends about a dozen times per log entry.
+    type Watch = SimWatch;
     type Oneshot = M::Oneshot;
     type Mutex<T: OptionalSend + 'static> = M::Mutex<T>;
 
