@@ -223,6 +223,12 @@ impl Facts {
         matches!(&self.role, Role::Replica { primary, .. } if *primary == self.place)
     }
 
+    /// Returns whether this is a member of a durable shard that knows no primary, for example
+    /// during an election.
+    pub fn lacks_primary(&self) -> bool {
+        matches!(&self.role, Role::Replica { primary, .. } if primary.host.is_empty())
+    }
+
     /// Returns whether the server is receiving or loading its primary's RDB file.
     pub fn is_copying(&self) -> bool {
         let link = match &self.role {

@@ -20,6 +20,7 @@ mod selection;
 mod sender;
 mod source;
 mod tally;
+mod trailer;
 
 use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
@@ -375,6 +376,11 @@ fn send(to: &Destination, queue: &Queue) {
 fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
     if let (Role::Replica { primary, .. }, false) = (&facts.role, facts.is_clustered) {
         let place = &facts.place;
+        if facts.lacks_primary() {
+            return Err(format!(
+                "{place} knows no primary at the moment. Try again once one is elected"
+            ));
+        }
         return Err(format!(
             "{place} is a replica: specify its primary {primary}"
         ));

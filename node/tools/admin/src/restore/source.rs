@@ -1,6 +1,7 @@
 //! Opens and reads the RDB files to restore.
 
 use super::append_only::{ADVICE, starts_with_commands};
+use super::trailer::{self, Trailer};
 use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{AccessNote, Value, ValueRef};
@@ -124,7 +125,7 @@ impl Source {
             header: Header::default(),
             file: File::open(path).map_err(failed)?,
         };
-        if source.has_commands_at(0)? {
+        if source.starts_with_commands()? {
             return Err(format!(
                 "{} is an append-only file, and only RDB files can be restored. {ADVICE}",
                 path.display()
@@ -140,23 +141,31 @@ impl Source {
         Ok(source)
     }
 
-    fn has_commands_at(&self, offset: u64) -> Result<bool, String> {
+    fn starts_with_commands(&self) -> Result<bool, String> {
         let mut probe = [0; PROBE_BYTES];
-        let read = self.file.read_at(&mut probe, offset);
+        let read = self.file.read_at(&mut probe, 0);
         let bytes = read.map_err(|e| format!("{}: {e}", self.path.display()))?;
         Ok(starts_with_commands(&probe[..bytes]))
     }
 
-    /// Fails if commands follow the RDB data. Other trailing bytes are harmless: `valkey-cli` can
-    /// leave its EOF marker there, or the tail of a longer file that it overwrote.
+    /// Fails if the bytes after the RDB data, which ends at `offset`, may hold more data.
     fn check_end(&self, offset: u64) -> Result<(), String> {
-        match self.has_commands_at(offset)? {
-            true => Err(format!(
-                "{} is an append-only file, whose commands from offset {offset} on cannot be \
-                 restored. {ADVICE}",
-                self.path.display()
+        let path = self.path.display();
+        match trailer::classify(&self.file, offset).map_err(|e| format!("{path}: {e}"))? {
+            Trailer::Harmless => Ok(()),
+            Trailer::Commands => Err(format!(
+                "{path} is an append-only file, whose commands from offset {offset} on cannot be \
+                 restored. {ADVICE}"
             )),
-            false => Ok(()),
+            Trailer::Rdb(second) => Err(format!(
+                "{path} contains a second RDB file at offset {second}. Split it there, and restore \
+                 the parts as separate files"
+            )),
+            Trailer::Unknown => Err(format!(
+                "{path} has {} bytes of unknown data after its RDB data, which ends at offset \
+                 {offset}",
+                self.bytes().saturating_sub(offset)
+            )),
         }
     }
 
