@@ -1,7 +1,7 @@
 //! `restore`, `migrate`, `make-durable` and `make-cluster` fail with the cause instead of reporting
 //! success for incomplete or stale data.
 
-use crate::harness::client::Reply;
+use crate::harness::client::{Reply, encode};
 use crate::harness::cluster::{TIME_LIMIT, free_port};
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
@@ -171,6 +171,39 @@ fn restore_refuses_an_rdb_file_that_lacks_logged_writes() {
     let piped = cluster.dir().join("piped.rdb");
     fs::write(&piped, [&parts[0][..], &[b'a'; 40]].concat()).expect("written");
     succeeds(restore(port, &[&piped], &["--replace"]), &["restored: 1 "]);
+}
+
+#[test]
+fn restore_refuses_data_after_the_end_of_a_file() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    client.ok("SET k v");
+    let path = saved(&cluster, node, "backup.rdb");
+    let rdb = fs::read(&path).expect("read");
+    client.ok("FLUSHALL");
+    for (more, cause) in [
+        (&rdb[..], "a second RDB file"),
+        (b"SET other v\r\n", "13 bytes of unknown data"),
+    ] {
+        fs::write(&path, [&rdb, more].concat()).expect("written");
+        let outcome = restore(cluster.port(node), &[&path], &[]);
+        fails(outcome, &[cause, "Nothing was restored"]);
+    }
+    assert_eq!(client.ask("DBSIZE"), "0");
+}
+
+#[test]
+fn restore_tells_a_denied_select_from_a_missing_database() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    source.ok("SELECT 3");
+    source.ok("SET k v");
+    let path = saved(&cluster, old, "backup.rdb");
+    let (new, mut target) = plain(&mut cluster, &["databases 2"]);
+    fails(restore(cluster.port(new), &[&path], &[]), &["It lacks 3"]);
+    target.ok("ACL SETUSER default -select");
+    let outcome = restore(cluster.port(new), &[&path], &[]);
+    fails(outcome, &["refuses SELECT 3: NOPERM"]);
 }
 
 #[test]
@@ -488,6 +521,34 @@ fn make_durable_refuses_an_append_only_file_that_is_older_than_the_rdb_file() {
     write_log(99);
     let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
     succeeds(outcome, &["Comparing the two", "The 1 keys"]);
+}
+
+/// The two servers that load the files expire keys independently, which is not a difference.
+#[test]
+fn make_durable_compares_files_whose_keys_are_expiring() {
+    const KEYS: u128 = 10_000;
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    let now_ms = now.expect("a time after 1970").as_millis();
+    let mut commands = Vec::new();
+    encode(&mut commands, &[b"SET", b"kept", b"v"]);
+    for n in 0..KEYS {
+        let [key, at] = [n, now_ms + 2 * n].map(|it| it.to_string().into_bytes());
+        encode(&mut commands, &[b"SET", &key, b"v", b"PXAT", &at]);
+    }
+    client.socket().write_all(&commands).expect("sent");
+    for _ in 0..=KEYS {
+        assert!(client.receive().expect("a reply").is_ok());
+    }
+    client.ok("SAVE");
+    cluster.stop(node);
+    let mut log = File::create(cluster.node_dir(node).join("appendonly.aof")).expect("created");
+    log.write_all(&commands).expect("written");
+    let earlier = SystemTime::now() - Duration::from_secs(50_000);
+    log.set_modified(earlier).expect("set");
+    let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
+    succeeds(outcome, &["Comparing the two"]);
 }
 
 /// Forwards connections to `port`, and gives the string key `marked` an unknown type in RDB data.

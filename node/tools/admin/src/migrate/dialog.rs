@@ -207,6 +207,7 @@ impl Move {
 pub(super) fn describe(server: &Facts) -> String {
     let role = match &server.role {
         Role::Primary => "takes writes".to_owned(),
+        Role::Replica { .. } if server.lacks_primary() => "knows no primary".to_owned(),
         Role::Replica { primary, .. } => format!("follows {primary}"),
     };
     format!(

@@ -91,6 +91,8 @@ pub enum Obstacle {
          clients use {new}, move them with --from {new} --to {old}"
     )]
     NeverMoved { old: Place, new: Place },
+    #[error("{0} knows no primary at the moment. Run the same command again once one is elected")]
+    NoPrimary(Place),
     #[error("{place} is a replica of {primary}, which is not the other server")]
     FollowsAnother { place: Place, primary: Place },
     #[error(
@@ -109,6 +111,9 @@ pub enum Obstacle {
 pub fn next(from: &Facts, to: &Facts, replace: bool) -> Step {
     if let Some(obstacle) = unfit(from, to) {
         return Step::Stop(obstacle);
+    }
+    if let Some(server) = [from, to].into_iter().find(|it| it.lacks_primary()) {
+        return Step::Stop(Obstacle::NoPrimary(server.place.clone()));
     }
     match (&from.role, &to.role) {
         (Role::Primary, Role::Primary) => apart(from, to, replace),
@@ -353,6 +358,24 @@ mod tests {
         match step {
             Step::Stop(obstacle) => obstacle.to_string(),
             step => panic!("{step:?}"),
+        }
+    }
+
+    #[test]
+    fn an_election_is_reported_as_such() {
+        let (old, mut new) = both();
+        new.has_quorum = true;
+        new.role = Role::Replica {
+            primary: Place {
+                host: String::new(),
+                port: 0,
+            },
+            link: Link::Down,
+        };
+        let expected = Step::Stop(Obstacle::NoPrimary(place(2)));
+        for replace in [false, true] {
+            assert_eq!(next(&old, &new, replace), expected);
+            assert_eq!(next_back(&new, &old, replace), expected);
         }
     }
 

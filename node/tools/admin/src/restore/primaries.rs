@@ -124,7 +124,12 @@ impl Primaries {
             for db in needed.iter().filter(|db| **db != 0) {
                 match peer.call(&["SELECT", &db.to_string()]) {
                     Ok(_) => {}
-                    Err(PeerError::Refused(_)) => lacking.push(db.to_string()),
+                    Err(PeerError::Refused(why)) if lacks_database(&why) => {
+                        lacking.push(db.to_string());
+                    }
+                    Err(PeerError::Refused(why)) => {
+                        return Err(format!("{place} refuses SELECT {db}: {why}"));
+                    }
                     Err(trouble) => return Err(format!("{place}: {trouble}")),
                 }
             }
@@ -208,4 +213,9 @@ fn evictions(before: &Facts, evicted_keys: u64) -> Option<String> {
             before.place
         )
     })
+}
+
+/// Returns whether an error reply to `SELECT` means that the database does not exist.
+fn lacks_database(error: &str) -> bool {
+    error.contains("out of range") || error.contains("not allowed in cluster mode")
 }
