@@ -9,7 +9,7 @@ use holdfast_ids::NodeId;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The directory is locked by another process, or by another group in this process.
-    #[error("{dir}: in use by another process")]
+    #[error("{dir}: the log is still in use, by this process or another")]
     InUse { dir: PathBuf },
     /// A file is corrupt.
     #[error("{file}: corrupt at offset {offset}: {what}")]

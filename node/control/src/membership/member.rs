@@ -327,7 +327,10 @@ impl Context {
             let serves = |other: &Group| !other.is_stopping() && failure(other).is_none();
             let is_damaged = group.is_damaged();
             if !is_damaged && !self.server.groups().iter().any(serves) {
-                return Err(format!("shard {shard}: {why}"));
+                return Err(format!(
+                    "shard {shard}: {why}. This witness exits because it has no other working \
+                     log. Fix the cause and start it again"
+                ));
             }
             error!("This witness is temporarily not participating in shard {shard}: {why}");
             groups.remove(&shard);
@@ -395,6 +398,9 @@ impl Context {
                     let _ = self.events.send(returned).await;
                     return;
                 }
+                // The witness of a durable server also rejoins on its own, and may be opening the
+                // log right now. Report the conflict only if it lasts.
+                Err(MemberError::Start(StartError::InUse { .. })) if pause < WITNESS_RETRY => {}
                 Err(error) => {
                     warn!("This witness is still not participating in shard {shard}: {error}")
                 }
@@ -743,7 +749,10 @@ mod tests {
         assert_eq!(context.replace_failed(&mut groups), Ok(()));
         // The task has returned the group.
         groups.insert(joining, other.clone());
-        assert!(context.replace_failed(&mut groups).is_err());
+        let exit = context
+            .replace_failed(&mut groups)
+            .expect_err("no log works");
+        assert!(exit.contains("this one, too. This witness exits"), "{exit}");
         other.stop().await;
     }
 
