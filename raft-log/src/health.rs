@@ -34,6 +34,8 @@ pub enum Condition {
     Replacing = 20,
     /// The node cannot vote yet.
     Joining = 30,
+    /// The node has no vote, and its own `durable-nodes` omits it. Usually it has been replaced.
+    Unlisted = 35,
     /// The node is missing committed entries, or has not applied them.
     Behind = 40,
     /// The node is blocked by a command or script.
@@ -58,7 +60,7 @@ pub enum Condition {
 
 impl Condition {
     /// All conditions, with their names and descriptions.
-    const ALL: [(Condition, &str, &str); 15] = [
+    const ALL: [(Condition, &str, &str); 16] = [
         (Self::Ready, "ready", "is ready"),
         (Self::Damaged, "damaged", "has a damaged file"),
         (Self::Indexing, "indexing", "is building an index"),
@@ -68,6 +70,11 @@ impl Condition {
             "replaces a node that still votes",
         ),
         (Self::Joining, "joining", "has not finished joining a shard"),
+        (
+            Self::Unlisted,
+            "unlisted",
+            "is not listed in 'durable-nodes' and has no vote",
+        ),
         (Self::Behind, "behind", "is catching up with its shard"),
         (Self::Busy, "busy", "is busy with a command or script"),
         (Self::NoQuorum, "no_quorum", "cannot reach a quorum"),

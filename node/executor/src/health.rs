@@ -232,7 +232,12 @@ impl Executor {
         if self.explain_outage() {
             return Some(NO_PRIMARY);
         }
-        let lacks_vote = |it| matches!(it, Condition::Joining | Condition::Replacing);
+        let lacks_vote = |it| {
+            matches!(
+                it,
+                Condition::Replacing | Condition::Joining | Condition::Unlisted
+            )
+        };
         // Without its log, a witness cannot tell whether the server has a primary.
         let lacks_log = !self.core.shard.health.failed_logs.is_empty();
         if self.is_witness() && (lacks_log || lacks_vote(self.condition())) {

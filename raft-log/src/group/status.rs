@@ -172,6 +172,7 @@ impl Core {
         // While one node replaces another, both the old and the new voter set are in effect.
         let votes = configs.last().is_some_and(|voters| voters.contains(me));
         let is_new = votes && !settled_voters(metrics).contains(me);
+        let is_unlisted = !votes && self.context.links.is_displaced(&self.config.name);
         let may_vote = leads || self.is_introduced() && !self.is_mute();
         let has_failed = metrics.running_state.is_err() || self.log.watch_failed().get().is_some();
         let reasons = [
@@ -183,6 +184,7 @@ impl Core {
             (votes && self.is_cut_off(metrics), Condition::NoQuorum),
             (votes && !self.is_current(metrics), Condition::Behind),
             (!votes || !may_vote, Condition::Joining),
+            (is_unlisted, Condition::Unlisted),
             (is_new, Condition::Replacing),
             (self.damage().is_some(), Condition::Damaged),
         ];
