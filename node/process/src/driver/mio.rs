@@ -674,25 +674,25 @@ impl MioDriver {
         if socket.stream.take_write_ready() {
             self.executor.core.mark_dirty(conn);
         }
-        let more = match read {
-            Ok(0) => None,
-            Ok(n) => {
-                let more = socket.stream.may_have_more(n, room) || socket.peer_closed;
-                self.executor.on_argument(conn, n);
-                Some(more)
+        socket.listed = match read {
+            Ok(0) => {
+                socket.listed = false;
+                self.on_input_over(index);
+                return false;
             }
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Some(false),
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => Some(true),
+            Ok(n) => {
+                self.executor.on_argument(conn, n);
+                socket.stream.may_have_more(n, room) || socket.peer_closed
+            }
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => false,
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => true,
             Err(e) => {
                 tracing::debug!("Reading from client: {e}");
-                None
+                self.close(index);
+                return false;
             }
         };
-        match more {
-            Some(more) => socket.listed = more,
-            None => self.close(index),
-        }
-        more.unwrap_or(false)
+        socket.listed
     }
 
     /// Handles EOF from the peer. Any pending replies are written before the connection is closed.

@@ -285,6 +285,31 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
     }
 }
 
+/// End of input within a large argument must not discard the replies to earlier commands.
+#[test]
+fn replies_are_sent_after_input_ends_within_a_large_argument() {
+    // Larger than the socket buffers, so that most of the reply is still unsent at end of input.
+    const BYTES: usize = 32 << 20;
+    for threads in ["io-threads 1", "io-threads 3"] {
+        let (cluster, node) = one_node(&[threads]);
+        let mut client = cluster.client(node);
+        client.run(&format!("SETRANGE big {} x", BYTES - 1));
+        let start = b"GET big\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n";
+        let socket = client.socket();
+        socket
+            .write_all(&[&start[..], &[b'x'; 40_000]].concat())
+            .expect("sent");
+        socket.shutdown(Shutdown::Write).expect("shut down");
+        let reply = client.receive().expect("the whole reply");
+        assert_eq!(reply.as_bytes().map(<[u8]>::len), Some(BYTES));
+        assert!(
+            client.receive().is_err(),
+            "the server closes the connection"
+        );
+        assert_eq!(cluster.client(node).ask("EXISTS k"), "0");
+    }
+}
+
 /// Slow commands from many clients must be spread over several turns (event loop iterations).
 /// Running them all in one would stall the node and cost a primary its leadership.
 #[test]
