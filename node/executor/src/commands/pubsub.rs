@@ -79,6 +79,11 @@ pub(crate) fn psubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 pub(crate) fn ssubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    // Valkey allows only the other two kinds of subscription in a transaction.
+    if ex.core.is_executing_transaction() {
+        let error = "ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client";
+        return ex.core.reply_error(id, error);
+    }
     add(ex, id, &argv[1..], Kind::Shard);
 }
 

@@ -63,11 +63,21 @@ pub(crate) struct Command {
 /// A transaction that is split between this node and the primary.
 #[derive(Debug, Default)]
 pub(crate) struct Split {
-    /// The commands to execute locally. `None` is a placeholder for a command that the primary
-    /// executes.
-    pub(crate) queue: Vec<Option<OwnedArgv>>,
+    /// The transaction's commands, in their original order.
+    pub(crate) queue: Vec<SplitCommand>,
     /// The part of the primary's reply received so far.
     pub(crate) reply: Vec<u8>,
+}
+
+/// How one command of a [`Split`] transaction gets its reply.
+#[derive(Debug)]
+pub(crate) enum SplitCommand {
+    /// The primary executes the command.
+    Forwarded,
+    /// This node executes the command after the primary's part.
+    Local(OwnedArgv),
+    /// The ACL rules have changed since the command was queued. It is answered with this error.
+    Denied(String),
 }
 
 /// A client's open session on the executing node, with the client options last sent there.

@@ -39,6 +39,8 @@ pub struct Transaction {
     /// The client has used `MULTI` or `WATCH`. As in Valkey, `CLIENT LIST` then shows `multi=0`
     /// instead of `multi=-1`.
     had_multi: bool,
+    /// The number of commands in the transaction that `EXEC` is executing, or 0.
+    executing: u32,
     /// Watched keys and their state at the time of `WATCH`.
     watched: BTreeMap<Key, Watched>,
     /// A watched key has changed.
@@ -72,6 +74,20 @@ impl Transaction {
         self.multi.take()
     }
 
+    /// Records that `EXEC` starts to execute a transaction of `len` commands.
+    pub(crate) fn begin_exec(&mut self, len: usize) {
+        self.executing = u32::try_from(len).unwrap_or(u32::MAX);
+    }
+
+    pub(crate) fn end_exec(&mut self) {
+        self.executing = 0;
+    }
+
+    /// Whether `CLIENT LIST` shows the flag `x`. As in Valkey, it stays until `EXEC` has finished.
+    pub(crate) fn is_reported(&self) -> bool {
+        self.is_open() || self.executing > 0
+    }
+
     /// Whether `EXEC` will fail, because a queued command was rejected or a watched key changed.
     pub(crate) fn is_doomed(&self) -> bool {
         self.watch_broken || self.multi().is_some_and(|multi| multi.aborted)
@@ -87,7 +103,7 @@ impl Transaction {
     pub(crate) fn reported_len(&self) -> i64 {
         match self.multi() {
             Some(multi) => multi.queue.len() as i64,
-            None if self.had_multi => 0,
+            None if self.had_multi => i64::from(self.executing),
             None => -1,
         }
     }

@@ -73,7 +73,7 @@ pub(crate) fn may_forward_in_transaction(table: &Table, entry: &Entry, is_server
 pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bool {
     match &entry.full_name[..] {
         // Messages and invalidations would be missed during the delay.
-        "subscribe" | "psubscribe" | "ssubscribe" => false,
+        "subscribe" | "psubscribe" => false,
         "client|tracking" | "client|caching" => false,
         // This setting applies to the reply of the whole transaction.
         "client|durability" => false,

@@ -128,6 +128,9 @@ impl Forwarding {
             return;
         };
         c.activity.count_commands(1);
+        if is_watch {
+            c.transaction.on_watch_command();
+        }
         let since_ms = c.waits_since_ms.unwrap_or(now_ms);
         let is_silent = c.reply != ReplyMode::On;
         let is_tracking = c.tracking.is_some();

@@ -281,13 +281,22 @@ impl Executor {
                 .is_some_and(|entry| may_forward_in_transaction(table, entry, is_server))
         };
         let last_forwarded = multi.queue.iter().rposition(is_forwarded);
+        // A split transaction answers a denied command with its own error. That is not possible
+        // with `SELECT`, on whose outcome the permissions of the later commands depend.
+        let is_select = |argv: &OwnedArgv| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            table.find(&argv).is_some_and(|it| it.spec.name == "select")
+        };
+        let denial_aborts =
+            !may_split || !self.access.users.is_plain() && multi.queue.iter().any(is_select);
         let refusal = multi.queue.iter().enumerate().find_map(|(at, argv)| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             let entry = table.find(&argv)?;
             let is_taken = may_forward_in_transaction(table, entry, is_server)
                 || may_split && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
             match is_taken {
-                true => self.forbids_queued(id, entry, &argv),
+                true if denial_aborts => self.forbids_queued(id, entry, &argv),
+                true => None,
                 false => Some(format!(
                     "ERR '{}' cannot be part of a transaction that is forwarded to the primary. Send it outside of MULTI",
                     entry.full_name

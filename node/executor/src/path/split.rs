@@ -3,8 +3,9 @@
 //!
 //! The primary executes its part as one transaction while `EXEC` is parked here. If that succeeds,
 //! this node executes the other commands and merges both into one reply, in the order of the queue.
+//! Commands that the user may no longer execute are also kept here, and answered with an error.
 
-use crate::connection::forward_queue::Split;
+use crate::connection::forward_queue::{Split, SplitCommand};
 use crate::connection::{ConnId, Connection};
 use crate::executor::Executor;
 use crate::forwarding::placement::may_forward_in_transaction;
@@ -14,29 +15,37 @@ use holdfast_resp::write;
 use smallvec::SmallVec;
 
 impl Executor {
-    /// Removes the locally executed commands from a client's transaction. Returns `None` if there
-    /// are none.
+    /// Removes the commands that the primary must not execute from a client's transaction. Returns
+    /// `None` if there are none.
     pub(super) fn split_transaction(&mut self, id: ConnId) -> Option<Box<Split>> {
         let (table, is_server) = (self.core.table, self.core.settings.mode.is_durable_server());
-        let multi = self.core.conns.get_mut(id)?.transaction.multi_mut()?;
-        let is_local = |argv: &[Box<[u8]>]| {
-            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            (table.find(&argv))
-                .is_some_and(|entry| !may_forward_in_transaction(table, entry, is_server))
-        };
-        if !multi.queue.iter().any(|argv| is_local(argv)) {
-            return None;
-        }
-        let mut split = Box::<Split>::default();
-        for argv in std::mem::take(&mut multi.queue) {
-            if is_local(&argv) {
-                split.queue.push(Some(argv));
-            } else {
-                split.queue.push(None);
-                multi.queue.push(argv);
-            }
-        }
-        Some(split)
+        let mut multi = self.core.conns.get_mut(id)?.transaction.take()?;
+        let mut queue = Vec::with_capacity(multi.queue.len());
+        multi.queue.retain_mut(|owned| {
+            let argv: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
+            let entry = table.find(&argv);
+            let is_local =
+                entry.is_some_and(|it| !may_forward_in_transaction(table, it, is_server));
+            let denial = (entry.filter(|_| !is_local))
+                .and_then(|entry| self.forbids_queued(id, entry, &argv));
+            drop(argv);
+            let command = match denial {
+                Some(error) => SplitCommand::Denied(error),
+                None if is_local => SplitCommand::Local(std::mem::take(owned)),
+                None => SplitCommand::Forwarded,
+            };
+            let is_forwarded = matches!(command, SplitCommand::Forwarded);
+            queue.push(command);
+            is_forwarded
+        });
+        let is_split = multi.queue.len() < queue.len();
+        self.core.conns[id].transaction.begin(multi);
+        is_split.then(|| {
+            Box::new(Split {
+                queue,
+                reply: Vec::new(),
+            })
+        })
     }
 
     /// Parks `EXEC`, given as `argv`, until the primary has answered its part.
@@ -69,16 +78,24 @@ impl Executor {
             // it is empty and the client already has its error.
             return self.core.out(id).extend_from_slice(&split.reply);
         };
-        write::array(self.core.out(id), split.queue.len());
-        for local in split.queue {
-            if let Some(argv) = local {
-                self.core.fx.begin_unit();
-                self.continue_transaction(id, vec![argv]);
-                self.core.settle_unit();
-            } else if let Ok((len, _)) = Skip::default().on_bytes(elements) {
-                let (element, rest) = elements.split_at(len);
-                self.core.out(id).extend_from_slice(element);
-                elements = rest;
+        let count = split.queue.len();
+        write::array(self.core.out(id), count);
+        for command in split.queue {
+            match command {
+                SplitCommand::Local(argv) => {
+                    self.core.conns[id].transaction.begin_exec(count);
+                    self.core.fx.begin_unit();
+                    self.continue_transaction(id, vec![argv]);
+                    self.core.settle_unit();
+                }
+                SplitCommand::Denied(error) => self.core.reply_error(id, &error),
+                SplitCommand::Forwarded => {
+                    if let Ok((len, _)) = Skip::default().on_bytes(elements) {
+                        let (element, rest) = elements.split_at(len);
+                        self.core.out(id).extend_from_slice(element);
+                        elements = rest;
+                    }
+                }
             }
         }
     }

@@ -81,6 +81,9 @@ impl Executor {
         if asks_cluster && multi.queue.iter().all(in_turn) {
             return self.exec_sequentially(id, multi.queue.into());
         }
+        self.core.conns[id]
+            .transaction
+            .begin_exec(multi.queue.len());
         self.core.fx.begin_unit();
         let queue = self.continue_transaction(id, std::mem::take(&mut multi.queue));
         if self.scripts.is_paused() {
@@ -120,6 +123,9 @@ impl Executor {
         self.core.current.set_within(false);
         self.core.control.release();
         self.core.fx.end_unit();
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.transaction.end_exec();
+        }
         queue
     }
 

@@ -24,7 +24,7 @@ pub(crate) fn flags_of(c: &Connection) -> String {
     if c.is_subscriber() {
         flags.push('P');
     }
-    if c.transaction.is_open() {
+    if c.transaction.is_reported() {
         flags.push('x');
     }
     if matches!(

@@ -925,3 +925,92 @@ fn scripts_are_debugged_at_the_primary_only() {
     assert!(refused.contains("at the primary"), "{refused}");
     assert_eq!(server.ask(primary, "SCRIPT DEBUG SYNC\n"), "+OK\n");
 }
+
+#[test]
+fn ssubscribe_fails_within_a_transaction_at_every_node() {
+    let mut server = Server::new();
+    let error = "-ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client\n";
+    for node in 0..3 {
+        let a = server.connect(node);
+        let told = server.ask(a, "MULTI\nSSUBSCRIBE c\nEXEC\n");
+        assert_eq!(told, format!("+OK\n+QUEUED\n*1\n{error}"));
+        let told = server.ask(a, "MULTI\nSSUBSCRIBE c\nGET k\nEXEC\n");
+        assert_eq!(told, format!("+OK\n+QUEUED\n+QUEUED\n*2\n{error}$-1\n"));
+    }
+}
+
+#[test]
+fn client_info_shows_the_transaction_at_every_node() {
+    let mut server = Server::new();
+    for node in 0..3 {
+        let a = server.connect(node);
+        for (lines, flags, multi) in [
+            ("CLIENT INFO\n", "N", -1),
+            ("WATCH k\nCLIENT INFO\n", "N", 0),
+            ("MULTI\nGET k\nCLIENT INFO\nGET k\nEXEC\n", "x", 3),
+            ("MULTI\nCLIENT INFO\nEXEC\n", "x", 1),
+            ("CLIENT INFO\n", "N", 0),
+        ] {
+            let told = server.ask(a, lines);
+            for field in [format!(" flags={flags} "), format!(" multi={multi} ")] {
+                assert!(told.contains(&field), "node {node}, {lines}: {told}");
+            }
+        }
+    }
+}
+
+/// Creates the user `alice` on all nodes. Returns two clients of `node`: hers, and the default
+/// user's.
+fn log_in_alice(server: &mut Server, node: usize) -> [(usize, ConnId); 2] {
+    for node in 0..3 {
+        let admin = server.connect(node);
+        server.ask(admin, "ACL SETUSER alice on nopass ~* +@all\n");
+    }
+    let alice = server.connect(node);
+    assert_eq!(server.ask(alice, "AUTH alice any\n"), "+OK\n");
+    [alice, server.connect(node)]
+}
+
+#[test]
+fn a_command_denied_after_it_was_queued_fails_alone_at_every_node() {
+    for node in 0..3 {
+        for (rest, expected) in [("", &["*1"][..]), ("INCR n\n", &["*2", ":1"])] {
+            let mut server = Server::new();
+            let [alice, admin] = log_in_alice(&mut server, node);
+            server.ask(alice, &format!("MULTI\nSET k v\n{rest}"));
+            server.ask(admin, "ACL SETUSER alice -set\n");
+            let told = server.ask(alice, "EXEC\n");
+            let mut lines: Vec<&str> = told.lines().collect();
+            assert!(lines.remove(1).starts_with("-NOPERM ACLs rules"), "{told}");
+            assert_eq!(lines, expected);
+            assert_eq!(server.ask(alice, "GET k\n"), "$-1\n");
+        }
+    }
+}
+
+#[test]
+fn a_denied_select_aborts_a_forwarded_transaction() {
+    let mut server = Server::new();
+    let [alice, admin] = log_in_alice(&mut server, 1);
+    server.ask(alice, "MULTI\nSELECT 1\nSET k v\n");
+    server.ask(admin, "ACL SETUSER alice -select\n");
+    let told = server.ask(alice, "EXEC\n");
+    assert!(told.starts_with("-EXECABORT "), "{told}");
+    assert_eq!(server.ask(alice, "GET k\n"), "$-1\n");
+}
+
+#[test]
+fn deleting_a_user_closes_its_blocked_client_at_every_node() {
+    for node in 0..3 {
+        let mut server = Server::new();
+        let [alice, admin] = log_in_alice(&mut server, node);
+        assert_eq!(server.ask(alice, "BLPOP list 0\n"), "");
+        assert_eq!(server.ask(admin, "ACL DELUSER alice\n"), ":1\n");
+        assert!(server.is_closed(alice));
+        assert_eq!(server.read(alice), "");
+        server.nodes[node].t.ex.on_closed(alice.1);
+        server.run();
+        assert_eq!(server.ask(admin, "RPUSH list a\n"), ":1\n");
+        assert_eq!(server.ask(admin, "LLEN list\n"), ":1\n");
+    }
+}
