@@ -135,6 +135,7 @@ mod tests {
             c.warnings().to_vec()
         };
         for (args, told) in [
+            (["--tls-dh-params-file", "dh.pem"], Some("elliptic-curve")),
             (["--raft-port", "0"], None),
             (["--raft-port", "35702"], Some("'cluster-port'")),
             (

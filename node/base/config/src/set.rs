@@ -199,6 +199,14 @@ mod tests {
     use crate::Settings;
 
     #[test]
+    fn durability_directives_are_marked_as_specific_to_holdfast() {
+        let is_own = |name: &str| name.starts_with("durab") || name.starts_with("raft-");
+        for directive in DIRECTIVES.iter().filter(|it| is_own(it.name)) {
+            assert_ne!(directive.flags & OWN, 0, "{}", directive.name);
+        }
+    }
+
+    #[test]
     fn byte_sizes_use_64_bits_where_valkey_does() {
         let mut c = Config::default();
         let highest = u64::MAX.to_string();

@@ -272,7 +272,7 @@ const COMMANDS: &[Command] = &[
         "",
         (
             "O(1)",
-            "Does nothing. The module has to be told of changes of a cluster, Holdfast knows them.",
+            "Does nothing, because Holdfast detects cluster topology changes automatically.",
         ),
         refreshcluster,
     ),

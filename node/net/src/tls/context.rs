@@ -152,11 +152,6 @@ impl Contexts {
                     .into(),
             ));
         }
-        if !config.get("tls-dh-params-file").is_empty() {
-            tracing::warn!(
-                "tls-dh-params-file is ignored: only elliptic-curve key exchange is supported"
-            );
-        }
         let mut provider = holdfast_certificates::provider();
         provider.cipher_suites = ciphers::suites(
             config.get("tls-ciphers"),
