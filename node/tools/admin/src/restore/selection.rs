@@ -13,6 +13,13 @@ use std::path::{Path, PathBuf};
 pub const NAME_THE_FILES: &str =
     "To restore individual RDB files anyway, specify them instead of the directory";
 
+/// The name endings of compressed RDB files.
+const COMPRESSED: [&str; 6] = [
+    ".rdb.gz", ".rdb.bz2", ".rdb.xz", ".rdb.zst", ".rdb.lz4", ".rdb.zip",
+];
+/// How many levels of subdirectories are searched for files that a restore would skip.
+const DEPTH_MAX: usize = 3;
+
 /// The files to restore.
 #[derive(Debug, Default)]
 pub struct Selection {
@@ -62,6 +69,14 @@ impl Selection {
                 None => String::new(),
             };
             return Err(format!("{} has no *.rdb file{hint}", dir.display()));
+        }
+        if let Some(skipped) = all.iter().find_map(|path| skipped_data(path, 0)) {
+            return Err(format!(
+                "{} would not be restored: only uncompressed *.rdb files directly in {} are read. \
+                 {NAME_THE_FILES}",
+                skipped.display(),
+                dir.display()
+            ));
         }
         self.has_directory = true;
         let nodes = dir.join(cluster_backup::NODES_FILE);
@@ -124,6 +139,26 @@ fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     })
 }
 
+/// Returns a file at or below `path` that seems to hold a backup, but that a restore of the named
+/// directory does not read. `depth` is 0 for an entry of that directory.
+fn skipped_data(path: &Path, depth: usize) -> Option<PathBuf> {
+    if !path.is_dir() {
+        let name = path.file_name()?.to_string_lossy();
+        let is_compressed = COMPRESSED.iter().any(|end| name.ends_with(end));
+        let is_nested = depth > 0 && name.ends_with(".rdb");
+        return (is_compressed || is_nested).then(|| path.to_owned());
+    }
+    // The subdirectories of a node hold the same data as its RDB file, not other backups.
+    let is_nodes_own = ["raft", "before-durable"]
+        .iter()
+        .any(|it| path.ends_with(it));
+    if depth == DEPTH_MAX || depth == 0 && (is_nodes_own || is_append_only_directory(path)) {
+        return None;
+    }
+    let children = entries(path).ok()?;
+    children.iter().find_map(|it| skipped_data(it, depth + 1))
+}
+
 fn is_append_only_directory(path: &Path) -> bool {
     path.is_dir() && entries(path).is_ok_and(|all| all.iter().any(|it| append_only::is_part(it)))
 }
@@ -141,4 +176,29 @@ pub fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
 
 pub fn has_suffix(path: &Path, suffix: &str) -> bool {
     path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_with_skipped_backups_is_rejected() {
+        for skipped in [
+            "b.rdb.gz",
+            "shard2/dump.rdb",
+            "shard2/appendonlydir/a.base.rdb",
+        ] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let path = dir.path().join(skipped);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            fs::write(&path, b"").expect("written");
+            fs::write(dir.path().join("a.rdb"), b"").expect("written");
+            let error = select(&[dir.path().to_owned()]).expect_err("rejected");
+            assert!(
+                error.contains(&format!("{skipped} would not be restored")),
+                "{error}"
+            );
+        }
+    }
 }
