@@ -113,7 +113,8 @@ impl Core {
         let seat = |id: MemberId| {
             let learner = membership.get_node(&id)?;
             let since = *since.0.entry(id).or_insert(self.clock.now());
-            let voters = self.voters_since(metrics, since);
+            let until = self.context.acks.heard(&id, metrics.vote.leader_id)?;
+            let voters = self.voters_between(metrics, since, until);
             let may_displace = !links.is_displaced(&learner.name);
             let seat = choose(learner.role, may_displace, &voters, links.max_voters());
             Some((id, seat))
@@ -124,14 +125,17 @@ impl Core {
         level.filter_map(seat).collect()
     }
 
-    fn voters_since(&self, metrics: &Metrics, since: Moment) -> Vec<Voter> {
+    /// Describes the voters for the promotion of a learner that caught up at `since` and last
+    /// responded at `until`. A voter's silence counts only up to `until`, so that a learner that
+    /// stopped together with a voter does not take its vote.
+    fn voters_between(&self, metrics: &Metrics, since: Moment, until: Moment) -> Vec<Voter> {
         let membership = metrics.membership_config.membership();
         let limit = LIVENESS_TIMEOUT.max(self.config.election_max * 2);
         let voter = |id: MemberId| {
             let member = membership.get_node(&id)?;
             let is_leader = id == self.config.me;
             let heard = self.context.acks.heard(&id, metrics.vote.leader_id);
-            let presence = match self.clock.now().since(heard.unwrap_or(since)) {
+            let presence = match until.since(heard.unwrap_or(since)) {
                 _ if is_leader => Presence::Present,
                 silent if silent >= limit => Presence::Absent(silent),
                 _ if heard > Some(since) => Presence::Present,

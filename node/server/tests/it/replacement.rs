@@ -338,3 +338,30 @@ fn a_voter_leaves_only_if_enough_are_left() {
     cluster.client(primary).ok(&forget);
     cluster.wait_complete(3);
 }
+
+/// A repair waits for a report from every member. The primary must therefore remove a replaced
+/// learner that has stopped, although the server lacks the voter that is being repaired.
+#[test]
+fn a_replaced_learner_is_removed_during_a_repair() {
+    let (mut cluster, nodes @ [primary, old, witness]) = server(Cluster::new());
+    let new = start_in_place(&mut cluster, [primary, witness], &nodes);
+    cluster.wait_answers(new);
+    wait_reply(&mut cluster, old, "INFO durability", "health:unlisted");
+    wait_reply(&mut cluster, witness, "INFO durability", "health:ready");
+    cluster.kill(old);
+    cluster.kill(witness);
+    let shard = cluster
+        .client(primary)
+        .info("durability", "durability_shard");
+    let dir = cluster.node_dir(witness).join("raft");
+    for file in std::fs::read_dir(dir.join(shard.expect("a shard"))).expect("a directory") {
+        let path = file.expect("an entry").path();
+        if path.extension().is_some_and(|it| it == "log") {
+            std::fs::write(path, b"").expect("truncated");
+        }
+    }
+    cluster.spawn(witness);
+    wait_log(&mut cluster, witness, "The damaged log is repaired");
+    wait_reply(&mut cluster, primary, "INFO durability", "learners:0");
+    wait_reply(&mut cluster, witness, "INFO durability", "health:ready");
+}
