@@ -318,7 +318,7 @@ fn many<'a>(runs: impl Iterator<Item = Run<'a>>, jobs: usize) -> ExitCode {
             .and_then(|t| t.split('s').next())
             .and_then(|t| t.parse().ok())
             .unwrap_or(0.0);
-        if end.outcome == Outcome::ForwardQueue {
+        if end.outcome == Outcome::Passed {
             println!("{line}");
         } else {
             print!("{}", end.output);
@@ -401,7 +401,7 @@ fn catch_sample(count: usize, options: &Options) -> ExitCode {
             undecided += usize::from(end.outcome == Outcome::Undecided);
             match end.outcome {
                 Outcome::Failed => ControlFlow::Break(end.run),
-                Outcome::ForwardQueue | Outcome::Undecided => ControlFlow::Continue(()),
+                Outcome::Passed | Outcome::Undecided => ControlFlow::Continue(()),
             }
         });
         match caught {

@@ -35,7 +35,7 @@ impl Run<'_> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    ForwardQueue,
+    Passed,
     /// A checker found a violation, or the process crashed.
     Failed,
     /// The linearizability search gave up, or the process timed out or did not start. Such a run
@@ -46,7 +46,7 @@ pub enum Outcome {
 impl Outcome {
     fn of(status: ExitStatus) -> Outcome {
         match status.code() {
-            Some(0) => Outcome::ForwardQueue,
+            Some(0) => Outcome::Passed,
             Some(code) if code == i32::from(EXIT_UNDECIDED) => Outcome::Undecided,
             _ => Outcome::Failed,
         }

@@ -52,7 +52,7 @@ pub(crate) struct Cache {
     scripts: BTreeMap<[u8; 20], Cached>,
     uses: u64,
     /// Number of evictable (unpinned) scripts.
-    forwarding: usize,
+    evictable: usize,
     body_bytes: usize,
     /// Total number of scripts ever added.
     additions: u64,
@@ -138,7 +138,7 @@ impl Cache {
             return false;
         };
         if cached.used.take().is_some() {
-            self.forwarding -= 1;
+            self.evictable -= 1;
             self.note(Change::Script(*sha));
         }
         true
@@ -151,7 +151,7 @@ impl Cache {
             Some(Cached { used: None, .. }) => {}
             Some(cached) => {
                 self.uses += 1;
-                self.forwarding -= usize::from(pinned);
+                self.evictable -= usize::from(pinned);
                 cached.used = (!pinned).then_some(self.uses);
             }
             None => {
@@ -197,13 +197,13 @@ impl Cache {
     /// Adds the text of a new script. Returns the number of scripts evicted for it.
     fn insert(&mut self, sha: [u8; 20], body: &[u8], flags: Option<u8>, pinned: bool) -> u64 {
         let mut evicted = 0;
-        while !pinned && self.forwarding >= KEPT_MAX {
+        while !pinned && self.evictable >= KEPT_MAX {
             self.forget_oldest();
             evicted += 1;
         }
         self.uses += 1;
         self.additions += 1;
-        self.forwarding += usize::from(!pinned);
+        self.evictable += usize::from(!pinned);
         self.body_bytes += body.len();
         let cached = Cached {
             script: None,
@@ -224,7 +224,7 @@ impl Cache {
             self.body_bytes -= cached.body.len();
             self.retired.extend(cached.script);
         }
-        self.forwarding -= 1;
+        self.evictable -= 1;
     }
 }
 

@@ -74,11 +74,11 @@ impl<'a> Search<'a, '_> {
         self.read_roots(test)?;
         if let Value::Array(elements) = node.value() {
             let elements: Vec<_> = elements.iter().map(|(_, element)| element).collect();
-            let forwarding = self.choose(elements.len(), test, &|search, number, test| {
+            let passing = self.choose(elements.len(), test, &|search, number, test| {
                 search.element_passes(elements[number], test)
             })?;
-            let forwarding = forwarding.into_iter();
-            return Ok(Some(forwarding.map(|at| (at, elements[at])).collect()));
+            let passing = passing.into_iter();
+            return Ok(Some(passing.map(|at| (at, elements[at])).collect()));
         }
         let alone = self.choose(1, test, &|search, _, test| search.value_passes(node, test))?;
         Ok(if alone.is_empty() {
@@ -100,17 +100,16 @@ impl<'a> Search<'a, '_> {
             Test::Any(tests) => {
                 let (mut all, mut seen) = (Vec::new(), HashSet::new());
                 for test in tests {
-                    let forwarding = self.choose(len, test, passes)?.into_iter();
-                    all.extend(forwarding.filter(|number| seen.insert(*number)));
+                    let passing = self.choose(len, test, passes)?.into_iter();
+                    all.extend(passing.filter(|number| seen.insert(*number)));
                 }
                 Ok(all)
             }
             Test::All(tests) => {
                 let mut all = self.choose(len, &tests[0], passes)?;
                 for test in &tests[1..] {
-                    let forwarding: HashSet<_> =
-                        self.choose(len, test, passes)?.into_iter().collect();
-                    all.retain(|number| forwarding.contains(number));
+                    let passing: HashSet<_> = self.choose(len, test, passes)?.into_iter().collect();
+                    all.retain(|number| passing.contains(number));
                 }
                 Ok(all)
             }

@@ -234,10 +234,10 @@ impl<'a, 's> Search<'a, 's> {
                 if *in_array && !matches!(node.value(), Value::Array(_)) {
                     return Err(Fault::Path);
                 }
-                let Some(forwarding) = self.filter(node, test)? else {
+                let Some(passing) = self.filter(node, test)? else {
                     return self.follow(node, rest);
                 };
-                for (number, item) in forwarding {
+                for (number, item) in passing {
                     self.branch(number, item, rest)?;
                 }
                 Ok(())
