@@ -372,6 +372,8 @@ impl<'f> Scan<'f> {
         let len = self.number(b'$')?;
         let mut short = Vec::new();
         let mut left = len.saturating_add(2);
+        // The last two bytes read, which can be in different chunks.
+        let mut end = [0; 2];
         while left > 0 {
             let mut piece = Vec::new();
             let wanted = left.min(CHUNK_BYTES);
@@ -384,7 +386,10 @@ impl<'f> Scan<'f> {
             }
             self.at += n;
             left -= n;
-            if left == 0 && !piece.ends_with(b"\n") {
+            for byte in &piece[piece.len().saturating_sub(2)..] {
+                end = [end[1], *byte];
+            }
+            if left == 0 && end != *b"\r\n" {
                 return Err(self.fault("Expected \\r\\n"));
             }
             if len < CHUNK_BYTES - 2 {
@@ -469,6 +474,12 @@ mod tests {
             assert_eq!(Some(found as usize), good, "cut at {cut}");
             assert_eq!(is_whole, ends.contains(&cut), "cut at {cut}");
         }
+    }
+
+    #[test]
+    fn argument_needs_both_bytes_of_its_terminator() {
+        assert_eq!(good_up_to(b"*1\r\n$4\r\nPINGx\n"), (0, false));
+        assert_eq!(good_up_to(b"*1\r\n$4\r\nPING\rx"), (0, false));
     }
 
     /// A file that starts with an annotation must not be mistaken for a manifest. With
