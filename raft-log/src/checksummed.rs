@@ -120,6 +120,15 @@ pub async fn remove(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<()> {
     disk.sync_dir(dir).await
 }
 
+/// Returns whether a file and its backup copy are both missing or damaged.
+///
+/// # Errors
+/// Fails on a disk error.
+pub async fn is_lost(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+    Ok(read_intact(disk, path, FILE_MAX).await?.is_none()
+        && read_intact(disk, &copy_of(path), FILE_MAX).await?.is_none())
+}
+
 /// The result of [`mend`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {

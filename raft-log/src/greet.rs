@@ -131,9 +131,17 @@ pub async fn greet(core: Arc<Core>) {
         core.context.kept.retain(|id| due.contains_key(id));
         due.retain(|id, _| *id != core.config.me && (again || !met.contains(id)));
         #[cfg(not(madsim))]
-        if core.context.secrets.get().is_none() && !due.is_empty() {
-            learn_secret(&core, &due).await;
-            continue;
+        if core.context.secrets.get().is_none() {
+            let mut via: BTreeSet<NodeId> = due.values().map(|member| member.name).collect();
+            if core.has_log() {
+                // A damaged log may have lost the entries that name the members.
+                via.extend(core.context.links.nodes_of(&core.config.shard));
+                via.remove(&core.config.name);
+            }
+            if !via.is_empty() {
+                learn_secret(&core, &Vec::from_iter(via)).await;
+                continue;
+            }
         }
         if due.is_empty() {
             pause = ROUND;
@@ -204,9 +212,8 @@ pub async fn greet(core: Arc<Core>) {
 
 /// Asks the members for the shard's secret, which this node lacks.
 #[cfg(not(madsim))]
-async fn learn_secret(core: &Arc<Core>, due: &BTreeMap<MemberId, Member>) {
-    let via: Vec<NodeId> = due.values().map(|member| member.name).collect();
-    match timeout(SECRET_FETCH_TIMEOUT, core.enroll(&via)).await {
+async fn learn_secret(core: &Arc<Core>, via: &[NodeId]) {
+    match timeout(SECRET_FETCH_TIMEOUT, core.enroll(via)).await {
         Ok(Ok(())) => {
             tracing::info!(shard = %core.config.shard, "received the shard's secret")
         }

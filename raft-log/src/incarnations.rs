@@ -307,10 +307,15 @@ impl Incarnations {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
+    /// Returns the content of [`FILE`].
+    pub fn text(&self) -> String {
+        to_text(self.own.count, &self.past, &self.lock())
+    }
+
     async fn save(&self) -> std::io::Result<()> {
         let text = || {
             self.unsaved.store(false, Ordering::Relaxed);
-            to_text(self.own.count, &self.past, &self.lock())
+            self.text()
         };
         self.replace(FILE, text).await
     }

@@ -80,6 +80,11 @@ impl Promises {
         }
     }
 
+    /// Returns a content of [`FILE`] that covers every promise that may still apply.
+    pub fn text(&self) -> Bytes {
+        text(self.longest())
+    }
+
     async fn write(&self, length: Duration) -> io::Result<()> {
         checksummed::replace(&*self.disk, &self.path, text(length)).await
     }

@@ -13,11 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use crate::checksummed::{self, Condition};
 use crate::disk::{Disk, OpenMode};
 use crate::error::StartError;
 use crate::group::Core;
-use crate::log::{Extent, IDENTITY_FILE, Verifier};
+use crate::log::{Extent, IDENTITY_FILE, Identity, Verifier};
 use crate::{incarnations, promises, rebuild, secret, skipped};
 
 /// The files for which [`checksummed`] keeps a backup copy.
@@ -150,10 +152,57 @@ impl Core {
         false
     }
 
-    async fn scrub(&self) -> io::Result<()> {
+    /// Returns the small files that every member has, with their content according to memory.
+    fn small_files_in_memory(&self) -> Vec<(&'static str, Bytes)> {
+        let mut files = vec![
+            (incarnations::FILE, self.context.incarnations.text().into()),
+            (promises::FILE, self.promises.text()),
+        ];
+        if let Some(secrets) = self.context.secrets.get() {
+            files.push((secret::SECRET_FILE, secret::text_of(secrets).into()));
+        }
+        if let Some(newest) = self.log.extents().last() {
+            let identity = Identity {
+                node: self.config.me,
+                shard: self.config.shard,
+                role: self.config.role,
+                segment: newest.number,
+            };
+            files.push((IDENTITY_FILE, identity.to_text().into()));
+        }
+        files
+    }
+
+    /// Restores damaged or deleted small files from their backup copies, or from memory if the copy
+    /// is lost too.
+    pub async fn restore_small_files(&self) {
         let (disk, counters) = (&*self.context.disk, self.server.scrub_counters());
-        let small_files = mend_small_files(disk, &self.config.dir, false, counters);
-        self.context.incarnations.unless_closed(small_files).await;
+        let restore = async {
+            for (name, text) in self.small_files_in_memory() {
+                let path = self.config.dir.join(name);
+                if !checksummed::is_lost(disk, &path).await.unwrap_or(false) {
+                    continue;
+                }
+                let file = path.display();
+                match checksummed::replace(disk, &path, text).await {
+                    Ok(()) => tracing::error!(
+                        "{file} and its copy were damaged or deleted, and are restored. Check the \
+                         disk"
+                    ),
+                    Err(error) => tracing::error!(
+                        "{file} and its copy are damaged or deleted, and cannot be restored: {error}"
+                    ),
+                }
+                counters.count_damage();
+            }
+            mend_small_files(disk, &self.config.dir, false, counters).await;
+        };
+        self.context.incarnations.unless_closed(restore).await;
+    }
+
+    async fn scrub(&self) -> io::Result<()> {
+        let counters = self.server.scrub_counters();
+        self.restore_small_files().await;
         // Defer any error, so that the pass also detects the missing log if the whole directory is
         // gone.
         let mended = self.snapshots.mend_current().await;

@@ -161,7 +161,8 @@ impl Secrets {
     }
 }
 
-fn text_of(secrets: &Secrets) -> String {
+/// Returns the content of [`SECRET_FILE`].
+pub fn text_of(secrets: &Secrets) -> String {
     let mut lines = String::new();
     for secret in secrets.iter() {
         lines.extend(secret.0.iter().map(|byte| format!("{byte:02x}")));

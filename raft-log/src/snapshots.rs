@@ -312,12 +312,31 @@ impl Snapshots {
         remove_quarantined(&*self.disk, &self.dir).await
     }
 
+    /// Recreates the snapshot directory if it was deleted. A deleted group directory is not
+    /// recreated, because its absence shows that the log is lost.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub async fn mend_dir(&self) -> io::Result<()> {
+        if self.disk.stat(&self.dir).await?.is_none()
+            && let Some(group_dir) = self.dir.parent()
+            && self.disk.stat(group_dir).await?.is_some()
+            && !self.is_closed()
+        {
+            self.disk.create_dir_all(&self.dir).await?;
+            let dir = self.dir.display();
+            tracing::error!("{dir} was deleted, and is created again");
+        }
+        Ok(())
+    }
+
     /// Rewrites `current` from memory if it is damaged or missing. Returns its path in that case.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub async fn mend_current(&self) -> io::Result<Option<PathBuf>> {
         let _one = self.inner.adopting.lock().await;
+        self.mend_dir().await?;
         let Some(stored) = self.current().filter(|_| !self.is_closed()) else {
             return Ok(None);
         };

@@ -63,7 +63,7 @@ pub(super) async fn cut(core: Arc<Core>) {
         if core.known_level() >= Some(SALTED) {
             core.log.use_salt();
         }
-        damage = report_damage(&core, damage);
+        damage = report_damage(&core, damage).await;
         let began = Instant::now();
         let result = match core.config.role {
             Role::Data => {
@@ -114,11 +114,13 @@ pub(super) async fn cut(core: Arc<Core>) {
 ///
 /// A witness has no state from which to recreate a file. Its group fails instead, and is repaired
 /// from the other members on restart.
-fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
+async fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
     let damage = core.damage()?;
     if known.as_ref() == Some(&damage) {
         return known;
     }
+    // The same cause may have hit the small files, and a restart of the group needs them.
+    core.restore_small_files().await;
     match core.config.role {
         Role::Data => {
             core.server.scrub_counters().count_damage();
@@ -159,6 +161,7 @@ fn target_log_bytes(core: &Core, current: Option<&Stored>) -> u64 {
 
 /// Makes the `App` write a snapshot, and adopts it as the current one.
 async fn snapshot(core: &Core) -> Result<Stored, String> {
+    core.snapshots.mend_dir().await.map_err(|e| e.to_string())?;
     let path = core.snapshots.new_path();
     let begin = {
         let path = path.clone();
@@ -391,6 +394,7 @@ async fn compact_witness_log(core: &Core) -> Result<(), String> {
                 last_membership,
             };
             let marker = Stored { meta, file: None };
+            core.snapshots.mend_dir().await.map_err(|e| e.to_string())?;
             if !core.log.has_flushed(&entry.id) {
                 // As in `install_snapshot`, conflicting entries must first be removed from disk.
                 core.log.settle().await.map_err(|e| e.to_string())?;

@@ -19,7 +19,7 @@ mod writer;
 mod tests;
 
 pub use format::{Record, SALTED};
-pub use identity::{FILE as IDENTITY_FILE, identity_of, owner_of, role_of};
+pub use identity::{FILE as IDENTITY_FILE, Identity, identity_of, owner_of, role_of};
 pub use offline::{Offline, remove_log};
 pub use recover::Owner;
 pub use salvage::{DamagedLog, is_quarantined, quarantine, remove_quarantined};

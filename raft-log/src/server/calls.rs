@@ -62,6 +62,8 @@ impl RaftService for Service {
         check_may_acknowledge(&core, &vote).await?;
         // Remove partial files left by aborted transfers.
         core.snapshots.clean().await;
+        // If this fails, creating the file reports the cause.
+        let _ = core.snapshots.mend_dir().await;
         let path = core.snapshots.new_path();
         let unfinished = core.snapshots.unfinished(&path);
         let received = async {

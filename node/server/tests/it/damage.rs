@@ -125,3 +125,53 @@ fn a_witness_of_an_idle_server_is_repaired() {
     wait_repaired(&mut cluster, witness);
     assert!(find(&cluster, witness, "acknowledged").is_some());
 }
+
+/// Deletes the entries of a node's shard directory whose names `is_lost` accepts, and returns the
+/// directory.
+fn delete(cluster: &Cluster, node: NodeRef, is_lost: impl Fn(&str) -> bool) -> PathBuf {
+    let paths = |dir: &PathBuf| {
+        let entries = fs::read_dir(dir).expect("a directory").flatten();
+        entries.map(|it| it.path()).collect::<Vec<_>>()
+    };
+    let shards = paths(&cluster.node_dir(node).join("raft"));
+    let dir = shards.into_iter().find(|it| it.is_dir()).expect("a shard");
+    for path in paths(&dir) {
+        if is_lost(&path.file_name().expect("a name").to_string_lossy()) {
+            let removed = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            removed.expect("the entry is removed");
+        }
+    }
+    dir
+}
+
+#[test]
+fn a_witness_without_its_log_and_its_secret_is_repaired() {
+    let (mut cluster, [.., witness]) = Cluster::durable_server();
+    write_to_all(&mut cluster, "key", "acknowledged");
+    cluster.kill(witness);
+    delete(&cluster, witness, |name| {
+        name.ends_with(".log") || name.starts_with("secret")
+    });
+    cluster.spawn(witness);
+    cluster.wait("the log to be refilled", |cluster| {
+        find(cluster, witness, "acknowledged").is_some()
+    });
+    wait_repaired(&mut cluster, witness);
+}
+
+#[test]
+fn the_scrub_restores_deleted_metadata() {
+    let (mut cluster, _) = Cluster::durable_server();
+    write_to_all(&mut cluster, "key", "acknowledged");
+    let node = cluster.primary();
+    let lost = ["identity", "lives", "promises", "secret", "snapshots"];
+    let dir = delete(&cluster, node, |name| {
+        lost.contains(&name.trim_end_matches(".copy"))
+    });
+    cluster.wait("the files to return", |_| {
+        lost.iter().all(|name| dir.join(name).exists())
+    });
+    cluster.kill(node);
+    cluster.start(node);
+    assert_eq!(cluster.client(node).ask("GET key"), "acknowledged");
+}
