@@ -309,6 +309,12 @@ pub struct GroupStatus {
     /// Whether `quorum_silence` is longer than an election takes, or there has been no such contact
     /// since startup.
     pub is_cut_off: bool,
+    /// Whether this node counts as a voter: its promotion is complete, its log needs no repair, and
+    /// it answers vote requests. `condition` cannot tell, because it names only the worst problem.
+    pub can_vote: bool,
+    /// Whether this node has verified, through recent contact with a quorum, that it has applied
+    /// all but the most recently committed entries.
+    pub is_current: bool,
     /// The highest term that this node has seen.
     pub term: u64,
     /// The leader, if known. `None` on a follower that has had no contact with it for two election

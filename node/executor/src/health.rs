@@ -10,7 +10,7 @@ use crate::durable::journal::QuorumJournal;
 use crate::durable::status;
 use crate::executor::{Ending, Executor};
 use crate::routing::Endpoint;
-use crate::texts::{CATCHES_UP, LOADING, NO_PRIMARY, NO_VOTE};
+use crate::texts::{CATCHES_UP, LOADING, NO_LINK, NO_PRIMARY, NO_VOTE};
 use crate::upstream::Stage;
 use holdfast_ids::{NodeId, ShardId, ShardRole};
 use holdfast_raft_log::GroupStatus;
@@ -155,6 +155,34 @@ impl Executor {
         Some(group.status())
     }
 
+    /// Whether this node leads a shard that is not its durable server: the shard that every new
+    /// node starts with, or one that too few nodes have joined.
+    pub(crate) fn leads_provisionally(&self) -> bool {
+        let journal = self.core.shard.journal.quorum();
+        self.core.leads() && journal.is_some_and(QuorumJournal::awaits_server)
+    }
+
+    /// Returns the error with which any export of the dataset must fail, if any. A member of a
+    /// durable shard exports only data that it has verified to be complete, because a backup is
+    /// trusted later and often replaces the previous one.
+    pub(crate) fn export_refusal(&self) -> Option<String> {
+        let (core, journal) = (&self.core, &self.core.shard.journal);
+        if let Some(text) = journal.refusal(false) {
+            return Some(text.into());
+        }
+        let status = journal.quorum()?.status().unwrap_or_default();
+        let is_stalled = core.leads() && core.has_quorum_stopped(true);
+        let cause = match status.is_current {
+            true if !is_stalled => return None,
+            _ if status.is_repairing => Condition::Repairing,
+            _ if status.is_cut_off || is_stalled => Condition::NoQuorum,
+            _ => Condition::Behind,
+        };
+        Some(format!(
+            "NOMASTERLINK This node {cause}, so a copy of its data could lack committed writes"
+        ))
+    }
+
     /// Returns a node's client address, or its ID if the address is unknown.
     pub(crate) fn address_of(&self, node: &NodeId) -> String {
         let routing = self.core.shard.routing.as_deref();
@@ -174,7 +202,9 @@ impl Executor {
 
     /// Returns a message for clients that explains why this node's shard cannot serve.
     fn outage(&self) -> Option<String> {
-        let shard = self.shard_status()?;
+        let shard = self
+            .shard_status()
+            .filter(|_| !self.leads_provisionally())?;
         let timeout = Duration::from_millis(self.core.settings.durability_timeout_ms);
         status::outage(&shard, timeout, |node| self.address_of(node))
     }
@@ -208,11 +238,20 @@ impl Executor {
         is_outage
     }
 
-    /// Returns the error with which `PING` must fail, if any. On a durable server it fails whenever
-    /// the node cannot serve, so that load balancers avoid the node. In a cluster it fails only
-    /// while the node starts.
+    /// Whether this node counts as a voter of its durable server.
+    fn votes(&self) -> bool {
+        let keeps_log = self.is_witness() || self.core.shard.journal.quorum().is_some();
+        !keeps_log || self.shard_status().is_some_and(|status| status.can_vote)
+    }
+
+    /// Returns the error with which `PING` must fail, if any. In a cluster it fails only while the
+    /// node starts.
     ///
-    /// `Executor::reject` replaces [`NO_PRIMARY`] with the current explanation.
+    /// On a durable server it succeeds only if the node votes, and reaches a primary that can
+    /// serve. Load balancers rely on the latter, and operators who replace one node after another
+    /// on the former.
+    ///
+    /// `Executor::reject` replaces the text with the current explanation, if there is one.
     pub(crate) fn refuses_ping(&mut self, is_health_check: bool) -> Option<&'static str> {
         let (shard, settings) = (&self.core.shard, &self.core.settings);
         if settings.mode.is_durable_server() && !self.forwarding.knows_primary() {
@@ -232,17 +271,11 @@ impl Executor {
         if self.explain_outage() {
             return Some(NO_PRIMARY);
         }
-        let lacks_vote = |it| {
-            matches!(
-                it,
-                Condition::Replacing | Condition::Joining | Condition::Unlisted
-            )
-        };
-        // Without its log, a witness cannot tell whether the server has a primary.
-        let lacks_log = !self.core.shard.health.failed_logs.is_empty();
-        if self.is_witness() && (lacks_log || lacks_vote(self.condition())) {
-            let is_explained = self.core.shard.health.explanation.is_some();
-            return Some(if is_explained { NO_PRIMARY } else { NO_VOTE });
+        if !self.votes() {
+            return refusal.or(Some(NO_VOTE));
+        }
+        if !self.core.leads() && !self.forwarding.reaches_primary(&self.core) {
+            return Some(NO_LINK);
         }
         self.core.shard.health.pong_until_ms = now_ms + PING_CHECK_MS;
         refusal

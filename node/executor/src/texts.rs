@@ -10,8 +10,10 @@ pub const LOADING: &str = "LOADING Valkey is loading the dataset in memory";
 /// Error from a durable server's node that has not found the primary yet.
 pub const NO_PRIMARY: &str =
     "LOADING This node has not found the primary of its durable server yet";
-/// Reply to `PING` on a witness that is not a voter yet.
-pub const NO_VOTE: &str = "LOADING This witness is not a voter of its durable server yet";
+/// Reply to `PING` on a node that is joining its durable server or repairing its log.
+pub const NO_VOTE: &str = "LOADING This node is not a voter of its durable server yet";
+/// Reply to `PING` on a node that has no link to the primary.
+pub const NO_LINK: &str = "LOADING This node cannot reach the primary of its durable server";
 /// Reply to `PING` while a restarted node is catching up.
 pub const CATCHES_UP: &str = "LOADING This node is catching up with its shard";
 /// Error while a script has exceeded `busy-reply-threshold`.

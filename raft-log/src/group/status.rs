@@ -163,24 +163,42 @@ impl Core {
         }
     }
 
+    /// Returns whether this node has completed the startup steps that must precede a vote.
+    fn answers_votes(&self, metrics: &Metrics) -> bool {
+        metrics.state == ServerState::Leader || self.is_introduced() && !self.is_mute()
+    }
+
+    /// Computes [`GroupStatus::is_current`].
+    fn is_verified_current(&self, metrics: &Metrics) -> bool {
+        // A new leader does not know what is committed until its own first entry is.
+        let applied_term = self.applied.last().map(|id| id.leader_id.term);
+        applied_term == Some(metrics.current_term)
+            && !self.repair.is_pending()
+            && !self.loads_snapshot()
+            && !self.is_cut_off(metrics)
+            && self.is_current(metrics)
+    }
+
     /// Returns this node's health. `reasons` lists every cause in the log layer for a member not
     /// being ready.
     pub fn condition(&self, metrics: &Metrics) -> Condition {
         let me = &self.config.me;
-        let leads = metrics.state == ServerState::Leader;
         let configs = metrics.membership_config.membership().get_joint_config();
         // While one node replaces another, both the old and the new voter set are in effect.
         let votes = configs.last().is_some_and(|voters| voters.contains(me));
         let is_new = votes && !settled_voters(metrics).contains(me);
         let is_unlisted = !votes && self.context.links.is_displaced(&self.config.name);
-        let may_vote = leads || self.is_introduced() && !self.is_mute();
-        let has_failed = metrics.running_state.is_err() || self.log.watch_failed().get().is_some();
+        let may_vote = self.answers_votes(metrics);
+        // A node stops its group on purpose before it joins another shard or repairs its log.
+        let is_stopping = self.stopping.load(Ordering::Relaxed);
+        let has_failed = metrics.running_state.is_err() && !is_stopping
+            || self.log.watch_failed().get().is_some();
         let reasons = [
             (self.removed.get(), Condition::Removed),
             (has_failed, Condition::DiskError),
             (self.log.stalled().is_some(), Condition::DiskFull),
             (self.repair.is_pending(), Condition::Repairing),
-            (self.loads_snapshot(), Condition::Loading),
+            (is_stopping || self.loads_snapshot(), Condition::Loading),
             (votes && self.is_cut_off(metrics), Condition::NoQuorum),
             (votes && !self.is_current(metrics), Condition::Behind),
             (!votes || !may_vote, Condition::Joining),
@@ -258,6 +276,12 @@ impl Core {
             reported,
             quorum_silence: self.quorum_silence(&metrics),
             is_cut_off: self.is_cut_off(&metrics),
+            can_vote: voters.contains(&self.config.me)
+                && self.answers_votes(&metrics)
+                && !self.repair.is_pending()
+                && !self.removed.get()
+                && failed.is_none(),
+            is_current: self.is_verified_current(&metrics),
             term: metrics.current_term,
             leader,
             is_followed: leader.is_some() && (leads || is_told),

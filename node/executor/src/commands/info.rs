@@ -600,8 +600,10 @@ fn persistence(ex: &Executor, out: &mut String) {
 }
 
 fn durability(ex: &Executor, out: &mut String) {
+    let is_provisional = ex.leads_provisionally();
     let role = match ex.core.shard.leadership.term() {
         None => "none",
+        Some(_) if is_provisional => "none",
         Some(_) if ex.core.leads() => "leader",
         Some(_) => "follower",
     };
@@ -623,7 +625,7 @@ fn durability(ex: &Executor, out: &mut String) {
         "durability_uncommitted_keys" = ex.core.shard.gate.len(),
         "durability_lease" = if !ex.core.shard.journal.gates_replies() {
             "none"
-        } else if ex.core.shard.journal.lease_valid() {
+        } else if ex.core.shard.journal.lease_valid() && !is_provisional {
             "valid"
         } else {
             "invalid"
@@ -635,7 +637,8 @@ fn durability(ex: &Executor, out: &mut String) {
         "durability_ready" = u8::from(condition.is_ready()),
         "durability_health" = condition.name(),
     );
-    if let Some(shard) = ex.shard_status() {
+    if let Some(mut shard) = ex.shard_status() {
+        shard.is_followed &= !is_provisional;
         let line = status::line(&shard, |node| ex.address_of(node));
         lines!(out, "durability_status" = line,);
     }

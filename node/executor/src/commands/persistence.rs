@@ -43,8 +43,8 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         [word] if word.eq_ignore_ascii_case(b"cancel") => return cancel(ex, id),
         _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
-    if let Some(text) = ex.core.shard.journal.refusal(false) {
-        return ex.core.reply_error(id, text);
+    if let Some(text) = ex.export_refusal() {
+        return ex.core.reply_error(id, &text);
     }
     if ex.following.awaits_file() {
         return ex.core.reply_error(id, LOADING);

@@ -28,8 +28,8 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .core
             .reply_error(id, "NOMASTERLINK Can't SYNC while failing over");
     }
-    if let Some(text) = ex.core.shard.journal.refusal(false) {
-        return ex.core.reply_error(id, text);
+    if let Some(text) = ex.export_refusal() {
+        return ex.core.reply_error(id, &text);
     }
     // Any node with data can serve an RDB file, but only the leader can serve the replication
     // stream after it. `valkey-cli --cluster backup` sends a bare `SYNC` and needs only the file,

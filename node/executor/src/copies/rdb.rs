@@ -78,16 +78,16 @@ impl Executor {
     /// Starts a full snapshot for a file or for replicas.
     ///
     /// # Errors
-    /// Fails while data is being loaded, or if the host cannot create the output.
+    /// Fails if the data may be incomplete, or if the host cannot create the output.
     pub(super) fn begin_snapshot(
         &mut self,
         request: SaveRequest,
         version: RdbVersion,
         keys: Keys,
     ) -> Result<Saving, String> {
-        if let Some(text) = self.core.shard.journal.refusal(false) {
-            // The dataset is still loading, so an empty file would replace a good one.
-            return Err(text.into());
+        if let Some(text) = self.export_refusal() {
+            // An incomplete file would replace a good one.
+            return Err(text);
         }
         if self.following.primary().is_some_and(|up| up.is_partial()) {
             // A primary's RDB file is being imported into the log, which the journal may not
@@ -248,8 +248,29 @@ impl Executor {
         self.followers.give_up_transfer(&mut self.core);
     }
 
+    /// Aborts the save and the transfer if they contain writes that the shard cannot commit. They
+    /// would otherwise wait for as long as the outage lasts.
+    fn give_up_uncommitted_snapshots(&mut self) {
+        let durable = self.core.shard.journal.durable();
+        let waits = |saving: &Saving| saving.awaits_commit(durable);
+        let save_waits = self.persist.saving().is_some_and(waits);
+        let transfer = self.followers.transfer();
+        let transfer_waits = transfer.is_some_and(|it| waits(it.saving()));
+        if (save_waits || transfer_waits)
+            && let Some(why) = self.export_refusal()
+        {
+            if save_waits {
+                self.persist.fail_save(&mut self.core, &mut self.aof, &why);
+            }
+            if transfer_waits {
+                self.followers.fail_transfer(&mut self.core, &why);
+            }
+        }
+    }
+
     /// Starts a background save if one is scheduled or a `save` point has been reached.
     pub(crate) fn persistence_cron(&mut self) {
+        self.give_up_uncommitted_snapshots();
         let lacks_data = self.followers.lacks_data(&self.core);
         if self
             .persist

@@ -93,6 +93,21 @@ impl QuorumJournal {
         }
     }
 
+    /// Returns the journal that replaces this one once the state has been rebuilt as `replica`. It
+    /// keeps everything that describes the node rather than its data.
+    pub fn successor(&self, replica: Replica) -> QuorumJournal {
+        QuorumJournal {
+            replica,
+            group: self.group.clone(),
+            distrusted: false,
+            banished: self.banished,
+            loading: self.loading,
+            is_formed: self.is_formed.clone(),
+            round: None,
+            reported: None,
+        }
+    }
+
     pub fn replica(&self) -> &Replica {
         &self.replica
     }
@@ -176,11 +191,6 @@ impl QuorumJournal {
     pub fn loading(mut self, loading: bool) -> QuorumJournal {
         self.loading = loading;
         self
-    }
-
-    /// Returns whether the log is being replayed.
-    pub fn is_loading(&self) -> bool {
-        self.loading
     }
 
     /// Records that all entries known to be committed at startup have been applied.

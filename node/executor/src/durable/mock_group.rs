@@ -173,6 +173,8 @@ impl Group {
             term,
             leader,
             is_followed: leader.is_some(),
+            can_vote: true,
+            is_current: true,
             leadership,
             members: [ME, OTHER].map(member).into(),
             appended: last,

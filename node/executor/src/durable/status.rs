@@ -64,17 +64,19 @@ pub fn outage(
         .members
         .iter()
         .find(|it| Some(it.node) == status.leader);
-    let is_stuck = |member: &MemberStatus| match status.condition_of(member) {
-        Condition::NoQuorum | Condition::Loading | Condition::Repairing | Condition::Down => true,
-        Condition::Busy => Some(member.node) == status.leader,
+    let can_serve = |member: &MemberStatus| match status.condition_of(member) {
+        Condition::Ready | Condition::Damaged | Condition::Indexing | Condition::Replacing => true,
+        // These nodes still answer reads.
+        Condition::DiskFull | Condition::DiskError | Condition::Stopping => true,
+        Condition::Busy => Some(member.node) != status.leader,
         // A leader whose own disk lags still serves, but one with unapplied entries does not.
-        Condition::Behind => status.reported.get(&member.node) == Some(&Condition::Behind),
+        Condition::Behind => status.reported.get(&member.node) != Some(&Condition::Behind),
         _ => false,
     };
     let lacks_primary = match leader {
-        Some(leader) if leader.member.role == Role::Data => is_stuck(leader),
+        Some(leader) if leader.member.role == Role::Data => !can_serve(leader),
         // A witness leads only until a data node can take over.
-        Some(_) => status.voters().all(is_stuck),
+        Some(_) => !status.voters().any(can_serve),
         None => false,
     };
     if !is_cut_off && !lacks_primary {
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn an_outage_names_its_cause() {
-        use Condition::{DiskFull, Indexing, Loading, Ready};
+        use Condition::{DiskFull, Indexing, Joining, Loading, Ready};
         let follower = Leadership::Follower {
             leader: None,
             term: 1,
@@ -206,6 +208,10 @@ mod tests {
             (
                 [Loading, Ready, Ready],
                 Some("No primary can serve: m1 is loading its data"),
+            ),
+            (
+                [Joining, Ready, Ready],
+                Some("No primary can serve: m1 has not finished joining a shard"),
             ),
             (
                 [DiskFull, DiskFull, Ready],

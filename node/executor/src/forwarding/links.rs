@@ -67,6 +67,20 @@ struct Barred {
     has_refused: bool,
 }
 
+/// Whether a node of a durable server can get commands to the primary.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum PrimaryLink {
+    /// No primary has been known since startup.
+    #[default]
+    Unknown,
+    /// A primary has been known, but never reached.
+    Unreached,
+    /// This node is the primary or has an open link to it.
+    Open,
+    /// The primary has been unknown or unreachable since this monotonic time.
+    Lost { since_ms: u64 },
+}
+
 /// The buffers of a link.
 #[derive(Debug, Default)]
 pub(super) struct Port {
@@ -125,8 +139,7 @@ pub(crate) struct Forwarding {
     /// Forwarding links by destination. `None` is this node.
     lines: BTreeMap<Option<NodeId>, Line>,
     barred: BTreeMap<NodeId, Barred>,
-    /// Whether any primary has been known since startup.
-    has_known_primary: bool,
+    primary_link: PrimaryLink,
     /// The error returned to clients while the server is not ready to serve them.
     pub(super) awaited: Option<Arc<str>>,
     /// Clients that have something to send.
@@ -161,7 +174,19 @@ impl Forwarding {
 
     /// Whether any primary has been known since startup.
     pub fn knows_primary(&self) -> bool {
-        self.has_known_primary
+        self.primary_link != PrimaryLink::Unknown
+    }
+
+    /// Whether this node reaches the primary, or lost it so recently that commands still wait for
+    /// the next one.
+    pub fn reaches_primary(&self, core: &Core) -> bool {
+        match self.primary_link {
+            PrimaryLink::Unknown | PrimaryLink::Unreached => false,
+            PrimaryLink::Open => true,
+            PrimaryLink::Lost { since_ms } => {
+                core.now.mono_ms().saturating_sub(since_ms) < core.settings.durability_timeout_ms
+            }
+        }
     }
 
     /// Returns the status of this node's shard, if it belongs to a durable server.
@@ -294,12 +319,19 @@ impl Forwarding {
     /// Dials the primary of a durable server before the link is needed.
     pub fn reach_primary(&mut self, primary: Option<Option<NodeId>>, now_ms: u64) {
         self.barred.retain(|_, it| now_ms < it.until_ms);
-        if let Some(to) = primary.filter(|_| self.is_on) {
-            self.has_known_primary = true;
-            if to.is_some() {
-                self.reaches(to);
-            }
+        if !self.is_on {
+            return;
         }
+        let is_open = primary.is_some_and(|to| {
+            // A link without capacity is still open.
+            to.is_none() || self.reaches(to) || self.line_out(to).is_some()
+        });
+        self.primary_link = match self.primary_link {
+            _ if is_open => PrimaryLink::Open,
+            PrimaryLink::Open => PrimaryLink::Lost { since_ms: now_ms },
+            PrimaryLink::Unknown if primary.is_some() => PrimaryLink::Unreached,
+            unchanged => unchanged,
+        };
     }
 
     /// Closes the link to a node. Returns whether there was one.

@@ -9,7 +9,7 @@ use crate::migrate::exec::PauseId;
 use crate::migrate::stream::is_flush;
 use crate::sessions::invalidation::end_caching_choice;
 use crate::table::{Entry, Run, Special};
-use crate::texts::{LOADING, NO_PRIMARY};
+use crate::texts::{LOADING, NO_LINK, NO_PRIMARY, NO_VOTE};
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
 use holdfast_resp::Proto;
 use smallvec::SmallVec;
@@ -501,7 +501,7 @@ impl Executor {
     }
 
     pub(crate) fn reject(&mut self, id: ConnId, entry: &Entry, text: &str) {
-        let waits = [LOADING, NO_PRIMARY].contains(&text);
+        let waits = [LOADING, NO_LINK, NO_PRIMARY, NO_VOTE].contains(&text);
         let awaited = self.forwarding.awaited().filter(|_| waits);
         let text = awaited.as_deref().unwrap_or(text);
         self.core.mark_transaction_failed(id);

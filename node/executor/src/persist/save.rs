@@ -137,10 +137,15 @@ impl Saving {
         if self.stage == Stage::Finishing
             && self.waiting.is_empty()
             && self.refused.is_none()
-            && durable >= self.needs
+            && !self.awaits_commit(durable)
         {
             self.out.finish();
         }
+    }
+
+    /// Whether the file contains writes after `durable`, the committed position.
+    pub(crate) fn awaits_commit(&self, durable: JournalPos) -> bool {
+        durable < self.needs
     }
 
     /// Whether the snapshot has serialized all keys.
@@ -435,10 +440,15 @@ impl Persistence {
     ) {
         let saving = self.saving.as_ref();
         if saving.is_some_and(|saving| saving.stage == Stage::Snapshot) {
-            tracing::warn!("Background saving aborted: {why}");
-            self.cancel_background_save(core, log);
-            self.figures.last_ok = false;
+            self.fail_save(core, log, why);
         }
+    }
+
+    /// Aborts the background save and records it as failed.
+    pub(crate) fn fail_save(&mut self, core: &mut Core, log: &mut AppendOnly, why: &str) {
+        tracing::warn!("Background saving aborted: {why}");
+        self.cancel_background_save(core, log);
+        self.figures.last_ok = false;
     }
 
     /// Records that a background save has started or failed to start.
@@ -471,12 +481,8 @@ impl Persistence {
     /// Aborts the background save because the data is being replaced.
     pub(crate) fn abort_replaced_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
         if self.is_saving() {
-            tracing::warn!(
-                "Background saving aborted: this node's data was replaced with a \
-                 snapshot from its shard"
-            );
-            self.cancel_background_save(core, log);
-            self.figures.last_ok = false;
+            let why = "this node's data was replaced with a snapshot from its shard";
+            self.fail_save(core, log, why);
         }
     }
 

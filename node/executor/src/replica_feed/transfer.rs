@@ -303,7 +303,8 @@ impl Followers {
         }
     }
 
-    fn fail_transfer(&mut self, core: &mut Core, why: &str) {
+    /// Aborts the transfer in progress and disconnects its recipients.
+    pub(crate) fn fail_transfer(&mut self, core: &mut Core, why: &str) {
         if let Some(t) = self.transfer.take() {
             self.end_transfer(core, t, Err(why.into()));
         }

@@ -321,21 +321,16 @@ impl Executor {
         }
         self.give_up_snapshots();
         let journal = self.core.shard.journal.quorum()?;
+        replica.replace(journal.replica());
+        let mut journal = journal.successor(replica);
         // Replies held on the old state's positions must fail, because their writes were never
         // committed.
-        let (group, loading) = (journal.group_cell(), journal.is_loading());
-        let banished = journal.is_banished();
-        replica.replace(journal.replica());
         self.fail_held_writes();
         self.restart_large_writes();
         self.core.shard.gate.clear();
         self.snapshot.forget();
-        let mut journal = QuorumJournal::new(replica, group).loading(loading);
         let rebuild = journal.on_leadership(leadership);
         debug_assert!(!rebuild, "a replica without proposals has nothing to lose");
-        if banished {
-            journal.banish();
-        }
         self.set_journal(Box::new(journal));
         let old = self.replace_engine_as_configured(engine);
         self.show_slots();

@@ -299,6 +299,14 @@ fn a_key_of_another_database_is_shown_once_it_is_committed() {
     assert_eq!(t.read(b), ":0\n:0\n");
 }
 
+/// A node that joins by snapshot must keep refusing clients until it is a voter.
+#[test]
+fn a_snapshot_does_not_end_the_wait_for_the_server() {
+    let replica = || Replica::new(MemberId([1; 20]), ShardSlots::new(ShardId([9; 20])));
+    let journal = QuorumJournal::new(replica(), Default::default()).forming(Some(Arc::default()));
+    assert!(journal.successor(replica()).awaits_server());
+}
+
 /// A member that is loading its data reports offset 0 to the cluster. `CLUSTER SLOTS` lists members
 /// with a nonzero offset, and clients read from them.
 #[test]

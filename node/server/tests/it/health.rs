@@ -365,3 +365,74 @@ fn ping_fails_at_a_witness_that_has_neither_a_log_nor_a_primary() {
     server.wait_readyz(witness, "503 disk_error");
     server.cluster.client(witness).error("PING");
 }
+
+#[test]
+fn ping_fails_at_a_witness_that_repairs_its_log_without_a_primary() {
+    let (mut server, nodes @ [.., witness]) = Probed::server();
+    nodes.iter().for_each(|node| server.cluster.kill(*node));
+    let shards = std::fs::read_dir(server.cluster.node_dir(witness).join("raft"));
+    let shards = shards.expect("a directory").flatten();
+    let files = shards.filter_map(|it| std::fs::read_dir(it.path()).ok());
+    for path in files.flatten().flatten().map(|it| it.path()) {
+        if path.extension().is_some_and(|it| it == "log") {
+            std::fs::remove_file(path).expect("the segment is removed");
+        }
+    }
+    server.cluster.spawn(witness);
+    server.wait_readyz(witness, "503 repairing");
+    let port = server.cluster.port(witness);
+    server.wait_reply(port, "PING", "Waiting for the durable server");
+}
+
+#[test]
+fn a_node_that_may_lack_committed_writes_exports_nothing() {
+    let (mut server, nodes @ [primary, replica, _]) = Probed::server();
+    server.cluster.client(primary).ok("SET k v");
+    nodes.iter().for_each(|node| server.cluster.kill(*node));
+    server.cluster.spawn(replica);
+    server.wait_readyz(replica, "503 no_quorum");
+    let port = server.cluster.port(replica);
+    for command in ["BGSAVE", "BGSAVE SCHEDULE", "SYNC", "PSYNC ? -1"] {
+        server.wait_reply(
+            port,
+            command,
+            "NOMASTERLINK This node cannot reach a quorum",
+        );
+    }
+    assert!(!server.cluster.node_dir(replica).join("dump.rdb").exists());
+    server.cluster.spawn(primary);
+    server.wait_reply(port, "BGSAVE", "Background saving started");
+}
+
+#[test]
+fn a_save_does_not_wait_for_a_write_that_cannot_be_committed() {
+    let (mut server, [primary, replica, witness]) = Probed::server();
+    let mut client = server.cluster.client(primary);
+    client.ok("CLIENT DURABILITY async");
+    server.cluster.kill(replica);
+    server.cluster.kill(witness);
+    // On a slow machine, the node may already refuse these commands.
+    client.run("SET uncommitted 1");
+    client.run("BGSAVE");
+    server.cluster.wait("the save to end", |_| {
+        let running = client.info("persistence", "rdb_bgsave_in_progress");
+        running.as_deref() == Some("0")
+    });
+}
+
+#[test]
+fn an_empty_node_does_not_report_itself_as_the_primary() {
+    let mut cluster = Cluster::new();
+    let [node, ..] = cluster.plan_durable_server();
+    cluster.spawn(node);
+    let port = cluster.port(node);
+    // The node has become the leader of its own shard once it says what it waits for.
+    cluster.wait("the node to wait for the others", |_| {
+        Client::connect(port).is_ok_and(|mut it| words(&it.run("PING")).contains("Waiting for"))
+    });
+    let mut client = cluster.client(node);
+    let mut field = |name| client.info("durability", name).expect("the field");
+    assert!(field("durability_status").starts_with("quorum=no,primary=none"));
+    assert_eq!(field("durability_role"), "none");
+    assert_eq!(field("durability_lease"), "invalid");
+}
