@@ -9,6 +9,7 @@ use crate::wire::{
     encode_ping_with_owned, encode_publish, encode_publish_light, encode_update, mflags,
 };
 use bytes::Bytes;
+use holdfast_ids::NodeId;
 use tracing::trace;
 
 /// Minimum number of gossip entries in a ping, if that many nodes are known.
@@ -369,6 +370,17 @@ impl Bus {
     /// durable server sends both kinds to all nodes, because its witness has subscribers but is
     /// listed in a separate shard.
     pub fn publish(&mut self, sharded: bool, channel: &[u8], message: &[u8]) {
+        self.publish_except(&[], sharded, channel, message);
+    }
+
+    /// Like [`Bus::publish`], but skips the nodes in `except`.
+    pub fn publish_except(
+        &mut self,
+        except: &[NodeId],
+        sharded: bool,
+        channel: &[u8],
+        message: &[u8],
+    ) {
         let kind = if sharded {
             MessageType::PublishShard
         } else {
@@ -377,7 +389,8 @@ impl Bus {
         let shard = self.my().shard;
         let mut targets = Vec::new();
         for (node, link) in self.live_links() {
-            if sharded && node.shard != shard && !self.config().server {
+            if except.contains(&node.id) || sharded && node.shard != shard && !self.config().server
+            {
                 continue;
             }
             // A light message does not identify its sender, so the peer must already have

@@ -146,6 +146,7 @@ mod tests {
                 channel: Default::default(),
                 message: Default::default(),
                 sharded: false,
+                except: Vec::new(),
                 counted: Default::default(),
             });
         }

@@ -120,9 +120,12 @@ impl Control {
                 channel,
                 message,
                 sharded,
+                except,
                 ..
             } => {
-                host.node.bus.publish(sharded, &channel, &message);
+                host.node
+                    .bus
+                    .publish_except(&except, sharded, &channel, &message);
             }
             ToControl::Config(_) => self.configure_cluster(),
             ToControl::ResetStats => host.node.bus.reset_stats(),

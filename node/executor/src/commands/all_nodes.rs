@@ -37,6 +37,7 @@ impl Executor {
             [_, b"unblock", _, ..] => {
                 response.count = unblock_client(self, &argv).is_ok_and(|done| done).into();
             }
+            // Other requests, such as `ping`, get an empty response.
             _ => {}
         }
         Ok(response)

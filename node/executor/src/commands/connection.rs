@@ -36,8 +36,16 @@ fn select(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .core
             .reply_error(id, "ERR value is not an integer or out of range");
     };
+    // A forwarded client's own node predicts the outcome from its own setting.
+    let own = ex.core.conns[id]
+        .forwarded_client_mut()
+        .map(|it| it.databases);
+    let databases = own.filter(|n| *n > 0).unwrap_or(ex.core.settings.databases);
     match u16::try_from(n) {
-        Ok(db) if db < ex.core.settings.databases => {
+        Ok(db) if db < databases => {
+            if own.is_some() {
+                ex.core.engine.make_database(db);
+            }
             ex.core.conns[id].db = db;
             write::ok(ex.core.out(id));
         }

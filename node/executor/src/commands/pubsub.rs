@@ -100,6 +100,7 @@ pub(crate) fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
+    let elsewhere = ex.forwarding.receivers(argv[1], sharded);
     let receivers =
         ex.listeners
             .channels
@@ -111,8 +112,9 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate_message(db, argv);
     }
-    let peers = ex.forwarding.peers.counts();
-    let elsewhere: usize = peers.map(|it| it.receivers(argv[1], sharded)).sum();
+    if ex.core.settings.mode.is_durable_server() && !ex.core.leads() && id != ConnId::SCRIPT {
+        ex.core.conns[id].note_published();
+    }
     write::int(ex.core.out(id), (receivers + elsewhere) as i64);
 }
 

@@ -39,6 +39,9 @@ pub(crate) struct Command {
     pub(crate) writes: bool,
     /// The command may write or publish, so it must not be retried once it may have started.
     pub(crate) is_once: bool,
+    /// The command reads from a position that its first execution fixes or advances, so it must not
+    /// be retried once it may have started.
+    pub(crate) is_positional: bool,
     /// The command may block on a key.
     pub(crate) blocks: bool,
     pub(crate) is_exec: bool,
@@ -97,6 +100,7 @@ pub(crate) struct Chosen {
     pub(crate) no_touch: bool,
     pub(crate) wants_flat_search: bool,
     pub(crate) import_source: bool,
+    pub(crate) tracks_reads: bool,
     /// The next command needs `ASKING`.
     pub(crate) asks: bool,
     pub(crate) user: UserId,
@@ -152,6 +156,11 @@ pub(crate) struct ForwardQueue {
     /// Keys that changed while a read that the client will cache was in flight. An empty set means
     /// all keys.
     pub(crate) stale: Option<BTreeSet<Box<[u8]>>>,
+    /// A reply has been relayed since `stale` was set. No commands are accepted until the keys are
+    /// invalidated, since a continuous pipeline would postpone that indefinitely.
+    pub(crate) is_stale_overdue: bool,
+    /// This node has published a message for the client that may not have reached all nodes yet.
+    pub(crate) has_published_here: bool,
     /// The client has forwarded a script, or a transaction that publishes. Its `PUBLISH` commands
     /// are forwarded too, since messages that leave from two nodes can overtake each other.
     pub(crate) publishes_at_primary: bool,
@@ -231,6 +240,7 @@ impl ForwardQueue {
     /// for a locally rejected command is waiting for earlier replies.
     pub fn is_full(&self) -> bool {
         self.queue.len() >= COMMANDS_MAX
+            || self.is_stale_overdue
             || self.bytes.len() - self.start >= COMMAND_BYTES_MAX
             || self.queue.back().is_some_and(|last| last.behind.is_some())
     }
@@ -259,6 +269,17 @@ impl ForwardQueue {
 
     pub(crate) fn awaits_cached(&self) -> bool {
         self.queue.iter().any(|command| command.is_cached)
+    }
+
+    /// Returns the keys to invalidate after replies were relayed. Normally that waits for the last
+    /// reply that the client will cache, but not for a command that may block.
+    pub(crate) fn due_stale(&mut self) -> Option<BTreeSet<Box<[u8]>>> {
+        self.is_stale_overdue = self.stale.is_some() && self.awaits_cached();
+        match self.is_stale_overdue {
+            false => self.stale.take(),
+            true if self.queue.front()?.blocks => self.stale.clone(),
+            true => None,
+        }
     }
 
     /// Records that `key` has changed, or all keys if `None`.

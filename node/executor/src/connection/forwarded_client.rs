@@ -1,6 +1,7 @@
 //! State of a forwarded client (`ForwardedClient`): a local connection that represents a client of
 //! another node, which forwards its commands here.
 
+use super::script_reads::ScriptReads;
 use holdfast_ids::NodeId;
 
 /// Identifies an inter-node link on this node. Numbers are never reused within a variant.
@@ -55,6 +56,13 @@ pub(crate) struct ForwardedClient {
     pub(crate) user: (Box<[u8]>, bool),
     /// Set if the command is this shard's part of a fan-out to all shards.
     pub(crate) part: Option<Asked>,
+    /// The value of `begun` for the last `XREAD` that blocked at the end of a stream. Unlike other
+    /// blocked commands, it counts as started.
+    pub(crate) positioned: Option<u64>,
+    /// The `databases` setting of the client's own node, or 0 if it is unknown.
+    pub(crate) databases: u16,
+    /// Set if the client tracks the keys that it reads.
+    pub(crate) script_reads: Option<Box<ScriptReads>>,
 }
 
 /// Metadata that accompanies the command of a fan-out

@@ -4,6 +4,7 @@ use super::Connection;
 use super::forward_queue::{ForwardQueue, LOST};
 use super::forwarded_client::{Asked, ForwardedClient};
 use super::replies::Replies;
+use super::script_reads::ScriptReads;
 use super::side::Side;
 use crate::journal::JournalPos;
 
@@ -60,6 +61,14 @@ impl Connection {
         }
     }
 
+    /// Records that this node has published a message for the client.
+    pub(crate) fn note_published(&mut self) {
+        let new = || Box::new(Side::Client(ForwardQueue::default()));
+        if let Side::Client(passed) = &mut **self.forwarding.get_or_insert_with(new) {
+            passed.has_published_here = true;
+        }
+    }
+
     pub(crate) fn note_stale(&mut self, key: Option<&[u8]>) {
         if let Some(passed) = self.forward_queue_mut() {
             passed.note_stale(key);
@@ -96,6 +105,11 @@ impl Connection {
             Some(Side::ForwardedClient(forwarded_client)) => Some(forwarded_client),
             _ => None,
         }
+    }
+
+    /// Returns the record of undeclared reads, if this is a forwarded client with tracking enabled.
+    pub(crate) fn script_reads(&mut self) -> Option<&mut ScriptReads> {
+        self.forwarded_client_mut()?.script_reads.as_deref_mut()
     }
 
     /// Returns the fan-out metadata, if this connection executes one shard's part of a command for

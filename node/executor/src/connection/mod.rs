@@ -21,6 +21,7 @@ pub(crate) mod output;
 pub(crate) mod query;
 pub(crate) mod replies;
 pub(crate) mod role;
+pub(crate) mod script_reads;
 pub(crate) mod side;
 pub(crate) mod text;
 pub(crate) mod tracking;

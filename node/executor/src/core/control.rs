@@ -70,6 +70,8 @@ pub enum ToControl {
         message: Bytes,
         /// `SPUBLISH` rather than `PUBLISH`.
         sharded: bool,
+        /// Nodes that have received the message over a peer link.
+        except: Vec<NodeId>,
         /// Accounts for the message's memory until it is dropped.
         counted: CountedBytes,
     },

@@ -312,7 +312,8 @@ impl Core {
             && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
         {
             // An invalid index is rejected on execution and leaves the selected database unchanged.
-            multi.db = u16::try_from(db).unwrap_or(multi.db);
+            let db = u16::try_from(db).ok();
+            multi.db = (db.filter(|db| *db < self.settings.databases)).unwrap_or(multi.db);
         }
         // An aborted transaction will not run, so there is no need to store further commands.
         if !multi.aborted {

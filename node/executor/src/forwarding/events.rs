@@ -1,7 +1,7 @@
 //! Keyspace events for subscribers on other nodes of a durable server.
 //!
 //! The primary sends events over the forwarding links to the nodes that requested them. They
-//! therefore do not compete with published messages, which use the cluster bus.
+//! therefore do not compete with published messages, which use the peer links.
 
 use super::frames;
 use super::frames::{Kind, NO_CLIENT};

@@ -90,6 +90,9 @@ impl Forwarding {
         if let Some(forwarded_client) = c.forwarded_client_mut() {
             forwarded_client.user = (choices.user, choices.is_free);
             forwarded_client.waited_ms = choices.waited_ms;
+            forwarded_client.databases = choices.databases;
+            let reads = forwarded_client.script_reads.take();
+            forwarded_client.script_reads = choices.tracks_reads.then(|| reads.unwrap_or_default());
             let (note, is_internal) = (choices.note, choices.is_internal);
             forwarded_client.part = (!note.is_empty()).then_some(Asked { note, is_internal });
         }
@@ -129,6 +132,9 @@ impl Forwarding {
                 has_unknown_user: false,
                 user: Default::default(),
                 part: None,
+                positioned: None,
+                databases: 0,
+                script_reads: None,
             })));
             c
         });
@@ -153,6 +159,17 @@ impl Forwarding {
         let Some(port) = self.ports.get_mut(&link) else {
             return true;
         };
+        match forwarded_client.script_reads.as_mut().map(|it| it.take()) {
+            Some(Some(keys)) => {
+                for key in keys {
+                    frames::put(&mut port.out, Kind::UndeclaredRead, session, |out| {
+                        out.extend_from_slice(&key);
+                    });
+                }
+            }
+            Some(None) => frames::put_number(&mut port.out, Kind::UndeclaredReads, session, 0),
+            None => {}
+        }
         let has_room = port.has_room();
         let mut room = match end {
             Some(_) => usize::MAX,

@@ -61,7 +61,7 @@ pub enum Kind {
     /// Down: `SCRIPT FLUSH` was executed.
     FlushScripts = 15,
     /// Up: marks a [peer link](super::peers), with payload 1 if `MONITOR` lines are wanted. Down:
-    /// the confirmation.
+    /// the confirmation, with payload 1 if the sender understands `Published`.
     Watch = 16,
     /// Down: the number of [subscribers](super::subscribers) of one channel or pattern.
     Subscribers = 17,
@@ -74,6 +74,13 @@ pub enum Kind {
     Request = 20,
     /// Down: the response to a request.
     Response = 21,
+    /// Up, on a peer link: a [published](super::published) message.
+    Published = 22,
+    /// Down: a script of a tracking client has read this key without declaring it. Precedes the
+    /// script's reply.
+    UndeclaredRead = 23,
+    /// Down: like `UndeclaredRead`, for more keys than are reported individually.
+    UndeclaredReads = 24,
 }
 
 impl Kind {
@@ -101,6 +108,9 @@ impl Kind {
             Monitored,
             Request,
             Response,
+            Published,
+            UndeclaredRead,
+            UndeclaredReads,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
@@ -209,6 +219,10 @@ pub struct Choices {
     pub note: Vec<u8>,
     /// Whether the fan-out part is exempt from the user's ACL rules.
     pub is_internal: bool,
+    /// Whether the client tracks the keys that it reads.
+    pub tracks_reads: bool,
+    /// The `databases` setting of the client's own node, or 0 if it is unknown.
+    pub databases: u16,
 }
 
 impl Choices {
@@ -236,7 +250,7 @@ impl Choices {
             durability,
             flags,
             u8::from(self.wants_flat_search),
-            0,
+            u8::from(self.tracks_reads),
             0,
         ]);
         out.extend_from_slice(&self.waited_ms.to_le_bytes());
@@ -244,6 +258,7 @@ impl Choices {
             out.extend_from_slice(&(text.len() as u32).to_le_bytes());
             out.extend_from_slice(text);
         }
+        out.extend_from_slice(&self.databases.to_le_bytes());
     }
 
     /// Decodes the payload of an `Open` frame.
@@ -264,7 +279,16 @@ impl Choices {
             let len = u32::from_le_bytes(*len) as usize;
             rest.split_off(..len).map(Box::from).ok_or(Invalid)
         };
-        let [db_low, db_high, proto, durability, flags, is_flat, ..] = fixed;
+        let [
+            db_low,
+            db_high,
+            proto,
+            durability,
+            flags,
+            is_flat,
+            tracks,
+            _,
+        ] = fixed;
         Ok(Choices {
             db: u16::from_le_bytes([db_low, db_high]),
             proto: match proto {
@@ -291,6 +315,8 @@ impl Choices {
             // Earlier versions send no note.
             note: text().map(Vec::from).unwrap_or_default(),
             is_internal: flags & 128 != 0,
+            tracks_reads: tracks != 0,
+            databases: rest.first_chunk().copied().map_or(0, u16::from_le_bytes),
         })
     }
 }
@@ -343,6 +369,8 @@ mod tests {
             peer: b"10.0.0.1:5"[..].into(),
             note: Vec::new(),
             is_internal: true,
+            tracks_reads: true,
+            databases: 16,
         };
         let mut bytes = Vec::new();
         put(&mut bytes, Kind::Open, Session(1 << 40), |out| {
@@ -368,9 +396,13 @@ mod tests {
         let (kind, session, rest) = read();
         assert_eq!((kind, session), (Some(Kind::Open), 1 << 40));
         assert_eq!(Choices::decode(rest).as_ref(), Ok(&choices));
-        let without_note = &rest[..rest.len() - 4];
-        assert_eq!(Choices::decode(without_note), Ok(choices));
-        assert_eq!(Choices::decode(&rest[..rest.len() - 5]), Err(Invalid));
+        let without_note = &rest[..rest.len() - 6];
+        let earlier = Choices {
+            databases: 0,
+            ..choices
+        };
+        assert_eq!(Choices::decode(without_note), Ok(earlier));
+        assert_eq!(Choices::decode(&rest[..rest.len() - 7]), Err(Invalid));
         let (kind, session, rest) = read();
         assert_eq!((kind, session, number(rest)), (Some(Kind::Ended), 2, 7));
         assert_eq!((read().2.len(), read().2.len()), (PIECE_BYTES, 1));

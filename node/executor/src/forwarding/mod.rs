@@ -14,8 +14,8 @@
 //! - [`links`]: the links and their destinations.
 //! - [`events`]: keyspace events for subscribers on other nodes.
 //! - [`scripts`]: the script cache, which all nodes of a durable server share.
-//! - [`peers`]: links between all nodes of a durable server, for [`subscribers`] and for commands
-//!   that [`gather`] results from each node.
+//! - [`peers`]: links between all nodes of a durable server, for [`published`] messages, for
+//!   [`subscribers`] and for commands that [`gather`] results from each node.
 //! - [`asking`]: the per-shard parts of commands that span all shards of a cluster.
 //! - [`frames`]: the wire format.
 //!
@@ -36,6 +36,7 @@ pub(crate) mod links;
 pub(crate) mod messages;
 pub(crate) mod peers;
 pub(crate) mod placement;
+pub(crate) mod published;
 pub(crate) mod relay;
 pub(crate) mod scripts;
 pub(crate) mod sending;

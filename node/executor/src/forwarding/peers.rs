@@ -41,6 +41,8 @@ pub(super) struct Peer {
     requested: Option<bool>,
     /// Whether the peer has confirmed the watch and has not missed a request deadline since.
     pub is_responsive: bool,
+    /// Whether the peer accepts [published](super::published) messages on the link.
+    pub takes_messages: bool,
     pub counts: Counts,
     keyspace: Option<String>,
 }
@@ -62,6 +64,8 @@ pub(crate) struct Peers {
     /// Version of the routing table that was seen last.
     routing_version: u64,
     pub(super) gathers: Gathers,
+    /// Earliest time of the next warning about dropped messages.
+    pub(super) next_warning_ms: u64,
 }
 
 impl Peers {
@@ -121,6 +125,7 @@ impl Peers {
         };
         (peer.is_responsive, peer.redial_ms) = (true, 0);
         match frame.kind {
+            Some(Kind::Watch) => peer.takes_messages = frames::number(rest) == 1,
             Some(Kind::Subscribers) => peer.counts.apply(rest)?,
             Some(Kind::Keyspace) => peer.keyspace = Some(String::from_utf8_lossy(rest).into()),
             Some(Kind::Monitored) => core.show_monitor_line(rest.to_vec()),
@@ -192,7 +197,7 @@ impl Forwarding {
             return;
         };
         if port.watcher.is_none() {
-            frames::put_number(&mut port.out, Kind::Watch, NO_CLIENT, 0);
+            frames::put_number(&mut port.out, Kind::Watch, NO_CLIENT, 1);
             self.peers.redial_now();
         }
         port.watcher.get_or_insert_default().wants_monitor = wants_monitor;

@@ -55,6 +55,35 @@ pub(crate) fn may_write(entry: &Entry, flags: Flags) -> bool {
     flags.has(Flags::WRITE) || entry.runs_scripts && flags.has(Flags::MAY_REPLICATE)
 }
 
+/// Returns whether a command is a blocking `XREAD` from the end of a stream (`$` or `+`).
+pub(crate) fn waits_at_stream_end(argv: &[&[u8]]) -> bool {
+    let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
+    let streams = || argv.iter().position(|arg| is(arg, "streams"));
+    let Some(at) = is(argv[0], "xread").then(streams).flatten() else {
+        return false;
+    };
+    let (options, streams) = (&argv[..at], &argv[at + 1..]);
+    let mut ids = streams[streams.len() / 2..].iter();
+    options.iter().any(|arg| is(arg, "block")) && ids.any(|id| matches!(*id, b"$" | b"+"))
+}
+
+/// Returns whether a command consumes a page of a cursor that the server keeps. A `SCAN` cursor has
+/// no such state, and is valid on all nodes of a shard.
+pub(crate) fn advances_cursor(entry: &Entry) -> bool {
+    entry.full_name.starts_with("ft.cursor")
+}
+
+/// Returns whether a command, or the transaction that it ends, may publish a message.
+pub(crate) fn may_publish(table: &Table, c: &Connection, entry: &Entry) -> bool {
+    let publishes = |it: &Entry| it.runs_scripts || it.spec.flags.has(Flags::PUBSUB);
+    let multi = c.transaction.multi();
+    publishes(entry)
+        || multi.iter().flat_map(|it| &it.queue).any(|argv| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            table.find(&argv).is_some_and(publishes)
+        })
+}
+
 /// Returns whether a command may be forwarded as part of a transaction. With `is_server` (a durable
 /// server), this includes commands that report on the data or on all nodes.
 pub(crate) fn may_forward_in_transaction(table: &Table, entry: &Entry, is_server: bool) -> bool {

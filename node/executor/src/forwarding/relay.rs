@@ -2,8 +2,9 @@
 //! their replies.
 //!
 //! Each command is kept until it is answered. When the primary changes, the outcome of writes that
-//! the old primary may have started is unknown. They are reported as such and never resent. All
-//! other unanswered commands go to the next primary.
+//! the old primary may have started is unknown. They are reported as such and never resent. Reads
+//! that would skip data if they started again fail too. All other unanswered commands go to the next
+//! primary.
 
 use super::frames;
 use super::frames::{Invalid, Kind};
@@ -16,7 +17,7 @@ use crate::core::Core;
 use crate::journal::JournalPos;
 use crate::migrate::exec::ExecMigrations;
 use crate::routing::{Endpoint, Route};
-use crate::sessions::invalidation::forget_stale;
+use crate::sessions::invalidation::{forget_stale, note_stale};
 use crate::texts::{READ_ONLY, Unserved, WRITE_LOST};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::injected_bugs::injected;
@@ -34,6 +35,11 @@ const LOSSES_MAX: u8 = 2;
 /// retry.
 const NO_PRIMARY: &[u8] =
     b"-LOADING No primary answers at present. The command was not executed\r\n";
+
+/// The reply to a [positional](Command::is_positional) read that was interrupted. Client libraries
+/// do not retry it.
+const POSITION_LOST: &[u8] = b"-ERR The primary changed or was disconnected during this read. \
+    Repeating the command could skip data\r\n";
 
 /// Parks a command until all of the client's earlier forwarded commands are answered.
 pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
@@ -132,6 +138,12 @@ impl Forwarding {
         if core.conns.get(id).is_some_and(|c| c.passed().is_some()) {
             self.leave_primary(core, id);
         }
+    }
+
+    /// Whether frames are waiting for the end of the next turn. A client that is closed after the
+    /// links were written leaves one behind, and stays blocked on the primary until it is sent.
+    pub(crate) fn has_unsent_frames(&self) -> bool {
+        self.ports.values().any(|port| !port.out.is_empty())
     }
 
     /// Notifies the primary that a local client has closed its sending side, which matters if the
@@ -249,11 +261,8 @@ impl Forwarding {
         };
         let (is_answered, is_bound) = (!passed.awaits_answers(), passed.is_bound());
         let is_here = passed.session.is_some_and(|it| it.to.is_none());
+        let stale = passed.due_stale();
         let may_go_on = was_full && !passed.is_full() || is_answered;
-        let stale = match passed.stale.is_some() && !passed.awaits_cached() {
-            true => passed.stale.take(),
-            false => None,
-        };
         let is_waiting = is_answered && std::mem::take(&mut passed.is_waiting);
         if let Some(keys) = stale {
             forget_stale(core, id, &keys);
@@ -347,7 +356,8 @@ impl Forwarding {
         }
         // Limit the retries, because a read could be what crashes one primary after another.
         let is_last_try = |it: &Command| it.losses >= LOSSES_MAX && !it.blocks;
-        let last = (passed.queue.iter().take(begun)).rposition(|it| it.is_once || is_last_try(it));
+        let fails = |it: &Command| it.is_once || it.is_positional || is_last_try(it);
+        let last = passed.queue.iter().take(begun).rposition(fails);
         let lost = match injected("passed_twice") {
             true => 0,
             false => last.map_or(0, |last| last + 1),
@@ -377,6 +387,7 @@ impl Forwarding {
                 match command.is_once {
                     _ if at >= lost => write::null_array(&mut c.out.buf, c.proto),
                     true => c.out.buf.extend_from_slice(WRITE_LOST),
+                    false if command.is_positional => c.out.buf.extend_from_slice(POSITION_LOST),
                     // Retrying this read would reveal the result of a later write.
                     false => c.out.buf.extend_from_slice(Unserved::IN_SERVER.read_lost),
                 }
@@ -469,6 +480,10 @@ impl Forwarding {
                     None if is_write => c.out.buf.extend(format!("-{READ_ONLY}\r\n").bytes()),
                     None => c.out.buf.extend_from_slice(refusal),
                 }
+                if command.is_silent && command.writes {
+                    // The next `CLIENT REPLY ON` reports the loss.
+                    c.last_write = LOST;
+                }
                 passed.forget_watch(&command);
                 if let Some(behind) = command.behind {
                     c.out.put_back(*behind);
@@ -534,6 +549,8 @@ impl Forwarding {
         };
         match frame.kind {
             Some(Kind::Replies) => self.on_forwarded_replies(core, id, rest),
+            Some(Kind::UndeclaredRead) => note_stale(core, id, Some(rest)),
+            Some(Kind::UndeclaredReads) => note_stale(core, id, None),
             Some(Kind::Ended) => {
                 let end = End::decode(rest);
                 // `end.asked` applies only if the rejected command is the next one. Earlier

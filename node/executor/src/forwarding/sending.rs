@@ -3,11 +3,12 @@
 use super::frames;
 use super::frames::{Choices, Kind};
 use super::links::{Forwarding, next_destination};
-use super::placement::may_write;
+use super::placement::{advances_cursor, may_write, waits_at_stream_end};
+use super::relay::forget_answers;
 use crate::connection::forward_queue::{Chosen, Command, ForwardQueue, LOST, Opened};
 use crate::connection::forwarded_client::{End, Session};
 use crate::connection::side::Side;
-use crate::connection::{ConnId, Connection, DurabilityChoice, ReplyMode};
+use crate::connection::{Close, ConnId, Connection, DurabilityChoice, ReplyMode};
 use crate::core::Core;
 use crate::journal::JournalPos;
 use crate::migrate::exec::ExecMigrations;
@@ -18,6 +19,10 @@ use holdfast_engine::Flags;
 use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use smallvec::SmallVec;
+
+/// A blocking pop that has waited this long is no longer sent for a client that has closed its side
+/// of the connection. A client that half-closes right after the command still gets its reply.
+const ABANDONED_MS: u64 = 100;
 
 /// Encodes a command for forwarding. `EVALSHA` becomes `EVAL` if the script is in `scripts`, since
 /// the other node may not have it.
@@ -86,6 +91,7 @@ impl Chosen {
             no_touch: c.options.no_touch(),
             wants_flat_search: c.options.wants_flat_search(),
             import_source: c.options.import_source(),
+            tracks_reads: c.tracking.as_ref().is_some_and(|it| !it.is_bcast()),
             user: c.auth.user(),
         }
     }
@@ -110,6 +116,7 @@ impl Forwarding {
         // Like a write, a published message must not be sent twice.
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
         let mut runs_script = entry.runs_scripts;
+        let mut is_positional = advances_cursor(entry) || waits_at_stream_end(argv);
         let queue = match is_exec {
             true => core.conns.get_mut(id).and_then(|c| c.transaction.take()),
             false => None,
@@ -121,6 +128,7 @@ impl Forwarding {
                 writes |= may_write_there(core, scripts, entry, &argv, slot);
                 says |= entry.spec.flags.has(Flags::PUBSUB);
                 runs_script |= entry.runs_scripts;
+                is_positional |= advances_cursor(entry);
             }
         }
 
@@ -159,13 +167,14 @@ impl Forwarding {
             since_ms,
             writes,
             is_once: writes || says,
+            is_positional,
             blocks: entry.spec.flags.has(Flags::BLOCKING),
             is_exec,
             is_watch,
             has_watches: is_exec && passed.watches(),
             losses: 0,
             is_silent,
-            is_cached: is_tracking && (is_exec || !writes),
+            is_cached: is_tracking && (is_exec || runs_script || !writes),
             selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             slot,
             behind: None,
@@ -182,6 +191,13 @@ impl Forwarding {
         self.list_sender(core, id);
     }
 
+    /// Closes a client without sending its queued commands.
+    fn abandon(&mut self, core: &mut Core, id: ConnId) {
+        self.leave_primary(core, id);
+        forget_answers(core, id);
+        core.close_client(id, Close::AfterReplies);
+    }
+
     /// Sends a client's queued commands to their destination, unless they have to wait.
     pub(crate) fn send_forwarded(
         &mut self,
@@ -191,11 +207,7 @@ impl Forwarding {
         id: ConnId,
     ) {
         let now_ms = core.now.mono_ms();
-        if let Some(passed) = core
-            .conns
-            .get_mut(id)
-            .and_then(Connection::forward_queue_mut)
-        {
+        if let Some(passed) = core.conns.get_mut(id).and_then(|c| c.forward_queue_mut()) {
             passed.is_listed = false;
         }
         let Some(passed) = core.conns.get(id).and_then(Connection::passed) else {
@@ -205,6 +217,9 @@ impl Forwarding {
             return;
         };
         let (is_idle, has_watches) = (passed.sent == 0, first.has_watches);
+        if is_idle && is_abandoned(&core.conns[id], passed, now_ms) {
+            return self.abandon(core, id);
+        }
         let (opened, again) = (passed.session, passed.again.filter(|_| is_idle));
         let waits = |to| again.is_some_and(|(node, until_ms)| node == to && now_ms < until_ms);
         let to = next_destination(core, migrate, passed).filter(|to| !waits(*to));
@@ -262,6 +277,8 @@ impl Forwarding {
                 no_touch: chosen.no_touch,
                 wants_flat_search: chosen.wants_flat_search,
                 import_source: chosen.import_source,
+                tracks_reads: chosen.tracks_reads,
+                databases: core.settings.databases,
                 has_written: passed.wrote.is_some() || c.last_write > JournalPos(0),
                 has_lost: is_written_elsewhere || is_lost,
                 is_new: known.is_none(),
@@ -302,6 +319,12 @@ impl Forwarding {
             frames::put_number(out, Kind::InputOver, session, 0);
         }
     }
+}
+
+/// Returns whether a queued command would pop an element that no client receives.
+fn is_abandoned(c: &Connection, passed: &ForwardQueue, now_ms: u64) -> bool {
+    let is_old_pop = |it: &Command| it.blocks && it.writes && now_ms >= it.since_ms + ABANDONED_MS;
+    c.input.is_over() && passed.queue.iter().any(is_old_pop)
 }
 
 /// Returns whether a command may change data on the shard that owns `slot`. Each shard has its own

@@ -5,6 +5,7 @@ use crate::connection::output::HeldKind;
 use crate::connection::{Blocked, Close, ConnId, Connection, OwnedArgv, ReplyMode, State};
 use crate::core::Core;
 use crate::core::observer::Cost;
+use crate::forwarding::placement::waits_at_stream_end;
 use crate::journal::JournalPos;
 use crate::routing::Route;
 use crate::sessions::invalidation::end_caching_choice;
@@ -212,6 +213,11 @@ impl Waiting {
             write::null_array(&mut on_timeout, c.proto);
             since_ms = c.waits_since_ms.take().unwrap_or(since_ms);
             waited_ms = c.waited_ms();
+            if let Some(client) = c.forwarded_client_mut()
+                && waits_at_stream_end(argv)
+            {
+                client.positioned = Some(client.begun);
+            }
         }
         let deadline_ms = block.timeout.map(|t| {
             // Round up, so that the timeout never fires early.

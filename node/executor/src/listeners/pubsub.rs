@@ -8,6 +8,7 @@ use crate::core::control::{LinkBytes, ToControl};
 use crate::core::observer::bytes_on_wire;
 use crate::forwarding::events::Event;
 use crate::forwarding::links::Forwarding;
+use crate::forwarding::published::Published;
 use crate::journal::JournalPos;
 use bytes::Bytes;
 use holdfast_engine::{EventClass, EventList, glob, key_slot};
@@ -231,6 +232,7 @@ impl Channels {
             message: Bytes::copy_from_slice(message),
             sharded,
             counted: self.link_bytes.count(bytes),
+            except: Vec::new(),
         };
         self.send_behind(core, forwarding, Message::Published(message), bytes, needs);
     }
@@ -517,7 +519,27 @@ impl Outgoing {
 
 fn send_to_nodes(core: &mut Core, forwarding: &mut Forwarding, message: Message) {
     match message {
-        Message::Published(message) => core.control.send(message),
+        Message::Published(mut for_bus) => {
+            if let ToControl::Publish {
+                channel,
+                message,
+                sharded,
+                except,
+                ..
+            } = &mut for_bus
+            {
+                let published = Published {
+                    channel,
+                    message,
+                    sharded: *sharded,
+                };
+                match forwarding.publish(&published, core.now.mono_ms()) {
+                    Some(reached) => *except = reached,
+                    None => return,
+                }
+            }
+            core.control.send(for_bus);
+        }
         Message::Event(event) => forwarding.send_event(&event, core.now.mono_ms()),
     }
 }

@@ -9,7 +9,7 @@ use crate::executor::Executor;
 use crate::forwarding::links::{next_destination, primary_of};
 use crate::forwarding::placement::{
     Place, Step, ends_watches, forwards_for, goes_to_primary, is_queued, may_be_delayed,
-    may_forward_in_transaction, may_write, redirection_of,
+    may_forward_in_transaction, may_publish, may_write, redirection_of,
 };
 use crate::forwarding::relay::wait_for_answers;
 use crate::forwarding::sending::is_of_shard;
@@ -57,6 +57,14 @@ impl Executor {
                     self.reject(id, entry, text);
                     return Step::Done;
                 }
+                // Routing rejects only commands that access data. Others, such as `WAIT` and
+                // `CLIENT PAUSE`, were also meant for the primary.
+                let mode = self.core.settings.mode;
+                let is_wait = matches!(entry.spec.name, "wait" | "waitaof");
+                if !leads && (mode.is_durable_server() || mode.is_durable() && is_wait) {
+                    self.end_forwarded_client(id, EndReason::Refused);
+                    return Step::Done;
+                }
                 return Step::Here;
             }
             _ if !self.core.settings.mode.is_durable_server() => return Step::Here,
@@ -80,6 +88,12 @@ impl Executor {
         let may_go = !c.transaction.is_open() || is_exec;
         let is_queued = !may_go && is_queued(entry);
         if may_go && goes_to_primary(&self.core, &self.scripts, id, entry, argv) {
+            if passed.is_some_and(|it| it.has_published_here)
+                && may_publish(self.core.table, c, entry)
+                && self.await_published(id, argv)
+            {
+                return Step::Done;
+            }
             match (
                 self.forwarding_refusal(id, entry),
                 redirection_of(&self.core, id),
@@ -107,6 +121,28 @@ impl Executor {
             true => Step::Queue,
             false => self.here_or_everywhere(id, entry, argv),
         }
+    }
+
+    /// Parks a command that may publish on the primary, until the peers have received the messages
+    /// that this node has published for the client. Returns whether the command has to wait.
+    #[cold]
+    fn await_published(&mut self, id: ConnId, argv: &[&[u8]]) -> bool {
+        if self.core.conns[id].awaits_primary() {
+            wait_for_answers(&mut self.core, id, argv);
+            return true;
+        }
+        // A request follows the messages on each peer link.
+        let waits = self.forwarding.take_gathered(id).is_none()
+            && self
+                .forwarding
+                .gather(id, &[b"ping"], self.core.now.mono_ms());
+        let c = &mut self.core.conns[id];
+        if waits {
+            c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
+        } else if let Some(passed) = c.forward_queue_mut() {
+            passed.has_published_here = false;
+        }
+        waits
     }
 
     /// For a command that is not forwarded, first queries the other nodes of a durable server if it
@@ -328,7 +364,7 @@ impl Executor {
                     .listeners
                     .caching
                     .cache_read(&self.core, id, command, argv),
-                // A script may read any key that it declares.
+                // A script may read any key that it declares. The primary reports the others.
                 _ => self
                     .listeners
                     .caching
@@ -405,7 +441,8 @@ impl Executor {
             let Some(forwarded_client) = c.forwarded_client_mut() else {
                 return false;
             };
-            let begun = forwarded_client.begun - u64::from(waits || is_refused);
+            let is_positioned = forwarded_client.positioned == Some(forwarded_client.begun);
+            let begun = forwarded_client.begun - u64::from((waits || is_refused) && !is_positioned);
             forwarded_client.end.get_or_insert(End {
                 begun,
                 is_refused,

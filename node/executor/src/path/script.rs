@@ -62,6 +62,9 @@ impl Executor {
         self.scripts.late_now = None;
         prepare_caller(&mut self.core, id);
         let (keys, args) = argv[3..].split_at(keys);
+        if let Some(reads) = self.core.conns[id].script_reads() {
+            reads.begin_script(keys);
+        }
         let mut interpreter = self.scripts.take(kind, &mut self.core.rng);
         if self.core.conns[id].script_debug.is_on() && kind == Kind::Script && run.may_pause {
             tracing::info!("Holdfast synchronous debugging eval session started");

@@ -87,6 +87,17 @@ impl Server for Access<'_> {
                 ex.core.stats.reject(entry.id);
             }
         })?;
+        if entry.spec.flags.has(Flags::READONLY)
+            && let Some(reads) =
+                (ex.core.conns.get_mut(self.run.caller)).and_then(|c| c.script_reads())
+        {
+            // The error can be ignored: the command refuses arguments that match no key spec.
+            let _ = entry.spec.each_key(argv, &mut |i, _| {
+                if let Some(key) = argv.get(i) {
+                    reads.on_read(key);
+                }
+            });
+        }
         let c = ex.core.conns.script();
         c.proto = match call.resp3 {
             true => Proto::Resp3,

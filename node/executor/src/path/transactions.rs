@@ -135,7 +135,17 @@ impl Executor {
             // The ACL rules may have changed since the command was queued.
             Some(entry) => match self.permits(Caller::Exec, id, entry, &argv) {
                 Ok(()) => self.run(id, entry, &argv, false),
-                Err(refusal) => self.core.reply_error(id, &refusal.for_exec()),
+                Err(refusal) => {
+                    self.core.reply_error(id, &refusal.for_exec());
+                    // A forwarded client's own node has allowed the command, and would now assume
+                    // the wrong database.
+                    if entry.spec.name == "select"
+                        && let Some(c) = self.core.conns.get_mut(id)
+                        && c.is_forwarded_client()
+                    {
+                        c.close_when(Close::AfterReplies);
+                    }
+                }
             },
             None => self.core.reply_error(id, "ERR unknown command"),
         }

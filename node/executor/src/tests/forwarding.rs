@@ -52,7 +52,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Creates three nodes, with the first as leader.
-    fn new() -> Server {
+    pub fn new() -> Server {
         let mut server = Server::starting();
         server.elect(0);
         server.run();
@@ -92,7 +92,7 @@ impl Server {
     }
 
     /// Notifies all live nodes that `leader` is the leader.
-    fn elect(&mut self, leader: usize) {
+    pub fn elect(&mut self, leader: usize) {
         for (i, node) in self.nodes.iter_mut().enumerate() {
             if !node.is_alive {
                 continue;

@@ -10,6 +10,7 @@ mod copies;
 mod dual_channel;
 mod election;
 mod forwarding;
+mod forwarding_state;
 mod histories;
 mod input;
 mod introspection;

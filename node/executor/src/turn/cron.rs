@@ -58,6 +58,7 @@ impl Executor {
             || self.listeners.caching.has_work()
             || self.gives_huge_values()
             || self.deriving.is_busy()
+            || self.forwarding.has_unsent_frames()
         {
             at = at.min(self.core.now.mono_ms());
         }

@@ -8,6 +8,7 @@ use crate::forwarding::frames;
 use crate::forwarding::frames::{Invalid, Kind};
 use crate::forwarding::links::{OWN_ENDS, known_primary};
 use crate::forwarding::messages::{FromLinks, Links};
+use crate::forwarding::published::Published;
 use crate::forwarding::scripts::on_script;
 use crate::sessions::parse_ahead::{READS_MAX, Read};
 use holdfast_ids::NodeId;
@@ -212,6 +213,7 @@ impl Executor {
                 (Some(Kind::ShareScripts), _) => self.forwarding.on_share_scripts(link),
                 (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,
                 (Some(Kind::Watch), _) => self.forwarding.on_watch(link, frames::number(rest) == 1),
+                (Some(Kind::Published), _) => self.on_published(&Published::decode(rest)?),
                 (Some(Kind::Request), _) => {
                     let response = self.execute_for_peer(rest)?;
                     self.forwarding.respond(link, frame.session, &response);
@@ -234,6 +236,11 @@ impl Executor {
             }
             false => self.unblock_as_timeout(id),
         };
+    }
+
+    fn on_published(&mut self, it: &Published) {
+        let channels = &self.listeners.channels;
+        channels.deliver_published(&mut self.core, it.channel, it.message, it.sharded);
     }
 
     pub(crate) fn on_event(&mut self, rest: &[u8]) -> Result<(), Invalid> {

@@ -386,7 +386,7 @@ fn messages_of_scripts_and_of_publish_keep_their_order() {
     for n in 0..200 {
         let message = n.to_string();
         let sent = match n % 2 {
-            0 => publisher.send(&[b"EVAL", script, b"0", message.as_bytes()]),
+            1 => publisher.send(&[b"EVAL", script, b"0", message.as_bytes()]),
             _ => publisher.send(&[b"PUBLISH", b"c", message.as_bytes()]),
         };
         sent.expect("the command is sent");

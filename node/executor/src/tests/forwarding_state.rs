@@ -1,0 +1,132 @@
+//! Tests of the state that spans the nodes of a durable server: read positions, tracked keys, the
+//! selected database and published messages.
+
+use super::forwarding::Server;
+use holdfast_ids::ShardRole;
+
+#[test]
+fn a_read_from_the_end_of_a_stream_is_not_restarted() {
+    for is_killed in [false, true] {
+        let mut server = Server::new();
+        let [new, last, by_id, writer] = [(); 4].map(|()| server.connect(1));
+        server.ask(new, "XREAD BLOCK 0 STREAMS t s 0 $\n");
+        server.ask(last, "XREAD BLOCK 0 STREAMS s +\n");
+        server.ask(by_id, "XREAD BLOCK 0 STREAMS $ s 0 0\n");
+        if is_killed {
+            server.kill(0);
+        }
+        server.elect(2);
+        server.pass(60);
+        server.ask(writer, "XADD s 1 a b\n");
+        for client in [new, last] {
+            let told = server.read(client);
+            assert!(told.starts_with("-ERR The primary changed "), "{told}");
+            assert_eq!(server.ask(client, "XLEN s\n"), ":1\n");
+        }
+        assert!(server.read(by_id).contains("\n1-0\n"));
+    }
+}
+
+#[test]
+fn a_former_primary_executes_no_forwarded_command() {
+    for (line, told) in [
+        ("WAIT 0 0\n", ":0\n"),
+        ("CLIENT PAUSE 10\n", "+OK\n"),
+        ("XREAD BLOCK 10 STREAMS s $\n", "*-1\n"),
+    ] {
+        let mut server = Server::new();
+        let a = server.connect(1);
+        let former = &mut server.nodes[0].t.ex;
+        former.core.note_leader(false, None);
+        former.on_role(ShardRole::Replica, 2);
+        assert_eq!(server.ask(a, line), "");
+        server.elect(2);
+        server.pass(30);
+        server.pass(30);
+        assert_eq!(server.read(a), told);
+    }
+}
+
+#[test]
+fn keys_that_a_script_does_not_declare_are_invalidated() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "HELLO 3\nCLIENT TRACKING ON\n");
+    let forgets = ">2\n$10\ninvalidate\n*1\n$1\nk\n";
+    for name in ["EVAL", "EVAL_RO"] {
+        let script = format!("{name} \"return redis.call('EXISTS', 'k', KEYS[1])\" 1 declared\n");
+        assert_eq!(server.ask(a, &script), format!(":0\n{forgets}"));
+        let told = server.ask(a, &format!("MULTI\n{script}EXEC\n"));
+        assert_eq!(told, format!("+OK\n+QUEUED\n*1\n:0\n{forgets}"));
+        // A command that blocks does not delay the invalidation.
+        let told = server.ask(a, &format!("{script}XREAD BLOCK 10 STREAMS s 0\n"));
+        assert_eq!(told, format!(":0\n{forgets}"));
+        server.pass(20);
+        server.read(a);
+    }
+    let many = "EVAL_RO \"for i = 1, 200 do redis.call('GET', i) end return 1\" 0\n";
+    assert_eq!(server.ask(a, many), ":1\n>2\n$10\ninvalidate\n_\n");
+}
+
+#[test]
+fn a_select_that_fails_in_a_transaction_changes_nothing() {
+    let mut server = Server::new();
+    // The setting of the client's own node applies.
+    server.nodes[0].t.ex.core.settings.databases = 100;
+    let a = server.connect(1);
+    let told = server.ask(a, "MULTI\nSELECT 1\nSET k 1\nSELECT 99\nEXEC\nGET k\n");
+    assert!(told.ends_with(" out of range\n$1\n1\n"), "{told}");
+    assert_eq!(server.ask(a, "CLIENT NO-TOUCH ON\nGET k\n"), "+OK\n$1\n1\n");
+}
+
+#[test]
+fn a_message_leaves_with_its_acknowledgement() {
+    let mut server = Server::new();
+    let (publisher, subscriber) = (server.connect(1), server.connect(2));
+    server.ask(subscriber, "SUBSCRIBE c\n");
+    assert_eq!(server.ask(publisher, "PUBLISH c m\n"), ":1\n");
+    server.kill(1);
+    assert_eq!(server.read(subscriber), "*3\n$7\nmessage\n$1\nc\n$1\nm\n");
+}
+
+#[test]
+fn a_script_waits_until_earlier_messages_have_arrived() {
+    let mut server = Server::new();
+    let (publisher, subscriber) = (server.connect(1), server.connect(2));
+    server.ask(subscriber, "SUBSCRIBE c\n");
+    // The subscriber's node hangs, so the script waits until the timeout.
+    server.nodes[2].is_alive = false;
+    let lines = "PUBLISH c 1\nEVAL \"return redis.call('PUBLISH', 'c', 2)\" 0\n";
+    assert_eq!(server.ask(publisher, lines), ":1\n");
+    server.pass(1100);
+    // The script is retried in the turn after the timeout.
+    server.run();
+    assert_eq!(server.read(publisher), ":1\n");
+}
+
+#[test]
+fn a_pop_is_not_resent_for_a_client_that_has_disconnected() {
+    let mut server = Server::new();
+    let (worker, other) = (server.connect(1), server.connect(2));
+    server.kill(0);
+    server.ask(worker, "BLPOP l 0\n");
+    server.pass(200);
+    server.nodes[1].t.ex.on_input_over(worker.1);
+    server.run();
+    assert!(server.is_closed(worker));
+    server.elect(2);
+    assert_eq!(server.ask(other, "RPUSH l v\n"), ":1\n");
+    server.pass(60);
+    assert_eq!(server.ask(other, "LLEN l\n"), ":1\n");
+}
+
+#[test]
+fn closing_a_blocked_client_schedules_a_turn() {
+    let mut server = Server::new();
+    let worker = server.connect(1);
+    server.ask(worker, "BLPOP l 0\n");
+    let ex = &mut server.nodes[1].t.ex;
+    assert!(!ex.forwarding.has_unsent_frames());
+    ex.on_closed(worker.1);
+    assert!(ex.forwarding.has_unsent_frames());
+}
