@@ -81,6 +81,9 @@ impl Executor {
         if asks_cluster && multi.queue.iter().all(in_turn) {
             return self.exec_sequentially(id, multi.queue.into());
         }
+        self.core.conns[id]
+            .transaction
+            .begin_exec(multi.queue.len());
         self.core.fx.begin_unit();
         let queue = self.continue_transaction(id, std::mem::take(&mut multi.queue));
         if self.scripts.is_paused() {
@@ -120,6 +123,9 @@ impl Executor {
         self.core.current.set_within(false);
         self.core.control.release();
         self.core.fx.end_unit();
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.transaction.end_exec();
+        }
         queue
     }
 
@@ -129,7 +135,17 @@ impl Executor {
             // The ACL rules may have changed since the command was queued.
             Some(entry) => match self.permits(Caller::Exec, id, entry, &argv) {
                 Ok(()) => self.run(id, entry, &argv, false),
-                Err(refusal) => self.core.reply_error(id, &refusal.for_exec()),
+                Err(refusal) => {
+                    self.core.reply_error(id, &refusal.for_exec());
+                    // A forwarded client's own node has allowed the command, and would now assume
+                    // the wrong database.
+                    if entry.spec.name == "select"
+                        && let Some(c) = self.core.conns.get_mut(id)
+                        && c.is_forwarded_client()
+                    {
+                        c.close_when(Close::AfterReplies);
+                    }
+                }
             },
             None => self.core.reply_error(id, "ERR unknown command"),
         }
