@@ -132,14 +132,9 @@ pub async fn greet(core: Arc<Core>) {
         due.retain(|id, _| *id != core.config.me && (again || !met.contains(id)));
         #[cfg(not(madsim))]
         if core.context.secrets.get().is_none() {
-            let mut via: BTreeSet<NodeId> = due.values().map(|member| member.name).collect();
-            if core.has_log() {
-                // A damaged log may have lost the entries that name the members.
-                via.extend(core.context.links.nodes_of(&core.config.shard));
-                via.remove(&core.config.name);
-            }
+            let via = secret_sources(&core, &due);
             if !via.is_empty() {
-                learn_secret(&core, &Vec::from_iter(via)).await;
+                learn_secret(&core, &via).await;
                 continue;
             }
         }
@@ -208,6 +203,18 @@ pub async fn greet(core: Arc<Core>) {
             core.doze(pause).await;
         }
     }
+}
+
+/// Returns the nodes to ask for the shard's secret.
+#[cfg(not(madsim))]
+fn secret_sources(core: &Core, due: &BTreeMap<MemberId, Member>) -> Vec<NodeId> {
+    let mut via: BTreeSet<NodeId> = due.values().map(|member| member.name).collect();
+    if core.has_log() {
+        // A damaged log may have lost the entries that name the members.
+        via.extend(core.context.links.nodes_of(&core.config.shard));
+        via.remove(&core.config.name);
+    }
+    Vec::from_iter(via)
 }
 
 /// Asks the members for the shard's secret, which this node lacks.

@@ -147,15 +147,8 @@ pub(crate) fn re_exec(arguments: &[OsString]) -> io::Error {
     }
 }
 
-/// Runs the server. Returns the delay before re-executing, if a restart was requested.
-fn start(
-    mut config: Config,
-    program: &str,
-    arguments: Vec<OsString>,
-    build: Build,
-) -> io::Result<Option<Duration>> {
-    // Must run before any other thread is spawned.
-    let title = proc_title(&config, program);
+/// Logs the version, and the warnings about the configuration.
+fn log_startup(config: &Config) {
     tracing::info!(
         "Holdfast version={}, bits={}, PID: {}, just started",
         holdfast_executor::VERSION,
@@ -169,6 +162,18 @@ fn start(
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
+}
+
+/// Runs the server. Returns the delay before re-executing, if a restart was requested.
+fn start(
+    mut config: Config,
+    program: &str,
+    arguments: Vec<OsString>,
+    build: Build,
+) -> io::Result<Option<Duration>> {
+    // Must run before any other thread is spawned.
+    let title = proc_title(&config, program);
+    log_startup(&config);
     affinity::prepare(&config);
     affinity::join(Part::Beside);
     file_limit::raise(&mut config);

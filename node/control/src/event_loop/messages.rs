@@ -35,19 +35,7 @@ impl Control {
                 .first()
                 .is_some_and(|name| name.eq_ignore_ascii_case(b"migrate")) =>
             {
-                let executor = self.executor.clone();
-                let sockets = self.sockets.clone();
-                let asking = self.settings.cluster;
-                let targets = self.targets_of_command(&argv);
-                spawn(async move {
-                    if let Some(targets) = targets
-                        && let Err(why) = targets.check().await
-                    {
-                        return refuse(&executor, token, &why);
-                    }
-                    migration::command::run(executor, sockets, token, argv, client.db, asking)
-                        .await;
-                });
+                self.start_migrate(token, argv, client.db);
                 return Ok(());
             }
             ToControl::Command { token, argv, .. }
@@ -141,6 +129,22 @@ impl Control {
             | ToControl::Together(_) => {}
         }
         Ok(())
+    }
+
+    /// Runs `MIGRATE` in a task, which sends the reply.
+    fn start_migrate(&mut self, token: DeferredToken, argv: Vec<Bytes>, db: u16) {
+        let executor = self.executor.clone();
+        let sockets = self.sockets.clone();
+        let asking = self.settings.cluster;
+        let targets = self.targets_of_command(&argv);
+        spawn(async move {
+            if let Some(targets) = targets
+                && let Err(why) = targets.check().await
+            {
+                return refuse(&executor, token, &why);
+            }
+            migration::command::run(executor, sockets, token, argv, db, asking).await;
+        });
     }
 
     /// Dispatches a cluster command to the component that handles it.
