@@ -19,7 +19,7 @@ use crate::checksummed::{self, Condition};
 use crate::disk::{Disk, OpenMode};
 use crate::error::StartError;
 use crate::group::Core;
-use crate::log::{Extent, IDENTITY_FILE, Identity, Verifier};
+use crate::log::{Extent, IDENTITY_FILE, Identity, Verifier, Watermark};
 use crate::{incarnations, promises, rebuild, secret, skipped};
 
 /// The files for which [`checksummed`] keeps a backup copy.
@@ -203,6 +203,12 @@ impl Core {
     async fn scrub(&self) -> io::Result<()> {
         let counters = self.server.scrub_counters();
         self.restore_small_files().await;
+        if Watermark::is_missing(&*self.context.disk, &self.config.dir).await {
+            let dir = self.config.dir.display();
+            tracing::error!("the file 'synced' in {dir} is missing, and is created again");
+            counters.count_damage();
+            self.log.restore_watermark();
+        }
         // Defer any error, so that the pass also detects the missing log if the whole directory is
         // gone.
         let mended = self.snapshots.mend_current().await;

@@ -708,6 +708,12 @@ impl LogStore {
         let _ = self.send(Command::Flush { done });
     }
 
+    /// Asks the writer to create the watermark file again.
+    pub fn restore_watermark(&self) {
+        // A stopped writer creates the file when the log is next opened.
+        let _ = self.send(Command::RestoreWatermark);
+    }
+
     /// Returns a description of the damage, if a segment still in use is damaged.
     pub fn damage(&self) -> Option<String> {
         let mem = self.shared.lock();

@@ -68,6 +68,11 @@ impl Watermark {
         })
     }
 
+    /// Returns whether the file is known not to exist.
+    pub async fn is_missing(disk: &dyn Disk, dir: &Path) -> bool {
+        matches!(disk.stat(&path(dir)).await, Ok(None))
+    }
+
     /// Removes the file durably. Must precede any change that shortens the log.
     pub async fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         disk::remove_if_present(disk, &path(dir)).await?;

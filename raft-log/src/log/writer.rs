@@ -78,6 +78,8 @@ pub enum Command {
     Flush {
         done: oneshot::Sender<()>,
     },
+    /// Creates the watermark file again, after it was deleted.
+    RestoreWatermark,
     /// Stops the writer, and responds once the log can be reopened.
     Close {
         done: oneshot::Sender<()>,
@@ -198,7 +200,7 @@ impl Writer {
                 Command::Vote { done, .. } => {
                     let _ = done.send(Err(refuse()));
                 }
-                Command::Truncate { .. } | Command::Purge { .. } => {}
+                Command::Truncate { .. } | Command::Purge { .. } | Command::RestoreWatermark => {}
                 Command::Flush { .. } | Command::Close { .. } => {}
             }
         }
@@ -209,6 +211,7 @@ impl Writer {
         let mut dones = Vec::new();
         let mut changes = Vec::new();
         let mut flushed_seq = None;
+        let mut restores_watermark = false;
         // Read the commit id before draining the queue. A later value could refer to an entry that
         // is not in this batch.
         let committed = self.shared.committed();
@@ -250,6 +253,7 @@ impl Writer {
                     changes.push(Change::Purge(upto));
                 }
                 Command::Flush { done } => dones.push(Done::Flush(done)),
+                Command::RestoreWatermark => restores_watermark = true,
                 Command::Close { done } => {
                     self.closing = Some(done);
                     break;
@@ -295,6 +299,10 @@ impl Writer {
                 }
             }
             return result;
+        }
+        if restores_watermark {
+            self.watermark = WatermarkFile::default();
+            self.write_watermark().await;
         }
         let (purged, before) = self.publish(changes, flushed_seq);
         for done in dones {

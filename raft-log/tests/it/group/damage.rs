@@ -315,3 +315,20 @@ fn a_damaged_small_file_is_restored_from_its_copy_at_a_start() {
         assert_eq!(a.group.status().scrub.damaged_files, 4);
     });
 }
+
+#[test]
+fn the_scrub_restores_a_deleted_watermark() {
+    run(async {
+        let cluster = Cluster::new(scrub_often);
+        let a = cluster.one().await;
+        assert!(a.write("first").await);
+        let path = Path::new("/node0/synced");
+        cluster.disk.remove(path).await.unwrap();
+        let content = || cluster.disk.content(path).unwrap_or_default();
+        until("the watermark is back", LONG, || !content().is_empty()).await;
+        assert!(a.group.status().scrub.damaged_files > 0);
+        let before = content();
+        assert!(a.write("second").await);
+        assert_ne!(content(), before);
+    });
+}
