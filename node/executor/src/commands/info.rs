@@ -840,7 +840,8 @@ fn keyspace(ex: &Executor, out: &mut String) {
     if let Some(lines) = ex.forwarding.peers.primary_keyspace(&ex.core) {
         return out.push_str(lines);
     }
-    for db in 0..ex.core.settings.databases {
+    // A shard's log can put keys into databases beyond this node's `databases` setting.
+    for db in (0..=u16::MAX).take(ex.core.engine.databases_len()) {
         let keys = ex.core.engine.dbsize(db);
         if keys > 0 {
             let expires = ex.core.engine.expiries_len(db);

@@ -890,6 +890,13 @@ fn databases_that_the_primary_does_not_show_are_kept_apart() {
         "SELECT 15\nSET k 15\nSELECT 20\nSET k 20\nSELECT 15\nGET k\n",
     );
     assert!(told.ends_with("$2\n15\n"), "{told}");
+    // `holdfast make-cluster` relies on this line to find keys that clients cannot select.
+    let primary = server.connect(0);
+    assert!(
+        server
+            .ask(primary, "INFO keyspace\n")
+            .contains("db20:keys=1")
+    );
 }
 
 #[test]
