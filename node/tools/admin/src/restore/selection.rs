@@ -6,6 +6,7 @@
 use super::source::Source;
 use super::{append_only, cluster_backup};
 use std::fs;
+use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -13,9 +14,16 @@ use std::path::{Path, PathBuf};
 pub const NAME_THE_FILES: &str =
     "To restore individual RDB files anyway, specify them instead of the directory";
 
-/// The name endings of compressed RDB files.
-const COMPRESSED: [&str; 6] = [
-    ".rdb.gz", ".rdb.bz2", ".rdb.xz", ".rdb.zst", ".rdb.lz4", ".rdb.zip",
+/// The first bytes of an RDB file of Redis or Valkey, and of gzip, bzip2, xz, zstd, LZ4 and zip files.
+const SIGNATURES: [&[u8]; 8] = [
+    b"REDIS0",
+    b"VALKEY0",
+    b"\x1f\x8b",
+    b"BZh",
+    b"\xfd7zXZ",
+    b"\x28\xb5\x2f\xfd",
+    b"\x04\x22\x4d\x18",
+    b"PK\x03\x04",
 ];
 /// How many levels of subdirectories are searched for files that a restore would skip.
 const DEPTH_MAX: usize = 3;
@@ -55,8 +63,12 @@ impl Selection {
         let mut files = all.clone();
         files.retain(|path| has_suffix(path, ".rdb"));
         if all.iter().any(|path| append_only::is_part(path)) {
-            self.sources
-                .push(Source::open(&append_only::complete_base(dir)?)?);
+            let base = append_only::complete_base(dir)?;
+            // Other base files are earlier versions of the same data.
+            refuse_skipped(dir, &all, |path| {
+                has_suffix(path, ".base.rdb") || append_only::is_part(path)
+            })?;
+            self.sources.push(Source::open(&base)?);
             return Ok(());
         }
         if files.is_empty() {
@@ -70,14 +82,10 @@ impl Selection {
             };
             return Err(format!("{} has no *.rdb file{hint}", dir.display()));
         }
-        if let Some(skipped) = all.iter().find_map(|path| skipped_data(path, 0)) {
-            return Err(format!(
-                "{} would not be restored: only uncompressed *.rdb files directly in {} are read. \
-                 {NAME_THE_FILES}",
-                skipped.display(),
-                dir.display()
-            ));
-        }
+        // `outdated` compares an append-only file with the RDB file next to it.
+        refuse_skipped(dir, &all, |path| {
+            has_suffix(path, ".rdb") || append_only::is_part(path)
+        })?;
         self.has_directory = true;
         let nodes = dir.join(cluster_backup::NODES_FILE);
         if nodes.exists() {
@@ -139,24 +147,46 @@ fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
     })
 }
 
-/// Returns a file at or below `path` that seems to hold a backup, but that a restore of the named
-/// directory does not read. `depth` is 0 for an entry of that directory.
-fn skipped_data(path: &Path, depth: usize) -> Option<PathBuf> {
-    if !path.is_dir() {
-        let name = path.file_name()?.to_string_lossy();
-        let is_compressed = COMPRESSED.iter().any(|end| name.ends_with(end));
-        let is_nested = depth > 0 && name.ends_with(".rdb");
-        return (is_compressed || is_nested).then(|| path.to_owned());
-    }
+/// Fails if `dir`, whose entries are `all`, has data that would not be restored. `is_handled`
+/// selects the files that the caller restores or checks itself.
+fn refuse_skipped(
+    dir: &Path,
+    all: &[PathBuf],
+    is_handled: impl Fn(&Path) -> bool,
+) -> Result<(), String> {
     // The subdirectories of a node hold the same data as its RDB file, not other backups.
-    let is_nodes_own = ["raft", "before-durable"]
-        .iter()
-        .any(|it| path.ends_with(it));
-    if depth == DEPTH_MAX || depth == 0 && (is_nodes_own || is_append_only_directory(path)) {
+    let is_nodes_own = |path: &Path| {
+        path.ends_with("raft") || path.ends_with("before-durable") || is_append_only_directory(path)
+    };
+    let mut others = all.iter().filter(|it| !is_handled(it) && !is_nodes_own(it));
+    match others.find_map(|path| find_backup(path, DEPTH_MAX)) {
+        None => Ok(()),
+        Some(skipped) => Err(format!(
+            "{} looks like a backup, but would not be restored from {}. {NAME_THE_FILES}",
+            skipped.display(),
+            dir.display()
+        )),
+    }
+}
+
+/// Returns an RDB file or an archive at `path`, or at most `depth` directories below it.
+fn find_backup(path: &Path, depth: usize) -> Option<PathBuf> {
+    if path.is_dir() {
+        let (depth, children) = (depth.checked_sub(1)?, entries(path).ok()?);
+        return children.iter().find_map(|it| find_backup(it, depth));
+    }
+    let name = path.file_name()?.to_string_lossy();
+    // Opening a FIFO would block. Rotated logs are compressed, but are not backups.
+    if !path.is_file() || name.contains(".log") {
         return None;
     }
-    let children = entries(path).ok()?;
-    children.iter().find_map(|it| skipped_data(it, depth + 1))
+    let mut start = Vec::new();
+    let read = fs::File::open(path).and_then(|file| file.take(8).read_to_end(&mut start));
+    let is_backup = match read {
+        Ok(_) => name.ends_with(".tar") || SIGNATURES.iter().any(|it| start.starts_with(it)),
+        Err(_) => name.contains(".rdb"),
+    };
+    is_backup.then(|| path.to_owned())
 }
 
 fn is_append_only_directory(path: &Path) -> bool {
@@ -182,23 +212,47 @@ pub fn has_suffix(path: &Path, suffix: &str) -> bool {
 mod tests {
     use super::*;
 
+    /// Returns the error for a directory with these files. Its RDB files are never valid.
+    fn error_for(files: &[(&str, &[u8])]) -> String {
+        let dir = tempfile::tempdir().expect("a directory");
+        for (name, content) in files {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            fs::write(&path, content).expect("written");
+        }
+        select(&[dir.path().to_owned()]).expect_err("rejected")
+    }
+
     #[test]
     fn directory_with_skipped_backups_is_rejected() {
-        for skipped in [
-            "b.rdb.gz",
-            "shard2/dump.rdb",
-            "shard2/appendonlydir/a.base.rdb",
-        ] {
-            let dir = tempfile::tempdir().expect("a directory");
-            let path = dir.path().join(skipped);
-            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
-            fs::write(&path, b"").expect("written");
-            fs::write(dir.path().join("a.rdb"), b"").expect("written");
-            let error = select(&[dir.path().to_owned()]).expect_err("rejected");
+        let rdb: &[u8] = b"REDIS0011";
+        let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
+        let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
+        let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
+        let cases: [(&[_], &str, &[u8]); 6] = [
+            (&plain, "b.gz", b"\x1f\x8b\x08"),
+            (&plain, "b.rdb.1", rdb),
+            (&plain, "b.RDB", b"VALKEY080"),
+            (&plain, "shard2/dump.rdb", rdb),
+            (&plain, "shard2/appendonlydir/a.base.rdb", rdb),
+            (&append_only, "shard2.rdb", rdb),
+        ];
+        for (others, name, content) in cases {
+            let error = error_for(&[others, &[(name, content)]].concat());
             assert!(
-                error.contains(&format!("{skipped} would not be restored")),
+                error.contains(&format!("{name} looks like a backup")),
                 "{error}"
             );
         }
+    }
+
+    #[test]
+    fn logs_and_checksums_are_not_backups() {
+        let error = error_for(&[
+            ("a.rdb", b""),
+            ("a.rdb.sha256", b"12ab"),
+            ("server.log.1.gz", b"\x1f\x8b"),
+        ]);
+        assert!(!error.contains("looks like a backup"), "{error}");
     }
 }
