@@ -353,3 +353,15 @@ fn optin_applies_to_blocking_commands() {
     t.send(writer, "SET k 1\n");
     assert_eq!(t.read(a), "");
 }
+
+#[test]
+fn a_read_that_timed_out_is_tracked() {
+    let mut t = Test::new(false);
+    let (writer, a) = (t.connect(), tracker(&mut t, ""));
+    t.send(a, "XREAD BLOCK 10 STREAMS s 0\n");
+    t.pass(200);
+    assert_eq!(t.read(a), "_\n");
+    t.send(writer, "XADD s 1-0 f v\n");
+    t.pass(1);
+    assert!(t.read(a).contains("invalidate"));
+}
