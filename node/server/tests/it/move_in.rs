@@ -250,6 +250,11 @@ fn move_to_and_fro(cluster: &mut Cluster, old: NodeRef, data: [NodeRef; 2], name
     });
     migrated(cluster, [old, new], &["--finish", "--yes"]);
     assert_eq!(roles(cluster, [old, new]), ["master", "master"]);
+
+    // A write that reaches only the old server makes the migration incomplete.
+    cluster.client(old).ok("SET late 1");
+    let output = refused(cluster, [old, new], &["--finish", "--yes"]);
+    assert!(output.contains("has since executed writes"), "{output}");
 }
 
 /// `holdfast migrate` must move clients to a durable server and back, given the address of any of

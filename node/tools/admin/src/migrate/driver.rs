@@ -132,14 +132,14 @@ impl Move {
         if !(self.finishes && matches!(obstacle, Obstacle::Final { .. })) {
             return Err(obstacle.to_string());
         }
-        self.screen.line(&format!("{obstacle}."));
         if from.has_diverged() {
-            self.screen.line(&format!(
-                "It has since executed writes that {} does not have. Key expirations count as \
-                 writes.",
+            return Err(format!(
+                "{obstacle}. It has since executed writes that {} does not have. Key expirations \
+                 count as writes",
                 to.place
             ));
         }
+        self.screen.line(&format!("{obstacle}."));
         Ok(Flow::Done)
     }
 
