@@ -191,6 +191,7 @@ pub use group::Group;
 #[cfg(not(madsim))]
 pub use handshake::MAGIC;
 pub use health::Condition;
+pub use incarnations::has_met_others;
 pub use links::{
     Admission, Carried, Credentials, Dialing, Duplex, Links, PasswordHash, Place, password_hash,
 };

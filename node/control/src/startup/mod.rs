@@ -131,6 +131,17 @@ async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
     id_files::clear(disk, from).await
 }
 
+/// Returns the advice for a node that can no longer use its directory.
+fn start_afresh(settings: &Settings) -> &'static str {
+    match settings.cluster {
+        true => {
+            "empty its directory to start as a new node, join it with CLUSTER MEET and \
+             CLUSTER REPLICATE, and run CLUSTER FORGET for the old ID"
+        }
+        false => "empty its directory, and start it again as a new node",
+    }
+}
+
 /// Refuses to start if the node's files contradict each other or its configuration.
 ///
 /// `named` is the id recorded beside the logs. `had_conf`: `nodes.conf` existed before this start.
@@ -152,15 +163,30 @@ async fn check_files(
             context.name
         )));
     }
+    if named.is_none() {
+        // An interrupted first start also leaves a log without an ID file, but no other member
+        // knows that log.
+        let mut has_history = had_conf && !known.is_empty();
+        for shard in known {
+            has_history |= raft::has_met_others(&*context.disk, &context.dir(*shard)).await?;
+        }
+        if has_history {
+            return Err(ControlError::Files(format!(
+                "{} is missing, so the log next to it cannot be used. If another data node of the \
+                 shard is healthy, {}",
+                settings.name_file.display(),
+                start_afresh(settings)
+            )));
+        }
+    }
     if named.is_none() && had_conf {
         return Err(ControlError::Files(format!(
             "{} names node {}, but its log is gone from {}. A node that has lost its log must not \
-             vote again under its old ID: remove {} to start as a new node, join it with CLUSTER \
-             MEET and CLUSTER REPLICATE, and run CLUSTER FORGET for the old ID",
+             vote again under its old ID: {}",
             settings.nodes_conf.display(),
             context.name,
             settings.raft_dir.display(),
-            settings.nodes_conf.display()
+            start_afresh(settings)
         )));
     }
     let cluster_file = context.disk.stat(&settings.cluster_file).await?;
@@ -363,10 +389,9 @@ impl Control {
             };
             return Err(ControlError::Files(format!(
                 "{}: the log of shard {shard} is gone. A node that has lost its log must not vote \
-                 again under its old ID: empty its directory to start as a new node, join it with \
-                 CLUSTER MEET and CLUSTER REPLICATE, and run CLUSTER FORGET for the old \
-                 ID{may_be_witness}",
-                context.dir(shard).display()
+                 again under its old ID: {}{may_be_witness}",
+                context.dir(shard).display(),
+                start_afresh(settings)
             )));
         }
         if let Some(host) = &mut self.host {

@@ -365,3 +365,22 @@ fn a_replaced_learner_is_removed_during_a_repair() {
     wait_reply(&mut cluster, primary, "INFO durability", "learners:0");
     wait_reply(&mut cluster, witness, "INFO durability", "health:ready");
 }
+
+/// With a new ID, the node would rejoin its server with the log of the member that it used to be.
+#[test]
+fn a_log_without_the_node_id_is_refused() {
+    let (mut cluster, [_, replica, _]) = server(Cluster::new());
+    cluster.kill(replica);
+    let dir = cluster.node_dir(replica).join("raft");
+    for name in ["node", "nodes.conf"] {
+        std::fs::remove_file(dir.join(name)).expect("a file");
+    }
+    let (success, output) = crate::tools::run(
+        &mut cluster.command(replica),
+        crate::harness::cluster::TIME_LIMIT,
+    );
+    assert!(
+        !success && output.contains("raft/node is missing"),
+        "{output}"
+    );
+}
