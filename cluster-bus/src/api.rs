@@ -37,7 +37,8 @@ impl Now {
 
 /// The bus's settings. All may be changed while it runs, through [`crate::Bus::reconfigure`].
 ///
-/// A flat record with one field per setting: there is no invariant by which to split it.
+/// The struct is flat, with one field per setting, because the settings are independent of each
+/// other.
 #[derive(Clone, Debug)]
 pub struct BusConfig {
     /// `cluster-node-timeout`: how long a node may be unresponsive before it is suspected of
@@ -98,15 +99,17 @@ pub struct BusConfig {
     pub quorum: bool,
     /// Whether this node is a witness.
     pub witness: bool,
-    /// Whether this node belongs to a durable server, which clients do not see as a cluster.
+    /// Whether this node belongs to a durable server: a single Raft-replicated shard that clients
+    /// use like a standalone server, not like a cluster.
     pub server: bool,
-    /// A digest of `cluster-name` and of a durable server's node list. A new node is admitted only
-    /// if it presents the same digest.
+    /// A hash of `cluster-name` and, for a durable server (one Raft group that appears standalone),
+    /// of its configured node list. An unknown node may join only if it sends the same hash.
     pub admission_digest: Option<[u8; 20]>,
     /// `sentinel-port`; 0 if none.
     pub sentinel_port: u16,
-    /// `cluster-config-save-behavior best-effort`: the driver continues if `nodes.conf` cannot be
-    /// written. After a restart, this node may then vote twice in one epoch.
+    /// `cluster-config-save-behavior best-effort`: the server keeps running if `nodes.conf` cannot
+    /// be written. A vote may then go unrecorded, so after a restart this node may vote twice in
+    /// one epoch.
     pub saves_if_possible: bool,
 }
 
@@ -235,12 +238,13 @@ pub struct CommittedShard {
     pub primary: Option<NodeId>,
     /// The slots that the shard owns, as of the last log entry that this node applied.
     pub slots: SlotSet,
-    /// Slots that the shard has handed off, with their target shards, until the target confirms
-    /// ownership. The leader keeps advertising these slots until a primary of the target shard
-    /// claims them, so that clients are redirected instead of being told that the slot is not
-    /// served.
+    /// Slots that this shard has migrated to another shard, each set with its target shard. An
+    /// entry stays until the target confirms that it owns the slots. Our leader keeps advertising
+    /// them until the target's primary claims them, so that clients get a redirect instead of a
+    /// "slot not served" error.
     pub leaving: Vec<(SlotSet, ShardId)>,
-    /// The epochs of the shard's slots. Excludes slots assigned by an earlier release.
+    /// The slot epochs (ownership version numbers) of the shard's slots. Slots assigned by an
+    /// earlier Holdfast release have no entry.
     pub claims: Vec<SlotClaim>,
     /// Number of slots whose keys the shard has quarantined because the slots were given to another
     /// shard.
@@ -255,8 +259,9 @@ impl CommittedShard {
         leaving.any(|slot| !leaves(slot))
     }
 
-    /// Returns the subset of `slots` to which another shard has a newer claim, regardless of this
-    /// shard's log.
+    /// Returns those of `slots` for which `heard` contains another shard's claim that beats this
+    /// shard's. The greater slot epoch wins, and the shard ID breaks ties. Whether this shard's log
+    /// still lists the slot as owned makes no difference.
     pub(crate) fn outranked(&self, slots: &SlotSet, heard: &SlotClaims) -> SlotSet {
         let rank = |slot| {
             let at = self.claims.partition_point(|claim| claim.last < slot);
@@ -290,8 +295,8 @@ pub struct OtherNode {
     pub id: NodeId,
     /// The shard that the node leads, if it has a quorum there.
     pub leads: Option<ShardId>,
-    /// The slots that the node's shard owns according to its log, as advertised by the node as
-    /// leader. If the shard has no leader, its last known claims.
+    /// The slots that the node's shard owns according to its Raft log. Only a leader advertises
+    /// these, so if the shard has no leader, this holds the shard's last known claims instead.
     pub claims: Vec<SlotClaim>,
 }
 

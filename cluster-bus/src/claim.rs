@@ -1,14 +1,15 @@
-//! Tracks which shard has the newest claim to each slot, according to the logs of the durable
-//! shards.
+//! Tracks which shard has the newest claim to each slot, according to the Raft logs of the shards
+//! that use `durability quorum`.
 //!
-//! Config epochs only show which node made the latest claim, and every durable shard raises its own
-//! when another node claims its slots. They therefore cannot decide which of two shards owns a
-//! slot. A slot epoch can: it comes from the log that owns the slot, and increases each time the
-//! slot moves to another shard.
+//! Config epochs cannot decide which of two such shards owns a slot, because each shard raises its
+//! own whenever another node claims its slots. A *slot epoch* decides instead. It is a version
+//! number that is stored in the owning shard's log and increases each time the slot moves to
+//! another shard.
 //!
-//! Nodes without a log own slots by config epoch alone, but an operator may give them the slots of
-//! a lost durable shard. This creates an ownerless claim, whose slot epoch overrides that shard's
-//! claim if it returns.
+//! Nodes with `durability async` have no log, and own slots by config epoch alone. An operator may
+//! still give them the slots of a Raft-replicated shard that is presumed lost. That is recorded as
+//! a claim with a new slot epoch and no owner, which overrides the lost shard's claim if it
+//! returns.
 
 use holdfast_ids::{SETTLED, SLOTS, ShardId, SlotEpoch, SlotSet};
 use std::sync::Arc;
@@ -23,15 +24,17 @@ pub struct SlotClaim {
 }
 
 impl SlotClaim {
-    /// Returns the key that orders claims to a slot; the greater one wins. The shard ID matters
-    /// only if neither log records how its shard acquired the slot.
+    /// Returns the key that orders claims to a slot; the greater one wins. The shard ID only breaks
+    /// ties. Two shards have the same epoch for a slot only if neither one's log records how it
+    /// acquired the slot.
     fn rank(&self) -> (SlotEpoch, ShardId) {
         (self.epoch, self.owner)
     }
 
-    /// Creates an ownerless claim for slots that an operator assigns to a node without a log, under
-    /// cluster epoch `taken`. It overrides every log that owned the slots before, wherever they
-    /// move next.
+    /// Creates the claim that records an operator's assignment of slots to a `durability async`
+    /// node. Such a node has no Raft log, so the claim names no owning shard. `taken` is a new
+    /// cluster epoch, so the claim beats those of all earlier owners, even if the slots move again
+    /// later.
     pub(crate) fn without_log((first, last): (u16, u16), taken: u64) -> SlotClaim {
         let (by, moves) = (ShardId::NONE, 0);
         SlotClaim {
@@ -42,7 +45,8 @@ impl SlotClaim {
         }
     }
 
-    /// Returns whether this is an ownerless claim, as created by `without_log`.
+    /// Returns whether this claim records an operator's assignment of the slots to a
+    /// `durability async` node. Such a claim names no owning shard.
     pub(crate) fn is_without_log(&self) -> bool {
         self.owner == ShardId::NONE
     }
@@ -64,8 +68,8 @@ impl SlotClaim {
 
 /// The newest known claim to each slot, stored as sorted, disjoint ranges.
 ///
-/// Clones share the ranges, because there may be one per slot and every new routing table includes
-/// them all.
+/// The ranges are in an `Arc` to make cloning cheap: there can be one range per slot, and every new
+/// routing table takes a clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SlotClaims(Arc<Vec<SlotClaim>>);
 
@@ -167,12 +171,13 @@ impl SlotClaims {
         true
     }
 
-    /// Lowers the known epochs of a shard's slots to those that its leader advertises in `said`.
+    /// Lowers the stored epochs of a shard's slots to those that its leader advertises in `said`.
     /// Returns whether anything changed.
     ///
-    /// This happens when the shard's log was rebuilt or restored to a point before the slots left
-    /// and returned. The slots would carry the lower epochs on their next move, and the stale
-    /// greater ones would force the new owner to quarantine the keys.
+    /// A slot's epoch rises when the slot moves away and comes back. If the shard's log is then
+    /// restored to an earlier state, its leader advertises the lower epoch again. The slot's next
+    /// owner derives its epoch from that lower one. If we kept the greater epoch, it would beat the
+    /// new owner's claim and force that shard to quarantine the keys.
     pub(crate) fn fall_back(&mut self, said: &SlotClaims) -> bool {
         if !said.iter().any(|now| self.exceeds(now)) {
             return false;
@@ -189,7 +194,8 @@ impl SlotClaims {
         true
     }
 
-    /// Returns whether a greater epoch of the same shard is known for any slot in `said`.
+    /// Returns whether any slot in `said` has a stored claim by the same shard with a greater
+    /// epoch.
     fn exceeds(&self, said: &SlotClaim) -> bool {
         let from = self.0.partition_point(|run| run.last < said.first);
         let known = self.0.iter().skip(from);
@@ -198,8 +204,8 @@ impl SlotClaims {
             .any(|run| run.owner == said.owner && run.epoch > said.epoch)
     }
 
-    /// Removes the claims of `owner`, except to slots that an operator assigned to it, since their
-    /// previous owner may still return.
+    /// Removes the claims of `owner`, except for slots that an operator assigned to it. Those
+    /// claims are kept to override the slots' previous owner, which may still return.
     pub(crate) fn forget(&mut self, owner: ShardId) {
         let is_kept = |run: &SlotClaim| run.owner != owner || run.epoch.taken > SETTLED;
         if !self.0.iter().all(is_kept) {

@@ -123,8 +123,9 @@ fn claim(text: &str) -> Option<SlotClaim> {
     (first <= last && last < SLOTS && parts.next().is_none()).then_some(claim)
 }
 
-/// Writes the claims that a returning shard may need to learn about. No other claims can be newer
-/// than its own log.
+/// Writes the claims that result from an operator's slot assignment. A shard that was down at the
+/// time needs them to learn that it has lost the slots. Other claims are omitted, because they
+/// cannot be newer than what that shard's own log says.
 fn write_taken(claims: &SlotClaims, out: &mut String) {
     let taken = claims.iter().filter(|claim| claim.epoch.taken > SETTLED);
     for (i, claim) in taken.enumerate() {
@@ -403,8 +404,8 @@ impl ConfNode {
                 _ => return Err("unknown auxiliary field"),
             }
         }
-        // The leading port is the plain one, unless there is a `tcp-port` field, which a TLS bus
-        // writes.
+        // The port in `ip:port` is normally the plain one. A node with `tls-cluster` writes its TLS
+        // port there instead, and puts the plain one in a `tcp-port` field.
         self.port = tcp.unwrap_or(port);
         self.tls_port = tls.unwrap_or(if tcp.is_some() { port } else { 0 });
         self.bus_port = match bus_port {
@@ -503,9 +504,10 @@ pub(crate) fn write_open(out: &mut String, open: &OpenSlots) {
     }
 }
 
-/// Appends the part of a line that `nodes.conf` and `CLUSTER NODES` share: everything from the
-/// flags on, except open slots. The flags and primary are arguments, because the two show different
-/// roles.
+/// Appends the part of a node's line that `nodes.conf` and `CLUSTER NODES` share: everything from
+/// the flags on, except migrating and importing slots. The caller supplies the flags and primary,
+/// because `CLUSTER NODES` shows some nodes, such as witnesses, in a different role than the file
+/// does.
 pub(crate) fn write_tail(
     bus: &Bus,
     out: &mut String,

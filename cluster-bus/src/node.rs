@@ -55,10 +55,10 @@ pub(crate) struct Liveness {
     /// When the outstanding ping was sent, if there is one.
     pub ping_sent: Option<u64>,
     pub pong_received: Option<u64>,
-    /// When data last arrived from the node. Like `ping_sent`, it is shifted forward by local
-    /// stalls, so that they do not count against the node.
+    /// When data last arrived from the node. Like `ping_sent`, it is moved forward by the time that
+    /// this process was stalled, so that the stall does not count against the node.
     pub data_received: u64,
-    /// Local stall time excluded since the later of `data_received` and `ping_sent`.
+    /// How long this process has been stalled since the later of `data_received` and `ping_sent`.
     missed_ms: u64,
     /// When the node's last full message arrived, not adjusted for stalls. `None` if there has been
     /// none since startup.
@@ -91,7 +91,8 @@ impl Liveness {
         self.missed_ms += late_ms;
     }
 
-    /// How long the pending ping has gone unanswered at `at_ms`, including excused time.
+    /// Returns how long the pending ping has gone unanswered at `at_ms`, including the time that
+    /// this process was stalled.
     pub fn unanswered_ms(&self, at_ms: u64) -> Option<u64> {
         let silent_ms = at_ms.saturating_sub(self.ping_sent?.max(self.data_received));
         Some(silent_ms + self.missed_ms)
@@ -136,8 +137,8 @@ pub(crate) struct Node {
     /// Whether the node's messages carry [`crate::wire::HOLDFAST_MARK`].
     pub is_holdfast: bool,
     pub holdfast: Option<HoldfastInfo>,
-    /// The membership that the node last advertised; [`Membership::Starting`] until its first
-    /// message.
+    /// Which cluster or durable server the node last said that it belongs to;
+    /// [`Membership::Starting`] until its first message.
     pub membership: Membership,
     /// Whether the node is a witness; `None` if it has not said since our startup.
     pub witness: Option<bool>,
@@ -150,7 +151,8 @@ pub(crate) struct Node {
     pub claims: SlotClaims,
     /// The raw data from which `claims` was decoded.
     pub said: Advertised,
-    /// Whether the node was forgotten and is being re-added because its shard has no other leader.
+    /// Whether the node was removed by `CLUSTER FORGET` and is being re-added, because it now leads
+    /// a shard whose known primary has failed.
     pub is_needed: bool,
     /// Whether the node has replied to our ping, or a connection to it has failed, since startup or
     /// the last `ping_all`.
@@ -158,8 +160,8 @@ pub(crate) struct Node {
     /// Whether a warning has been logged that the node's clock is far ahead of ours.
     pub clock_is_ahead: bool,
     pub conn: Connections,
-    /// Primaries about which we sent this node an `UPDATE` because it seemed not to know them, each
-    /// with the epoch and time of that update.
+    /// The failovers that we have reported to this node with `UPDATE`, kept to limit repeats. Maps
+    /// each new primary to the config epoch that we reported and the time of the report.
     pub told_of: BTreeMap<Ix, (u64, u64)>,
     /// Whether `shard` is a locally generated placeholder, used until the node advertises its
     /// shard.
@@ -239,8 +241,9 @@ impl Node {
         self.witness == Some(true)
     }
 
-    /// Returns whether the node might be a witness, which accepts no writes: it has no slots and
-    /// has not declared its kind yet. Failed nodes are excluded, since clients avoid them anyway.
+    /// Returns whether the node is a primary without slots that has not yet said whether it is a
+    /// witness. Clients must avoid it for now, because a witness accepts no writes. Failed nodes
+    /// are excluded, since clients avoid them anyway.
     pub fn is_undeclared(&self) -> bool {
         let may_answer = self.is_primary() && !self.has(flags::FAIL);
         self.witness.is_none() && may_answer && self.slot_count == 0
@@ -384,7 +387,8 @@ impl Table {
         *self.owners.get(usize::from(slot))?
     }
 
-    /// Maps each slot to `place` of its owner, or to [`NO_OWNER`].
+    /// Returns a table with one entry per slot: the index that `place` returns for the slot's
+    /// owner. The entry is [`NO_OWNER`] if the slot is unassigned or `place` returns `None`.
     pub fn owners_by(&self, place: &dyn Fn(&NodeId) -> Option<u16>) -> Vec<u16> {
         let place_of = |node: &Option<Node>| node.as_ref().and_then(|node| place(&node.id));
         let places = self.nodes.iter().map(place_of);

@@ -63,7 +63,7 @@ pub struct NodeView {
     pub quorum: bool,
     /// Whether `shard` is a placeholder, because the node has not advertised its shard yet.
     pub shard_is_guessed: bool,
-    /// The membership that the node last advertised.
+    /// Which cluster or durable server the node last said that it belongs to.
     pub membership: Membership,
     /// The port on which the node serves the Sentinel protocol; 0 if none.
     pub sentinel_port: u16,
@@ -148,8 +148,9 @@ fn write_slot(out: &mut String, before: char, slot: u16) {
 }
 
 impl Bus {
-    /// Returns our shard's leader if `node` is its follower according to the log but has not
-    /// advertised that on the bus yet.
+    /// Returns our shard's leader if `node` should be shown as its replica although the bus still
+    /// lists `node` as an empty primary. That happens when `node` is a Raft member of our shard but
+    /// has not announced its replica role yet.
     fn led_by_log(&self, node: &Node) -> Option<NodeId> {
         let truth = self.shard_truth()?;
         let leader = match truth.role {
@@ -267,8 +268,9 @@ impl Bus {
             .map(|owner| self.table().node(owner).id)
     }
 
-    /// Maps each slot to `place` of its owner, or to [`NO_OWNER`](crate::NO_OWNER) if the slot is
-    /// unassigned or `place` returns `None`.
+    /// Returns a table with one entry per slot: the index that `place` returns for the slot's
+    /// owner. The entry is [`NO_OWNER`](crate::NO_OWNER) if the slot is unassigned or `place`
+    /// returns `None`.
     pub fn slot_owners(&self, place: &dyn Fn(&NodeId) -> Option<u16>) -> Vec<u16> {
         self.table().owners_by(place)
     }
@@ -347,10 +349,11 @@ impl Bus {
 
     /// Returns the flags and primary that clients see for a node.
     ///
-    /// A witness is shown as a replica, because tools send write commands to every primary and move
-    /// slots to empty ones. It is listed as its own replica, because some clients read from a
-    /// primary's replicas. A node that might be a witness is shown as `handshake` until it declares
-    /// its kind.
+    /// A witness votes but serves no keys, so clients must not use it. It is not shown as a
+    /// primary, because tools send writes to every primary and move slots to empty ones. It is not
+    /// shown as the replica of a real primary either, because some clients read from those. It is
+    /// therefore shown as a replica of itself. A node that has not yet said whether it is a witness
+    /// is shown as `handshake`.
     fn shown_as(&self, node: &Node) -> (u16, Option<NodeId>) {
         let primary = node.replica_of.map(|primary| self.table().node(primary).id);
         let mut flags = node.flags;
@@ -395,15 +398,18 @@ impl Bus {
         out
     }
 
-    /// Returns the open slots that clients see. A slot stays open in the shard's log after its peer
-    /// is forgotten, which blocks new keys in it and all slot migrations. Showing it lets
-    /// `valkey-cli --cluster fix` close it.
+    /// Returns the migrating and importing slots to show in `CLUSTER NODES`.
+    ///
+    /// This includes slots that are open only in the shard's Raft log, because the bus has
+    /// forgotten the peer node. Such a slot accepts no new keys and blocks all slot migrations.
+    /// Showing it lets `valkey-cli --cluster fix` close it.
     fn shown_open(&self) -> conf::OpenSlots {
         let mut open = conf::open_slots(self.migrating(), self.importing());
         for (slot, (way, peer)) in self.open_in_log() {
             let owner = self.table().owner(*slot);
             let is_ours = owner.is_some_and(|ix| self.table().node(ix).shard == self.my_shard());
-            // The bus may learn of an ownership change before the log does.
+            // Show a migrating slot only if we own it, and an importing slot only if we do not. The
+            // log's entry can be outdated, because the bus may learn of an ownership change first.
             if is_ours == (*way == '>') {
                 open.entry(*slot).or_insert((*way, *peer));
             }

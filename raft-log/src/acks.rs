@@ -29,7 +29,8 @@ pub const LONG: u64 = 9000;
 struct Ack {
     leader_term: LeaderId,
     sent: Moment,
-    /// The shortest promise that the member has made in this term (see [`Acks::note`]).
+    /// How long after a request the member refuses to vote for another leader. This is the shortest
+    /// such time that it has reported in this term (see [`Acks::note`]).
     promise: Duration,
 }
 
@@ -39,10 +40,11 @@ pub struct Acks {
     known: Mutex<BTreeMap<MemberId, Ack>>,
     /// Members whose latest heartbeat response reported a full disk.
     full: Mutex<BTreeSet<MemberId>>,
-    /// Members that may be reachable by small packets only. See [`Acks::doubt`].
+    /// Members to which an append has timed out, possibly because the network path drops large
+    /// packets. Heartbeats to them are padded. See [`Acks::doubt`].
     doubted: Mutex<BTreeSet<MemberId>>,
-    /// A waiter needs responses to requests sent after this time ([`Moment::nanos`]). 0 if there is
-    /// no waiter.
+    /// Set while a task waits for the members to confirm the leader. Only responses to requests
+    /// sent after this time ([`Moment::nanos`]) count as confirmation. 0 if no task is waiting.
     wanted: AtomicU64,
     /// Notified when a caller starts waiting for responses.
     asked: Notify,
@@ -138,8 +140,8 @@ impl Acks {
         self.asked.notify_one();
     }
 
-    /// Returns the time after which a request must have been sent for its response to be awaited,
-    /// or `None` if there is no waiter.
+    /// Returns the time registered with [`Self::want`], or `None` if no task is waiting. The
+    /// waiting task needs responses to requests that were sent after this time.
     pub fn wanted(&self) -> Option<Moment> {
         match self.wanted.load(Ordering::SeqCst) {
             0 => None,
@@ -189,17 +191,22 @@ impl Acks {
             .map(|ack| ack.sent)
     }
 
-    /// Returns the shortest promise among the members that have acknowledged `leader_term`. The
-    /// value is valid for every result that [`Acks::quorum`] returned before this call.
+    /// Each follower promises not to vote for another leader for some time after a request. Returns
+    /// the shortest such time among the members that have acknowledged `leader_term`.
+    ///
+    /// Call this after [`Acks::quorum`], so that the result covers every member that was counted in
+    /// the quorum.
     pub fn promise(&self, leader_term: LeaderId) -> Option<Duration> {
         let acks = self.lock();
         let following = acks.values().filter(|ack| ack.leader_term == leader_term);
         following.map(|ack| ack.promise).min()
     }
 
-    /// Returns the latest time at or after which a majority of every config in `configs`
-    /// acknowledged `leader_term`. No other member can have become leader by then. There are two
-    /// configs during a membership change. `me` counts as having acknowledged at `now`.
+    /// Returns the latest time at which a majority is known to have still followed `leader_term`.
+    /// No other member can have become leader by then.
+    ///
+    /// During a membership change, `configs` has two voter sets, and a majority of each is
+    /// required. This node (`me`) counts as having acknowledged at `now`.
     pub fn quorum(
         &self,
         leader_term: LeaderId,
@@ -238,8 +245,8 @@ pub struct Asked {
 struct InFlightState {
     /// Unanswered requests, oldest first.
     requests: VecDeque<Asked>,
-    /// When the request stream ended. The end of the response stream is then awaited like a
-    /// response.
+    /// When the request stream ended. The peer must then end its response stream within the same
+    /// timeout as for a response.
     ended: Option<Moment>,
     /// When the last response arrived.
     answered: Moment,
@@ -292,7 +299,8 @@ impl InFlight {
     pub async fn silence(&self, clock: Clock, time_limit: Duration) -> Duration {
         loop {
             let Some((since, bytes)) = self.awaited() else {
-                // A request sent from now on cannot time out before this sleep ends.
+                // No response is outstanding. A request sent during this sleep cannot time out
+                // before the sleep ends.
                 ticks::doze(time_limit.saturating_sub(TICK)).await;
                 continue;
             };

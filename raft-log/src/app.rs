@@ -177,8 +177,8 @@ mod tests {
     use crate::disk::{Crash, MemDisk};
     use holdfast_ids::MemberId;
 
-    /// A snapshot must be written back to disk incrementally. Otherwise its final sync would take
-    /// minutes, and so would the log's syncs.
+    /// A snapshot must be written back to disk incrementally. Otherwise its final sync could take
+    /// minutes and stall the syncs of the Raft log on the same disk.
     #[tokio::test]
     async fn snapshot_is_written_back_incrementally() {
         let (disk, dir) = (MemDisk::new(), Path::new("/group"));

@@ -363,7 +363,8 @@ impl AsyncWrite for Channel {
     }
 }
 
-/// Callback that returns whether the shard now accepts only encrypted connections.
+/// Callback that returns `true` once all members of the shard support encryption. Unencrypted
+/// connections are then no longer allowed.
 pub type AllSeal = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// An unencrypted connection, used because one end claims to run an older version. That claim could

@@ -139,8 +139,10 @@ pub enum Condition {
     Lost,
 }
 
-/// Restores a damaged file from its backup copy, or the copy from the file. Set `is_idle` if no
-/// other task writes the file. A valid but stale copy is then replaced as well.
+/// Restores a damaged file from its backup copy, or the copy from the file.
+///
+/// If `is_idle` is set, a copy that is valid but differs from the file is replaced as well. Set it
+/// only if no other task writes the file, because the two also differ during a write.
 ///
 /// # Errors
 /// Fails on a disk error.

@@ -40,7 +40,8 @@ impl Moment {
     }
 }
 
-/// An instant of openraft's clock, which measures a follower's promise to its leader.
+/// An instant of openraft's clock. A follower uses this clock to time the period in which it must
+/// not vote for another leader.
 pub type Promised = openraft::type_config::alias::InstantOf<crate::raft::Types>;
 
 /// Returns the current time of openraft's clock.

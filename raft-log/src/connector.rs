@@ -175,8 +175,9 @@ pub async fn enroll(
     };
     let always: AllSeal = Arc::new(|| true);
     let told = match try_each_address(links, name, limit, &always, join).await {
-        // The member runs an older version. Allow an unencrypted fallback: without a log, this node
-        // cannot know whether the shard still has such members.
+        // The member runs an older version, so retry with the older handshake. Allow that to be
+        // unencrypted: this node has no log yet, so it cannot know whether all members support
+        // encryption.
         Err(Failure::Refused(Refusal::Unknown)) => {
             let enroll = |mut stream: Carried, seals: bool| async move {
                 let secret = handshake::enroll(&mut stream, shard, credentials, seals).await;
@@ -208,8 +209,11 @@ pub async fn ask_secrets(
     enroll(&*context.links, context.shard, name, limit).await
 }
 
-/// Asks a node for the lineage of its copy of the shard. The node must prove that it knows one of
-/// the shard's current or former secrets, as known locally. Returns `None` if it does not.
+/// Asks a node for the lineage id of its copy of the shard. The id changes when an operator
+/// rebuilds the shard, so it tells whether two nodes share the same history.
+///
+/// Returns `None` if the query fails, or if the node cannot prove that it knows one of the shard
+/// secrets, current or former, that this node has.
 pub async fn query_lineage(context: &Context, name: &NodeId) -> Option<u64> {
     let (links, limit) = (
         &*context.links,

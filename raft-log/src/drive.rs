@@ -63,13 +63,13 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     }
 }
 
-/// Allows a data node to stand for election once its log is repaired and any promise that a
-/// previous incarnation made to a leader has expired.
+/// Allows a data node to stand for election after startup. First waits until its log is repaired,
+/// and until any promise not to vote that it made to a leader before the restart has expired.
 async fn unmute(core: Arc<Core>) {
     repair::run(&core).await;
     if let Some(until) = core.candidacy.mute_until {
         let me = core.config.me;
-        // A sole voter has made no promises.
+        // A sole voter has promised nothing to another leader, so it need not wait.
         let others = core.raft.with_raft_state(move |state| {
             state
                 .membership_state
@@ -85,8 +85,9 @@ async fn unmute(core: Arc<Core>) {
     core.wake.notify_one();
 }
 
-/// Waits for the promises of previous incarnations to expire, then removes them from the on-disk
-/// record.
+/// Before a restart, this node may have promised a leader not to vote for some time. Waits until
+/// that time has passed, then removes the old promise duration from disk so that the next start
+/// does not wait for it again.
 async fn forget_promises(core: Arc<Core>) {
     let Some(until) = core.candidacy.mute_until else {
         return;
@@ -127,9 +128,10 @@ async fn pace(core: Arc<Core>) {
         }
         let (now, tick) = (core.clock.now(), core.config.tick());
         let leads = leader_term(&core, &core.metrics()).is_some();
-        // openraft's core is blocked while a vote is being persisted, which can take days on a full
-        // disk. Ticks would fill its notification queue. The core sends to that queue itself once
-        // the vote is persisted, and would deadlock.
+        // Pause openraft's ticks while a vote is slow to persist, which can take days on a full
+        // disk. openraft's core is blocked during that write, so ticks would fill its notification
+        // queue. After the write, the core sends to that queue itself, and would deadlock if it
+        // were full.
         let waits = core.log.is_voting_for(SLOW_VOTE);
         let is_timed = !leads && !waits && !core.has_recent_heartbeat(now);
         core.raft.runtime_config().tick(is_timed);

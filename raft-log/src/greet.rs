@@ -50,9 +50,9 @@ const GREET_INTERVAL: Duration = Duration::from_secs(2);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the log positions reported by other members are persisted.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// Timeout for checking whether a member's previous incarnation is still running. The new
-/// incarnation's greeting waits for this check, so it uses twice this timeout. Both are extended on
-/// high-latency links. See `Context::time_limit`.
+/// Timeout for checking whether a restarted member's previous process is still running. A greeting
+/// waits for this check on the receiver, so the greeting's own timeout is twice as long. Both are
+/// extended on high-latency links. See `Context::time_limit`.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for fetching a lost shard secret from the members, after which the membership is read
@@ -63,7 +63,7 @@ const SECRET_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// What this node has learned by greeting the other members.
 #[derive(Default)]
 pub(crate) struct Introductions {
-    /// Members that know of this node's current incarnation.
+    /// Members that have accepted this node's current process since it last started.
     met: Mutex<BTreeSet<MemberId>>,
     /// The newest membership reported by another member.
     heard: Mutex<StoredMembership>,
@@ -85,8 +85,9 @@ enum Answer {
     Silent,
 }
 
-/// Greets the members until all have responded, then repeats periodically, on changes and while
-/// there is no leader.
+/// Introduces this node's process to the other members until all have responded. The greeting is
+/// then repeated periodically, when this node's log or health changes, and while there is no
+/// leader.
 pub async fn greet(core: Arc<Core>) {
     let mut pause = ROUND;
     let mut led = Instant::now();
@@ -169,9 +170,10 @@ pub async fn greet(core: Arc<Core>) {
             core.end_as_copy().await;
             return;
         }
-        // A voter's log contains the entry that admitted it, so a denial must stem from a later
-        // removal. A learner may lack that entry, and so may the members that deny it, so it must
-        // ask the leader.
+        // Some members may have answered that this node is not a member. A voter can trust that: it
+        // has the entry that added it to the shard, so the answer must stem from a later removal. A
+        // learner must ask the leader, because the answering members may simply not have received
+        // the entry that added it.
         let votes = membership.voter_ids().any(|id| id == core.config.me);
         let is_denied = !deniers.is_empty() && !core.removed.get();
         if is_denied && votes {
@@ -263,8 +265,9 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         Ok(Ok(reply)) => {
             core.context.kept.keep_greeted(id, client);
             let reply = reply.into_inner();
-            // Persist the ended lineages before this node may vote, because it could become the
-            // shard's last surviving member.
+            // The reply lists the ids of shard histories that were abandoned when an operator
+            // rebuilt the shard. Persist them before this node may vote, because it could become
+            // the last surviving member that knows them.
             core.on_ended_lineages(&reply.ended_lines).await;
             core.note_met(id);
             if let Some(log) = reply.log.clone()
@@ -311,25 +314,26 @@ impl Core {
         self.log.fail(OLD_COPY.into());
     }
 
-    /// Returns whether the existence of `leader` proves that this node runs from a stale copy. That
-    /// is the case if its log lists it as the only voter and it has voted only for itself, so the
-    /// log predates the addition of other voters.
+    /// Returns whether a message from `leader` proves that this node runs from a stale copy of its
+    /// directory. It does if this node's log lists no other voter and this node has voted only for
+    /// itself. Another node can then be leader only if voters were added after the copy was made.
     ///
-    /// Such a copy becomes leader without being accepted by any other member. If its term were
-    /// higher, it would depose the real leader.
+    /// This needs its own check, because a sole voter elects itself without contacting any other
+    /// member. If its term were higher, it would depose the real leader.
     pub fn is_disproved_by(&self, leader: LeaderId) -> bool {
         let metrics = self.metrics();
         let since = metrics.membership_config.log_id().map(|id| id.leader_id);
         let elected = self.log.leader().map(|elected| elected.node_id);
-        // Messages from an earlier leader may arrive late. A damaged log may end at a point where
-        // this node was the only voter.
+        // Exclude two cases in which this node is not a stale copy. First, its log may be damaged,
+        // and now end at a point where it was the only voter. Second, the message may be a late one
+        // from a leader that predates the current membership.
         let is_alone = is_alone(self, &metrics) && !self.repair.is_pending();
         is_alone && elected == Some(self.config.me) && Some(leader) > since
     }
 
-    /// Handles a member's announcement of its incarnation. A newer incarnation is rejected while
-    /// the known one is still running, because it must have been started from a copy, however
-    /// recent.
+    /// Handles a member's announcement of its incarnation (one run of its process). A new
+    /// incarnation is rejected if the previously known one is still running, because the new one
+    /// must then have been started from a copy of the member's directory.
     ///
     /// # Errors
     /// Returns [`Rejection::Superseded`] if the incarnation is rejected.
@@ -348,10 +352,11 @@ impl Core {
         incarnations.meet(member, incarnation, shown).await
     }
 
-    /// Returns whether `member` still responds as `incarnation`.
+    /// Returns whether the run of `member`'s process that `incarnation` identifies is still alive
+    /// and responding.
     ///
-    /// A process that has exited cannot respond, so a normal restart is never rejected. It is only
-    /// delayed if the probe has to time out.
+    /// After a normal restart the old process has exited, so the result is `false`. It may only be
+    /// delayed until the probe times out.
     async fn still_runs(&self, member: MemberId, incarnation: Incarnation) -> bool {
         let members = self.metrics().membership_config;
         let Some(name) = members.membership().get_node(&member).map(|it| it.name) else {
@@ -374,7 +379,7 @@ impl Core {
         }
     }
 
-    /// Returns the members that know of this incarnation.
+    /// Returns the members that have accepted this node's current process since it last started.
     fn met(&self) -> BTreeSet<MemberId> {
         self.introductions
             .met
@@ -423,12 +428,15 @@ impl Core {
         }
     }
 
-    /// Returns whether the voters that know of this incarnation form a majority together with this
-    /// node, in either the membership in its log or a newer reported one.
+    /// Returns whether a majority of the voters has accepted this node's current process, that is,
+    /// has not found it to be a stale copy. Until then, this node must not vote.
     ///
-    /// A joining node uses its own log. A member may have been demoted while offline, and does not
-    /// receive that entry until its incarnation is accepted. It therefore uses the reported
-    /// membership, and needs a majority that does not include itself.
+    /// The majority may be one of the membership in the local log, counting this node. A joining
+    /// node relies on this case.
+    ///
+    /// It may also be one of a newer membership that another member has reported. A member that was
+    /// demoted while offline needs this, because it receives the demotion entry only after it has
+    /// been accepted. It is no longer a voter, so it does not count itself.
     pub fn is_introduced(&self) -> bool {
         let met = self.met();
         let me = self.config.me;
@@ -443,7 +451,8 @@ impl Core {
             })
         };
         let own = self.membership();
-        // A damaged log may have lost the entries that admitted the other voters.
+        // Do not trust a damaged log that lists only this node as a voter. It may have lost the
+        // entries that added the others.
         let is_outdated = self.repair.is_pending() && own.voter_ids().all(|id| id == me);
         if !is_outdated && is_known(&own, 1) {
             return true;

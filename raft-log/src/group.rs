@@ -70,7 +70,7 @@ pub(crate) struct Core {
     pub lagging: LaggingPeers,
     pub compaction: Compaction,
     pub stopping: AtomicBool,
-    /// Follows `stopping`, for tasks that wait for it.
+    /// Mirrors `stopping`, so that tasks can wait for the group to stop.
     pub stopped: watch::Sender<bool>,
     pub promises: Promises,
     pub server: RaftServer,
@@ -93,11 +93,11 @@ pub(crate) struct Core {
 #[derive(Default)]
 pub(crate) struct SharedState {
     pub seat: Option<Seat>,
-    /// The last term in which a leadership was opened. Another leadership in that term needs a new
-    /// opening entry.
+    /// The last term in which this node began to serve as leader. To resume serving in that term
+    /// after an interruption, it must first commit a blank entry.
     pub used: Option<LeaderId>,
-    /// The term for which a new opening entry is being written, and the entry's index once it is
-    /// applied.
+    /// Tracks the blank entry that lets this node resume serving within a term. Holds that term,
+    /// and the entry's index once it is applied.
     pub opening: Option<(LeaderId, Option<u64>)>,
     /// The term whose leadership is being transferred.
     pub leaving: Option<LeaderId>,
@@ -197,8 +197,8 @@ impl Core {
                 "only a witness stores a snapshot without installing it",
             ));
         }
-        // The leader's commit index may be ahead. This node learns it with the next append or
-        // heartbeat.
+        // The snapshot may cover entries that this node does not know to be committed yet. Wait for
+        // the next append or heartbeat to advance its commit index.
         let mut applied = self.applied.index.subscribe();
         let known = applied.wait_for(|applied| *applied >= Some(index));
         if !matches!(timeout(self.config.election_max, known).await, Ok(Ok(_))) {
@@ -206,8 +206,8 @@ impl Core {
                 "the snapshot covers more than this node has committed",
             ));
         }
-        // As in `install_snapshot`, entries that conflict with the snapshot must first be removed
-        // from disk.
+        // Flush the log, so that entries that conflict with the snapshot are removed from disk
+        // before the snapshot is adopted. `install_snapshot` does the same.
         self.log.settle_unless_full().await?;
         self.snapshots.adopt(stored).await?;
         self.raft

@@ -91,8 +91,8 @@ const KEY_AT: usize = 41;
 /// Length of the AEAD authentication tag.
 const TAG: usize = 16;
 
-/// Flag in the purpose byte: the caller encrypts all further traffic. If there is none, the flag
-/// only signals support.
+/// Flag in the purpose byte: the caller encrypts all traffic after the handshake. For purposes
+/// without such traffic, the flag only signals support for encryption.
 const ENCRYPTS: u8 = 16;
 
 /// Sent in the user field to signal that the caller rotates keys, and encrypts whenever the
@@ -111,7 +111,8 @@ enum Purpose {
     Entries = 3,
     /// Heartbeats from a member, in frames.
     Heartbeats = 4,
-    /// Queries the shard's current lineage. The caller must know the current or a former secret.
+    /// Queries the id of the shard's current history, which changes when an operator rebuilds the
+    /// shard. The caller must know the current or a former secret.
     Line = 5,
     /// Requests the shard's secrets for a joining node, which presents a password.
     Join = 6,
@@ -145,7 +146,8 @@ pub enum Proven {
     Heartbeats(ShardId),
     /// Forwarded client commands.
     Clients(ShardId),
-    /// The caller has received the shard's secrets or lineage, and no further traffic follows.
+    /// The handshake itself answered the caller's request for the shard's secrets or history id. No
+    /// further traffic follows.
     Answered,
 }
 
@@ -307,7 +309,8 @@ impl Session {
 
 const CALLER: &[u8] = b"caller";
 const RECEIVER: &[u8] = b"receiver";
-/// Replaces [`RECEIVER`] to accept an [`OFFER`].
+/// The label that the receiver uses in its proof instead of [`RECEIVER`], to accept the caller's
+/// offer of key rotation ([`OFFER`]).
 const RECEIVER_ROTATES: &[u8] = b"receiver that rotates keys";
 /// Labels for deriving the record keys, one per sending side.
 const BY_CALLER: &[u8] = b"records of the caller";
@@ -505,8 +508,9 @@ pub async fn enroll(
     Ok(Secret(session.reveal(stream).await?))
 }
 
-/// Queries the shard's current lineage on another node. A successful response proves that the node
-/// knows `secret`, a current or former secret of this node's shard.
+/// Asks another node for its lineage id, which identifies the shard's history and changes when an
+/// operator rebuilds the shard. A successful response also proves that the node knows `secret`, a
+/// current or former secret of this node's shard.
 ///
 /// # Errors
 /// Same as [`connect`].
@@ -533,8 +537,8 @@ pub struct Known {
     /// This node's member id in the shard.
     pub me: MemberId,
     pub secrets: Secrets,
-    /// Whether this node accepts an [`OFFER`]. False while it emulates a version without
-    /// encryption.
+    /// Whether this node accepts a caller's offer to rotate encryption keys ([`OFFER`]). False
+    /// while it emulates a version without encryption.
     pub accepts_offers: bool,
     /// Whether all members encrypt their connections.
     pub all_seal: AllSeal,
@@ -547,8 +551,9 @@ pub struct Known {
 /// Performs the receiver's side of the handshake after [`MAGIC`] has been read, and returns the
 /// connection, encrypted if negotiated.
 ///
-/// A caller of any version that knows only a former secret is authenticated for no shard. All its
-/// calls are then rejected, which is how it learns that it is no longer a member.
+/// A caller that knows only a secret from before a rebuild of the shard completes the handshake,
+/// but gets access to no shard. All its calls are then rejected, which tells it that it is no
+/// longer a member. This works with callers of every version.
 ///
 /// # Errors
 /// See [`Failure`]. On a refusal, the caller has been sent the reason.

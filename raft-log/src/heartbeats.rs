@@ -93,9 +93,9 @@ impl Heartbeats {
         });
         loop {
             match self.answers.recv().await {
-                // This conflict answers an earlier heartbeat. openraft already knows that the
-                // member is missing entries, and would terminate the process on a conflict for a
-                // heartbeat without `prev`.
+                // This heartbeat has no `prev`, so the conflict answers an earlier one. Report
+                // success instead: openraft already knows that the member is missing entries, and
+                // would terminate the process on a conflict for a heartbeat without `prev`.
                 Some((_, Ok(Err(StreamAppendError::Conflict(_))))) if !asks => return Ok(Ok(None)),
                 // Ignore failures of earlier connections.
                 Some((line, Err(_))) if line != self.lines => {}

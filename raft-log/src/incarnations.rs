@@ -44,7 +44,8 @@ use crate::error::StartError;
 use crate::injected_bugs::injected;
 
 pub const FILE: &str = "lives";
-/// Name of the marker file that bars a directory from the group. The file contains the reason.
+/// Name of the marker file that prevents a Raft group from being started from this directory. The
+/// file contains the reason.
 pub const SUPERSEDED: &str = "superseded";
 /// The error message for a stale or duplicated directory.
 pub const OLD_COPY: &str = "this directory is an old copy of a member's directory, or another \
@@ -55,8 +56,8 @@ pub const OLD_COPY: &str = "this directory is an old copy of a member's director
      the shard from it";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-lives 1";
-/// Number of its own past nonces that a directory keeps. A peer that knows only an older
-/// incarnation cannot verify the history, and accepts it.
+/// How many of its own past startup nonces a member keeps. A peer checks that this list includes
+/// the last nonce that it saw. If that nonce is older than the list, the peer skips the check.
 const PAST_MAX: usize = 1024;
 /// Maximum number of members that are remembered. No shard has this many at once, so those that
 /// left long ago are evicted first.
@@ -81,8 +82,8 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The mark that a member reports if damage hides its true position. It covers every other
-    /// mark.
+    /// The position that a member reports if disk damage hides its true one. It is at least as
+    /// large as every other position, so the member is not mistaken for a stale copy.
     pub const UNKNOWN: Mark = Mark {
         term: u64::MAX,
         end: u64::MAX,
@@ -102,7 +103,7 @@ impl Mark {
     }
 }
 
-/// The evidence that a member presents with its incarnation.
+/// What a member presents to prove that it was not started from a stale copy of its directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shown<'a> {
     /// The nonces of the member's recent incarnations, ending with the current one.
@@ -123,7 +124,9 @@ struct Known {
 }
 
 impl Known {
-    /// Returns whether `incarnation` is a legitimate successor of the known one.
+    /// Returns whether `incarnation` is a genuine restart of the known process, rather than a start
+    /// from a copy of its directory. Its start count must be higher, it must have lost no votes or
+    /// entries, and its nonce history must not contradict the known nonce.
     fn becomes(&self, incarnation: Incarnation, shown: Shown<'_>) -> bool {
         let forgets = |started: Mark| !started.covers(self.mark);
         let since = incarnation.count.checked_sub(self.incarnation.count);
@@ -141,10 +144,12 @@ impl Known {
 /// The reason why a member's message is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// The incarnation is new, and must first present its nonce history in a greeting.
+    /// The sender has restarted. It must first send a greeting with the nonces of its earlier runs,
+    /// to prove that it is not a copy.
     Unintroduced,
-    /// A newer incarnation of the member or one with a different history is known, or an older one
-    /// is still running.
+    /// The sender runs from a copy of a member's directory. This is assumed if a later run of that
+    /// member is known, if its history of runs differs from the known one, or if the previous run
+    /// is still alive.
     Superseded,
 }
 
@@ -156,7 +161,7 @@ pub struct Incarnations {
     /// This node's durable log position at startup.
     pub started: Mark,
     known: Mutex<BTreeMap<MemberId, Known>>,
-    /// Whether any mark has changed since the file was last written.
+    /// Whether any member's recorded log position has changed since the file was last written.
     unsaved: AtomicBool,
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -206,7 +211,8 @@ pub async fn has_met_others(disk: &dyn Disk, dir: &Path) -> std::io::Result<bool
 }
 
 impl Incarnations {
-    /// Starts a new incarnation with the directory, and persists it before returning.
+    /// Records a new start of this node from `dir`: increments the start count, adds the random
+    /// `nonce` to the history of starts, and persists both before returning.
     ///
     /// # Errors
     /// Fails on a disk error or if the file is corrupt.
@@ -260,8 +266,9 @@ impl Incarnations {
     /// Permanently bars this directory from the group. The reason is persisted, because the members
     /// that detected the problem may be offline at the next start.
     pub async fn end(&self, why: &str) {
-        // `replace` does nothing if the group has stopped, because the rejection may then have been
-        // caused by this directory's next incarnation.
+        // If the group has already stopped, `replace` writes nothing. That is intended: the other
+        // members may have rejected this process only because a new one has since started from the
+        // same directory.
         if let Err(error) = self.replace(SUPERSEDED, || why.to_owned()).await {
             let path = self.path.with_file_name(SUPERSEDED);
             tracing::warn!("{}: {error}", path.display());
@@ -280,7 +287,7 @@ impl Incarnations {
         }
         let (path, text) = (self.path.with_file_name(file), Bytes::from(text()));
         match file {
-            // Only its presence matters, so it has no checksum.
+            // Only the presence of the marker file matters, so it has no checksum.
             SUPERSEDED => disk::replace(&*self.disk, &path, text).await,
             _ => checksummed::replace(&*self.disk, &path, text).await,
         }
@@ -320,8 +327,9 @@ impl Incarnations {
         self.replace(FILE, text).await
     }
 
-    /// Checks whether a message from `incarnation` can be trusted. The first incarnation seen for a
-    /// member is trusted and recorded.
+    /// Checks whether a message from `member` comes from its latest known process run
+    /// (`incarnation`), rather than from a copy. The first run seen for a member is trusted and
+    /// recorded.
     ///
     /// # Errors
     /// See [`Rejection`].
@@ -341,21 +349,25 @@ impl Incarnations {
         }
     }
 
-    /// Returns the known incarnation of `member`, if it is older than `incarnation`.
+    /// Returns the last known run of `member`'s process, if it started before the run
+    /// `incarnation`.
     pub fn before(&self, member: &MemberId, incarnation: Incarnation) -> Option<Incarnation> {
         let known = self.lock().get(member).map(|known| known.incarnation);
         known.filter(|known| known.count < incarnation.count && !injected("copies_believed"))
     }
 
-    /// Returns whether `incarnation` is the member's latest known one, or none is known.
+    /// Returns whether `incarnation` is the latest known run of `member`'s process. Also `true` if
+    /// no run is known.
     pub fn is_present(&self, member: &MemberId, incarnation: Incarnation) -> bool {
         let known = self.lock().get(member).map(|known| known.incarnation);
         injected("copies_believed") || known.is_none_or(|known| known == incarnation)
     }
 
-    /// Validates and records a member's incarnation. The caller must have checked that no older
-    /// incarnation is running. The incarnation is persisted before this returns, and the log
-    /// position by the next [`Incarnations::settle`].
+    /// Checks that a run of a member's process (`incarnation`) was not started from a copy of its
+    /// directory, and records it. The caller must have checked that no older run is still alive.
+    ///
+    /// The incarnation is persisted before this returns. The member's log position is persisted by
+    /// the next [`Incarnations::settle`].
     ///
     /// # Errors
     /// Returns [`Rejection::Superseded`] if the incarnation is a copy.
@@ -436,8 +448,8 @@ impl Incarnations {
             known.insert(member, it);
         }
         if let Err(error) = self.save().await {
-            // Keep the incarnation in memory until this node restarts. A full disk must not prevent
-            // elections.
+            // Accept the incarnation anyway, because a full disk must not prevent elections. It is
+            // remembered only until this node restarts.
             tracing::warn!("cannot persist the last start of member {member}: {error}");
         } else if let Some(known) = self.lock().get_mut(&member) {
             known.is_noted |= known.incarnation == incarnation;
@@ -554,9 +566,10 @@ mod tests {
         });
     }
 
-    /// A full incarnation table must evict former members first, since evicting a current member
-    /// would let a stale copy of it be accepted. If every restart creates a new node, there are
-    /// hundreds of former members per year.
+    /// When the table of known members is full, former members must be evicted first. Evicting a
+    /// current member would let a stale copy of it be accepted. The table can fill up in
+    /// deployments where every restart creates a new node, which leaves hundreds of former members
+    /// per year.
     #[test]
     fn former_members_are_evicted_first() {
         run(async {
@@ -613,8 +626,8 @@ mod tests {
         });
     }
 
-    /// Another member's incarnation must be persisted before it is acknowledged, even by the retry
-    /// of a call that was cancelled during a slow disk sync.
+    /// Another member's restart must be recorded on disk before it is accepted. This must hold even
+    /// if a first call was cancelled during a slow disk sync and left the record only in memory.
     #[test]
     fn incarnation_is_persisted_before_it_is_acknowledged() {
         run(async {
@@ -697,8 +710,8 @@ mod tests {
                 Ok(())
             );
             assert_eq!(incarnations.check(other, incarnation(5, 50)).await, Ok(()));
-            // The member's incarnation survives a restart of this node, which is itself a new
-            // incarnation.
+            // The record of the other member's latest start must survive a restart of this node.
+            // The restart also increments this node's own start count.
             let incarnations = begin(8).await.unwrap();
             assert_eq!(
                 (incarnations.own.count, incarnations.past()),
@@ -710,7 +723,8 @@ mod tests {
                     .await,
                 refused
             );
-            // The known incarnation predates the presented history, so it cannot be checked.
+            // The presented history of starts does not reach back to the last known one. It cannot
+            // be checked, so it is accepted.
             assert_eq!(
                 incarnations
                     .meet(other, incarnation(9, 90), past(&[80, 90]))

@@ -99,8 +99,9 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// Records a message received at `now`, and returns whether it is fresh. Messages count as
-    /// stale for `silence` after a gap of at least `silence`.
+    /// Records a message received at `now`, and returns whether it is fresh. After a gap of at
+    /// least `silence` between messages, all messages count as stale for another `silence`, because
+    /// they may have been buffered during the gap.
     pub fn hear(&self, now: Moment, silence: Duration) -> bool {
         let is_long_ago = |at: u64| now.since(Moment::of_nanos(at)) >= silence;
         let last = self.last.swap(now.nanos(), Ordering::Relaxed);
@@ -121,7 +122,8 @@ pub struct StarvationDetector {
     /// After being starved for this long, the process is considered merely slow, so that some node
     /// can still become leader.
     limit: Duration,
-    /// Lost time that has not yet been offset by running normally.
+    /// Time by which this process has woken up late, minus the time that it has run normally since.
+    /// It may have unread messages while this is non-zero.
     missed: Duration,
     /// How long `missed` has been non-zero.
     starved: Duration,
@@ -159,11 +161,11 @@ impl StarvationDetector {
     }
 }
 
-/// Returns whether a leader that has had no quorum for `silent` should send heartbeats. It
-/// alternates between sending and pausing, for `time_limit` each.
+/// Returns whether a leader should send heartbeats, given that no quorum has responded for
+/// `silent`. It alternates between sending and pausing, for `time_limit` each.
 ///
-/// The pause is needed because, if only its outgoing messages get through, no other member would
-/// ever stand for election. It resumes in case no other member can take over.
+/// The pause lets the followers start an election. Without it, a leader that can send but not
+/// receive would keep them waiting forever. Sending resumes in case no other member can take over.
 pub fn speaks(silent: Duration, time_limit: Duration) -> bool {
     let Some(lost) = silent.checked_sub(time_limit) else {
         return true;

@@ -49,7 +49,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for an RPC that asks another node to perform one step.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(100);
-/// A member that responds to no request within this time is considered down. Spans two heartbeats.
+/// A member that responds to no request within this time is considered down. It is long enough for
+/// two heartbeats to be sent.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request to other nodes fails after this long without a reply that reports progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,7 +60,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// keeps retransmitting data that a network failure has delayed.
 const JOIN_DELAY_MAX: Duration = Duration::from_secs(120);
 
-/// Error text for a removal whose target member has already been replaced by one of the same name.
+/// Error text for a removal request that is out of date: the node has since rejoined the shard as a
+/// new member with the same name.
 const REJOINED: &str = "the node has rejoined the shard in the meantime";
 /// Error text for a change that must wait until a data node is leader.
 const WITNESS_LEADS: &str = "a witness is leading until a data node can take over";
@@ -69,7 +71,8 @@ type WriteError = RaftError<Types, ClientWriteError<Types>>;
 /// Another node's membership status, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The node is a member, or this node may not have learned of its admission yet.
+    /// The node is a member, or may have been added by an entry that this node has not received
+    /// yet.
     Member,
     /// The node was removed by a membership change that it has not seen.
     Removed,
@@ -171,13 +174,14 @@ impl Core {
         Err(ChangeError::NotLeader { leader })
     }
 
-    /// Checks that this node may act for the group: it is leader, and a quorum has acknowledged it
-    /// recently. A partitioned leader still considers itself leader, while the others may have a
-    /// new leader and a new membership. The same can happen once a leadership transfer has released
-    /// them from their promises.
+    /// Checks that this node is still entitled to decide on membership. Being leader in its own
+    /// view is not enough. These must also hold:
     ///
-    /// The leader must also have committed an entry in its own term. Until then, another node could
-    /// become leader and commit a membership change that this one does not know of.
+    /// - It has committed an entry in its own term. Until then, another node could become leader
+    ///   and commit a membership change that this one does not know of.
+    /// - It is not transferring leadership, which allows the others to elect a new leader at once.
+    /// - A quorum has acknowledged it recently. If it is partitioned, the others may already have a
+    ///   new leader and a new membership.
     fn check_authority(&self) -> Result<(), ChangeError> {
         self.leads()?;
         let metrics = self.metrics();
@@ -226,7 +230,8 @@ impl Core {
             .map(|member| member.name.to_string())
             .collect();
         if missing.len() * 2 >= draft.voters.len() {
-            // Neither this entry nor any later one could be committed.
+            // Without a responsive majority, neither this entry nor any later one could be
+            // committed.
             return Err(ChangeError::Busy(format!(
                 "the shard would be left without a responsive, caught-up majority; the others: {}",
                 missing.join(", ")
@@ -242,7 +247,8 @@ impl Core {
         let only_if = Precondition::LastMembershipLogId {
             last_membership_log_id: *draft.from.log_id(),
         };
-        // From here on, this node must not assume that it is the only voter.
+        // Register the change, so that a sole voter stops granting itself a lease. It may no longer
+        // be the only voter once the entry is appended.
         let _changing = self.changes.begin();
         let append = self
             .raft
@@ -276,8 +282,8 @@ impl Core {
     }
 
     /// Waits up to [`LIVENESS_TIMEOUT`] for a member to respond to a new request, and returns
-    /// whether it did. Earlier responses are not conclusive: there are none from a newly admitted
-    /// member, and none at all right after an election. Leader only.
+    /// whether it did. Checking past responses is not enough, because there are none from a member
+    /// that was just added, and none at all right after an election. Leader only.
     async fn runs(&self, member: &MemberId) -> bool {
         let began = self.clock.now();
         while self.clock.now().since(began) < LIVENESS_TIMEOUT {
@@ -290,8 +296,9 @@ impl Core {
         false
     }
 
-    /// Returns whether a member is caught up and has the latest membership entry. Without the entry
-    /// that admitted it, it would not know after a restart that it is a member. Leader only.
+    /// Returns whether a member is caught up and has the latest membership entry. That entry is
+    /// required because a member without it might not know, after a restart, that it belongs to the
+    /// shard. Leader only.
     fn is_caught_up(&self, metrics: &Metrics, member: &MemberId) -> bool {
         let matched = metrics
             .replication
@@ -390,8 +397,9 @@ impl Core {
 
     /// Replaces a committed joint configuration with its new voter set.
     async fn leave_joint(&self) -> Result<(), ChangeError> {
-        // A replaced voter stays a member. Early builds also removed members through a joint
-        // configuration, in which case the new voter set is smaller.
+        // Decide whether a voter that is missing from the new set stays as a learner. It does if
+        // both sets have the same size, which means that it is being replaced. A smaller new set
+        // comes from early builds, which removed members this way, so the voter is dropped.
         let membership = self.membership();
         let configs = membership.get_joint_config();
         let retain = configs.first().map(BTreeSet::len) == configs.last().map(BTreeSet::len);
@@ -404,9 +412,9 @@ impl Core {
         }
     }
 
-    /// Promotes a learner once it has every entry that the witnesses may have discarded. Otherwise,
-    /// if this node were lost, no other member could send it the missing entries, even with a
-    /// majority left.
+    /// Promotes a learner, after waiting until it has every entry that the witnesses may have
+    /// discarded. If it were promoted earlier and this leader then failed, a surviving witness
+    /// could not send it those entries, although the two might form a majority.
     async fn promote(&self, learner: MemberId, draft: Draft) -> Result<(), ChangeError> {
         // From here on, the witnesses retain the entries that the learner lacks.
         self.cuts().joining = Some(learner);
@@ -470,8 +478,9 @@ impl Core {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         match membership.get_node(&node) {
-            // A node that receives `Removed` deletes its log, which may be needed until the removal
-            // is committed.
+            // A node that has a log but is not in the membership was removed. Reply `Removed` only
+            // once that removal is committed, because the node then deletes its log, and the shard
+            // may need that log until then.
             None if has_log => Draft::of(&metrics).and(Err(ChangeError::Removed)),
             // A witness does not know the active format level, so it cannot check that the node can
             // read the log.
@@ -480,8 +489,8 @@ impl Core {
             }
             None => {
                 let mut draft = Draft::of(&metrics)?;
-                // A member with the same name means that the node has started over and lost its old
-                // log.
+                // If a member with this node's name already exists, the node has lost its log and
+                // is rejoining under a new member id. The old member must be removed first.
                 let before = draft.nodes.iter().find(|(_, m)| m.name == member.name);
                 if let Some((before, _)) = before {
                     let before = *before;
@@ -501,8 +510,9 @@ impl Core {
                 } else {
                     let reads = member.level;
                     draft.nodes.insert(node, member);
-                    // The order matters: register the change before reading the level. See
-                    // `Group::level`.
+                    // Register the change before reading the format level. `Group::level` does the
+                    // reverse when it raises the level, so at least one side sees the other. A node
+                    // that cannot read the new level is thus never added.
                     let _changing = self.changes.begin();
                     let level = self.level.load(Ordering::SeqCst);
                     if reads < level {
@@ -529,8 +539,9 @@ impl Core {
             Some(_) if self.changes.is_refused(&node) => {
                 Err(ChangeError::Refused(NEEDS_DATA_NODE.into()))
             }
-            // `tend` promotes the member once it has caught up. A member that was absent may get
-            // its vote before that.
+            // The node is already a member, and `tend` promotes it in the background. Report
+            // success only once it votes and has caught up. Both checks are needed, because a
+            // member can also be promoted while it is offline.
             Some(_) => {
                 let votes = membership.voter_ids().any(|voter| voter == node);
                 let has_all = node == self.config.me || self.is_caught_up(&metrics, &node);
@@ -570,8 +581,9 @@ impl Core {
         };
         let mut draft = Draft::of(&metrics)?;
         if membership.get_node(&asker).is_none() {
-            // This may be a delayed leave request from a node that has since rejoined as a new
-            // member with the same name.
+            // The requester is no longer a member, so reject the request. It may be a delayed leave
+            // request from a node that has since rejoined under the same name, and would remove the
+            // new member.
             return Err(ChangeError::Removed);
         }
         if meant.is_some_and(|meant| meant != gone) {
@@ -621,7 +633,8 @@ impl Core {
         let (min, left) = (self.context.links.min_voters(&shard), draft.voters.len());
         match self.config.role {
             _ if left >= min => Ok(()),
-            // A witness does not know whether the shard has data.
+            // A witness does not know whether the shard has data, so it leaves the decision to a
+            // data node.
             Role::Witness => Err(ChangeError::Busy(WITNESS_LEADS.into())),
             Role::Data => Err(ChangeError::Refused(format!(
                 "'durability-min-voters' is {min}, and the voters of shard {shard} would be \
@@ -739,11 +752,12 @@ impl Core {
         Ok(())
     }
 
-    /// Returns whether the shard uses a secret that this node does not know. In that case the shard
-    /// was rebuilt without this node, and members that joined later cannot communicate with it.
+    /// Asks the nodes in `via` for the shard's secret, and returns `true` if this node does not
+    /// recognize it. An operator has then rebuilt the shard without this node, which gave the shard
+    /// a new secret. Members that joined since cannot communicate with this node.
     ///
-    /// Returns `false` if the secret belongs to a lineage that is known to have ended. The other
-    /// nodes are then the excluded ones, and this log may be the shard's only remaining copy.
+    /// Returns `false` for a secret that is known to predate a rebuild. The asked nodes are then
+    /// the outdated ones, and this node's log may be the shard's only remaining copy.
     #[cfg(not(madsim))]
     async fn is_disowned(&self, via: &[NodeId]) -> bool {
         for node in via {
@@ -761,9 +775,12 @@ impl Core {
         }
         #[cfg(not(madsim))]
         self.enroll(via).await?;
-        // Skip the check if this node is in contact with a leader, which then relies on it: the
-        // node being asked may itself be excluded. The check also applies without a log, because
-        // the secret may be left over from a join attempt before the shard was rebuilt.
+        // Check whether an operator has rebuilt the shard without this node. This applies even to a
+        // node without a log, because its secret may be left over from a join attempt before the
+        // rebuild.
+        //
+        // Skip the check if this node is in contact with a leader. That leader relies on this node,
+        // and the node being asked may be the one that the rebuild excluded.
         #[cfg(not(madsim))]
         if !self.status().is_led() && self.is_disowned(via).await {
             return Err(ChangeError::Removed);
@@ -771,7 +788,8 @@ impl Core {
         self.ask_to_join(via.to_vec()).await
     }
 
-    /// Requests admission through `via`. Only the leader decides, whichever node is contacted.
+    /// Asks the nodes in `via` to add this node to the shard. Only the leader decides, so the
+    /// request follows redirects to it.
     async fn ask_to_join(&self, via: Vec<NodeId>) -> Result<(), ChangeError> {
         self.ask(via, |name| async move {
             let mut client = self.context.client(Callee { name, id: None })?;
@@ -810,7 +828,8 @@ impl Core {
     }
 
     /// Returns whether the leader confirms that this node is not a member. `via` lists members that
-    /// have already said so, but they may not have learned of its admission yet.
+    /// have already said so. Their answer is not conclusive, because they may not have received the
+    /// entry that added this node yet.
     pub async fn is_rejected_by_leader(&self, via: &[NodeId]) -> bool {
         if !self.is_refusal_final() {
             return false;
@@ -819,12 +838,13 @@ impl Core {
         matches!(answer, Ok(Err(ChangeError::Removed)))
     }
 
-    /// Like [`Core::is_rejected_by_leader`], for a node that has no contact with a leader. All
-    /// members named in its log may be gone, so it also asks the nodes that the cluster lists for
-    /// this shard.
+    /// Returns whether this node has been dropped from the shard, for a node that has no contact
+    /// with a leader. It sends a join request and checks whether a leader rejects it as removed.
+    /// All members named in its log may be gone, so it also asks the nodes that the cluster lists
+    /// for this shard.
     ///
-    /// Greetings are not enough. If the leader that admitted this node was lost before replicating
-    /// that entry to the others, they have no newer membership to report.
+    /// Comparing memberships with the other nodes is not enough. If the leader that added this node
+    /// failed before replicating that entry, they have no newer membership to report.
     pub async fn is_left_behind(&self) -> bool {
         let mut asked = self.context.links.nodes_of(&self.config.shard);
         let (own, known) = (self.self_member().name, self.known_members());
@@ -843,13 +863,15 @@ impl Core {
 
     /// Returns whether a rejection by the leader proves that this node is not a member.
     ///
-    /// A node with a log is never readmitted. A request that it sent before it had a log could
-    /// still be in flight, and admit it.
+    /// The leader never adds a node that already has a log. But this node may have sent a join
+    /// request while its log was still empty, and that request could arrive late and add it. A
+    /// rejection is therefore final only once [`JOIN_DELAY_MAX`] has passed since that request.
     fn is_refusal_final(&self) -> bool {
         if !self.has_log() {
             return false;
         }
-        // The order matters: check the log before reading this. See `Core::ask_to_join`.
+        // Read this only after checking the log. `Core::ask_to_join` records the time before it
+        // builds a request without a log, so no such request can be missed.
         let asked = self.records.asked_without_log();
         asked.is_none_or(|at| self.clock.now().since(at) >= JOIN_DELAY_MAX)
     }
@@ -892,8 +914,9 @@ impl Core {
         }
     }
 
-    /// Removes a node, locally if this node is leader and otherwise by asking the leader. All
-    /// retries target the member that has the name now, never one that joins under that name later.
+    /// Removes the node `name` from the shard, locally if this node is leader and otherwise by
+    /// asking the leader. The name is resolved to a member once, so that a retry cannot remove a
+    /// node that has since rejoined under that name.
     pub async fn remove(self: &Arc<Self>, name: NodeId) -> Result<(), ChangeError> {
         let meant = self.member_named(name);
         if self.leads().is_ok() {

@@ -108,8 +108,9 @@ impl Context {
     /// Returns the timeout for connecting to a member, or for a response over a new connection:
     /// `usual` or the election timeout, whichever is longer.
     ///
-    /// Such a response takes five round trips with TLS, and an election timeout is at least six.
-    /// With a shorter timeout, every attempt would fail on a high-latency network.
+    /// Such a response takes five round trips with TLS, and the election timeout is expected to
+    /// cover at least six. With a shorter timeout, every attempt would fail on a high-latency
+    /// network.
     pub fn time_limit(&self, usual: Duration) -> Duration {
         usual.max(self.election_max)
     }
@@ -202,10 +203,11 @@ impl Context {
         dial(&*self.links, &callee.name, speech).await
     }
 
-    /// Returns a predicate that tells whether encryption is required. It becomes true once,
-    /// according to this node's log, all members have supported encryption for
-    /// [`UNENCRYPTED_GRACE`]. The predicate is called for every unencrypted connection, so it can
-    /// track when the last member without support was seen.
+    /// Returns a predicate that tells whether connections must be encrypted. It becomes true once
+    /// all members in this node's log have supported encryption for [`UNENCRYPTED_GRACE`].
+    ///
+    /// Each call that still finds a member without support restarts that period. No separate timer
+    /// is needed, because every unencrypted connection calls the predicate.
     #[cfg(not(madsim))]
     pub fn all_seal(&self) -> AllSeal {
         let (metrics, clock) = (self.metrics.get().cloned(), self.clock);
@@ -262,8 +264,8 @@ pub fn known_level(metrics: &WatchReceiverOf<Types, RaftMetrics<Types>>) -> Opti
 /// Builds a gRPC endpoint with connect timeout `limit`. If `pings` is set, keep-alive pings detect
 /// a dead peer even while no call is in progress.
 ///
-/// A ping is queued behind up to [`WINDOW`] bytes of snapshot data, and competes with other traffic
-/// on a slow network. With a shorter ping timeout, every snapshot transfer could be aborted.
+/// The ping timeout is long, because a ping can be queued behind up to [`WINDOW`] bytes of snapshot
+/// data. On a slow network, a short timeout could abort every snapshot transfer.
 fn endpoint(uri: String, limit: Duration, pings: bool) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(uri).map_err(|e| e.to_string())?;
     let endpoint = endpoint

@@ -23,7 +23,8 @@ pub struct Seat {
     pub backlog: Arc<AtomicU64>,
 }
 
-/// A proposal queued for submission to openraft.
+/// A proposal queued for submission to openraft. `number` is its sequence number, which `fence`
+/// checks so that proposals enter the log without gaps.
 pub struct Pending {
     pub leader: LeaderId,
     pub fence: Arc<Fence>,
@@ -53,7 +54,8 @@ impl<T: Send + 'static> openraft::raft::responder::Responder<Types, T> for Respo
         let result: &dyn Any = &result;
         let refused = match result.downcast_ref::<ClientWriteResult<Types>>() {
             Some(Err(ClientWriteError::ForwardToLeader(_))) => true,
-            // The proposal did enter the log. Any loss of leadership is detected elsewhere.
+            // Any other result means that the proposal entered the log. A loss of leadership is
+            // detected elsewhere.
             Some(Err(_)) | Some(Ok(_)) | None => false,
         };
         if refused {

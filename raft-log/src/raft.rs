@@ -60,8 +60,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Admits the proposal if it is next in sequence. Otherwise breaks the fence and returns
-    /// `false`.
+    /// Returns `true` if proposal `number` is next in sequence and may enter the log. Otherwise an
+    /// earlier proposal was dropped, so this one and all later ones are rejected.
     fn admit(&self, number: u64) -> bool {
         if self.broken.load(Ordering::Acquire) || self.next.load(Ordering::Acquire) != number {
             self.broken.store(true, Ordering::Release);
@@ -81,7 +81,8 @@ impl Fence {
         self.next.load(Ordering::Acquire)
     }
 
-    /// Returns whether the fence is broken, which means that the leadership has ended.
+    /// Returns whether this period of leadership has ended, so that all its remaining proposals are
+    /// rejected.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
@@ -91,8 +92,8 @@ impl Fence {
 #[derive(Clone)]
 pub struct Proposal {
     pub data: Bytes,
-    /// The leadership's fence and this proposal's sequence number. Set only on the proposer, until
-    /// the entry is created.
+    /// This proposal's sequence number, and the counter that checks that no earlier proposal was
+    /// dropped. Set only on the proposing node, until the log entry is created.
     pub fence: Option<(Arc<Fence>, u64)>,
 }
 
@@ -178,8 +179,8 @@ impl Entry {
     }
 }
 
-/// Returns a payload without a fence, for data that was already admitted on the node that proposed
-/// it.
+/// Wraps `data` as an entry payload without a sequence check. Used for entries read from disk or
+/// received from the leader, whose order was checked when they were proposed.
 pub fn normal(data: Bytes) -> Payload {
     Payload::normal(Proposal { data, fence: None })
 }

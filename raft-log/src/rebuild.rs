@@ -42,7 +42,8 @@ const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-excluded 1";
 /// Staging directory next to the log, for files that take effect together with the new log tail.
 const STAGING_DIR: &str = "rebuilding";
-/// The staged file that is written last. It holds the leader id of the new tail's entries.
+/// Name of the staged file that is written last. It holds the leader id of the log entries that the
+/// rebuild appends. If the log ends with such an entry, the rebuild has taken effect.
 const LEADER: &str = "leader";
 const LEADER_TITLE: &str = "holdfast-rebuilding 1";
 
@@ -62,7 +63,8 @@ pub struct Survivor {
     pub committed: Option<EntryId>,
     /// The last entry covered by the node's snapshot.
     pub snapshot: Option<EntryId>,
-    /// The reason why other members rejected this node, if they did.
+    /// The reason why this directory was barred from the shard, if it was, for example because
+    /// other members found it to be a stale copy.
     pub ended: Option<String>,
 }
 
@@ -75,7 +77,8 @@ impl Survivor {
 
     /// Returns whether this log lacks an entry that is known to be committed.
     pub fn lacks_committed(&self) -> bool {
-        // A term can have several leaders. A later one has a greater id.
+        // Compare the leader as well as the term. In openraft, a term can have several leaders, and
+        // a later one has a greater member id.
         let leader_term = |id: EntryId| (id.term, id.leader);
         self.committed.is_some_and(|committed| {
             self.last.is_none_or(|last| {
@@ -124,7 +127,8 @@ async fn find(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Found, StartError> {
         None => (None, None),
     };
     let state = log.state();
-    // This includes a log that ends with an entry of a later term, since that entry was never
+    // Use the snapshot instead of the log if the log lacks the snapshot's last entry. This applies
+    // even if a shorter log ends with an entry of a later term, since that entry was never
     // committed.
     let is_replaced = covered.is_some_and(|covered| !state.has(&covered));
     let membership = match log.membership().await? {
@@ -288,8 +292,9 @@ pub async fn rebuild(
     let Some(last) = survivor.last else {
         return Err(refused(dir, "this node has none of the shard's data"));
     };
-    // The log may not list this node, if the others were lost while it was joining or just after
-    // they removed it. It updates its own attributes once it is leader.
+    // Use default attributes if the membership does not list this node. That happens if the others
+    // were lost while it was joining, or just after they removed it. The node corrects its
+    // attributes once it is leader.
     let own = membership.get_node(&me).cloned().unwrap_or_default();
     let leader = LeaderId {
         term: survivor.term + 1,
@@ -316,7 +321,8 @@ pub async fn rebuild(
         // The node crashed after installing a snapshot, but before purging the log up to it.
         records.extend(covered.map(Record::Purge));
     } else if state.committed.is_some() && state.committed_here() != state.committed {
-        // The recorded commit id refers to an entry that this log lacks and that is now lost.
+        // The recorded commit id refers to an entry that this log lacks and that is now lost. Lower
+        // it to an entry that the log has.
         let first = log.first().await?;
         records.extend(state.committed_here().or(first).map(Record::Committed));
     }
@@ -344,9 +350,11 @@ pub async fn rebuild(
     written.map_err(|error| in_doubt(error.into()))?;
     let settled = settle(&**disk, dir, Some(leader)).await;
     settled.map_err(in_doubt)?;
-    // No member is left to repair the log from.
+    // Cancel any pending repair of a damaged log, because no other member is left to supply the
+    // lost entries.
     crate::repair::clear(&**disk, dir).await?;
-    // Clear the stale-copy marker. An operator who rebuilds from an old copy has no newer one.
+    // Remove the marker that bars a stale copy from starting. By rebuilding from this directory,
+    // the operator has declared it the best copy left.
     let superseded = dir.join(SUPERSEDED);
     if disk.stat(&superseded).await?.is_some() {
         disk.remove(&superseded).await?;
@@ -556,7 +564,8 @@ mod tests {
         log.append(&cut).await.unwrap();
         let refused = rebuild(&disk, dir, &amends(&[])).await.unwrap_err();
         assert!(refused.to_string().contains("is gone"), "{refused}");
-        // This directory may be the shard's only remaining copy.
+        // The error must tell the operator to keep the directory, because it may be the shard's
+        // only remaining copy.
         assert!(refused.to_string().contains("keep it"), "{refused}");
     }
 
@@ -610,8 +619,9 @@ mod tests {
         assert!(!lacks(entry(2, 45), entry(2, 45)));
     }
 
-    /// `inspect` must report that a node was rejected, until the node is rebuilt. The members that
-    /// rejected this node may be healthy, and the rebuilt shard would supersede them.
+    /// `inspect` must report that other members rejected a node as a stale copy, until the shard is
+    /// rebuilt from it. The operator needs that warning: those members may still be healthy, and a
+    /// rebuild would override their newer data.
     #[tokio::test]
     async fn inspect_reports_a_rejected_node_until_it_is_rebuilt() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);
@@ -639,8 +649,9 @@ mod tests {
         assert_eq!(inspect(&shared, dir).await.unwrap().ended, None);
     }
 
-    /// Each rebuild must lower the lineage id. Excluded members may know of an earlier rebuild and
-    /// cannot tell on the cluster bus which of the two is later, so the lower id wins.
+    /// Each rebuild must lower the lineage id, the hash of the shard's secret that identifies its
+    /// history. Nodes compare these ids on the cluster bus and treat the lower one as newer. They
+    /// have no other way to tell which of two rebuilds came later.
     #[tokio::test]
     async fn each_rebuild_lowers_the_lineage_id() {
         let disk: Arc<dyn Disk> = Arc::new(a_log().await);

@@ -81,7 +81,8 @@ impl Floor {
 pub struct Damage {
     /// File, offset and cause.
     pub what: String,
-    /// The member's floor, or `None` while it is unknown.
+    /// The vote and last entry that the member had before the damage, or `None` while they are
+    /// unknown.
     pub floor: Option<Floor>,
 }
 
@@ -102,7 +103,8 @@ struct Report {
     floor: Floor,
     /// The newest membership entry that the reporter knows.
     membership: Option<LogId>,
-    /// Whether the reporter's own floor is unknown, in which case `floor` may be too low.
+    /// Whether the reporter has itself lost an unknown part of its log, in which case `floor` may
+    /// be too low.
     is_incomplete: bool,
 }
 
@@ -132,10 +134,12 @@ impl Repair {
         self.lock().damage.is_some()
     }
 
-    /// Returns this member's floor, or `Ok(None)` if there is no damage.
+    /// Returns the vote and last entry that this member had before its log was damaged, or
+    /// `Ok(None)` if there is no damage.
     ///
     /// # Errors
-    /// Fails if the floor is unknown. The member must then neither vote nor accept entries.
+    /// Fails if the damage has made them unknown. The member must then neither vote nor accept
+    /// entries.
     pub fn floor(&self) -> Result<Option<Floor>, &'static str> {
         let state = self.lock();
         let unknown = "its log is damaged: it is waiting for responses from all other members";
@@ -177,8 +181,12 @@ impl Repair {
     }
 }
 
-/// Computes the floor of member `me` from the other members' reports, or returns `None` if they do
-/// not suffice. `membership` is the newest membership that `me` knows, and `known` is its log id.
+/// Computes an upper bound on the vote and the entries that the damaged member `me` may have lost:
+/// the maximum of what all other members report. `membership` is the newest membership that `me`
+/// knows, and `known` is its log id.
+///
+/// Returns `None` if a report is missing, if a member knows a newer membership, or if a majority of
+/// the voters has lost an unknown part of its log.
 fn reported_floor(
     reports: &BTreeMap<MemberId, Report>,
     me: MemberId,
@@ -222,7 +230,10 @@ impl Core {
         }
     }
 
-    /// Sets or lowers the floor if the reports suffice.
+    /// Uses the other members' reports to determine which vote and last entry this member must
+    /// recover (its floor). If the floor was unknown, it is set from the reports. If it ends with
+    /// an entry that no other member has, it is lowered. Does nothing until enough reports have
+    /// arrived.
     async fn apply_reports(&self) {
         let me = self.config.me;
         let members = self.newest_membership();
@@ -251,8 +262,9 @@ impl Core {
         if is_restored() {
             return true;
         }
-        // openraft cannot grant a vote request from its own id. Use a higher vote instead: one for
-        // an unused id in the next term.
+        // If the lost vote was for this node itself, it cannot be restored, because openraft grants
+        // no vote request from its own id. Persist a higher vote instead: one for an unused id in
+        // the next term.
         let leader = match floor.vote.node_id == self.config.me {
             true => LeaderId {
                 term: floor.vote.term + 1,
@@ -264,7 +276,8 @@ impl Core {
         self.raft.vote(request).await.is_ok() && is_restored()
     }
 
-    /// Ends the repair if the log has reached the floor. Returns whether the repair ended.
+    /// Ends the repair if the log again reaches the last entry that it had before the damage.
+    /// Returns whether the repair ended.
     async fn finish_repair(&self) -> std::io::Result<bool> {
         let floor = self.repair.floor().ok().flatten();
         if floor.is_none_or(|floor| self.log.last() < floor.last) {

@@ -76,7 +76,8 @@ impl Counters {
     }
 }
 
-/// Restores each damaged small file from its backup copy. See [`checksummed::mend`] for `is_idle`.
+/// Restores each damaged metadata file from its backup copy. Set `is_idle` only if no other task is
+/// writing these files. Outdated copies are then refreshed too; see [`checksummed::mend`].
 pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counters: &Counters) {
     for name in SMALL_FILES {
         let path = dir.join(name);
@@ -209,8 +210,8 @@ impl Core {
             counters.count_damage();
             self.log.restore_watermark();
         }
-        // Defer any error, so that the pass also detects the missing log if the whole directory is
-        // gone.
+        // Return any error from this step only at the end. If the whole directory is gone, the pass
+        // must continue so that it also reports the log as missing.
         let mended = self.snapshots.mend_current().await;
         if let Ok(Some(path)) = &mended {
             let file = path.display();

@@ -1,14 +1,13 @@
 //! The shard secret: 32 random bytes that only the shard's members know, stored next to the log.
 //!
-//! A rebuild generates a new secret. Any node that still uses a former one is thereby excluded,
-//! even if the survivor never knew of it. The file also holds the former secrets. With them a
-//! member can prove to an excluded node that the shard has continued without it, which an attacker
-//! cannot do.
+//! When an operator rebuilds the shard from one survivor, it gets a new secret. This locks out
+//! every node that still uses a former one, even if the survivor never knew of that node. The file
+//! also keeps the former secrets. A member uses them to prove to a locked-out node that the shard
+//! has continued without it, which an attacker cannot do.
 //!
-//! A joining node receives the former secrets along with the current one. Earlier builds only
-//! report which lineages have ended. (A lineage is the shard's history under one secret, identified
-//! by `Secret::line`.) Those ids are stored in a separate file, because earlier builds expect only
-//! secrets in this one.
+//! A joining node receives the former secrets along with the current one. Members that run earlier
+//! builds send only their hashes, called lineage ids (`Secret::line`). Those ids are stored in a
+//! separate file, because earlier builds expect only secrets in this one.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,7 +26,8 @@ const FILE_MAX: u64 = 1024;
 const TITLE: &str = "holdfast-secret 1";
 /// Maximum number of former secrets that are kept.
 pub const FORMER_MAX: usize = 8;
-/// Name of the file that lists the ids of ended lineages.
+/// Name of the file that lists the ids (hashes) of the secrets that the shard had before its
+/// rebuilds.
 pub const ENDED: &str = "ended";
 const ENDED_MAX: u64 = 4096;
 const ENDED_TITLE: &str = "holdfast-ended 1";
@@ -64,9 +64,11 @@ impl Secret {
         Secret([0; 32])
     }
 
-    /// Generates the secret for a rebuild. Its lineage id is lower than this secret's, so that it
-    /// wins on the cluster bus against nodes that still use this one. The highest such id among
-    /// many candidates is chosen, to leave room for further rebuilds.
+    /// Generates the secret for a rebuilt shard.
+    ///
+    /// Nodes compare a public hash of the secret ([`Secret::line`]) on the cluster bus, and treat
+    /// the lower one as newer. The new secret must therefore have a lower hash than this one. Among
+    /// many random candidates, the highest such hash is chosen, to leave room for further rebuilds.
     #[cfg(not(madsim))]
     pub fn successor(&self) -> Secret {
         let line = self.line();
@@ -80,8 +82,9 @@ impl Secret {
         Secret::draw()
     }
 
-    /// Returns the lineage id: a nonzero 56-bit hash that can be compared publicly without
-    /// revealing the secret.
+    /// Returns the lineage id, a non-zero 56-bit hash of this secret that is safe to publish. Each
+    /// rebuild of the shard changes the secret, so nodes compare ids to tell whether they share the
+    /// same history.
     #[cfg(not(madsim))]
     pub fn line(&self) -> u64 {
         let digest = self.derive("holdfast line");
@@ -206,7 +209,8 @@ pub async fn hash_secret(
     Ok(secret.map(|secret| secret.derive("holdfast hash")))
 }
 
-/// Reads the ids of the lineages that other members have reported as ended. Usually there are none.
+/// Reads the ids of the shard's earlier histories, which other members have reported as abandoned
+/// by a rebuild. Usually there are none.
 ///
 /// # Errors
 /// Fails on a disk error or a damaged file.
@@ -279,7 +283,8 @@ mod tests {
         }
     }
 
-    /// The maximum number of remembered lineages fits in the file.
+    /// A full list of 64 ids of abandoned shard histories must fit within the file's size limit and
+    /// parse back unchanged.
     #[test]
     fn ended_lineages_round_trip() {
         let lines: BTreeSet<u64> = (0..64).map(|n| (1 << 56) - 1 - n).collect();

@@ -83,7 +83,8 @@ struct Shared {
     clients: OnceLock<mpsc::Sender<Carried>>,
     takes_clients: AtomicBool,
     scrub: crate::scrub::Counters,
-    /// The secret given to nodes that connect for [`RaftServer::CLUSTER`].
+    /// The secret that authenticates connections to this node that are not tied to any shard
+    /// ([`RaftServer::CLUSTER`]).
     #[cfg(not(madsim))]
     cluster_secret: OnceLock<Secret>,
 }
@@ -328,7 +329,8 @@ impl RaftServer {
                 shared.take(stream, ConnectionKind::Heartbeats, Some(shard));
                 Ok(())
             }
-            // The peer is an excluded member. It learns that through its other connections.
+            // The peer knows only a secret from before a rebuild, so it is no longer a member. Drop
+            // the connection. The peer learns of its exclusion through its other connections.
             Ok((handshake::Proven::Clients(shard), _)) if shard == ShardId::default() => Ok(()),
             Ok((handshake::Proven::Clients(_), stream)) => {
                 self.shared.take_clients(stream).await;
@@ -343,8 +345,9 @@ impl RaftServer {
         }
     }
 
-    /// Returns the incoming connections of nodes that forward client commands ([`Group::connect`]),
-    /// which [`RaftServer::take_clients`] enables. Must be called at most once per server.
+    /// Returns the receiver for incoming connections that carry forwarded client commands
+    /// ([`Group::connect`]). They are accepted only after [`RaftServer::take_clients`] has enabled
+    /// them. Must be called at most once per server.
     pub fn clients(&self) -> mpsc::Receiver<Carried> {
         let (clients, waiting) = mpsc::channel(PROVEN_MAX);
         let is_first = self.shared.clients.set(clients).is_ok();
@@ -357,8 +360,9 @@ impl RaftServer {
         self.shared.takes_clients.store(takes, Ordering::Relaxed);
     }
 
-    /// Makes [`RaftServer::clients`] also yield connections for [`RaftServer::CLUSTER`], from nodes
-    /// that would be allowed to join a shard here.
+    /// Starts accepting connections for forwarded commands that are not tied to any shard
+    /// ([`RaftServer::CLUSTER`]). The caller needs the same credentials as for joining a shard
+    /// here. The connections are delivered through [`RaftServer::clients`].
     pub fn take_cluster(&self) {
         #[cfg(not(madsim))]
         self.shared.cluster_secret.get_or_init(Secret::draw);

@@ -39,8 +39,8 @@ const HAS_GAP: &str = "the log was compacted past the snapshot in this directory
 /// Number of bytes read at a time when verifying a snapshot.
 const VERIFY_CHUNK: usize = 1 << 20;
 
-/// A handle to a snapshot or marker. Its file is removed once a newer snapshot has replaced it and
-/// the last clone has been dropped.
+/// A handle to a snapshot. On a witness it may be only a log position, without a file. The file is
+/// removed once a newer snapshot has replaced it and the last clone has been dropped.
 #[derive(Clone)]
 pub struct Stored {
     pub meta: SnapshotMeta,
@@ -56,8 +56,9 @@ pub struct File {
     damaged: AtomicBool,
     /// The snapshot store to notify when the file is no longer used.
     home: Arc<Inner>,
-    /// Whether `current` may name this file after a write with an unknown outcome. If so, the file
-    /// is kept until the next startup.
+    /// Set while it is unknown whether the `current` file on disk points to this snapshot, because
+    /// a write of `current` failed or was cancelled. The snapshot file is then kept until the next
+    /// startup.
     in_doubt: AtomicBool,
 }
 
@@ -148,7 +149,8 @@ impl Drop for Unfinished {
 }
 
 impl Stored {
-    /// Returns the snapshot's description, or `None` for a marker.
+    /// Returns the snapshot's description, or `None` if it is only a log position without a file,
+    /// as on a witness.
     pub fn info(&self) -> Option<SnapshotInfo> {
         let file = self.file.as_ref()?;
         let last = EntryId::from(self.meta.last_log_id.as_ref()?);
@@ -425,8 +427,9 @@ impl Snapshots {
         })
     }
 
-    /// Makes `stored` the current snapshot, unless the existing one covers more, or as much and is
-    /// intact. Returns the resulting current snapshot.
+    /// Durably makes `stored` the current snapshot if it covers more entries than the existing one.
+    /// It also replaces a damaged snapshot that covers the same entries. Returns the snapshot that
+    /// is current afterwards.
     ///
     /// # Errors
     /// Fails on a disk error, or if the group has stopped.
@@ -450,8 +453,9 @@ impl Snapshots {
         let data = encode_current(&stored);
         let replaced = disk::replace(&*self.disk, &self.dir.join(CURRENT), data.clone()).await;
         let is_known = match &replaced {
-            // This file may be what fills the disk. Keeping it would leave the disk full until the
-            // next startup.
+            // If the write failed on a full disk, read `current` back to see whether it took
+            // effect. If it did not, the new snapshot file can be removed. That file may be what
+            // fills the disk, which would otherwise stay full until the next startup.
             Err(error) if disk::is_full(error) => !self.may_be_current(&data).await,
             replaced => replaced.is_ok(),
         };
@@ -465,7 +469,8 @@ impl Snapshots {
         Ok(stored)
     }
 
-    /// Returns whether `current` may contain `data`.
+    /// Returns whether the `current` file on disk contains `data`. Also returns `true` if the file
+    /// exists but cannot be read.
     async fn may_be_current(&self, data: &[u8]) -> bool {
         match disk::read_all(&*self.disk, &self.dir.join(CURRENT), CURRENT_MAX).await {
             Ok(there) => there == data,
@@ -592,8 +597,8 @@ mod tests {
         snapshots.complete(meta, path, checksum).await.unwrap()
     }
 
-    /// A closed snapshot store must remove no files, because a transfer that was in progress when
-    /// the group stopped may fail much later.
+    /// A closed snapshot store must remove no files. A transfer that began before the group stopped
+    /// may fail and clean up much later, when a new group already uses the same file name.
     #[tokio::test]
     async fn closed_store_removes_no_files() {
         let disk = MemDisk::new();
@@ -636,8 +641,9 @@ mod tests {
         assert_eq!(found.map(|it| it.index()), Some(9));
     }
 
-    /// A file that `current` may name after a failed write is kept. A file that it no longer names
-    /// is removed.
+    /// If a write of the `current` pointer file fails, it may still have taken effect, so the new
+    /// snapshot file must be kept until the next startup. A snapshot that has definitely been
+    /// replaced is removed at once.
     #[tokio::test]
     async fn a_file_that_current_may_name_is_kept() {
         let disk = MemDisk::new();
@@ -712,8 +718,9 @@ mod tests {
         }
     }
 
-    /// A power failure while one snapshot replaces another must leave the file that `current`
-    /// names, because the log is compacted up to that snapshot.
+    /// After a power failure while one snapshot replaces another, the `current` file must still
+    /// point to an intact snapshot. The log is compacted up to that snapshot, so losing it would
+    /// lose data.
     #[tokio::test]
     async fn a_power_failure_leaves_the_file_that_current_names() {
         let dir = Path::new("/group");

@@ -78,8 +78,9 @@ impl Cadence {
         pause: Duration,
     ) -> bool {
         let next = now.after(left);
-        // Clock differences can end a sleep slightly before its tick. Otherwise attribute the call
-        // to the previous tick, however late it is, so that the next tick is not skipped.
+        // Attribute this call to a tick. If the next tick is very close, use it, because clock
+        // differences can end a sleep slightly early. Otherwise use the previous tick, however late
+        // the call is, so that the next tick is not skipped.
         let tick = match left < period / 8 {
             true => next,
             false => next.before(period),

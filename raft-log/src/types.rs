@@ -31,7 +31,8 @@ pub struct Member {
     pub level: u32,
 }
 
-/// Identifies a log entry. An index is unique per term and leader, and among committed entries.
+/// Identifies a log entry. Different leaders may write different entries at the same index, but at
+/// most one of those is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
     /// The term in which the entry was proposed.
@@ -71,8 +72,9 @@ impl Committed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeadershipId {
     pub term: u64,
-    /// Index of the entry that opened the leadership. All proposals of this leadership have higher
-    /// indexes. All entries up to this one were applied before the leadership was announced.
+    /// Index of the entry that this node wrote at the start of this period of leadership. All
+    /// proposals of the period have higher indexes. All entries up to this one were applied before
+    /// the leadership was announced.
     pub first_index: u64,
 }
 
@@ -173,8 +175,8 @@ pub struct GroupConfig {
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,
-    /// How much earlier the leader's lease ends than the followers' promises, to allow for clock
-    /// drift.
+    /// How much earlier the leader's lease ends than the period in which its followers refuse to
+    /// vote for another node. The margin allows for clock drift.
     pub lease_margin: Duration,
     /// A voter that is unresponsive for this long is demoted until it returns, if that improves the
     /// shard's fault tolerance.
@@ -230,8 +232,9 @@ impl GroupConfig {
 }
 
 impl GroupConfig {
-    /// Returns the polling interval for conditions that no event signals. `heartbeat` is a multiple
-    /// of it. It equals [`TICK`] if `heartbeat` is a multiple of that.
+    /// Returns the interval at which the group's tasks poll conditions that have no notification.
+    /// It divides `heartbeat` into equal parts of at most about one [`TICK`], so that every
+    /// heartbeat coincides with a poll.
     pub(crate) fn tick(&self) -> Duration {
         let ticks = self.heartbeat.as_millis().div_ceil(TICK.as_millis());
         self.heartbeat / u32::try_from(ticks).unwrap_or(u32::MAX).max(1)
@@ -247,10 +250,12 @@ impl GroupConfig {
     }
 }
 
-/// A member counts as unresponsive after this long without contact. Spans two heartbeats.
+/// A member counts as unresponsive after this long without contact. It is long enough for two
+/// heartbeats to be sent.
 pub(crate) const SILENT: Duration = Duration::from_secs(2);
-/// A member counts as down after this long without a greeting. Greetings are sent every two
-/// seconds, or every five while another member is unresponsive.
+/// A member counts as down after this long without a greeting, the periodic status message between
+/// members. Greetings are sent every two seconds, or every five while another member is
+/// unresponsive.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(6);
 /// A member that reported lagging by at most this many committed entries counts as caught up. It
 /// may have received them since.
@@ -271,7 +276,8 @@ pub struct MemberStatus {
     pub heard: Option<Duration>,
     /// Whether the member accepts entries and is caught up. Leader only.
     pub keeps_up: bool,
-    /// The member's latest greeting. For this node, the values that it would send now.
+    /// The log position that the member reported in its latest periodic status message. For this
+    /// node, the values that it would send now.
     pub greeted: Option<Greeting>,
 }
 
@@ -329,8 +335,8 @@ pub struct GroupStatus {
     pub appended: Option<u64>,
     /// Index up to which this node's log is durable.
     pub flushed: Option<u64>,
-    /// Whether this node was removed, by a membership newer than any in its log, while it was
-    /// offline. Its state is stale, and it must rejoin as a new member.
+    /// Whether this node has learned that it was removed from the shard, by a membership change
+    /// that is not in its own log. Its state is stale, and it must rejoin as a new member.
     pub removed: bool,
     /// Time since the last message from a leader. `None` if there has been none since startup, or
     /// if this node is leader.
@@ -384,17 +390,17 @@ impl GroupStatus {
             .filter(|m| m.member.role == Role::Witness)
     }
 
-    /// Returns how many more voters, whichever they are, can fail while the rest still form a
-    /// quorum that includes a data node.
+    /// Returns how many more voters can fail, in the worst case, while the rest still form a quorum
+    /// that includes a data node.
     ///
-    /// Only voters that could take over now are counted. Without a leader, the result is 0.
+    /// Only voters that are fully healthy now are counted. Without a leader, the result is 0.
     pub fn spare_voters(&self) -> usize {
         let is_healthy = |member: &&MemberStatus| {
             self.leader.is_some() && self.condition_of(member).can_take_over()
         };
         let majority = self.all_voters().count() / 2 + 1;
         let well = self.all_voters().filter(is_healthy).count();
-        // Witnesses hold no data.
+        // At least one data node must also survive, because witnesses hold no data.
         let with_data = self.voters().filter(is_healthy).count();
         well.saturating_sub(majority)
             .min(with_data.saturating_sub(1))
@@ -450,8 +456,9 @@ mod tests {
 
     const ME: MemberId = MemberId([1; 20]);
 
-    /// A leader's lease must end before the shortest promise of any member. A member with a shorter
-    /// promise than this node's may elect another leader sooner.
+    /// Each member promises not to vote for another leader for a time that depends on its own
+    /// settings. The leader's lease must end before the shortest such time, or a new leader could
+    /// be elected during the lease.
     #[test]
     fn a_lease_ends_before_the_shortest_promise() {
         let (shard, name) = (ShardId([5; 20]), NodeId([7; 20]));

@@ -41,7 +41,7 @@ const EXIT_UNDECIDED: u8 = 3;
 /// each bug; even at half that rate, the chance that all seeds miss is 1 in 30,000.
 const SAMPLE_SEEDS: u64 = 160;
 
-/// The injectable bugs, each with the subject that exposes it.
+/// The injectable bugs, each with the kind of simulation (`--subject`) that exposes it.
 pub const INJECTED: &[(&str, Subject)] = &[
     ("ack_before_fsync", Subject::Log),
     ("vote_not_persisted", Subject::Log),
@@ -107,7 +107,8 @@ impl Options {
         self.from..self.from.saturating_add(self.seeds.unwrap_or(default))
     }
 
-    /// Returns the injectable bugs of the selected subject.
+    /// Returns the injectable bugs for the kind of simulation selected with `--subject`, or all of
+    /// them by default.
     fn bugs(&self) -> Vec<(&'static str, Subject)> {
         let selected = |subject| self.subject.is_none_or(|only| only == subject);
         let bugs = INJECTED.iter().filter(|(_, subject)| selected(*subject));

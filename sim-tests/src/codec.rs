@@ -1,4 +1,5 @@
-//! Text encoding of operations and states, used for the entries and snapshots of the `log` subject.
+//! Text encoding of operations and states, used for the entries and snapshots in simulations of the
+//! Raft log alone (`--subject log`).
 //!
 //! Each operation is one line, `object op key value`. A transaction is a line `object T n 0`
 //! followed by its `n` operations.

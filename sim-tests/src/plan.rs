@@ -33,8 +33,8 @@ pub enum Subject {
     Server,
 }
 
-/// Fault-free period before a data node goes down in the disk loss scenario of the `log` subject,
-/// in µs.
+/// How long no other fault is injected before a data node goes down in the disk loss scenario, in
+/// µs. Only used when simulating a single Raft log (`Subject::Log`).
 const QUIET_US: u64 = 1_000_000;
 
 /// Minimum and maximum sync latency of a slow disk, in µs. This exceeds openraft's default wait for
@@ -67,8 +67,8 @@ pub struct Plan {
     pub skew_ms: Vec<i64>,
     /// Minimum and maximum sync latency in µs.
     pub sync_us: (u64, u64),
-    /// Whether the `log` subject's leader crashes once more after healing, while all disks are
-    /// slow.
+    /// For `Subject::Log`: whether the leader crashes once more after all faults are healed, while
+    /// all disks are slow.
     pub ends_slowly: bool,
     /// Whether nodes start on an older version with a lower log format level, and are upgraded at
     /// their next restart.
@@ -79,8 +79,8 @@ pub struct Plan {
     /// Under `durability async`: whether nodes keep append-only files and sync them before
     /// replying. If not, they save RDB files periodically.
     pub logs: bool,
-    /// Under `durability async`: whether the run has no failovers, and nodes involved in a
-    /// migration instead go down for seconds, one at a time.
+    /// Under `durability async`: whether this run tests outages during slot migrations instead of
+    /// failovers. Nodes involved in a migration then go down for several seconds, one at a time.
     pub has_outages: bool,
     /// Whether an operator also moves slots manually. Under `durability async`, the operator also
     /// forgets replicas.
@@ -197,7 +197,8 @@ impl Plan {
             plan.draw_moves_by_hand(&mut root.derive("moves by hand", 0));
         }
         if matches!(subject, Subject::Node | Subject::Members | Subject::Server) {
-            // Use none or several: a single client would have no others to interact with.
+            // Run either none of these extra clients or three, since they are meant to interact
+            // with each other.
             plan.unchecked = *root.derive("unchecked", 0).pick(&[0, 3, 3]);
         }
         if subject == Subject::Node && !plan.moves_by_hand {
@@ -249,8 +250,9 @@ impl Plan {
 
     /// Decides whether an operator moves slots manually between durable shards.
     fn draw_moves_by_hand(&mut self, rng: &mut Rng) {
-        // Keys already sent to a shard that is then declared lost would be lost with it. Also, the
-        // older version allows other migrations to start on an open slot.
+        // Skip manual slot moves in two kinds of run. If a shard will be declared lost, keys
+        // already sent to it would be lost with it. If nodes start on the older version, that
+        // version lets another migration start on a slot that is being moved manually.
         let gives_up = |planned: &PlannedChange| planned.change == Change::GiveUp;
         let keeps_keys = !self.is_upgraded && !self.changes.iter().any(gives_up);
         self.moves_by_hand = keeps_keys && rng.chance(0.6);
@@ -345,8 +347,8 @@ impl Plan {
         if known.is_empty() {
             known.push(*rng.pick(kinds));
         }
-        // Clients of the `log` subject can be on either side of a partition, so isolating the
-        // leader exposes stale reads.
+        // Fault kind 13 isolates the leader. In `Subject::Log` runs, clients can be on either side
+        // of the partition, so this exposes stale reads.
         if self.subject == Subject::Log && rng.chance(0.5) {
             known.push(13);
         }
@@ -399,8 +401,8 @@ impl Plan {
         ]);
         self.has_outages = !self.elects && rng.chance(0.2);
         let takes_over = !self.elects && !self.has_outages;
-        // After a long fault, a key sent by `MIGRATE` may arrive late and overwrite a newer value,
-        // as in Valkey.
+        // Move slots manually only in runs without long faults. After a long fault, a key sent by
+        // `MIGRATE` may arrive late and overwrite a newer value, as in Valkey.
         self.moves_by_hand = takes_over && rng.chance(0.4);
         let kinds: &[u64] = match self.elects {
             true => &[0, 1, 2, 3, 4, 5, 6, 7, 9, 13, 15, 17],
@@ -449,8 +451,10 @@ impl Plan {
     }
 
     /// Ends the run with a split brain: a shard has two primaries for a while, and clients write to
-    /// both. A later fault could force a full resync of the old primary and mask any stale data
-    /// that it kept.
+    /// both.
+    ///
+    /// This must be the last fault. A later one could force a full resync of the old primary, which
+    /// would hide any stale data that it wrongly kept.
     fn end_with_two_sides(&mut self, rng: &mut Rng) {
         let at_us = self.chaos_us - 5_500_000;
         self.faults.retain(|(at, _)| *at < at_us);
@@ -478,7 +482,7 @@ impl Plan {
         let shard = rng.index(self.shards);
         let behind = rng.index(self.data_nodes);
         let gone = (behind + 1 + rng.index(self.data_nodes - 1)) % self.data_nodes;
-        // Same numbering as `Layout::data_nodes`.
+        // Map the shard's `n`th data node to its machine index, as `Layout::data_nodes` does.
         let machine = |n: usize| shard + n * self.shards;
         let at = rng.range(1_000, self.chaos_us / 1000 / 2) * 1000;
         // Long enough for the witness to accumulate several log segments.
@@ -496,9 +500,10 @@ impl Plan {
             _ => Fault::Isolate { node, us: away_us },
         };
         let then = at + away_us * rng.range(70, 105) / 100;
-        // A fault on the other data node or the witness would stop writes. A witness that compacts
-        // its log too early would then discard almost nothing that is needed, which would mask the
-        // bug.
+        // Often remove all other faults from this period, so that writes continue while the data
+        // node is away. The scenario should catch a witness that discards log entries which the
+        // absent node still needs. If another fault stopped the writes, there would be few such
+        // entries, and the bug would go unnoticed.
         let is_log = self.subject == Subject::Log && self.witness;
         if is_log && rng.derive("quiet", 0).chance(0.6) {
             let quiet = at.saturating_sub(QUIET_US)..then;
@@ -571,8 +576,8 @@ impl Plan {
                 which: rng.u64() >> 32,
                 us: rng.range(1_000, 4_000) * 1000,
             },
-            // Far more than real clock drift, but within the lease's safety margin between any two
-            // nodes.
+            // A drift of up to ±5 % is far more than real clocks have, but the difference between
+            // any two nodes stays within the lease's safety margin.
             14 => Fault::ClockDrift {
                 node,
                 ppm: rng.range(0, 100_000) as i32 - 50_000,
@@ -606,7 +611,9 @@ impl Plan {
     }
 }
 
-/// Weakens a fault so that no primary is marked as failed and no old primary misses a failover.
+/// Weakens a fault for runs in which all failovers are planned. Downtimes are capped and packet
+/// loss is disabled, so that no primary is marked as failed and none misses the news that it was
+/// replaced.
 fn shorten(fault: &mut Fault) {
     const LONGEST_US: u64 = 600_000;
     match fault {
@@ -723,7 +730,8 @@ mod tests {
     #[test]
     fn disk_loss_usually_follows_a_fault_free_period() {
         let plans = (0..200).map(|seed| Plan::of(seed, Subject::Log));
-        // Measure from the preceding fault, which takes down one data node.
+        // Measure the time from the fault that precedes the disk loss, which normally takes down
+        // one data node, to the loss itself.
         let quiet_us = |plan: Plan| {
             let is_loss = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. });
             let lost = plan.faults.iter().position(is_loss)?;

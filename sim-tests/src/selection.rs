@@ -3,7 +3,7 @@
 
 use crate::plan::Subject;
 
-/// Returns the subject that a seed simulates unless `--subject` overrides it.
+/// Returns the kind of simulation that a seed runs unless `--subject` overrides it.
 pub fn subject_of(seed: u64) -> Subject {
     if seed.is_multiple_of(3) {
         Subject::Log

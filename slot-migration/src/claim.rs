@@ -20,7 +20,8 @@ use crate::{Applied, Claim, JobOutcome, Limits, Now, SlotEpochs, SlotError, Slot
 /// An action that the driver performs for a [`ClaimJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimAction {
-    /// Ask the source shard's primary to export a job for the slots, then call `on_exported`.
+    /// Ask the source shard's primary to create a migration job for the slots and log it, then call
+    /// `on_exported`.
     RequestExport(ShardId),
     /// Propose the record in this shard's log, then call `on_applied` or `on_leadership_lost`.
     Propose(SlotRecord),
@@ -43,7 +44,8 @@ enum State {
     Over,
 }
 
-/// The state machine for one claim, on the target's primary.
+/// The state machine that runs on the target's primary for one
+/// `CLUSTER SETSLOT slot NODE <this node>`. It obtains the slot from the source shard.
 #[derive(Debug)]
 pub struct ClaimJob {
     slots: SlotRanges,
@@ -56,7 +58,8 @@ pub struct ClaimJob {
 }
 
 impl ClaimJob {
-    /// Creates a claim. Its first action asks the source shard to export a job.
+    /// Creates the state machine. Its first action asks the source shard to create a migration job
+    /// for the slots.
     pub fn new(slots: SlotRanges, source: ShardId, limits: Limits) -> Self {
         Self {
             slots,
@@ -69,7 +72,8 @@ impl ClaimJob {
         }
     }
 
-    /// Resumes an in-doubt claim that a previous primary made.
+    /// Resumes a claim that a previous primary logged but did not finish. It is unknown whether the
+    /// source has handed the slots over, so the first action asks the source.
     pub fn recover(job: JobId, claim: Claim, limits: Limits, now: Now) -> Self {
         let mut it = Self::new(claim.slots, claim.source, limits);
         it.actions.clear();
@@ -169,8 +173,8 @@ impl ClaimJob {
         }
     }
 
-    /// Handles the source's reply to the handoff request. Any error leaves the job in doubt,
-    /// because the request may have succeeded anyway.
+    /// Handles the source's reply to the request to hand the slots over. An error does not prove
+    /// that the handoff failed, so the job then asks the source for the outcome.
     pub fn on_hand_off(&mut self, result: Result<(), String>, now: Now) {
         if let State::HandingOff(job) = self.state {
             match result {

@@ -1,4 +1,5 @@
-//! Gives up slots that this shard's log owns but to which another shard has a newer claim.
+//! Makes a shard give up slots that an operator has reassigned. The shard's own log still lists
+//! them as owned, but another shard claims them under a greater slot epoch.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +17,20 @@ pub struct Claimed {
 
 impl ShardSlots {
     /// Returns whether `claimed` outranks this shard's own claim to the slot. The shard ID breaks
-    /// the tie if neither shard records how it acquired the slot.
+    /// the tie if the epochs are equal, which happens if neither shard recorded an epoch for the
+    /// slot.
     pub fn is_outranked_by(&self, claimed: &Claimed) -> bool {
         claimed.owner != self.me
             && (claimed.epoch, claimed.owner) > (self.epoch(claimed.slot), self.me)
     }
 
-    /// Returns the records that give up outranked slots, in the order in which to propose them.
-    /// `claimed` must be sorted by slot, and `fresh` must return unused IDs.
+    /// Returns the log records with which this shard gives up the slots to which `claimed` has
+    /// newer claims, in the order in which to propose them. `claimed` must be sorted by slot, and
+    /// `fresh` must return unused IDs.
     ///
-    /// For slots that are being exported, this only aborts the job and leaves the slots to the next
-    /// call. If the job is handed off first, its target gets the slots and then sees the newer
-    /// claims itself.
+    /// A slot that is being migrated away cannot be given up yet. For such a slot, this only aborts
+    /// the migration, and a later call gives up the slot. If the migration completes before the
+    /// abort, the target shard gets the slot and gives it up itself.
     pub fn give_up(
         &self,
         claimed: impl IntoIterator<Item = Claimed>,

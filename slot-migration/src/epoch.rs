@@ -95,7 +95,8 @@ impl SlotEpochs {
         self.0.is_empty()
     }
 
-    /// Returns whether all slots have the lowest epoch, which earlier releases implicitly use.
+    /// Returns whether all slots have the default (lowest) epoch. Earlier releases record no
+    /// epochs, so their slots always have this one.
     pub fn are_least(&self) -> bool {
         self.runs()
             .all(|(_, _, epoch)| epoch == SlotEpoch::default())

@@ -21,7 +21,8 @@ pub enum GrantAction {
     ProposeIfEmpty(SlotRecord, SlotRanges),
     /// Resume writes to the slots.
     Resume,
-    /// Reply to the export request with the job ID or an error message.
+    /// Reply to the target's request to create a migration job, with the job ID or an error
+    /// message.
     ReplyExport(Result<JobId, String>),
     /// Reply to the handoff request.
     ReplyHandOff(Result<(), String>),
@@ -145,8 +146,8 @@ impl GrantJob {
         }
     }
 
-    /// Handles a refusal by the executor: keys remain, or it could not propose. Nothing was
-    /// appended to the log.
+    /// Handles the executor's refusal to propose the handoff, because keys remain in the slots or
+    /// the proposal failed. Nothing was appended to the log, so it is safe to abort the job.
     pub fn on_refused(&mut self, reason: &str) {
         if self.state == State::Deciding {
             self.actions

@@ -24,10 +24,12 @@ pub struct Limits {
     /// Writes are paused once at most this many bytes are in flight to the target
     /// (`slot-migration-max-failover-repl-bytes`).
     pub pause_lag_bytes: u64,
-    /// After this long above [`Limits::pause_lag_bytes`], the threshold doubles every second, so
-    /// that a constant write load cannot postpone the pause forever.
+    /// How long the source waits for the bytes in flight to fall to [`Limits::pause_lag_bytes`].
+    /// After that, the threshold doubles every second, so that a constant write load cannot
+    /// postpone the pause forever.
     pub pause_escalation_delay_ms: u64,
-    /// Upper bound on the doubled threshold.
+    /// Upper bound on the pause threshold, which starts at [`Limits::pause_lag_bytes`] and doubles
+    /// while the source waits.
     pub pause_lag_bytes_max: u64,
     /// Flow control window: the snapshot does not advance while this many bytes are in flight to
     /// the target.
@@ -40,8 +42,9 @@ pub struct Limits {
     pub retry_min_ms: u64,
     /// Maximum delay before retrying a request to the other shard.
     pub retry_max_ms: u64,
-    /// How long a handed-off job waits for `ADOPTED` on its link before it notifies the target
-    /// shard over a separate connection.
+    /// After committing a handoff, how long the source waits for the target's `ADOPTED`
+    /// confirmation on the migration link. It then notifies the target shard over a separate
+    /// connection.
     pub adopt_wait_ms: u64,
 }
 

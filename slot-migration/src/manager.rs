@@ -27,24 +27,27 @@ pub struct RequestId(pub u64);
 pub enum Request {
     /// Target to source: queries the job's outcome. Answered by [`Answer::Outcome`].
     Outcome(JobId),
-    /// Source to target: the job was handed off. Answered by [`Answer::Done`] once adopted.
+    /// Source to target: the source has committed the transfer of the job's slots. The target
+    /// replies [`Answer::Done`] once it has committed its ownership.
     HandedOff(JobId),
-    /// Target to source, legacy migration: export a job for these slots. Answered by
-    /// [`Answer::Job`].
+    /// Target to source, in a key-by-key (`SETSLOT`) migration: create a job for transferring these
+    /// slots. Answered by [`Answer::Job`].
     Export {
         /// Slots that the source owns.
         slots: SlotRanges,
         target: ShardId,
         target_node: NodeId,
     },
-    /// Target to source, legacy migration: hand the job off. Answered by [`Answer::Done`].
+    /// Target to source, in a key-by-key (`SETSLOT`) migration: commit the transfer of the job's
+    /// slots. Answered by [`Answer::Done`].
     HandOff(JobId),
 }
 
 /// A primary's reply to a [`Request`]. It always reflects committed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Never [`JobOutcome::Undecided`].
+    /// The job's final outcome. Never [`JobOutcome::Undecided`], because the source aborts an
+    /// undecided job before it answers.
     Outcome(JobOutcome),
     Done,
     /// The job that was exported, and the epochs of its slots.
@@ -58,14 +61,16 @@ pub enum Action {
     Source(JobId, SourceAction),
     /// An action of a job for which this shard is the target.
     Target(JobId, TargetAction),
-    /// An action of a legacy migration's claim.
+    /// An action of the target's side of a key-by-key (`SETSLOT`) migration.
     Claim(ClaimId, ClaimAction),
-    /// An action of a legacy migration's handoff: a proposal or a resume. Its replies are emitted
-    /// as [`Action::Reply`], and its completion is not reported.
+    /// An action of the source's side of a key-by-key (`SETSLOT`) migration: propose a record or
+    /// resume writes. The other `GrantAction`s never appear here: replies become [`Action::Reply`],
+    /// and `Finished` is handled internally.
     Grant(JobId, GrantAction),
     /// Propose the record in this shard's log.
     Propose(SlotRecord),
-    /// Send the answer or error for a request. Check the lease before sending it.
+    /// Send the answer or error for a request. Check the leader lease first, because a deposed
+    /// leader's answer may be stale.
     Reply(RequestId, Result<Answer, String>),
 }
 
@@ -251,7 +256,9 @@ impl Migrations {
         if state.all_migrating().next().is_some() {
             return Err("Slots are being manually migrated".into());
         }
-        // Ignore handed-off jobs: if the log owns their slots again, they were taken back.
+        // Reject slots that a running job is already migrating. Skip jobs that have handed their
+        // slots off and only wait for confirmation: if this shard owns those slots again, it may
+        // migrate them again.
         let moves = |s: &&SourceJob| !s.is_over() && s.state() != SourceState::HandedOff;
         let running = self.sources.values().filter(moves);
         if let Some(slot) = running.filter_map(|s| s.slots().first_common(&slots)).min() {
@@ -468,7 +475,8 @@ impl Migrations {
         }
     }
 
-    /// Passes an event to the grant with this ID, if it exists.
+    /// Passes an event to the source-side job of a key-by-key (`SETSLOT`) migration with this ID,
+    /// if it exists.
     pub fn on_grant(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut GrantJob)) {
         if let Some(it) = self.grants.get_mut(&job) {
             event(it);
@@ -633,8 +641,8 @@ mod tests {
     use super::*;
 
     /// Migrates a slot from node 1 (shard 1) to node 2 (shard 2), and returns whether each owns it
-    /// afterwards. `heard` holds the shard IDs of source and target as their peer knows them from
-    /// the bus.
+    /// afterwards. `heard` holds the shard IDs of the source and the target, each as the other side
+    /// has learned it from the cluster bus.
     fn owners_after_move(heard: [u8; 2]) -> [bool; 2] {
         let now = Now {
             mono_ms: 0,
@@ -695,9 +703,9 @@ mod tests {
         [source, target].map(|node| node.slots().is_some_and(|slots| slots.owns(7)))
     }
 
-    /// A hand-off must not happen if either side has a stale shard ID for its peer. If the link
-    /// broke right after the decision, one side would query a shard that does not know the job, and
-    /// the keys would be dropped.
+    /// A migration must fail if either side has a stale shard ID for its peer. Otherwise, if the
+    /// link broke right after the source committed the handoff, one side would ask the wrong shard
+    /// about the job. That shard would not know the job, and the keys would be deleted.
     #[test]
     fn stale_peer_shard_id_prevents_handoff() {
         assert_eq!(owners_after_move([1, 2]), [false, true]);

@@ -4,9 +4,10 @@
 //! arguments, which Valkey ignores. `ADOPTED` is Holdfast-specific: Valkey learns of the new owner
 //! only from the bus.
 //!
-//! Before the decision, each side names the shard whose log contains the job. Each has recorded the
-//! peer's shard from the bus, which may be stale. If the link broke after the decision, the wrong
-//! shard would be queried. It would not know the job, and keys would be lost.
+//! Before the handoff is decided, each side sends the ID of the shard whose log contains the job.
+//! The peer checks it against the ID that it learned from the bus, which may be stale. Without this
+//! check, a side that lost the link after the decision could query the wrong shard. That shard
+//! would not know the job, and keys would be lost.
 //!
 //! ```text
 //! source → target   ESTABLISH SOURCE <node> NAME <job> SLOTSRANGE a b …   reply: +OK … or -ERR

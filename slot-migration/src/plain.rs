@@ -31,9 +31,9 @@ use crate::{
 /// Minimum time that writes stay paused while waiting for the target's claim to propagate, as in
 /// Valkey.
 const GRANTED_MS_MIN: u64 = 2000;
-/// A grant that arrives later than this after it was requested is not used, because the target must
-/// not claim slots once the source has resumed writes. It can only rely on the source waiting for
-/// [`GRANTED_MS_MIN`].
+/// How long the target waits for `FAILOVER-GRANTED` after requesting it; a later one is ignored.
+/// The target must not claim the slots after the source has resumed writes, and the source is only
+/// guaranteed to keep them paused for [`GRANTED_MS_MIN`].
 const GRANT_WITHIN_MS: u64 = 1000;
 /// Maximum write pause as a multiple of `cluster-manual-failover-timeout`, as in Valkey.
 const PAUSE_FACTOR: u64 = 2;
@@ -57,16 +57,16 @@ pub enum PlainAction {
     Source(JobId, SourceAction),
     /// An action of a job for which this node is the target. Never `Propose` or `Ask`.
     Target(JobId, TargetAction),
-    /// Make the bus accept this node's claim to the slots regardless of its epoch. Must be done
-    /// before the node is notified that it may claim them.
+    /// Make the bus accept the given target node's claim to the slots, even under a lower config
+    /// epoch. Must be done before `FAILOVER-GRANTED` is sent to that node.
     Grant(SlotRanges, NodeId),
     /// End the grant: the target's claim is subject to the normal epoch rules again.
     EndGrant(SlotRanges),
     /// Claim the slots on the bus, make their keys visible and notify the replicas, then call
     /// [`PlainMigrations::on_claimed`].
     Claim(JobId, SlotRanges),
-    /// Delete the keys in the job's slots, stop hiding the slots and send this message to the
-    /// replicas, then call [`PlainMigrations::on_dropped`].
+    /// Clean up a failed import: delete the keys in the job's slots, stop hiding the slots, and
+    /// send the failure message to the replicas. Then call [`PlainMigrations::on_dropped`].
     Drop(JobId, String),
 }
 
@@ -308,7 +308,8 @@ impl PlainMigrations {
             if is_primary && owner == Some(self.me) {
                 continue;
             }
-            // After losing its last slot, this node may have become the target's replica.
+            // The job has succeeded if the target owns the slots, even if this node is no longer a
+            // primary. After losing its last slot, it may have become the target's replica.
             if owner == Some(it.target_node()) && it.state() == SourceState::HandedOff {
                 it.on_delivery(Ok(()), now);
             } else {
@@ -336,8 +337,8 @@ impl PlainMigrations {
         self.collect(now);
     }
 
-    /// Converts running imports to followed ones after this node has become a replica. Its primary
-    /// now decides what happens to the keys.
+    /// Stops driving imports after this node has become a replica, and only keeps track of them in
+    /// `followed`. The new primary decides whether their keys are kept or deleted.
     fn leave_imports(&mut self, now: Now) {
         for (job, it) in std::mem::take(&mut self.targets) {
             let close = PlainAction::Target(job, TargetAction::CloseLink);
@@ -355,8 +356,8 @@ impl PlainMigrations {
         }
     }
 
-    /// Drops the keys of followed imports. This node is now a primary, so no other node will finish
-    /// them.
+    /// Deletes the partially imported keys of jobs that a previous primary or process started. This
+    /// node is now the primary, so no other node will finish those jobs.
     fn drop_followed(&mut self) {
         let why = if self.has_followed {
             PROMOTED
@@ -391,8 +392,8 @@ impl PlainMigrations {
         }
     }
 
-    /// Handles a full resync, which replaces this node's data and its followed imports with the
-    /// primary's.
+    /// Handles a full resync. It replaces this node's data, so all imports tracked so far are
+    /// marked as failed.
     pub fn on_resync(&mut self, now: Now) {
         let jobs: Vec<JobId> = self.followed.keys().copied().collect();
         for job in jobs {
@@ -432,7 +433,8 @@ impl PlainMigrations {
             it.on_applied(&SlotRecord::Abort { job }, &Ok(Applied::Staged(job)), now);
         }
         if let Some(it) = self.followed.get(&job) {
-            // This node may have become a replica in the meantime, which clears `dropping`.
+            // `dropping` holds the failure reason, but is cleared if this node became a replica
+            // during the deletion. Report a failover in that case.
             let why = it.dropping.unwrap_or(PROMOTED).to_string();
             self.end_followed(job, false, why, now);
         }
@@ -449,8 +451,8 @@ impl PlainMigrations {
 
     /// Handles a message from a job's target.
     pub fn on_source_message(&mut self, job: JobId, message: LinkMessage, now: Now) {
-        // Ignore `ADOPTED`: only the bus decides ownership, and clients are not redirected until it
-        // has.
+        // Ignore `ADOPTED`. Without a Raft log, the job succeeds only when the cluster bus shows
+        // the target as the owner, because clients are not redirected before then.
         if message != LinkMessage::Adopted {
             self.source(job, now, |it| it.on_message(message, now));
         }
@@ -460,8 +462,9 @@ impl PlainMigrations {
     pub fn target(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut TargetJob)) {
         if let Some(it) = self.targets.get_mut(&job) {
             if it.state() == TargetState::Requested {
-                // Check the timeout first: if this process was suspended, the source may already
-                // have withdrawn a late grant.
+                // Check the timeout before handling the event. If this process was suspended, the
+                // event may be an old `FAILOVER-GRANTED`, and the source may have resumed writes
+                // since.
                 it.on_tick(now);
             }
             event(it);
@@ -547,7 +550,8 @@ impl PlainMigrations {
                         it.on_applied(&record, &Ok(applied), now);
                         continue;
                     }
-                    // Nothing to deliver: the target's claim arrives over the bus or not at all.
+                    // Skip the separate notification of the target. Without a Raft log, the source
+                    // just waits for the target's claim to arrive over the cluster bus.
                     SourceAction::Deliver(_) => continue,
                     SourceAction::Finished(_) if self.granted.remove(&job).is_some() => {
                         let end = PlainAction::EndGrant(it.slots().clone());
@@ -835,8 +839,8 @@ mod tests {
         assert_eq!(pair.dropped, [LINK_LOST]);
     }
 
-    /// A target that reads a grant late, as after being suspended, must not claim the slots,
-    /// because the source resumes writes after a timeout.
+    /// A target that reads `FAILOVER-GRANTED` late, for example after being suspended, must not
+    /// claim the slots, because the source may have timed out and resumed writes.
     #[test]
     fn a_grant_that_is_read_late_is_not_used() {
         let mut now = Pair::new().now;
@@ -852,7 +856,8 @@ mod tests {
             target.target(JOB, now, |it| it.on_message(message, 0, now));
         }
         assert_eq!(target.views()[0].state, "failover-requested");
-        // The limit is independent of how long this node would wait as a source.
+        // Advance only by the source's minimum wait. The target must already have given up by then,
+        // although its own configured pause timeout is longer.
         now.mono_ms += GRANTED_MS_MIN;
         let granted = LinkMessage::FailoverGranted;
         target.target(JOB, now, |it| it.on_message(granted, 0, now));
@@ -881,8 +886,9 @@ mod tests {
         assert_eq!(pair.source.check_start(&slots()), Ok(()));
     }
 
-    /// The source must keep writes paused after a granted job is cancelled, because the target may
-    /// be claiming the slots at that moment.
+    /// If a job is cancelled after the source has allowed the target to claim the slots, the source
+    /// must keep writes paused. The target may be claiming them at that moment, and resumed writes
+    /// would be lost.
     #[test]
     fn writes_wait_for_a_claim_also_once_the_job_is_cancelled() {
         let mut pair = Pair::new();
@@ -979,8 +985,8 @@ mod tests {
         assert_eq!(pair.states(), ["failed", "failed"]);
     }
 
-    /// An import whose keys were dropped must finish even if the node has become a replica, because
-    /// its new primary will send no notice about the job.
+    /// A node becomes a replica while it is deleting the keys of a failed import. The job must
+    /// still finish when the deletion does, because the new primary will send no notice about it.
     #[test]
     fn dropped_import_finishes_after_node_becomes_replica() {
         let mut pair = Pair::new();

@@ -1,40 +1,48 @@
-//! Handles a shard's migration jobs after it was rebuilt from one member, whose log may be missing
-//! its tail.
+//! Protects imported keys after an operator has rebuilt a shard from one surviving member, whose
+//! log may lack the latest committed entries.
 //!
-//! As a target, the shard may have lost the record of either of these:
+//! If the shard was the target of a migration, the missing entries may have recorded either of
+//! these:
 //!
-//! 1. It received all of a job's data, and the source handed off. The staging now looks incomplete.
-//! 2. It adopted the slots, and the source has forgotten the job. The source now answers "aborted".
+//! 1. It received all of the data, and the source then handed the slots over. The import now looks
+//!    incomplete.
+//! 2. It took ownership of the slots, and the source then forgot the job. The source now answers
+//!    "aborted" when asked about it.
 //!
-//! In both cases the staged keys may be the only copies. A rebuild therefore appends
-//! [`SlotRecord::Rebuilt`](crate::SlotRecord::Rebuilt) to the log, which marks all stagings on
-//! every member and in every snapshot. A marked staging counts as complete: the source is queried,
-//! and an operator can keep or export the keys. An "aborted" answer ends it only once another shard
-//! is known to have the keys ([`Staging::is_elsewhere`]).
+//! In both cases the imported keys may be the only copies, but would normally be deleted. A rebuild
+//! therefore appends [`SlotRecord::Rebuilt`](crate::SlotRecord::Rebuilt) to the log, which marks
+//! every import in progress ([`Staging`]) on all members and in snapshots. A marked import counts
+//! as complete: the source is asked for the outcome, and an operator can keep or export the keys.
+//! If the source answers "aborted", the keys are deleted only once another shard is known to have
+//! them ([`Staging::is_elsewhere`]).
 
 use holdfast_ids::{SETTLED, SlotEpoch};
 
 use crate::{ShardSlots, Staging};
 
-/// The sentinel in [`Staging::staged`] that marks a staging as rebuilt. No real stream is this
-/// long.
+/// The value of [`Staging::staged`] that marks an import as having begun before the shard was
+/// rebuilt. It cannot collide with a real stream length.
 const REBUILT: u64 = u64::MAX;
 
 impl Staging {
-    /// Returns whether the shard was rebuilt after this staging began. If so, keys may be missing,
-    /// and the source not knowing the job is not sufficient reason to drop them.
+    /// Returns whether an operator rebuilt the shard, from a possibly truncated log, after this
+    /// import began. If so, some imported keys may be missing, and the rest may be the only copies.
+    /// They must not be deleted just because the source no longer knows the job.
     pub fn was_rebuilt(&self) -> bool {
         self.staged == Some(REBUILT)
     }
 
-    /// Returns whether other shards own all of the slots, with the keys staged here or newer ones.
-    /// `heard` returns the epoch under which another shard currently claims a slot.
+    /// Returns whether other shards are known to have the keys imported here, or newer versions of
+    /// them, so that the local copy can be deleted. `heard` returns the slot epoch under which
+    /// another shard currently claims a slot.
     ///
-    /// Ownership alone is not enough. A shard that an operator has assigned the slot to started
-    /// without its keys, as did one that joined the cluster with its own slots. A shard that owned
-    /// the slot before the source may claim it again if it was also rebuilt, but has older keys.
+    /// Every slot must be owned by the migration's source, or by a shard that got it from the
+    /// source by migration. Other owners do not count. A shard that got the slot from an operator,
+    /// or joined the cluster with it, has none of the keys. A shard that owned the slot before the
+    /// source can claim it again after a rebuild from an old log, but has only older keys.
     pub fn is_elsewhere(&self, heard: impl Fn(u16) -> Option<SlotEpoch>) -> bool {
-        // The source raises its slots' epochs to `SETTLED` once it has joined a cluster.
+        // If the source got its slots before joining the cluster, it later raises their epoch to
+        // `SETTLED`. That is a different epoch for the same keys, so accept it too.
         let settled = SlotEpoch::taken(SETTLED, self.source);
         self.slots.iter().all(|slot| {
             // Earlier releases staged without epochs, which implies the lowest epoch.
@@ -130,8 +138,9 @@ mod tests {
         }
     }
 
-    /// A shard must quarantine undecided staged keys if another shard owns their slots, because a
-    /// rebuilt source cannot report the job's outcome.
+    /// If the source was rebuilt and cannot report a migration's outcome, the target cannot tell
+    /// whether its imported keys are still needed. When another shard owns the slots, the target
+    /// must keep the keys hidden (quarantined) instead of serving or deleting them.
     #[test]
     fn undecided_staging_is_quarantined_if_another_shard_owns_the_slots() {
         let mut shard = staged();
@@ -148,8 +157,9 @@ mod tests {
         assert!(shard.owned().is_empty());
     }
 
-    /// The rebuilt mark must survive snapshots and must not apply to later jobs. A member that
-    /// joins later and becomes leader gets the mark from the log or from a snapshot.
+    /// `SlotRecord::Rebuilt` marks the imports that are in progress when a shard is rebuilt. The
+    /// mark must survive a snapshot, because a member that joins later may become leader. It must
+    /// not apply to imports that begin afterwards.
     #[test]
     fn rebuilt_mark_survives_snapshots_and_skips_later_jobs() {
         let mut shard = staged();

@@ -146,7 +146,7 @@ pub struct SourceJob {
     paused_at_ms: Option<u64>,
     link_open: bool,
     streamed: u64,
-    /// The largest single increase of `streamed`.
+    /// The largest single increase of `streamed`, as an estimate of the largest key sent.
     largest: u64,
     executed: Option<u64>,
     unsent: u64,
@@ -369,7 +369,8 @@ impl SourceJob {
             .push_back(SourceAction::Propose(SlotRecord::Abort { job: self.job }));
     }
 
-    /// Fails the job, unless a record that may decide it has already been proposed.
+    /// Fails the job. Does nothing once `HandOff` or `Abort` has been proposed, because the log
+    /// then decides the outcome.
     fn fail(&mut self, message: impl Into<String>, now: Now) {
         if self.state == SourceState::Preparing || self.state.has_link() {
             self.message = message.into();
@@ -508,8 +509,8 @@ impl SourceJob {
     /// Reports that the stream has `position` bytes of data, of which `unsent` have not been
     /// written to the link yet.
     pub fn on_streamed(&mut self, position: u64, unsent: u64, now: Now) {
-        // A key is sent whole, however large it is, so the backlog limit allows for the largest
-        // one.
+        // A key is sent whole, and a single one may exceed the backlog limit. Track the largest
+        // chunk, so that it can be added to the limit below.
         self.largest = self.largest.max(position.saturating_sub(self.streamed));
         self.streamed = self.streamed.max(position);
         self.unsent = unsent;
@@ -646,8 +647,9 @@ impl SourceJob {
         }
     }
 
-    /// Handles the executor's refusal to start the snapshot, to pause, or to propose a handoff
-    /// whose pause has expired. Nothing was appended to the log.
+    /// Handles the executor's refusal to start the snapshot, to pause writes, or to propose the
+    /// handoff (because the write pause has already expired). Nothing was appended to the log, so
+    /// it is safe to abort the job.
     pub fn on_refused(&mut self, reason: &str, now: Now) {
         if self.state == SourceState::Deciding {
             self.enter(SourceState::Paused, now);
@@ -677,9 +679,9 @@ impl SourceJob {
         self.limits.backlog_bytes_max = bytes_max;
     }
 
-    /// Withdraws a handoff that the target has not claimed. Only valid without a log, where a
-    /// handoff is not final: see [`PlainMigrations`](crate::PlainMigrations). The caller must
-    /// resume writes.
+    /// Ends a job whose target was allowed to claim the slots but has not done so. The caller must
+    /// resume writes. Only valid under `durability async`, where a handoff is not final until the
+    /// target claims the slots: see [`PlainMigrations`](crate::PlainMigrations).
     pub fn withdraw(&mut self, ending: Ending, message: &str, now: Now) {
         if self.state == SourceState::HandedOff && !self.forgetting {
             self.message = message.into();

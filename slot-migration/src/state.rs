@@ -52,7 +52,8 @@ pub struct HandedOff {
     pub epochs: SlotEpochs,
 }
 
-/// A job for which this shard is the target, whose data is arriving or has arrived.
+/// An atomic migration into this shard that has not finished. Its keys are stored here as they
+/// arrive, but stay hidden from clients until the shard owns the slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Staging {
     /// The slots being imported; hidden from clients here.
@@ -61,8 +62,9 @@ pub struct Staging {
     pub source: ShardId,
     /// The node that opened the link.
     pub source_node: NodeId,
-    /// `Some(position)` once all data is in the log. The job is then in doubt until the source
-    /// answers. See also [`Staging::was_rebuilt`].
+    /// `Some(stream length)` once all of the data is in this shard's log. From then on the source
+    /// may hand the slots over at any time, so this shard must not abort the job without the
+    /// source's answer. A rebuild of the shard also sets this: see [`Staging::was_rebuilt`].
     pub staged: Option<u64>,
     /// The slots' epochs at the source.
     pub epochs: SlotEpochs,
@@ -90,8 +92,9 @@ pub struct Aside {
 /// The outcome of a job, as known by its source shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobOutcome {
-    /// Exported, but neither handed off nor aborted. Never sent to a target: commit
-    /// [`SlotRecord::Abort`] first, then check again.
+    /// The job has started, but is neither handed off nor aborted. This is never sent to a target,
+    /// because it could still change. The source commits [`SlotRecord::Abort`] first and then
+    /// checks again.
     Undecided,
     HandedOff,
     /// Aborted or unknown; the two are equivalent.
@@ -111,15 +114,18 @@ pub enum Applied {
     HandedOff(JobId, HandedOff),
     /// An export was aborted; writes to its slots resume.
     ExportAborted(JobId, Export),
-    /// Hide the slots: keys that follow in the log are staged.
+    /// An import has begun. Hide its slots from clients, because the keys that follow in the log
+    /// must not be served yet.
     StagingBegun(JobId, Staging),
-    /// The staging is complete and in doubt.
+    /// All data of an import is in the log. Only the source can now decide whether the migration
+    /// succeeds.
     Staged(JobId),
     /// This shard now owns the slots: make their keys visible and notify the bus.
     Adopted(JobId, SlotRanges),
     /// Drop the keys of the slots and stop hiding them.
     StagingDropped(JobId, Staging),
-    /// The claim is in doubt until the source has answered.
+    /// This shard has logged its request for the slots of a key-by-key migration. The outcome is
+    /// unknown until the source answers.
     Claimed(JobId),
     /// The claim was aborted; its keys are kept.
     ClaimDropped(JobId, Claim),
@@ -129,7 +135,8 @@ pub enum Applied {
     AsideDropped(JobId, Aside),
     /// The target has confirmed a handoff, so the slots can be advertised as belonging to it.
     Forgotten(JobId, HandedOff),
-    /// All stagings are in doubt.
+    /// The shard was rebuilt from a possibly truncated log, so the outcome of every import in
+    /// progress is now unknown.
     Rebuilt,
     /// The migrating or importing state of one slot has changed.
     SlotMarked(u16),
@@ -148,7 +155,7 @@ pub enum SlotError {
     BeingExported(u16),
     /// The slot is open for a legacy migration (`SETSLOT`), so its keys may be on two shards.
     Open(u16),
-    /// Another job's staging or claim covers the slot.
+    /// Another migration is already importing the slot.
     BeingImported(u16),
     /// Source and target are the same shard.
     SameShard,
@@ -166,8 +173,8 @@ pub enum SlotError {
     PutAside(u16),
     /// The shard has keys in the slot, although it does not own it.
     HasKeys(u16),
-    /// Like `HasKeys`, on a durable shard, where such keys can be listed. See
-    /// [`ShardSlots::foreign`].
+    /// The shard has keys in the slot, although it does not own it. Used instead of `HasKeys` on a
+    /// Raft-replicated shard, where the message can point to `CLUSTER GETHELDSLOTS`.
     HoldsKeys(u16),
     /// The competing epoch does not outrank this shard's epoch for the slot.
     NotOutranked(u16),
@@ -229,7 +236,8 @@ pub enum Unfinished {
     AbortStaging(JobId),
     /// Query the source shard until it answers, then propose `Adopt` or `Abort`.
     ResolveStaging(JobId, Staging),
-    /// Like `ResolveStaging`, for a claim.
+    /// For a key-by-key migration: query the source shard until it answers, then propose `Adopt` or
+    /// `Abort`.
     ResolveClaim(JobId, Claim),
 }
 
@@ -288,8 +296,10 @@ impl ShardSlots {
         self.epochs.get(slot).unwrap_or_default()
     }
 
-    /// Returns the owned slots that are not being exported and were assigned before the shard
-    /// settled in a cluster. See [`SETTLED`](holdfast_ids::SETTLED).
+    /// Returns the owned slots that still have the low epoch from before the shard joined a
+    /// cluster. The caller raises them to [`SETTLED`](holdfast_ids::SETTLED), so that a new node
+    /// with the same slots cannot take them. Excludes slots that are being migrated away, because
+    /// their epoch must not change.
     pub fn unsettled(&self) -> SlotRanges {
         let moving = |slot| self.exports.values().any(|e| e.slots.contains(slot));
         let early = |&slot: &u16| self.epoch(slot).taken < holdfast_ids::SETTLED && !moving(slot);
@@ -351,8 +361,8 @@ impl ShardSlots {
         set
     }
 
-    /// Returns the slots in which the log expects no keys: those that are not owned, quarantined or
-    /// being imported.
+    /// Returns the slots in which this shard should have no keys: all slots except those that it
+    /// owns, has quarantined or is importing.
     pub fn foreign(&self) -> SlotSet {
         let mut known = self.hidden();
         for claim in self.claims.values() {
@@ -395,9 +405,10 @@ impl ShardSlots {
         }
     }
 
-    /// Returns whether this shard has nothing left to do for a job that the source reports as
-    /// handed off. An unknown job must have been adopted, because a staged job is never aborted
-    /// without the source's answer.
+    /// Returns whether this shard, as the target, has finished a job that the source reports as
+    /// handed off. That is the case if it no longer knows the job. The source hands off only after
+    /// the target has all data, and from then on the target never aborts on its own, so it must
+    /// have taken ownership.
     pub fn has_settled(&self, job: JobId) -> bool {
         !self.stagings.contains_key(&job) && !self.claims.contains_key(&job)
     }
@@ -479,13 +490,15 @@ impl ShardSlots {
     /// Checks whether [`ShardSlots::apply`] would accept the record now, so that a command can fail
     /// early. Only the result at the record's position in the log is authoritative.
     pub fn check(&self, record: &SlotRecord) -> Result<(), SlotError> {
-        // One exhaustive match on purpose: it is the table of preconditions, one arm per record.
+        // This is deliberately one long match, so that it reads as a table of each record's
+        // preconditions.
         match record {
             SlotRecord::Assign { slots, taken } => {
                 let raises = |slot| self.owns(slot) && self.epoch(slot).taken < *taken;
                 if !slots.is_empty() && slots.iter().all(raises) {
-                    // An export carries the epochs that its slots had when it began, so they must
-                    // not change.
+                    // The record only raises the epochs of owned slots. Reject it during a
+                    // migration of those slots, because the target has already been sent their
+                    // current epochs.
                     return self.check_not_exported(slots);
                 }
                 self.check_importable(slots)
@@ -506,9 +519,9 @@ impl ShardSlots {
                 }
                 self.check_owned(slots)?;
                 self.check_not_exported(slots)?;
-                // Some keys of an open slot may already be on another node. Earlier releases, whose
-                // slots have no epochs, accepted such records, and their logs must replay to the
-                // same state.
+                // Reject a slot that a legacy migration is moving to a different node, which may
+                // already have some of its keys. Slots without epochs are exempt: earlier releases
+                // accepted such records, and their logs must replay to the same state.
                 let open = |slot: &u16| {
                     let elsewhere = self.migrating(*slot).is_some_and(|to| to != *target_node);
                     elsewhere && self.epoch(*slot) != SlotEpoch::default()
@@ -539,8 +552,9 @@ impl ShardSlots {
                     return Err(SlotError::SameShard);
                 }
                 self.check_importable(slots)?;
-                // Some keys of an importing slot may already be here, but a staging must start
-                // empty. As above, earlier releases accepted such records.
+                // Reject a slot that a legacy migration is importing. Some of its keys may already
+                // be here, but a staging must start empty. Records without epochs are exempt,
+                // because earlier releases accepted them.
                 let open = |slot: &u16| self.importing(*slot).is_some() && !epochs.is_empty();
                 match slots.iter().find(open) {
                     Some(slot) => Err(SlotError::Open(slot)),
@@ -622,8 +636,8 @@ impl ShardSlots {
 
     /// Applies one committed record. Deterministic; an error leaves the state unchanged.
     pub fn apply(&mut self, record: &SlotRecord) -> Result<Applied, SlotError> {
-        // One exhaustive match on purpose: it is the table of transitions, one arm per record, and
-        // is read side by side with `check`.
+        // This is deliberately one long match, so that it reads as a table of each record's effect,
+        // parallel to the one in `check`.
         self.check(record)?;
         let applied = match record {
             SlotRecord::Assign { slots, taken } => {
@@ -782,8 +796,11 @@ impl ShardSlots {
                 epoch => self.epochs.insert(slot, epoch),
             }
         }
-        // Forget handoffs whose slots have returned through the target: see point 2 of the module
-        // documentation.
+        // Update unconfirmed handoffs whose slots this shard now owns again. If a slot returns with
+        // an epoch from the same operator assignment, it came back by migration. The target must
+        // then have taken ownership, so the handoff can be forgotten. Otherwise an operator
+        // reassigned the slot, and the target may still ask about the job, so keep the job without
+        // that slot.
         let now = &self.epochs;
         self.handed_off.retain(|_, job| {
             let of = |epochs: &SlotEpochs, slot| epochs.get(slot).unwrap_or_default();

@@ -84,8 +84,8 @@ impl TargetState {
             TargetState::Adopting => "failover-granted",
             TargetState::Aborting => "cleaning-up",
             TargetState::Ended(ending) => ending.as_str(),
-            // The job's progress on the new primary is shown separately, from the shard's slot
-            // state.
+            // This node reports the job as failed. Its progress on the new primary is shown as a
+            // separate entry, derived from the shard's slot state.
             TargetState::Abandoned => Ending::Failed.as_str(),
         }
     }
@@ -101,7 +101,8 @@ impl TargetState {
     }
 }
 
-/// The target sends `ACK` after committing this many bytes, so that the source knows its lag.
+/// The target sends `ACK` after committing this many bytes, so that the source knows how far behind
+/// the target is.
 const ACK_BYTES: u64 = 32 << 10;
 /// Maximum delay before the target acknowledges any committed data, in milliseconds.
 const ACK_MS: u64 = 5;
@@ -196,8 +197,10 @@ impl TargetJob {
         self
     }
 
-    /// Recovers a previous primary's job. It is aborted if its data is incomplete, and is in doubt
-    /// otherwise. After a rebuild of the shard it is always in doubt.
+    /// Resumes a job that a previous primary left unfinished. If its data is incomplete, the job is
+    /// aborted. Otherwise the source may have handed the slots over, so it is asked for the
+    /// outcome. The source is also asked if this shard was rebuilt, because the log may have lost
+    /// the end of the data.
     pub fn recover(
         job: JobId,
         staging: Staging,
@@ -441,11 +444,12 @@ impl TargetJob {
     }
 
     /// Reports that `committed` bytes of the link's data have been executed and committed. Also
-    /// call this while a partial command is arriving, to reset the timeout: a huge key is a single
-    /// command.
+    /// call this while a command is only partly received, to reset the timeout, because a huge key
+    /// is one command and can take long to arrive.
     ///
-    /// Only committed bytes are acknowledged. The source's writes stay paused until everything is
-    /// committed here, so it must pause only when little is left.
+    /// The job acknowledges only committed bytes to the source. The source pauses writes once
+    /// little data is unacknowledged, and keeps them paused until everything is committed here.
+    /// Acknowledging uncommitted data would therefore lengthen the pause.
     pub fn on_committed(&mut self, committed: u64, now: Now) {
         self.last_heard_ms = now.mono_ms;
         if committed > self.committed {
@@ -507,8 +511,9 @@ impl TargetJob {
     pub fn on_told_handed_off(&mut self, now: Now) {
         match self.state {
             TargetState::Requested | TargetState::Resolving => self.adopt(now),
-            // The source saw a `Staged` that this job has not applied yet, either an earlier
-            // primary's or ours. Resolve the outcome by querying the source.
+            // The source reports a handoff, but this job has not seen its `Staged` record applied
+            // yet. The source may be responding to that record or to one from an earlier primary,
+            // so ask it for the outcome instead of taking the slots now.
             TargetState::Completing => self.resolve(now),
             TargetState::Establishing
             | TargetState::WaitingForAck
@@ -521,8 +526,9 @@ impl TargetJob {
         }
     }
 
-    /// Aborts the job in any state, even if it is in doubt. Only valid without a log and before the
-    /// slots are claimed: see [`PlainMigrations`](crate::PlainMigrations).
+    /// Aborts the job, even if the source may already have allowed this node to take the slots.
+    /// Only valid under `durability async`, and only before the slots are claimed on the bus, while
+    /// the source still has all keys: see [`PlainMigrations`](crate::PlainMigrations).
     pub fn give_up(&mut self, message: &str, now: Now) {
         match self.state {
             TargetState::Establishing

@@ -50,7 +50,8 @@ pub struct JobView {
     pub operation: Operation,
     /// `slot_ranges`.
     pub slots: SlotRanges,
-    /// `target_node` and `source_node`. As in Valkey, omitted on a node that only follows the job.
+    /// `target_node` and `source_node`. As in Valkey, `None` on a replica, which only tracks its
+    /// primary's job.
     pub nodes: Option<(NodeId, NodeId)>,
     /// `create_time`, Unix seconds.
     pub create_time: u64,

@@ -47,7 +47,8 @@ impl Bus {
                     self.take_claim((sender, before), epoch, header.slots, now);
                     self.correct(sender, header);
                 } else {
-                    // The sender may have temporarily stopped claiming some of these slots.
+                    // The sender claims exactly the slots that we record for it. An earlier message
+                    // may have omitted some of them, so clear their "no longer claimed" mark.
                     self.moves
                         .not_claimed
                         .subtract(&self.table.node(sender).slots);
@@ -77,8 +78,8 @@ impl Bus {
                 header.sender, self.current_epoch
             );
             match self.my().slot_count {
-                // The epoch of a node without slots decides nothing and changes often in a new
-                // cluster, so defer the save.
+                // Without slots, our epoch cannot affect slot ownership. It also changes often
+                // while a cluster forms, so save it later instead of syncing now.
                 0 => self.todo.unsaved = true,
                 _ => {
                     self.save(true);
@@ -126,18 +127,20 @@ impl Bus {
                 !it.shard_is_guessed && (!has_stayed || it.shard == node.shard)
             };
             if node.votes() && node.is_of_quorum() && !primary.is_some_and(is_known) {
-                // The sender's shard has a new leader that is unknown here (perhaps it was
-                // forgotten), or known only as a node of another shard. Leaving the slots without
-                // an owner would take this node down. Keep the old leader, which redirects clients,
-                // until the new one claims them.
+                // The sender led a Raft-replicated shard and now names another node as its primary.
+                // That node is unknown here (perhaps it was forgotten) or is recorded under another
+                // shard, so the slots cannot be moved to it. Unassigning them would make this node
+                // report the cluster as down. Keep the sender as their owner until the new leader
+                // claims them; the sender redirects clients in the meantime.
                 return false;
             }
             let same_shard =
                 primary.filter(|p| self.table.node(*p).shard == self.table.node(sender).shard);
             if let Some(primary) = same_shard {
-                // The node that claims a shard's slots leads it. A node without slots may have had
-                // a greater epoch for slots that have since moved, which does not make its message
-                // stale.
+                // The message is stale if its epoch is below the one recorded for the sender or for
+                // `primary`. Leave out the sender's epoch if it claims no slots and `primary` does.
+                // The sender may have raised that epoch for slots that have since moved away, which
+                // would make a current message look stale.
                 let is_led = !self.claims_slots(sender) && self.claims_slots(primary);
                 let own_epoch = match is_led {
                     true => 0,
@@ -147,9 +150,9 @@ impl Bus {
                     info!("Ignore stale message from {}", self.table.node(sender).id);
                     return false;
                 }
-                // If the new primary is our own replica, it has replaced this node. It must remain
-                // recorded as our replica, with its old epoch, until its claims arrive: see
-                // `take_claim` and `on_update`.
+                // If the sender's new primary is recorded as this node's replica, it has replaced
+                // this node. Do not promote it in the table yet: `take_claim` and `on_update` need
+                // its old role and epoch when its slot claims arrive.
                 let is_ours = self.table.node(primary).replica_of == Some(self.me);
                 if self.table.node(primary).is_replica() && primary != self.me && !is_ours {
                     // The sender's shard has failed over, and the new primary has not announced
@@ -178,8 +181,9 @@ impl Bus {
                 self.table.node(primary).id
             );
             self.table.node_mut(sender).replica_of = Some(primary);
-            // Do this before propagating the shard ID, which determines whether our data shares the
-            // new primary's history.
+            // If the sender is our own primary, switch to its new primary now, before the sender's
+            // shard ID is updated below. `shorten_chain` compares shard IDs to decide whether a
+            // partial resync is possible.
             self.shorten_chain();
             let shard = self.table.node(primary).shard;
             self.set_shard(sender, shard);
@@ -227,17 +231,20 @@ impl Bus {
         }
     }
 
-    /// Returns whether both this node and `node` belong to durable shards. Slot ownership changes
-    /// then need no synchronous save, and `nodes.conf` is written on the next tick. If this node
-    /// crashes first, it learns of the change again, and its vote cannot take slots from a durable
+    /// Returns whether both this node and `node` use `durability quorum`, where a Raft log records
+    /// slot ownership.
+    ///
+    /// A change to the slots of `node` can then be written to `nodes.conf` on the next tick instead
+    /// of synchronously. A crash before that write is harmless: this node learns of the change
+    /// again, and a failover vote based on the stale file cannot take slots from a Raft-replicated
     /// shard.
     pub(super) fn is_logged(&self, node: Ix) -> bool {
         self.cfg.quorum && self.table.node(node).is_of_quorum()
     }
 
-    /// Returns whether this shard's log owns `slot`, in which case no epoch on the bus may move the
-    /// slot out of the shard. Always `false` on a witness, which serves several shards and
-    /// represents none of them.
+    /// Returns whether this shard's Raft log says that the shard owns `slot`. If so, another shard
+    /// cannot take the slot by advertising a greater config epoch. Always `false` on a witness,
+    /// which votes in several shards but owns slots for none of them.
     fn is_held(&self, slot: u16) -> bool {
         self.log
             .truth
@@ -256,12 +263,12 @@ impl Bus {
         to == Some(self.table.node(node).shard)
     }
 
-    /// Confirms slots gained from the sender's shard: once its primary stops claiming them, that
-    /// shard knows that they are ours.
+    /// Removes slots from `gained`, the slots that recently migrated here, once their previous
+    /// owner (the sender) stops claiming them. That shows that the sender knows about the move.
     ///
-    /// The sender may have taken a greater epoch than ours before it saw our claim. Other nodes
-    /// compare epochs and still assign the slots to the sender, so its replica would claim them
-    /// after a failover. This node must therefore raise its epoch above the sender's first.
+    /// The sender may have raised its config epoch above ours before it saw our claim. Other nodes
+    /// would then keep assigning the slots to the sender, and its replica would claim them after a
+    /// failover. To prevent that, this node first raises its own epoch above the sender's.
     fn confirm_gains(&mut self, sender: Ix, header: &Header<'_>, now: Now) {
         if self.moves.gained.is_empty() {
             return;
@@ -284,8 +291,9 @@ impl Bus {
         self.moves.gained.retain(|slot, _| !given.contains(*slot));
     }
 
-    /// On a replica, closes manually imported slots once the primary claims them. The primary's
-    /// `SETSLOT` only announces that it is about to take them, so they stay open until then.
+    /// On a replica, clears the `IMPORTING` state of slots that our primary now claims. The
+    /// replicated `SETSLOT` command is not enough to clear it, because the primary sends that
+    /// command before it actually takes the slot.
     fn close_taken_slots(&mut self, sender: Ix, header: &Header<'_>) {
         let is_ours = self.my().replica_of == Some(sender) && !self.cfg.quorum;
         if !is_ours || self.moves.importing.is_empty() {
@@ -300,23 +308,25 @@ impl Bus {
         }
     }
 
-    /// Returns whether the owner of `slot` has stopped claiming it. As in Valkey, any other claim
-    /// then wins, because the owner may have raised its epoch since it gave the slot to `node`.
+    /// Returns whether `node` may take `slot` even with a lower config epoch, because the recorded
+    /// owner has stopped claiming the slot. Valkey has the same rule. It is needed because the old
+    /// owner may have raised its epoch after giving the slot to `node`.
     ///
-    /// This does not apply to the leader of a durable shard, which is notified of the greater epoch
-    /// and raises its own above it.
+    /// Always `false` if `node` uses `durability quorum`. Such a node is notified of the old
+    /// owner's greater epoch, and responds by raising its own.
     fn is_given_up(&self, slot: u16, node: Ix) -> bool {
         self.moves.not_claimed.contains(slot)
             && self.table.owner(slot) != Some(self.me)
             && !self.table.node(node).is_of_quorum()
     }
 
-    /// Processes a primary's claim to slots. The greater epoch wins, but never overrides this
-    /// shard's log.
+    /// Processes a primary's claim to slots. The greater config epoch wins, except that no claim
+    /// takes a slot that this shard's Raft log says we own.
     ///
-    /// `before` is the claimant's former primary, if the claimant was a replica until now. That
-    /// primary may have taken the same epoch on its own while partitioned or stalled on its disk.
-    /// The claimant wins the tie, because it was elected and has all writes made since.
+    /// `before` is the claimant's former primary, if the claimant was a replica until now. The two
+    /// can have the same epoch, if the former primary raised its own while it was partitioned or
+    /// blocked on its disk. The claimant wins that tie, because it was elected and has all writes
+    /// made since the election.
     fn take_claim(
         &mut self,
         (claimant, before): (Ix, Option<Ix>),
@@ -330,9 +340,9 @@ impl Bus {
         let succeeded = before.filter(|old| self.table.node(*old).config_epoch == epoch);
         let claimed = SlotSet::from_bitmap(claimed);
         let leads = self.leads();
-        // A node's first message may omit whether it has a log; a later one says so. A node that
-        // has been silent since our startup is assumed to have a log if its shard has one, and to
-        // have none if it was our replica.
+        // Determine whether the claimant has a Raft log (`durability quorum`); its first message
+        // may not say. If it has sent nothing since our startup, guess: it has a log if other
+        // members of its shard do, and it has none if it was our replica and we have none.
         let node = self.table.node(claimant);
         let has_log = match self.has_log(&node.id) {
             None if !node.heard && self.is_led_by_log(claimant) => Some(true),
@@ -340,9 +350,9 @@ impl Bus {
             known => known,
         };
         let shard = node.shard;
-        // A leader elected right after startup may not know its predecessor's epoch yet and may
-        // take the same one. The predecessor may never return, so the tie goes to the leader with a
-        // quorum.
+        // A Raft leader elected right after startup may not know the previous leader's config
+        // epoch, and may pick the same one. The previous leader may never return to resolve the
+        // collision, so within a shard, the leader that reports a quorum wins the tie.
         let leads_by_log = node.is_followed() && node.is_of_quorum();
         let same_shard = shard == self.my().shard;
         let mut contested = false;
@@ -353,8 +363,9 @@ impl Bus {
             let owner = self.table.owner(slot);
             if !claimed.contains(slot) {
                 if owner == Some(claimant) {
-                    // Keep the old owner for now, since it redirects clients, but stop advertising
-                    // the slot as belonging to it.
+                    // The claimant no longer claims this slot, and the new owner is unknown. Leave
+                    // the slot assigned to the claimant, which can redirect clients, but stop
+                    // telling other nodes that it owns the slot.
                     self.moves.not_claimed.insert(slot);
                 }
                 self.follow_migration(slot, claimant, epoch, now);
@@ -384,14 +395,14 @@ impl Bus {
                 continue;
             }
             if !is_granted && has_log != Some(false) && self.is_without_log(slot) {
-                // An operator has taken the slot from the claimant's shard, which does not know
-                // yet.
+                // An operator has reassigned this slot to a `durability async` node, and the
+                // claimant's shard does not know that yet. Ignore its claim.
                 outdated |= is_mine && has_log.is_some();
                 continue;
             }
             if is_mine && !is_granted && self.moves.gained.get(&slot) == Some(&shard) {
-                // The claimant gave us this slot and has not seen our claim yet. It raised its
-                // epoch for other slots.
+                // The claimant migrated this slot to us, but has not seen our claim yet. It raised
+                // its epoch only because of other slots, so keep this one.
                 outdated = true;
                 continue;
             }
@@ -445,8 +456,8 @@ impl Bus {
                 self.save(true);
             }
         }
-        // An operator may have named a source that never owned the slot. Taking the slot would then
-        // make the real owner lose its keys.
+        // Complete the import only if the source really owned the slot. An operator may have named
+        // the wrong source, and taking the slot would then make the real owner delete its keys.
         let was_its = |owner| owner == claimant || owner == self.me;
         // Under `durability quorum`, only the shard's log can complete an import, even if this node
         // has not read the log yet.
@@ -457,8 +468,9 @@ impl Bus {
         {
             let is_mine = self.table.owner(slot) == Some(self.me);
             if !is_mine && !self.surely_leads(now) {
-                // The slot may have moved to another node or to our successor, and a new epoch
-                // would steal it. Retry on the source's next message.
+                // This node may have been replaced without knowing it. The slot may then belong to
+                // its replacement or to another node, and a new epoch would steal it. Retry on the
+                // source's next message.
                 return;
             }
             // The source has released a slot that we were importing, so take ownership.
@@ -472,9 +484,9 @@ impl Bus {
         }
     }
 
-    /// Raises our config epoch above `above`, under which another node claims our slots, and
-    /// broadcasts it. Used for slots that this shard's log owns, or that were gained by a migration
-    /// or assigned by an operator.
+    /// Raises our config epoch above `above`, the epoch with which another node claims our slots,
+    /// and broadcasts it. Used for slots that this shard's log owns, or that were gained by a
+    /// migration or assigned by an operator.
     ///
     /// Does nothing while this node may have been replaced, since the slots may belong to its
     /// successor. Runs at most twice per second, so that two nodes cannot outbid each other in a
@@ -519,8 +531,9 @@ impl Bus {
         self.send_update(claimant, owner, 0);
     }
 
-    /// Handles `UPDATE`, which reports that our claim is stale or, with `is_news`, only that our
-    /// view of `node` is.
+    /// Handles `UPDATE`, which carries the current slots and config epoch of `node`. Normally the
+    /// sender means that our own slot claim is outdated. With `is_news`, it only means that our
+    /// information about `node` is.
     pub(super) fn on_update(
         &mut self,
         node: &NodeId,
@@ -533,10 +546,12 @@ impl Bus {
             return;
         };
         if self.leads() && epoch >= self.my().config_epoch && !is_news {
-            // Other nodes consider our claim stale, although the shard's log may still own the
-            // slots. The disputed slots are not always visible: the message omits those that `node`
-            // has stopped claiming. Reclaim unless the dispute only concerns slots that our log has
-            // handed off or must give up.
+            // Another node considers our slot claim outdated, but our Raft log may still own the
+            // slots. Defend them by raising our config epoch. Skip that only if the overlap with
+            // the message consists of slots that we have migrated away or lost to a newer claim.
+            //
+            // Raise the epoch even if there is no overlap at all. The message omits slots that
+            // `node` has stopped claiming, and those may be the disputed ones.
             let claimed = SlotSet::from_bitmap(slots);
             let held = self
                 .log
@@ -563,11 +578,12 @@ impl Bus {
         self.take_claim((ix, before), epoch, slots, now);
     }
 
-    /// Returns whether leadership of the shard of `primary` is decided by a log.
+    /// Returns whether the shard of `primary` chooses its primary by Raft instead of by a bus
+    /// election.
     ///
-    /// A Valkey node can still be a replica of such a primary: when its last slot moves there, it
-    /// becomes one automatically, along with its replicas. These nodes may lack writes that the
-    /// shard has acknowledged.
+    /// Such a primary can still have Valkey replicas: a Valkey primary that loses its last slot to
+    /// it becomes its replica automatically, and so do that node's own replicas. They are not Raft
+    /// members and may lack acknowledged writes, so they must not be elected.
     pub(super) fn is_led_by_log(&self, primary: Ix) -> bool {
         let node = self.table.node(primary);
         // A node that has been down since our startup has not reported its mode, so infer it from
@@ -578,10 +594,12 @@ impl Bus {
 
     /// Decides whether to vote for a replica that wants to replace its failed primary. Follows
     /// Valkey's rules: only primaries with slots vote, once per epoch, and only if no claimed slot
-    /// has an owner with a greater epoch. A vote never overrides a shard's log.
+    /// has an owner with a greater epoch. A vote is also denied if a Raft log decides the
+    /// candidate's leadership, or if our own log owns a claimed slot.
     ///
-    /// A durable shard also has one vote, cast by its leader while it has a quorum. A partitioned
-    /// leader must not vote, because its successor may vote for another candidate.
+    /// A Raft-replicated shard has one vote, like any other shard. Its leader casts it, but only
+    /// while it has a quorum. Otherwise a partitioned leader and its successor could vote for
+    /// different candidates.
     pub(super) fn consider_vote(&mut self, candidate: Ix, header: &Header<'_>) {
         if !self.my().votes() || !self.health.safe_to_vote {
             return;

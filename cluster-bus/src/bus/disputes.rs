@@ -1,5 +1,5 @@
-//! Resolves slots that the logs of two shards both own. This happens when an operator assigns slots
-//! to one shard while their previous owner is unreachable.
+//! Resolves conflicts in which the Raft logs of two shards both say that they own a slot. This
+//! happens when an operator assigns slots to one shard while their previous owner is unreachable.
 
 use super::{Bus, Ix, Stray, flags};
 use crate::api::{CommittedShard, LinkId, Now, OtherNode};
@@ -11,7 +11,8 @@ use holdfast_ids::{ALONE, NodeId, SETTLED, ShardId, SlotSet};
 /// How long a node that becomes leader for the first time since startup waits for reports that its
 /// slots were reassigned. Reachable nodes reply within milliseconds.
 const INTRODUCTION_MS: u64 = 500;
-/// How long a new leader waits for a node to prove that it serves the same shard.
+/// How long a new leader delays serving while it verifies another node's report that a separately
+/// rebuilt copy of this shard is already being served.
 const PROOF_MS: u64 = 2000;
 /// How long this node must have known another node before it counts as an established cluster
 /// member.
@@ -54,10 +55,11 @@ pub(super) struct Disputes {
     claims: SlotClaims,
     /// Incremented whenever `claims` changes.
     claims_version: u64,
-    /// The last slot epoch allocated, and the cluster's greatest epoch as last raised by this node.
-    /// The slot epoch can be reused until another node raises the cluster's epoch.
+    /// The last slot epoch that this node allocated, paired with the greatest cluster epoch as of
+    /// this node's last increment. The slot epoch may be reused as long as the second value is
+    /// still the greatest, which shows that no other node has taken an epoch since.
     pub(super) drawn: Option<(u64, u64)>,
-    /// Whether other nodes have had time to report that our slots were reassigned.
+    /// Whether other nodes have had time, since startup, to report any reassignment of our slots.
     pub(super) introduced: bool,
     /// Under `durability quorum`: when this node first became leader since startup.
     pub(super) led_since: Option<u64>,
@@ -85,7 +87,7 @@ impl Disputes {
         self.claims_version += 1;
     }
 
-    /// Drops all claims, and the last epoch drawn for slots.
+    /// Drops all claims and the last allocated slot epoch.
     pub fn clear(&mut self) {
         self.claims = SlotClaims::default();
         self.claims_version += 1;
@@ -100,9 +102,9 @@ impl Bus {
         truth.into_iter().flat_map(|truth| &truth.claims)
     }
 
-    /// Under `durability async`: records claims to slots that an operator assigns to this node and
-    /// that a lost shard's log may still own. If that shard returns, it must learn of the
-    /// reassignment, just as if a durable shard had taken the slots.
+    /// Under `durability async`: records that an operator has assigned `slots` to this node, under
+    /// a new slot epoch (ownership version). The slots may have belonged to a Raft-replicated shard
+    /// that is presumed lost. If that shard returns, the greater slot epoch makes it give them up.
     pub(super) fn take_from_logs(&mut self, slots: &SlotSet) {
         let taken = self.draw_slot_epoch();
         let claims = slots.ranges().map(|run| SlotClaim::without_log(run, taken));
@@ -111,8 +113,11 @@ impl Bus {
         self.save(true);
     }
 
-    /// Returns the claims made by `take_from_logs` that cover slots of this node. They are spread
-    /// to all nodes, because this node may be gone when the lost shard returns.
+    /// Returns the records of operator reassignments (see `take_from_logs`) that cover this node's
+    /// slots. Empty unless this node is a `durability async` primary.
+    ///
+    /// They are sent to all nodes, so that any node can inform the slots' previous shard if it
+    /// returns. This node may be gone by then.
     pub(super) fn claims_without_log(&self) -> impl Iterator<Item = &SlotClaim> {
         let me = self.my();
         let claims = self
@@ -126,22 +131,24 @@ impl Bus {
         })
     }
 
-    /// Returns whether an operator assigned `slot` to a node without a log, and no durable shard
-    /// has owned it since.
+    /// Returns whether the newest claim to `slot` records that an operator assigned it to a
+    /// `durability async` node, which has no Raft log.
     pub(super) fn is_without_log(&self, slot: u16) -> bool {
         let claim = self.disputes.claims.get(slot);
         claim.is_some_and(SlotClaim::is_without_log)
     }
 
-    /// Returns whether `slot` was assigned to a node without a log but is still recorded here as
-    /// owned by a node with one. A claim by any node without a log then wins, regardless of config
-    /// epochs.
+    /// Returns whether an operator has reassigned `slot` to a `durability async` node, while our
+    /// table still lists a `durability quorum` node as its owner. That entry is outdated, so any
+    /// `durability async` node that claims the slot gets it, regardless of config epochs.
     pub(super) fn is_taken_from_log(&self, slot: u16) -> bool {
         let owner = self.table.owner(slot).map(|ix| self.table.node(ix).id);
         self.is_without_log(slot) && owner.is_some_and(|id| self.has_log(&id) == Some(true))
     }
 
-    /// Returns other shards' newer claims to slots that the sender of a message advertises.
+    /// Finds slots that the sender of a message advertises although, as far as we know, another
+    /// shard has the newest claim to them. Returns those claims, so that the reply can correct the
+    /// sender.
     pub(super) fn claims_against(
         &self,
         sender: Option<Ix>,
@@ -201,8 +208,8 @@ impl Bus {
         self.forgotten.strays.insert(node.id, stray);
     }
 
-    /// Records the claims of a forgotten node that may still lead a shard, so that its slots do not
-    /// appear free.
+    /// Records the slots advertised by a node that `CLUSTER FORGET` removed but that is still
+    /// sending messages. It may still lead a shard, so its slots must not be treated as unowned.
     pub(super) fn note_stray(
         &mut self,
         link: LinkId,
@@ -229,9 +236,10 @@ impl Bus {
         }
     }
 
-    /// Returns whether the sender is a forgotten node that leads a shard with a quorum, while the
-    /// leader known here has failed. The sender must then have rejoined that shard, and no other
-    /// node serves its slots.
+    /// Returns whether to re-add the sender, which `CLUSTER FORGET` removed. That is the case if it
+    /// now leads a shard with a quorum, and the primary that we know for that shard has failed. The
+    /// sender must have rejoined the shard, and without it we would know no live owner of the
+    /// shard's slots.
     pub(super) fn is_needed_again(
         &self,
         sender: Option<Ix>,
@@ -261,8 +269,8 @@ impl Bus {
         let ext = &body.extensions;
         let node = self.table.node_mut(sender);
         if node.holdfast.is_none() && ext.holdfast.is_some() {
-            // Record this early: whether the header's claim wins depends on whether the sender has
-            // a log.
+            // Store the sender's durability mode now, ahead of the other extensions. The slot claim
+            // in the header is processed next, and its outcome depends on that mode.
             node.holdfast.clone_from(&ext.holdfast);
             self.save(false);
         }
@@ -302,18 +310,19 @@ impl Bus {
         if !heard && !given_up {
             return;
         }
-        // Persist the claims: slots taken later need a greater epoch, even after a restart, and a
-        // shard that returns after all nodes have restarted must still learn that its slots were
-        // taken.
+        // Persist the claims, for two reasons. A later slot assignment must get a greater epoch,
+        // even after a restart. And a shard that lost slots while it was down must learn of that on
+        // its return, even if all other nodes have restarted in between.
         self.current_epoch = self.current_epoch.max(self.disputes.claims.max_taken());
         self.save(true);
         let Some(truth) = &self.log.truth else { return };
         let mut slots = truth.slots.clone();
         slots.extend(&self.log.outranked);
         if truth.outranked(&slots, &self.disputes.claims) != self.log.outranked {
-            // No warning here: the shard may have handed the slots off, and the log has not
-            // notified the bus yet. If they were taken, the server warns when the log gives them
-            // up.
+            // Another shard's claims to our slots have changed, so recompute our state. Do not warn
+            // here, because this may be a normal migration that our Raft log has not reported to
+            // the bus yet. If an operator reassigned the slots, a warning is logged when the shard
+            // commits their loss.
             let truth = CommittedShard {
                 slots,
                 ..truth.clone()
@@ -322,11 +331,15 @@ impl Bus {
         }
     }
 
-    /// Handles a message from the leader of `shard`: removes the shard's claims to slots that it
-    /// has given up, and epochs that its log has lost. If the shard were lost later, no node could
-    /// invalidate them. Returns whether anything changed.
+    /// Corrects the stored claims of `shard` to match a message from its leader. Removes claims to
+    /// slots that the leader no longer advertises, and lowers slot epochs that exceed the
+    /// advertised ones. Returns whether anything changed.
     ///
-    /// The leader keeps advertising handed-off slots until their new owner claims them.
+    /// Only the shard's leader can retract its claims, so stale ones would stay forever if the
+    /// shard were lost later.
+    ///
+    /// A claim to a slot that is migrating away is kept until the new owner claims the slot,
+    /// because the leader advertises it until then.
     fn note_given_up(&mut self, shard: ShardId, header: &Header<'_>, own: &SlotClaims) -> bool {
         let mut has = SlotSet::from_ranges(own.iter().map(|it| (it.first, it.last)));
         has.extend(&SlotSet::from_bitmap(header.slots));
@@ -334,8 +347,8 @@ impl Bus {
         self.disputes.claims.fall_back(own) || given_up
     }
 
-    /// Returns whether the shard of `node` has a newer claim to `slot` than our shard, and the slot
-    /// is still unassigned or assigned to our shard.
+    /// Returns whether `slot` must move from our shard to the shard of `node`: that shard's claim
+    /// has beaten ours, but our table still lists the slot as ours or as unassigned.
     pub(super) fn is_taken_by(&self, slot: u16, node: Ix) -> bool {
         let ours = |ix| self.table.node(ix).shard == self.my().shard;
         self.log.outranked.contains(slot)
@@ -344,8 +357,8 @@ impl Bus {
                 == Some(self.table.node(node).shard)
     }
 
-    /// Returns the winning claims to the slots that this shard's log owns but must give up. Empty
-    /// if there are no such slots.
+    /// Returns other shards' claims that beat this shard's, restricted to the slots that our Raft
+    /// log still lists as ours. The shard must give up these slots.
     pub fn claims_over_ours(&self) -> Vec<SlotClaim> {
         let mut claims: Vec<SlotClaim> = Vec::new();
         for slot in self.log.outranked.iter() {
@@ -374,8 +387,8 @@ impl Bus {
         &self.disputes.claims
     }
 
-    /// Returns a slot epoch greater than any this node has seen, or [`ALONE`] if it has seen none
-    /// and its slots are therefore undisputed.
+    /// Returns a slot epoch (ownership version) greater than any epoch that this node has seen. If
+    /// this node is not part of a cluster yet, returns the low fixed epoch [`ALONE`] instead.
     pub fn next_slot_epoch(&self) -> u64 {
         // A node that has forgotten all other nodes also counts as alone.
         let never = self.current_epoch == 0 && self.disputes.claims.iter().next().is_none();
@@ -391,9 +404,10 @@ impl Bus {
         known.max(SETTLED).saturating_add(1)
     }
 
-    /// Returns whether this node leads a shard with undisputed slots that were assigned before it
-    /// joined the cluster. The log should then raise their epochs to [`SETTLED`], so that a node
-    /// joining with the same slots does not have an equal claim.
+    /// Returns whether this leader should raise the slot epochs that its shard got before joining
+    /// the cluster to [`SETTLED`]. That is due once it has known another node for a while and no
+    /// shard disputes its slots. Otherwise a new node that joins with the same slots would have an
+    /// equal epoch and could take them.
     pub fn is_settling(&self, now: Now) -> bool {
         let company = |(ix, node): (Ix, &crate::node::Node)| {
             // Ignore nodes known only from the gossip of an aborted handshake: they cannot dispute
@@ -408,14 +422,15 @@ impl Bus {
             && self.table.iter().any(company)
     }
 
-    /// Allocates an epoch for slots that an operator assigns to this shard. Like `next_slot_epoch`,
-    /// but persists the result so that the next epoch is greater, even after a restart.
+    /// Allocates a slot epoch (ownership version) for slots that an operator assigns to this shard.
+    /// The epoch is persisted, so that epochs keep increasing across restarts.
     ///
-    /// Tools take over a lost shard's slots one at a time. They all share one epoch unless another
-    /// node has a newer one, because every slot range with its own epoch adds to the size of each
-    /// message.
+    /// Tools reassign a lost shard's slots one command at a time. Consecutive calls return the same
+    /// epoch unless another node has taken a newer one in between, because each slot range with a
+    /// distinct epoch makes every message larger.
     pub fn draw_slot_epoch(&mut self) -> u64 {
-        // At equal epochs, a claim without a log counts as older.
+        // At equal epochs, a claim recorded for a `durability async` node counts as older, because
+        // it loses the tie against any Raft-replicated shard.
         let is_older = |claim: &SlotClaim, epoch: u64| {
             claim.epoch.taken < epoch || claim.epoch.taken == epoch && claim.is_without_log()
         };
@@ -426,8 +441,8 @@ impl Bus {
             return epoch;
         }
         let epoch = self.next_slot_epoch();
-        // A fresh node's own epochs must stay zero, because tools assign one with
-        // `SET-CONFIG-EPOCH`.
+        // If this node has not joined a cluster, leave its cluster epochs at zero. Tools assign one
+        // later with `SET-CONFIG-EPOCH`, which fails on a nonzero config epoch.
         if epoch != ALONE {
             self.current_epoch = epoch;
             self.disputes.drawn = Some((epoch, epoch));
@@ -450,9 +465,9 @@ impl Bus {
         self.my().config_epoch == 0 && self.table.len() == 1
     }
 
-    /// Finds one of `slots` that a reachable leader of another shard owns according to its log, or
-    /// is about to take over from this shard. Returns the slot and the node. Forgotten nodes are
-    /// included.
+    /// Finds one of `slots` that another shard owns or is receiving from this shard by migration.
+    /// Returns the slot and a reachable node of that shard. Nodes removed by `CLUSTER FORGET` count
+    /// if they are still reachable.
     pub fn served_elsewhere(&self, slots: &SlotSet, now: Now) -> Option<(u16, NodeId)> {
         self.other_nodes(now).into_iter().find_map(|node| {
             let owned = node.claims.iter().flat_map(|it| it.first..=it.last);
@@ -463,8 +478,9 @@ impl Bus {
         })
     }
 
-    /// Returns a node that may own slots unknown to this node. Callers must wait for it before
-    /// taking apparently free slots, because the newer claim would override its ownership.
+    /// Returns a node whose slots this node may not know yet. While there is one, callers must not
+    /// take slots that appear unassigned: that node may own them, and our newer claim would take
+    /// them from it.
     pub fn awaited(&self, now: Now) -> Option<NodeId> {
         let known = self.newcomer(now).or_else(|| self.unknown_peer());
         known.or_else(|| self.first_handshake_peer())
@@ -472,22 +488,25 @@ impl Bus {
 
     /// Returns a node with a handshake in progress, if this node has never completed one.
     ///
-    /// Until then this node knows no epochs and would take slots under [`ALONE`]. Other nodes may
-    /// remember a lost shard's newer claim, which would force it to give the slots up again.
+    /// Before its first handshake, this node knows none of the cluster's epochs and would take
+    /// slots under the low slot epoch [`ALONE`]. Other nodes may remember a lost shard's claim with
+    /// a greater epoch, which would then force this node to give the slots up.
     fn first_handshake_peer(&self) -> Option<NodeId> {
         self.find_other(|node| self.has_met_nobody && node.has(flags::HANDSHAKE))
     }
 
-    /// Returns a live node that has sent nothing since it was added or since startup, or that was
-    /// discovered very recently. In that case there may be more nodes to discover.
+    /// Returns a node that shows that cluster discovery may be incomplete. It is not suspected of
+    /// failure, and either was discovered very recently or has sent nothing since it was added or
+    /// since our startup.
     pub(super) fn newcomer(&self, now: Now) -> Option<NodeId> {
         let gone = flags::HANDSHAKE | flags::NOADDR | flags::FAIL | flags::PFAIL;
         let is_new = |node: &Node| !node.heard || now.since(node.created) < DISCOVERY_QUIET_MS;
         self.find_other(|node| !node.has(gone) && is_new(node))
     }
 
-    /// Returns a node that has never contacted this one and may be only temporarily down. Other
-    /// nodes do not report its slots until this node claims them.
+    /// Returns a node that is known only from gossip and has never contacted this one. It may be
+    /// temporarily down and own slots that look unassigned here, because other nodes report its
+    /// claim only once we make a conflicting one.
     pub(super) fn unknown_peer(&self) -> Option<NodeId> {
         self.find_other(|node| !node.has(flags::HANDSHAKE) && node.shard_is_guessed)
     }
@@ -521,11 +540,13 @@ impl Bus {
         known.chain(strays.map(|it| it.node.clone())).collect()
     }
 
-    /// Returns the state that `node` last advertised, plus its shard's last known claims if the
-    /// shard has no leader. The node still has the keys and may be elected soon, or when other
-    /// members return; an operator who abandons the shard forgets all of its nodes. The last known
-    /// claims are also added if the node's latest message had no space for claims, like the first
-    /// messages on a new link.
+    /// Returns the state that `node` last advertised. For a member of a durable shard, adds the
+    /// shard's last known claims in two cases:
+    ///
+    /// - The shard has no reachable leader. The node still has the keys and may be elected later.
+    ///   (To abandon a shard, an operator forgets all of its nodes.)
+    /// - The node's latest message carried no claims, as is the case for the first messages on a
+    ///   new link.
     fn with_shard_claims(&self, node: &Node, now: Now) -> OtherNode {
         let leads = |(_, it): (Ix, &Node)| {
             it.shard == node.shard && it.is_followed() && self.answers(it, now)
@@ -571,15 +592,18 @@ impl Bus {
         })
     }
 
-    /// Returns whether this node may serve as leader: since startup, it has asked all reachable
-    /// nodes whether its slots were reassigned.
+    /// Returns whether the startup check for reassigned slots has finished. A leader must not serve
+    /// before then, because an operator may have given its slots to another shard while it was
+    /// down. The check asks all reachable nodes.
     pub fn is_introduced(&self) -> bool {
         self.disputes.introduced
     }
 
-    /// On becoming leader for the first time since startup, asks all nodes whether this shard's
-    /// slots were reassigned. Followers advertise no slots and so are never told. Returns whether
-    /// it asked.
+    /// On becoming leader for the first time since startup, pings all nodes to learn whether this
+    /// shard's slots were reassigned. Returns whether it sent the pings.
+    ///
+    /// This cannot be done earlier: nodes report a reassignment only in reply to a conflicting
+    /// claim, and only the leader makes the shard's claims.
     pub(super) fn ask_for_claims(&mut self, now: Now) -> bool {
         if self.disputes.led_since.is_some() {
             return false;
@@ -630,10 +654,12 @@ impl Bus {
         let silent = flags::NOADDR | flags::HANDSHAKE | flags::FAIL | flags::PFAIL;
         let knows = |(ix, node): (Ix, &crate::node::Node)| {
             let may_answer = match node.shard == self.my().shard {
-                // Members of our own shard know no more about its slots than this node, and one of
-                // them may have just died.
+                // Do not wait for members of our own shard. They know no more about its slots than
+                // this node does, and one of them may have just died.
                 true if !self.is_rebuilt() || self.lineage.was_served() => false,
-                // After a rebuild, the lost members may have returned and formed a separate shard.
+                // An operator has rebuilt this shard after it lost its majority, so do wait for its
+                // nodes. The members presumed lost may have returned and be serving a separate copy
+                // of it.
                 true => !node.has(flags::NOADDR | flags::HANDSHAKE),
                 false => !node.has(silent),
             };

@@ -65,8 +65,8 @@ impl Bus {
         self.check_caught_up();
         let by_hand = self.manual.may_start(now);
         let node = self.table.node(primary);
-        // A durable shard elects its own leader, and has acknowledged writes that this node may
-        // lack.
+        // Never fail over automatically from a `durability quorum` primary. Its shard elects a
+        // leader by Raft, and has acknowledged writes that this node may lack.
         let elects = !self.cfg.no_failover && !node.is_of_quorum();
         let has_failed = node.has(flags::FAIL) && elects;
         if !has_failed && !by_hand {
@@ -238,10 +238,11 @@ impl Bus {
             && self.table.replicas(primary).all(knows)
     }
 
-    /// Returns whether to force votes from nodes that still consider our primary up. The
-    /// best-ranked replica need not wait for the failure report to spread. After a node timeout, or
-    /// once the primary responds again, the voters decide: the primary may have recovered without
-    /// this node noticing.
+    /// Returns whether to request votes even from nodes that still consider our primary up, so that
+    /// the best-ranked replica need not wait for the failure report to spread.
+    ///
+    /// Returns `false` once the primary responds again, or one node timeout after the failure,
+    /// because by then the primary may have recovered without this node noticing.
     fn should_force_votes(&self, primary: Ix, now: Now) -> bool {
         let node = self.table.node(primary);
         let has_just_failed = now.since(node.liveness.fail_since) < self.cfg.node_timeout_ms
@@ -264,12 +265,12 @@ impl Bus {
         self.changed(true);
     }
 
-    /// Resends the vote request. A voter that has just started does not vote until it has caught up
-    /// with the cluster, and a request can be lost on a dead connection. Without a retry, the next
-    /// election would be several timeouts away.
+    /// Resends the vote request, since otherwise the next chance is a new election several timeouts
+    /// later. The first request may have been lost on a dead connection, or ignored by a voter that
+    /// had just started.
     ///
-    /// Stops once a newer epoch exists, because a vote in that epoch is not a vote in this
-    /// election.
+    /// Stops once the current epoch has moved past this election's. The request carries the current
+    /// epoch, so the votes would be cast for a different election.
     fn ask_again(&mut self, now: Now) {
         let is_newest = self.election.epoch == Some(self.current_epoch);
         if is_newest && now.since(self.election.asked_at) >= ASK_AGAIN_MS {
@@ -337,12 +338,14 @@ impl Bus {
         self.become_primary();
         let node = self.table.node(old);
         let (is_failed, has_log) = (node.has(flags::FAIL), node.is_of_quorum());
-        // Redis, and Valkey before 8.0, do not replicate the state of open slots.
+        // Detect an old primary that runs Redis, or Valkey before 8.0. Those do not tell their
+        // replicas which slots are importing or migrating.
         let is_old_server = node.heard && !node.has(flags::LIGHT_PUBLISH);
         let mut slots = node.slots.clone();
         if has_log {
-            // The old primary may have become leader after its shard gave the slots up, in which
-            // case they are still assigned to the previous leader.
+            // The old primary's shard uses Raft. If that shard released the slots before the old
+            // primary became its leader, our table still assigns them to an earlier leader.
+            // Therefore collect the slots of all of its members.
             for (_, other) in self.table.iter() {
                 if other.shard == node.shard && !self.has_no_log(&other.id) {
                     slots.extend(&other.slots);
@@ -350,9 +353,10 @@ impl Bus {
             }
         }
         for slot in slots.iter() {
-            // Also take slots that a durable shard no longer claims. Either an operator released
-            // them for this node, or their next owner also has a log, which our epoch cannot
-            // override.
+            // If the old primary uses Raft, also take the slots that it no longer claims. Either an
+            // operator released them for this node to take, or they moved to another
+            // Raft-replicated shard. In that case our claim is harmless, because a config epoch
+            // cannot take slots from such a shard.
             if has_log || !self.moves.not_claimed.contains(slot) {
                 self.table.assign(slot, self.me);
                 self.moves.not_claimed.remove(slot);
@@ -363,14 +367,16 @@ impl Bus {
                 self.table.unassign(slot);
             }
         }
-        // Keys of released slots whose new owner is unknown may be present here: the old primary
-        // either had not deleted them yet or had just received them. Exclude manually imported
-        // slots, whose keys may exist nowhere else.
+        // This node may still have keys in slots that their recorded owner no longer claims: the
+        // old primary had not deleted them yet, or had only just received them. Mark these slots
+        // for key deletion once their new owner is known. Exclude `IMPORTING` slots, whose keys may
+        // exist nowhere else.
         let is_left = |slot: &u16| !self.moves.importing.contains_key(slot);
         let left: SlotSet = self.moves.not_claimed.iter().filter(is_left).collect();
         self.moves.vacated.extend(&left);
         if is_old_server {
-            // Any key may come from a manual import and exist nowhere else.
+            // The importing slots are unknown, so delete no keys: any of them may come from a
+            // manual import and exist nowhere else.
             self.moves.vacated = SlotSet::new();
         }
         self.moves.dropped = SlotSet::new();

@@ -18,8 +18,8 @@ const WRITABLE_DELAY_MS: u64 = 2000;
 /// Maximum number of node timeouts before an unreachable node is suspected: one for the connection
 /// and one for the reply.
 const SUSPECT_AFTER_TIMEOUTS: u64 = 2;
-/// A leader broadcasts the loss of its quorum after the node timeout divided by this. Most
-/// elections finish sooner.
+/// Divisor of the node timeout that gives how long a Raft leader waits before it broadcasts that it
+/// has lost its quorum. Most elections finish within that time, so no broadcast is needed.
 const UNFOLLOWED_PARTS: u64 = 8;
 /// Bounds on how long a primary stays down after leaving a minority partition.
 const REJOIN_DELAY_MS: std::ops::RangeInclusive<u64> = 500..=5000;
@@ -35,8 +35,9 @@ pub(super) struct Health {
     /// Whether this node was in a cluster before it was restarted.
     pub(super) is_back: bool,
     minority_at: Option<u64>,
-    /// When this node was last partitioned. Like `minority_at`, but not set while no primary with
-    /// slots is known, and also set by [`Bus::end_silence`].
+    /// When this node was last cut off from the majority. It differs from `minority_at` in two
+    /// ways: it is not updated while no primary with slots is known, and it is also updated when a
+    /// message arrives after a long silence ([`Bus::end_silence`]).
     cut_off_at: Option<u64>,
     /// When the last message from any known node arrived.
     heard_at: Option<u64>,
@@ -277,16 +278,17 @@ impl Bus {
         since.is_some_and(|at| now.since(at) < delay_ms)
     }
 
-    /// Under `durability async`: returns whether this node is certain to still be its shard's
-    /// primary. Only then may it bump its config epoch on its own or delete the keys of slots that
-    /// have moved away.
+    /// Under `durability async`: returns whether this node is certain that it is still its shard's
+    /// primary. It is not certain during a manual failover, during a minority partition, or shortly
+    /// after a partition or restart, because a replica may have replaced it without its knowledge.
+    /// The same can be true of the other primaries in its partition.
     ///
-    /// Otherwise this node, or another node in its partition, may have been replaced without
-    /// knowing it yet, or a manual failover may be in progress. A new epoch would then take all
-    /// slots back and lose the writes made since. Also, the successor's replication stream may
-    /// continue from the keys stored here.
+    /// Two operations require this certainty, and are otherwise retried when later messages arrive:
     ///
-    /// Later messages trigger any skipped work again.
+    /// - Raising the config epoch without a vote. That would take all slots back from the new
+    ///   primary and lose the writes made there.
+    /// - Deleting the keys of slots that have moved away. This node may have to continue from its
+    ///   current data with a partial resync from the new primary.
     pub fn surely_leads(&self, now: Now) -> bool {
         self.my().is_primary()
             && !self.manual.is_under_way()
@@ -295,12 +297,13 @@ impl Bus {
             && !self.has_just_started(now)
     }
 
-    /// Under `durability quorum`: returns whether this node would know of an election that replaced
-    /// a primary without a log. Its own shard may be about to replace that primary without a vote.
+    /// Under `durability quorum`: returns whether this node can be sure that it has not missed a
+    /// failover election. This shard checks that before it takes over from a `durability async`
+    /// primary, because the takeover involves no vote.
     ///
-    /// All nodes were pinged at `asked_ms` ([`Bus::ping_all`]). Those that have not replied must be
-    /// too few to elect a replica; a leader without a quorum counts as not having replied. A node
-    /// that was recently partitioned may also have missed an election.
+    /// `asked_ms` is when all nodes were pinged ([`Bus::ping_all`]). The primaries that have not
+    /// replied since then must be too few to elect a replica. A Raft leader without a quorum counts
+    /// as not having replied. Also returns `false` shortly after a partition or a restart.
     pub fn hears_elections(&self, asked_ms: u64, now: Now) -> bool {
         let is_silent = |ix: Ix, node: &Node| {
             let is_late = node.liveness.spoke_at < Some(asked_ms);
@@ -336,10 +339,13 @@ impl Bus {
         self.health.is_back && (age_ms < WRITABLE_DELAY_MS || age_ms < known_ms && hears_few())
     }
 
-    /// Records that a message has arrived. After a node timeout of total silence, this node treats
-    /// itself as having been partitioned, whether or not it noticed: other nodes may reach it
-    /// before its successor does. The same applies to the first message after a restart, since the
-    /// network may have come up late.
+    /// Records that a message has arrived. If no message arrived for a whole node timeout before
+    /// it, also records that this node was partitioned. A replica may have replaced this node
+    /// during the silence, and messages from other nodes may arrive before that replica's claim
+    /// does.
+    ///
+    /// The first message after a restart is treated the same way, since the network may have come
+    /// up late.
     pub(super) fn end_silence(&mut self, now: Now) {
         let before = self.health.heard_at.replace(now.mono_ms);
         let limit_ms = self.cfg.node_timeout_ms;
@@ -348,9 +354,10 @@ impl Bus {
         }
     }
 
-    /// Returns whether another node may have replaced this one or is about to; see
-    /// [`Bus::surely_leads`]. A node without slots is never replaced. The leader of a durable shard
-    /// may have been deposed if it has no quorum.
+    /// Returns whether another node may have replaced this one as primary, or is about to. Under
+    /// `durability quorum`, that is the case while this leader has no quorum. Under
+    /// `durability async`, it is the case for a primary with slots during a manual failover or
+    /// minority partition, and shortly after a partition or restart.
     pub fn may_have_successor(&self, now: Now) -> bool {
         match self.cfg.quorum {
             true => self.health.unfollowed_since.is_some(),
@@ -358,17 +365,17 @@ impl Bus {
         }
     }
 
-    /// Handles a stall in which this node neither sent nor received for longer than other nodes
-    /// wait for it.
+    /// Handles a stall of this process that lasted long enough for other nodes to consider it
+    /// failed.
     ///
-    /// Queued messages are stale and are dropped: a node that they report as failed may have
-    /// recovered, and all recipients would trust the report. Pings, pongs and meets are kept,
-    /// because recipients can check the sender's own state against its epoch.
+    /// Messages queued before the stall are dropped, because they are stale. For example, a `FAIL`
+    /// message may name a node that has since recovered, and every recipient would trust it. Pings,
+    /// pongs and meets are kept, because their epoch lets recipients recognize stale state.
     ///
-    /// Under `durability async` the shard may have a new primary, so this node stays down until the
-    /// other nodes have responded, as after a minority partition. It also starts no election during
-    /// that time, since its primary may have recovered. This does not apply to a single-node
-    /// cluster.
+    /// Under `durability async`, a replica may have replaced this node during the stall. Unless it
+    /// is the only node, it therefore reports the cluster as down until the others have responded,
+    /// as after a minority partition. It also starts no election until then, since its own primary
+    /// may have recovered.
     pub fn on_absence(&mut self, now: Now) {
         let stays = |action: &Action| match action {
             // Keep pings, because a node with an outstanding ping is not pinged again.
@@ -382,7 +389,8 @@ impl Bus {
         if self.cfg.quorum {
             return;
         }
-        // The executor may have been told to stop serving during the stall.
+        // Publish the routing table again, because the executor may have been told to stop serving
+        // during the stall.
         self.todo.view = true;
         if self.table.len() > 1 {
             self.health.down = Some(DownReason::Minority);
@@ -414,12 +422,12 @@ impl Bus {
         answers && (ix == self.me || !self.is_out_of_touch(node))
     }
 
-    /// Under `durability async`: returns whether the primary `node` may have declared this node
-    /// failed and voted for its replica.
+    /// Under `durability async`: returns whether the primary `node` has been out of contact long
+    /// enough that it may have voted to replace this node.
     ///
-    /// Time during which this node was stalled does not count toward suspecting other nodes. It
-    /// does count here, because the other nodes' timeouts kept running. After a stall, every node
-    /// is out of touch until its next message arrives.
+    /// Unlike the `PFAIL` check, this includes time during which this process was stalled, because
+    /// the timeouts on other nodes kept running. After a long stall, it returns `true` for every
+    /// node until that node's next message arrives.
     fn is_out_of_touch(&self, node: &Node) -> bool {
         let tick = self.ticks.ticked_at.unwrap_or(self.health.started);
         let is_late = node.liveness.unanswered_ms(tick) > Some(self.cfg.node_timeout_ms);
@@ -430,11 +438,11 @@ impl Bus {
         !self.cfg.quorum && (is_late || is_unheard)
     }
 
-    /// Returns whether this node can reach enough primaries to agree on failures.
+    /// Returns whether this node can reach a majority of the primaries with slots.
     ///
-    /// Under `durability async`, the primaries that might vote in another partition must also be
-    /// too few to elect this node's replica. These include durable shards whose reachable leader
-    /// has no quorum, because such a shard may have another leader.
+    /// Under `durability async`, the primaries on the other side of a possible partition must also
+    /// be too few to elect this node's replica. A reachable Raft leader without a quorum is counted
+    /// on that side too, because its shard may have elected another leader there, which could vote.
     pub fn reaches_majority(&self) -> bool {
         let may_be_elsewhere = |ix: Ix, node: &Node| {
             !self.is_reached(ix, node) || !self.cfg.quorum && node.lacks_quorum
@@ -450,9 +458,9 @@ impl Bus {
 
     /// Returns whether all slots are served, as far as this node knows. Intended for monitoring.
     ///
-    /// Unlike this check, `cluster_state` ignores another shard's loss of quorum: some clients
-    /// refuse to connect to a node that reports `fail`, although the remaining shards could serve
-    /// them.
+    /// This is stricter than `cluster_state`, which stays `ok` when another shard loses its Raft
+    /// quorum. `cluster_state` has to be lenient because some clients refuse to connect to a node
+    /// that reports `fail`, even though the remaining shards could serve them.
     pub fn is_healthy(&self) -> bool {
         let is_whole = self.table.iter().all(|(_, node)| !node.lacks_quorum);
         let is_enough = is_whole || !self.cfg.require_full_coverage;
@@ -468,9 +476,10 @@ impl Bus {
             let since = node.unfollowed_since;
             node.lacks_quorum = node.votes() && since.is_some_and(|at| now.since(at) >= limit_ms);
         }
-        // Broadcast our own loss of quorum, because in a large cluster the next ping to a node may
-        // be many timeouts away. Until it is notified, a primary without a log may keep accepting
-        // writes although its replica was elected in another partition.
+        // Broadcast that this leader has lost its quorum, because in a large cluster the next ping
+        // to a node may be many timeouts away. Until it is notified, a `durability async` primary
+        // counts this node toward its majority. It could thus keep accepting writes after its
+        // replica was elected in another partition.
         let is_long = |at| now.since(at) >= limit_ms / UNFOLLOWED_PARTS;
         let is_told = self.health.told_unfollowed || !self.my().is_primary();
         if !is_told && self.health.unfollowed_since.is_some_and(is_long) {
@@ -483,9 +492,9 @@ impl Bus {
 
     /// Returns whether this node serves clients for the slots that it owns.
     ///
-    /// A node of a durable shard always does, because its shard's quorum does not depend on the
-    /// bus's view of other shards. The node may not know who owns the other slots, for example
-    /// after a long downtime or while another shard is being rebuilt.
+    /// Under `durability quorum` it does so even while the bus considers the cluster down. The
+    /// shard's safety depends only on its own Raft quorum, not on knowing who owns the other slots.
+    /// Those owners can be unknown after a long downtime or while another shard is being recovered.
     pub fn serves(&self) -> bool {
         self.cfg.quorum || self.is_ok()
     }

@@ -111,9 +111,12 @@ impl Bus {
         self.source.is_loading = is_loading;
     }
 
-    /// Sets whether the replica is receiving its primary's stream. Only then do equal offsets imply
-    /// equal data: a primary stays at offset 0 until it has something to send, however many keys it
-    /// has. Also `false` while a manual failover would only make clients wait for this node's disk.
+    /// Sets whether the replica is receiving its primary's replication stream. A manual failover
+    /// waits for this, because equal offsets imply equal data only on a live stream: a primary with
+    /// keys stays at offset 0 until it has something to send.
+    ///
+    /// The caller also passes `false` to delay a manual failover while clients would just have to
+    /// wait for this node's disk afterwards.
     pub fn set_linked(&mut self, is_linked: bool) {
         self.source.is_linked = is_linked;
     }
@@ -182,19 +185,22 @@ impl Bus {
             return false;
         };
         let (me, other) = (self.my(), self.table.node(claimant));
-        // A successor in our shard does not claim slots that the old primary had already given
-        // away, so ignore those.
+        // Check whether the old primary has slots left. If the claimant is in our shard, ignore
+        // slots that the old primary had already given away, because its successor will never claim
+        // those.
         let is_ours = other.shard == me.shard;
         let keeps = |slot| !(is_ours && self.moves.not_claimed.contains(slot));
         if self.table.node(leader).slots.iter().any(keeps) {
             return false;
         }
-        // A successor may have been elected while this node was down, and may have given slots to
-        // other shards since. The two changes can arrive in either order.
+        // If our own shard has a new primary, follow it instead of `claimant`. It may have been
+        // elected while this node was down and then have given slots to the claimant's shard. This
+        // node can learn of those two changes in either order.
         let successor = Some(self.present_primary(leader)).filter(|ix| *ix != leader);
-        // Do not move while importing: the claimant's data would replace manually imported keys
-        // that exist nowhere else. A durable shard is replicated like any other, so that a node
-        // that lost its slots to it keeps a copy.
+        // Do not become a replica of `claimant` while slots are `IMPORTING`: the full sync would
+        // erase imported keys that exist nowhere else. It makes no difference whether the claimant
+        // uses `durability quorum`. Following it still gives this node a copy of the data that it
+        // used to serve.
         let may_move = self.cfg.allow_replica_migration && self.moves.importing.is_empty();
         let Some(next) = successor.or(may_move.then_some(claimant)) else {
             if me.is_primary() {

@@ -19,8 +19,9 @@ const CLOCK_AHEAD_S: u64 = 10;
 /// `cluster-blacklist-ttl`.
 const FORGOTTEN_TTL_MAX_S: u64 = 24 * 3600;
 
-/// Blacklist size at which further entries from other nodes are ignored. Every message lists all
-/// entries, and an oversized message is rejected.
+/// Maximum number of blacklisted nodes, above which entries received from other nodes are ignored.
+/// Every ping lists the whole blacklist, so an unbounded one would make peers reject our pings as
+/// too large.
 const FORGOTTEN_MAX: usize = 4096;
 
 /// The gossip flags that are copied when adding a newly discovered node.
@@ -84,8 +85,9 @@ impl Bus {
             self.withdraw_report(ix, sender);
         }
         let node = self.table.node_mut(ix);
-        // Keep pinging a leader without a quorum: only the leader itself reports regaining it, and
-        // other nodes may not know that it was lost.
+        // Gossip about a recent pong normally postpones our own ping. Do not let it do so for a
+        // Raft leader that has lost its quorum, because only that leader's own messages tell us
+        // when it regains it. The gossiping node may not even know about the loss.
         let lacks_quorum = node.votes() && node.unfollowed_since.is_some();
         let is_healthy = node.is_normal() && node.liveness.fail_reports.is_empty() && !lacks_quorum;
         if !down && is_healthy && node.liveness.ping_sent.is_none() {
@@ -110,9 +112,9 @@ impl Bus {
         }
     }
 
-    /// Handles a report from `sender` that `failed` has failed. If a successor owns its slots by
-    /// now, sends `sender` an `UPDATE`: it may be unable to reach the successor and would consider
-    /// the slots lost.
+    /// Handles a report from `sender` that `failed` has failed. If another node of that shard has
+    /// taken over its slots, sends `sender` an `UPDATE` that names the new owner. `sender` may be
+    /// unable to reach the new owner, and would otherwise consider the slots unserved.
     fn tell_successor(&mut self, sender: Ix, failed: Ix, now: Now) {
         let failed = self.table.node(failed);
         if failed.slot_count > 0 || !self.table.node(sender).is_holdfast {
@@ -147,7 +149,8 @@ impl Bus {
             true => HANDSHAKES_MAX,
             false => NODES_MAX,
         };
-        // A node that announced an invalid address still has a port.
+        // An empty address with a bus port means that the node announced an invalid address. Such a
+        // node is still added.
         let has_no_address = entry.address.is_empty() && entry.bus_port == 0;
         if entry.flags & flags::NOADDR != 0
             || has_no_address
@@ -179,8 +182,8 @@ impl Bus {
                 continue;
             };
             let node = self.table.node(ix);
-            // Membership in a shard's log takes precedence over another node's possibly outdated
-            // `CLUSTER FORGET`.
+            // Ignore a gossiped `CLUSTER FORGET`, which may be outdated, if the node is alive and
+            // either leads a Raft-replicated shard or is a Raft member of ours.
             let is_member = node.is_followed() || self.members.contains(&gone.node);
             let is_needed = is_member && !node.has(flags::FAIL | flags::PFAIL);
             let is_full = self.forgotten.until.len() >= FORGOTTEN_MAX;
@@ -191,8 +194,8 @@ impl Bus {
                     gone.node,
                     self.table.node(sender).id
                 );
-                // Cap the TTL, since any node can send it. A node with a longer TTL repeats the
-                // entry.
+                // Cap the blacklist TTL, since any node can send an arbitrarily large one. If a
+                // longer TTL is legitimate, the sender keeps repeating the entry.
                 let ttl_max_s = self.cfg.blacklist_ttl_s.min(FORGOTTEN_TTL_MAX_S);
                 let ttl_s = gone.ttl_s.min(ttl_max_s);
                 self.remove_and_blacklist(ix, ttl_s * 1000, now);
@@ -223,7 +226,9 @@ impl Bus {
             news = true;
         }
         if let Some(info) = &ext.holdfast {
-            // Ignore changes to `followed`: it changes often and only affects failure detection.
+            // Detect whether the info has changed, but leave out `followed` (whether the node leads
+            // with a quorum). That flag changes often and only affects failure detection, so it
+            // does not justify a save or a new routing table.
             let known = node.holdfast.replace(info.clone());
             let known = known.map(|known| HoldfastInfo {
                 followed: info.followed,
@@ -240,7 +245,8 @@ impl Bus {
         if self.table.node(sender).is_followed() {
             self.revive(sender);
         }
-        // A node that predates shard IDs uses its primary's, or keeps the one that we generated.
+        // Older servers send no shard ID. For such a node, use its primary's shard ID if it is a
+        // replica, and otherwise keep the ID that we generated for it.
         let primary = self.table.node(sender).replica_of.unwrap_or(sender);
         let shard = ext.shard.unwrap_or(self.table.node(primary).shard);
         self.table.node_mut(sender).shard_is_guessed = false;

@@ -19,12 +19,13 @@ use crate::wire::{MessageType, mflags};
 use holdfast_ids::NodeId;
 use tracing::{info, warn};
 
-/// Maximum length of the write pause, in manual failover timeouts, if this node does not end it.
-/// One node timeout is added.
+/// The write pause of a manual failover expires after this many manual failover timeouts plus one
+/// node timeout, unless the bus ends it earlier.
 ///
-/// This node may have learned of the takeover but be blocked on its disk before it can notify the
-/// executor. The executor stops serving after one node timeout of such a stall, and the pause must
-/// last until then.
+/// The extra node timeout covers a bus that has learned of the takeover, but blocks on the disk
+/// before it can tell the executor. The executor stops serving once the bus has been blocked for
+/// one node timeout. Writes must stay paused until then, or the old primary would accept writes
+/// that are lost.
 const PAUSE_TIMEOUTS: u64 = 2;
 
 /// The mode of a `CLUSTER FAILOVER`.
@@ -110,21 +111,23 @@ impl Bus {
             Failover::Takeover => {
                 info!("Taking over the primary (user request).");
                 let shard = self.my().shard;
-                // Check the link, not the last pong: gossip may have made our own pings
-                // unnecessary.
+                // Check whether the shard has a reachable Raft leader. Test the link instead of the
+                // time of the last pong, because this node skips its own pings while gossip reports
+                // the leader as healthy.
                 let leads = |(_, node): (_, &Node)| {
                     let is_there = node.is_normal() && self.is_linked(node);
                     node.shard == shard && node.is_followed() && is_there
                 };
                 let is_led = self.table.iter().any(leads);
-                // If no node of the shard has sent a message since startup, assume that it may have
-                // a log.
+                // If the primary has not reported its durability mode since our startup, assume
+                // that it may have a Raft log.
                 let may_have_log = self.has_log(&self.table.node(primary).id) != Some(false);
                 let is_lost = may_have_log && !is_led;
                 self.bump_epoch();
                 self.take_over(now);
                 if is_lost {
-                    // The operator has declared the shard lost, but it may still return.
+                    // With `TAKEOVER`, the operator has declared the Raft-replicated shard lost.
+                    // Record newer claims to its slots, so that it gives them up if it does return.
                     self.take_from_logs(&self.my().slots.clone());
                 }
             }
@@ -189,11 +192,12 @@ impl Bus {
         }
     }
 
-    /// Returns the message flag that marks our offset as final, or 0.
+    /// Returns the `PAUSED` message flag, which tells the replica that our offset is final and it
+    /// may take over. Otherwise returns 0.
     ///
-    /// The flag is withheld while some of our slots are granted to a migration target. The replica
-    /// would take those slots too, and writes that it acknowledged before seeing the target's claim
-    /// would be lost.
+    /// The flag is withheld while a migration target has permission to take some of our slots. The
+    /// replica would claim those slots as well, and any writes that it acknowledged before seeing
+    /// the target's claim would be lost.
     pub(super) fn pause_flag(&self) -> u8 {
         let is_final = self.manual.is_paused && self.moves.granted.is_empty();
         match is_final && self.my().is_primary() {

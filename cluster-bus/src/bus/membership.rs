@@ -16,7 +16,8 @@ pub enum MeetError {
     BadAddress,
     /// The limit on nodes or on concurrent handshakes has been reached.
     Full,
-    /// The given node of this shard is still configured as part of a durable server.
+    /// The given node of this shard is still configured for durable server mode, in which the shard
+    /// appears standalone and cannot join a cluster.
     Server(NodeId),
 }
 
@@ -38,8 +39,9 @@ pub(super) struct Forgotten {
     pub(super) until: BTreeMap<NodeId, u64>,
     /// Upper bound on the config epochs of all nodes that this node has forgotten.
     pub(super) max_epoch: u64,
-    /// Whether a forgotten node may have belonged to a shard whose log still owns slots, including
-    /// one forgotten before this node joined.
+    /// Whether some forgotten node may have belonged to a Raft-replicated shard. Such a shard could
+    /// return and claim its slots again. Also set if nodes could have been forgotten before this
+    /// node joined the cluster.
     pub(super) has_log: bool,
     /// Forgotten nodes that are still sending messages.
     pub(super) strays: BTreeMap<NodeId, Stray>,
@@ -76,7 +78,9 @@ impl Bus {
             .ok_or(MeetError::Full)
     }
 
-    /// Sets this node's membership. Ignored unless it is configured as part of a durable server.
+    /// Sets which group this node advertises that it belongs to, which determines the nodes that it
+    /// accepts. Ignored unless this node is part of a durable server (a Raft-replicated shard that
+    /// appears standalone).
     pub fn set_membership(&mut self, membership: Membership) {
         if self.cfg.server {
             self.membership = membership;
@@ -96,13 +100,15 @@ impl Bus {
         })
     }
 
-    /// Returns whether an unknown node with this membership may be admitted.
+    /// Returns whether to accept an unknown node into the node table. `other` says which cluster or
+    /// durable server that node belongs to, if any.
     pub(super) fn may_meet(&self, other: Membership) -> bool {
         let known = match self.server_node().map(|node| node.membership) {
             Some(Membership::Server(shard)) => Some(shard),
             _ => None,
         };
-        // An address proves nothing: stale DNS can lead a new node to an unrelated server.
+        // Compare configuration hashes instead of trusting that the node reached our address. Stale
+        // DNS can lead a new node to an unrelated server.
         let is_foreign = match (other, self.cfg.admission_digest) {
             (Membership::Free(digest), Some(own)) => digest != own,
             _ => false,
@@ -110,11 +116,12 @@ impl Bus {
         !is_foreign && self.membership.admits(other, known)
     }
 
-    /// Rejects a node that may not be admitted, and returns the reason.
+    /// Rejects an unknown node that may not join, and returns the reason for dropping its message.
     ///
-    /// A node of a durable server may soon finish starting or become free to join, and retries the
-    /// handshake when its link closes, so close the link. A cluster node's link stays open, because
-    /// it would reconnect ten times per second.
+    /// If the peer runs in durable server mode (not as a cluster node), the link is closed so that
+    /// the peer retries the handshake. The retry may succeed, for example if one side was still
+    /// starting. If the peer is a cluster node, the link stays open, because it would otherwise
+    /// reconnect ten times per second.
     pub(super) fn reject_node(&mut self, link: LinkId, other: Membership, now: Now) -> DropReason {
         if !other.is_cluster() {
             self.on_disconnected(link, now);
@@ -239,8 +246,9 @@ impl Bus {
             .is_some_and(|until| *until > now.mono_ms)
     }
 
-    /// Checks whether `CLUSTER FORGET` would succeed, without performing it. A durable shard must
-    /// change its membership first.
+    /// Checks whether `CLUSTER FORGET` would succeed, without performing it. A Raft-replicated
+    /// shard needs this check because it removes the node from its Raft membership before the bus
+    /// forgets it.
     pub fn can_forget(&self, node: &NodeId, now: Now) -> Result<(), ForgetError> {
         match self.table.lookup(node) {
             None if self.is_forgotten(node, now) => Ok(()),
@@ -269,11 +277,12 @@ impl Bus {
         self.remove_node(ix, now);
     }
 
-    /// Under `durability quorum`: sets the members of this node's shards, according to their logs.
+    /// Under `durability quorum`: sets the Raft members of this node's shards. This has two
+    /// effects:
     ///
-    /// A shard looks up its members' addresses on the bus. A reachable member is therefore not
-    /// forgotten at the request of other nodes, which may not have removed it from the shard.
-    /// Clients see a member as a replica of the leader even before it advertises that role.
+    /// - A reachable member is not removed when another node gossips a `CLUSTER FORGET` for it. It
+    ///   may still be in the Raft group, which needs the bus to look up its address.
+    /// - Clients see a member as a replica of the leader even before it advertises that role.
     pub fn set_members(&mut self, members: BTreeSet<NodeId>) {
         self.members = members;
     }
@@ -286,7 +295,9 @@ impl Bus {
             return false;
         };
         let node = self.table.node(ix);
-        // A replica may be recorded under its primary's shard, regardless of what it advertises.
+        // Trust the recorded shard ID of a replica only if it matches that of its primary.
+        // `set_shard` ignores an advertised ID that differs from the primary's, so the record may
+        // not be what the node advertises.
         let primary = node.replica_of.map(|primary| self.table.node(primary));
         let is_said = primary.is_none_or(|primary| primary.shard == node.shard);
         let answers = node.is_of_quorum() && node.is_normal() && self.is_linked(node);
@@ -306,7 +317,8 @@ impl Bus {
             open.retain(|_, peer| *peer != ix);
         }
         let node = self.table.remove(ix);
-        // These slots have no owner now, so any keys left here may be the last copies.
+        // The removed node's slots have no owner now, so any of their keys that remain here may be
+        // the last copies. Cancel their deletion.
         self.moves.vacated.subtract(&node.slots);
         let shard = node.shard;
         self.forgotten.max_epoch = self.forgotten.max_epoch.max(node.config_epoch);
@@ -314,8 +326,8 @@ impl Bus {
         let is_unknown = !node.heard && !node.has(flags::HANDSHAKE);
         self.forgotten.has_log |= node.is_of_quorum() || is_unknown;
         if !self.table.iter().any(|(_, node)| node.shard == shard) {
-            // An operator now decides what happens to the shard's slots. If the shard returns, it
-            // advertises its claims again.
+            // The shard's last known node is gone, so drop its claims and let an operator reassign
+            // its slots. If the shard returns, it advertises its claims again.
             self.disputes.forget(shard);
         }
         self.changed(false);

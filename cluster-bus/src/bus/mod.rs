@@ -63,7 +63,8 @@ struct Link {
     local_ip: String,
     extensions: bool,
     holdfast: bool,
-    /// Whether the peer understands slot ownership encoded by epoch.
+    /// Whether the peer understands the `OWNED_SLOTS` ping extension, which lists a shard's slots
+    /// grouped by slot epoch.
     reads_epochs: bool,
     /// Whether a ping that includes our shard ID has been sent on this link.
     names_shard: bool,
@@ -119,7 +120,7 @@ struct Todo {
     state: bool,
     broadcast: bool,
     view: bool,
-    /// The view has a non-urgent change: see [`Bus::note`].
+    /// A non-urgent change, such as a node's name, is waiting to be published in the routing table.
     news: bool,
     /// `nodes.conf` is missing a non-urgent change.
     unsaved: bool,
@@ -159,8 +160,8 @@ pub struct Bus {
     moves: own::SlotMoves,
     log: own::LogState,
     disputes: disputes::Disputes,
-    /// Whether this node has completed no handshake since its first start or last reset. If so, its
-    /// slots are undisputed regardless of its epochs.
+    /// Whether this node has completed no handshake since its first start or last reset. If so, no
+    /// other node can have a competing claim to its slots, even if its epochs are nonzero.
     has_met_nobody: bool,
     lineage: rivals::Lineage,
     ticks: tick::Ticks,
@@ -213,8 +214,8 @@ impl Bus {
             // Slots loaded from the file do not count as newly gained.
             node.history.had_slots = node.slot_count > 0;
         }
-        // Earlier releases set `FAIL` on a node that was removed from its shard. Nothing else would
-        // clear it.
+        // Clear our own `FAIL` flag. Earlier releases saved it in `nodes.conf` when the node was
+        // removed from its shard, and no other code clears it.
         bus.table.node_mut(bus.me).set(flags::FAIL, false);
         // If the file listed a replica in a different shard than its primary, rewrite it to match
         // the repaired table.
@@ -237,8 +238,9 @@ impl Bus {
             }
         }
         if !bus.cfg.quorum {
-            // The previous process may have exited before deleting these slots' keys, or the data
-            // file may predate the deletion.
+            // Restore the slots that this shard has lost, so that their keys are deleted. The
+            // previous process may have exited before deleting them, or the data file may predate
+            // the deletion.
             bus.moves.vacated.clone_from(&conf.vacated);
         }
         bus
@@ -416,8 +418,9 @@ impl Bus {
         crate::conf::text(self, now)
     }
 
-    /// Returns the current contents of `nodes.conf` for the caller to write and sync. That write
-    /// may fail, so pending saves are still emitted as [`Action::Persist`].
+    /// Returns the current contents of `nodes.conf` for the caller to write and sync. This does not
+    /// mark the file as saved, because the caller's write may fail. Pending changes still produce
+    /// an [`Action::Persist`].
     pub fn nodes_conf(&self, now: Now) -> String {
         self.conf_text(now)
     }
@@ -493,7 +496,9 @@ impl Bus {
             node.conn.try_name = !up && !by_name;
             node.asked = true;
             if self.cfg.server && self.table.node(ix).has(flags::HANDSHAKE) {
-                // A new handshake starts shortly if the node is still needed.
+                // Abandon the handshake instead of reconnecting. A durable server regularly sends
+                // `MEET` to its configured nodes, so a new handshake starts soon if the node is
+                // still needed.
                 return self.remove_node(ix, now);
             }
         }
@@ -560,7 +565,8 @@ impl Bus {
     /// Sets the replication offset, in bytes, that this node advertises in message headers.
     pub fn set_offset(&mut self, offset: u64) {
         let me = self.table.node_mut(self.me);
-        // A replica is shown to clients only if its offset is nonzero.
+        // Clients are shown a replica only if its offset is nonzero, so the routing table changes
+        // when the offset moves to or from zero.
         let is_news = (me.offset == 0) != (offset == 0);
         me.offset = offset;
         self.todo.view |= is_news;

@@ -38,21 +38,23 @@ pub(super) struct SlotMoves {
     pub(super) open_in_log: OpenSlots,
     /// Slots that their owner no longer claims. They are not advertised as belonging to it.
     pub(super) not_claimed: SlotSet,
-    /// Under `durability async`: slots that this shard has lost and that cannot have received keys
-    /// since. [`Bus::drop_lost_keys`] deletes their remaining keys.
+    /// Under `durability async`: slots that this shard has lost and has not imported keys into
+    /// since. Any keys still in them are leftovers, which [`Bus::drop_lost_keys`] deletes.
     pub(super) vacated: SlotSet,
     /// The subset of `vacated` whose key deletion has been requested since this node became
     /// primary.
     pub(super) dropped: SlotSet,
-    /// Under `durability async`: our slots that the given shard may claim regardless of its epoch.
+    /// Under `durability async`: our slots that are being handed to a migration target, each with
+    /// the target's shard. That shard's claim is accepted even if its config epoch is lower than
+    /// ours.
     pub(super) granted: BTreeMap<u16, ShardId>,
     /// Under `durability async`: slots added by an operator that may turn out to have another
     /// owner.
     added: SlotSet,
     /// When slots were last inserted into `added`.
     added_at: u64,
-    /// Slots gained by a grant or a manual migration, with their source shard, until that shard
-    /// stops claiming them.
+    /// Slots that have recently migrated to this node, each with its source shard. An entry is
+    /// removed once that shard stops claiming the slot.
     pub(super) gained: BTreeMap<u16, ShardId>,
 }
 
@@ -74,13 +76,15 @@ impl SlotMoves {
 /// Under `durability quorum`: the state that the shard's log last reported.
 #[derive(Default, Debug)]
 pub(super) struct LogState {
-    /// Under `durability quorum`: the state in the shard's log, excluding the `outranked` slots.
+    /// Under `durability quorum`: the shard's role and slots according to its Raft log, minus the
+    /// slots to which another shard has a newer claim.
     pub(super) truth: Option<CommittedShard>,
     /// Slots that the shard's log owns but to which another shard has a newer claim.
     pub(super) outranked: SlotSet,
     /// The slots that the shard's log owns, in wire format: see [`crate::wire::encode_owned`].
     pub(super) owned: Vec<u8>,
-    /// Number of the shard's slots whose epoch is at least `SETTLED`.
+    /// Number of the shard's slots whose slot epoch is at least `SETTLED`. Lower epochs date from
+    /// before the shard joined the cluster, and are raised later.
     pub(super) settled: usize,
     /// A leader named by the log that is not in the node table yet.
     pub(super) leader_wanted: Option<NodeId>,
@@ -95,14 +99,16 @@ impl Bus {
             .is_some_and(|truth| truth.role == ShardRole::Primary)
     }
 
-    /// Under `durability quorum`: updates this node's state from the shard's log. Call this on
-    /// every change.
+    /// Under `durability quorum`: updates this node's role and slots from the shard's Raft log.
+    /// Call this on every change.
     ///
     /// A new leader, or one that has gained slots, takes a config epoch above all known ones and
     /// broadcasts it. Slots that are no longer in `truth` become unassigned, unless
-    /// [`Bus::hand_over`] has already named their new owner. While there is no known leader, or the
-    /// leader is a witness that will transfer leadership, this node keeps advertising its previous
-    /// state: a witness never has replicas on the bus.
+    /// [`Bus::hand_over`] has already named their new owner.
+    ///
+    /// This node keeps advertising its previous role while no leader is known. It does the same
+    /// while a witness (a voter without data) leads temporarily, because the bus never shows a node
+    /// as the replica of a witness.
     pub fn set_self(&mut self, mut truth: CommittedShard, now: Now) {
         self.log.outranked = truth.outranked(&truth.slots, self.disputes.claims());
         truth.slots.subtract(&self.log.outranked);
@@ -130,8 +136,10 @@ impl Bus {
             self.enter_shard(truth.shard);
         }
         if truth.leaves_more_than(self.log.truth.as_ref()) {
-            // A slot that is handed off and later taken back needs a greater epoch than before.
-            // This node may learn of the handoff between two terms as leader.
+            // The shard has migrated slots away, so stop reusing the last allocated slot epoch. If
+            // an operator later assigns those slots here again, they need a greater epoch than
+            // before. Followers do this too, because this node may have allocated the epoch as
+            // leader and may lead again.
             self.disputes.drawn = None;
         }
         match truth.role {
@@ -147,8 +155,9 @@ impl Bus {
                 }
                 self.log.truth = Some(truth);
                 let has_lost = self.lead(&slots, led);
-                // The new owner of the lost slots may have claimed them before this node could
-                // accept the claim, so ask again.
+                // If this new leader has just unassigned slots that the shard no longer owns, ping
+                // all nodes to learn their owner. That owner's earlier claim may have been rejected
+                // while the slots still appeared to be ours.
                 if !self.ask_for_claims(now) && has_lost && !led {
                     self.ping_all(now);
                 }
@@ -162,7 +171,8 @@ impl Bus {
             }
             ShardRole::Witness => self.log.truth = Some(truth),
             ShardRole::Removed => {
-                // A removed node's view of slots and leaders is as stale as its data.
+                // This node was removed from the shard and no longer receives its log. What it
+                // knows about the shard's slots and leader is stale, so drop it.
                 for slot in self.my().slots.clone().iter() {
                     self.table.unassign(slot);
                 }
@@ -177,16 +187,19 @@ impl Bus {
     pub fn enter_shard(&mut self, shard: ShardId) {
         if self.my().shard != shard {
             self.table.node_mut(self.me).shard = shard;
-            // Other nodes may remember the old shard's claim to a slot that the new shard is given
-            // next. Do not reuse the epoch, or the shard IDs would break the tie.
+            // Do not reuse the last allocated slot epoch for the new shard. Other nodes may
+            // remember the old shard's claim to a slot under that epoch. If the new shard got the
+            // same slot and epoch, the shard IDs would decide the tie, and the old claim could win.
             self.disputes.drawn = None;
             self.save(true);
         }
     }
 
-    /// Under `durability quorum`: records that another node, or no node, leads the shard. Used when
-    /// the log's slot state is not available yet, so that this node stops defending its slots in
-    /// the meantime.
+    /// Under `durability quorum`: records that this node is not the shard's leader. `leader` is the
+    /// new one, if known.
+    ///
+    /// Used when a change of leader is known before the shard's slot state is. It stops this node
+    /// from raising its config epoch against other nodes' claims in the meantime.
     pub fn step_down(&mut self, leader: Option<NodeId>, now: Now) {
         let Some(mut truth) = self.log.truth.clone() else {
             return;
@@ -231,9 +244,9 @@ impl Bus {
         let me = self.me;
         self.set_primary_role(me);
         self.table.node_mut(me).set(flags::MY_PRIMARY_FAIL, false);
-        // The log decides ownership of this shard's slots, including those last seen assigned to
-        // another member. Exclude nodes without a log, which may have replicated this shard and
-        // then taken over its slots.
+        // Find the slots that our table assigns to any member of this shard but that the Raft log
+        // no longer owns, and unassign them. Nodes without a log do not count as members, even with
+        // our shard ID: such a node may have replicated this shard and then taken over its slots.
         let shard = self.my().shard;
         let is_member = |node: &Node| node.shard == shard && !self.has_no_log(&node.id);
         let ours = |owner| owner == me || is_member(self.table.node(owner));
@@ -254,8 +267,9 @@ impl Bus {
         if gained.is_empty() && gone.is_empty() && led {
             return false;
         }
-        // A fresh node's first slots need no new epoch: collisions in a new cluster resolve
-        // themselves, and `SET-CONFIG-EPOCH`, which tools use, requires the epoch to be zero.
+        // Take a new config epoch, unless this node is new and knows no other node. Its epoch must
+        // then stay zero, because tools assign one with `SET-CONFIG-EPOCH`, which fails otherwise.
+        // Epoch collisions in a new cluster are resolved automatically.
         if (!gained.is_empty() || !led) && !self.is_fresh() {
             let before = self.max_epoch();
             self.current_epoch = before.saturating_add(1);
@@ -276,8 +290,9 @@ impl Bus {
         // restart.
         self.changed(false);
         self.todo.broadcast = true;
-        // The followers' acknowledgements may not have been processed yet. Broadcast again once the
-        // quorum is confirmed.
+        // A new leader may not have seen its followers' acknowledgements yet, in which case this
+        // broadcast says that it has no quorum. Arrange another broadcast for when the quorum is
+        // confirmed.
         self.health.told_unfollowed |= !self.my().is_followed();
         !gone.is_empty()
     }
@@ -299,8 +314,8 @@ impl Bus {
         if self.my().is_replica() && self.my().replica_of == Some(leader) {
             return;
         }
-        // The shard's slots move with its leadership. Their old owner may be dead, and the new
-        // leader's announcement is still in flight.
+        // Assign the shard's slots to the new leader now instead of waiting for its announcement,
+        // because the previous leader may be dead.
         let mut moving = self.my().slots.clone();
         if let Some(truth) = &self.log.truth {
             moving.extend(&truth.slots);
@@ -337,13 +352,15 @@ impl Bus {
     /// Assigns slots to another shard's primary before [`Bus::set_self`] drops them, so that
     /// clients are redirected immediately. If `to` is unknown, the slots become unassigned.
     pub fn hand_over(&mut self, slots: &SlotSet, to: &NodeId) {
-        // A slot that is handed off and later taken back needs a greater epoch than before.
+        // Stop reusing the last allocated slot epoch. If an operator later assigns these slots here
+        // again, they need a greater epoch than before.
         self.disputes.drawn = None;
         let target = self.table.lookup(to).filter(|ix| *ix != self.me);
         let shard = self.my().shard;
         for slot in slots.iter() {
             self.moves.migrating.remove(&slot);
-            // Old handoffs are replayed at startup, and the slot may have moved again since.
+            // Leave the slot alone if another shard already owns it. This call may be replaying an
+            // old migration from the log at startup, and the slot may have moved again since.
             let elsewhere = |ix| self.table.node(ix).shard != shard;
             if self.table.owner(slot).is_some_and(elsewhere) {
                 continue;
@@ -376,9 +393,9 @@ impl Bus {
         self.table.owner(slot).is_none() || is_lost()
     }
 
-    /// Returns whether a log decides the slots of `node`: `false` for a Valkey node or under
-    /// `durability async`. Returns `None` if the node has not reported its mode since this node
-    /// started.
+    /// Returns whether `node` has a Raft log that decides which slots it owns. That is `false` for
+    /// a Valkey node and for one with `durability async`. Returns `None` if the node has not
+    /// reported its mode since this node started.
     pub fn has_log(&self, node: &NodeId) -> Option<bool> {
         let node = self.table.node(self.table.lookup(node)?);
         // A Holdfast node reports its mode only once it knows that this node understands the
@@ -400,19 +417,21 @@ impl Bus {
         }
     }
 
-    /// Under `durability async`: takes unassigned slots.
+    /// Under `durability async`: assigns unowned slots to this node.
     ///
-    /// The slots may have belonged to a lost node. Nodes that were down when it was forgotten still
-    /// spread its claim, and a greater epoch there would make this node delete the keys. This node
-    /// therefore takes a config epoch above those of all forgotten nodes. A node that joined later
-    /// also takes one, since its epoch is 0. A node that has never met another leaves its epoch to
-    /// tools.
+    /// The slots may have belonged to a node that was lost and then removed with `CLUSTER FORGET`.
+    /// Nodes that missed the removal still spread its claim, and if that claim won, this node would
+    /// delete the keys. Two epochs prevent that:
     ///
-    /// A lost durable shard ignores config epochs, so a new slot epoch is needed as well.
+    /// - This node takes a config epoch above those of all forgotten nodes. If its epoch is 0, it
+    ///   takes a new one even if it has forgotten no node, because it may have joined after the
+    ///   removal. A node that has never met another keeps its epoch, so that tools can assign one.
+    /// - If the previous owner may have been a Raft-replicated shard, this node also takes a new
+    ///   slot epoch (ownership version), because such a shard ignores config epochs.
     ///
-    /// A node that has just joined or started may not know yet that the slots have an owner, which
-    /// would then delete its keys. Both epochs are therefore deferred until all other nodes have
-    /// responded.
+    /// Both epochs are taken only after all other nodes have responded. Right after joining or
+    /// starting, this node may not know that the slots have a live owner, and a new epoch would
+    /// make that owner delete its keys.
     pub fn add_slots(&mut self, slots: &SlotSet, now: Now) -> Result<(), SlotError> {
         self.check_unassigned(slots)?;
         if self.manual.is_under_way() {
@@ -430,12 +449,13 @@ impl Bus {
         Ok(())
     }
 
-    /// Takes new epochs for the slots in `added` once no other node can own them. Waits during a
-    /// manual failover, because the new epoch would exceed the replica's.
+    /// Takes new epochs for slots that an operator has added, so that they beat the claims of
+    /// forgotten nodes. Waits until no live node can turn out to own the slots. Also waits during a
+    /// manual failover, because the new config epoch would exceed that of the replica taking over.
     ///
-    /// A replica may already have taken over without this node knowing. In that case the config
-    /// epoch is raised only as far as necessary: exceeding the election's epoch would take all
-    /// slots back and lose the writes made since.
+    /// If a replica may already have taken over without this node knowing, the config epoch is
+    /// raised only just above those of the forgotten nodes. An epoch above the replica's would take
+    /// all slots back from it and lose the writes made there.
     pub(super) fn outbid_forgotten(&mut self, now: Now) {
         if self.moves.added.is_empty() || self.manual.is_under_way() || self.awaits_owners(now) {
             return;
@@ -464,13 +484,14 @@ impl Bus {
         }
     }
 
-    /// Returns whether the slots in `added` may still turn out to have another owner. A live owner
-    /// reports that itself. For an owner that is down and has never contacted this node, the nodes
-    /// that know its newer claim report it once they see ours, which takes at most one node
-    /// timeout.
+    /// Returns whether to delay taking new epochs for the slots in `added`, because another node
+    /// may turn out to own them. A live owner reports its claim itself. If the owner is down and
+    /// has never contacted this node, other nodes report its claim once they see ours, which takes
+    /// at most one node timeout.
     ///
-    /// The wait is bounded because such a node may be permanently lost. Otherwise a shard whose
-    /// slots were abandoned could return and take them back.
+    /// The wait for an owner that is down is bounded, because it may never return. Waiting also has
+    /// a risk: until the slots have a new epoch, a shard that the operator gave up as lost could
+    /// return and take them back.
     fn awaits_owners(&self, now: Now) -> bool {
         let is_told = now.since(self.moves.added_at) >= self.cfg.node_timeout_ms;
         let is_told = is_told && self.reaches_majority();
@@ -520,8 +541,8 @@ impl Bus {
             // avoid a needless save.
             return;
         }
-        // On a replica, this means that the slot belonged to its primary, which forwarded the
-        // command.
+        // `leader` is our shard's primary. On a replica, which receives this command from its
+        // primary, `was_mine` therefore means that the primary owned the slot.
         let was_mine = before == leader;
         if was_mine && before.is_some() && !is_ours {
             self.note_vacated(slot);
@@ -532,12 +553,13 @@ impl Bus {
         if was_mine && self.follow_successor(ix) {
             return;
         }
-        // A primary notifies its replicas before it takes the slot, and may fail in between. On a
-        // replica the slot therefore stays open until the primary claims it: see
-        // `Bus::close_taken_slots`.
+        // Only the primary ends the import here. It replicates the command before it takes the
+        // slot, and may fail in between. A replica therefore keeps the slot `IMPORTING` until the
+        // primary claims it: see `Bus::close_taken_slots`.
         if ix == self.me && self.moves.importing.remove(&slot).is_some() {
-            // As in `take_granted`, the old owner may take a greater epoch before it learns of the
-            // move. This only applies to an owner without a log, since no claim overrides a log.
+            // Remember the source shard, so that we keep the slot even if the old owner raises its
+            // config epoch before it learns of the move. This is only needed for an owner without a
+            // Raft log, because a config epoch cannot take a slot from an owner that has one.
             let source = before.map(|ix| self.table.node(ix));
             let source = source.filter(|it| it.shard != self.my().shard && self.has_no_log(&it.id));
             if let Some(shard) = source.map(|it| it.shard) {
@@ -564,10 +586,11 @@ impl Bus {
             && !is_open
     }
 
-    /// Records that this shard has lost `slot`. Its keys may remain here, even after a restart.
+    /// Records that this shard has lost `slot`, so that its leftover keys are deleted later, even
+    /// after a restart.
     ///
-    /// Skips an importing slot, because manually imported keys may exist nowhere else. A replica
-    /// may learn from its primary that the slot is importing before it learns who owns the slot.
+    /// Skips an `IMPORTING` slot, because its imported keys may exist nowhere else. A replica can
+    /// see such a slot as lost if it learns of the import before it learns who owns the slot.
     pub(super) fn note_vacated(&mut self, slot: u16) {
         if !self.cfg.quorum && !self.moves.importing.contains_key(&slot) {
             self.moves.vacated.insert(slot);
@@ -630,8 +653,9 @@ impl Bus {
             self.moves
                 .granted
                 .extend(slots.iter().map(|slot| (slot, shard)));
-            // The slots may be returning to their source before it has confirmed giving them up.
-            // Both nodes would otherwise defend them forever.
+            // If the slots are moving back to the shard that they came from, stop treating them as
+            // recently gained from it. Otherwise each side would ignore the other's claim as
+            // outdated, and both would raise their epochs forever.
             self.moves
                 .gained
                 .retain(|slot, from| *from != shard || !slots.contains(*slot));
@@ -674,8 +698,9 @@ impl Bus {
         );
         self.changed(true);
         self.broadcast_pong(now);
-        // Request replies, which confirm that the source no longer claims the slots. The slots may
-        // move back there soon.
+        // Ping all nodes, so that the source promptly confirms that it no longer claims the slots.
+        // Until then this node ignores the source's claims to them, and a migration back to the
+        // source may follow soon.
         self.ping_all(now);
         true
     }
@@ -687,7 +712,8 @@ impl Bus {
             return false;
         };
         self.moves.migrating.insert(slot, ix);
-        // The slot may be returning to its source: see `Bus::grant`.
+        // If the slot is moving back to the shard that it came from, stop treating it as recently
+        // gained. Otherwise this node would ignore that shard's new claim as outdated.
         if self.moves.gained.get(&slot) == Some(&self.table.node(ix).shard) {
             self.moves.gained.remove(&slot);
         }
@@ -702,7 +728,8 @@ impl Bus {
             return false;
         };
         self.moves.importing.insert(slot, ix);
-        // If the migration is aborted, this node may hold the only copies of some keys.
+        // Cancel any pending deletion of the slot's keys. If the migration is aborted, this node
+        // may hold the only copies of the imported ones.
         self.moves.vacated.remove(slot);
         self.save_open_slots();
         true
@@ -723,13 +750,16 @@ impl Bus {
         self.save(!self.cfg.quorum);
     }
 
-    /// Returns the current primary of the shard of `node`: the one that claims slots or, if several
-    /// or none do, the one with the greatest epoch.
+    /// Returns the current primary of the shard of `node`. Right after a failover, both the old and
+    /// the new primary appear as primaries, so this prefers the one that claims slots, and then the
+    /// one with the greater config epoch.
     ///
-    /// Right after a failover, both nodes appear as primaries. The old one may have a greater
-    /// epoch, for slots that have since moved. Slots that a node no longer claims are ignored: only
-    /// that node knows immediately that it has none left, so the two nodes would otherwise follow
-    /// each other.
+    /// Slots come first because the old primary may have a greater epoch, which it took for slots
+    /// that have since moved away.
+    ///
+    /// Slots that our table assigns to a node count only while that node still claims them. A node
+    /// knows before its peers that it has no slots left. If the peers counted its old slots, two
+    /// nodes could each pick the other and become each other's replicas.
     pub(super) fn present_primary(&self, node: Ix) -> Ix {
         let shard = self.table.node(node).shard;
         let leads = |node: &Node| node.shard == shard && node.is_primary() && !node.is_witness();
@@ -759,13 +789,14 @@ impl Bus {
         (next.id != known.id && leads && is_found).then(|| (next.addr.ip.clone(), port))
     }
 
-    /// Replaces the set of open slots. The source is the shard's log under `durability quorum`, or
-    /// the primary's RDB file on a replica without a log.
+    /// Replaces the set of migrating and importing slots. The lists come from the shard's Raft log
+    /// under `durability quorum`, and otherwise from the RDB file that a replica receives.
     ///
-    /// Both name the peer shard's primary at the time of writing, so this resolves each peer to its
-    /// shard's current primary. If the named node has been forgotten, the previously recorded peer
-    /// identifies the shard. If there is none, the slot is omitted, and only `CLUSTER NODES` shows
-    /// that it is open in the log.
+    /// Each entry names the node that was the other shard's primary when the entry was written.
+    /// That may have changed, so the shard's current primary is stored instead. If the named node
+    /// has been forgotten, the peer already stored for that slot identifies the shard. If there is
+    /// no such peer, the slot is left out, although `CLUSTER NODES` still shows it as open in the
+    /// log.
     pub fn set_open_slots(&mut self, migrating: &[(u16, NodeId)], importing: &[(u16, NodeId)]) {
         if self.cfg.quorum {
             self.moves.open_in_log =
@@ -785,15 +816,17 @@ impl Bus {
             self.moves.migrating = migrating;
             self.moves.importing = importing;
             for slot in self.moves.importing.keys() {
-                // Keep imported keys: see `Bus::set_importing`.
+                // Cancel any pending deletion of this slot's keys, because imported keys may exist
+                // nowhere else.
                 self.moves.vacated.remove(*slot);
             }
             self.save_open_slots();
         }
     }
 
-    /// Restores open slots whose peer was forgotten and has since rejoined, for example through
-    /// `MEET`. The log kept those slots open throughout.
+    /// Restores the migrating or importing state of slots whose peer node was forgotten and has
+    /// since rejoined, for example through `MEET`. The bus dropped that state along with the peer,
+    /// but the shard's Raft log kept it.
     pub(super) fn find_open_slots(&mut self) {
         if self.moves.open_in_log.len() <= self.moves.migrating.len() + self.moves.importing.len() {
             return;
@@ -811,9 +844,9 @@ impl Bus {
     /// already the greatest. Returns our epoch and whether it changed.
     ///
     /// As in Valkey, the epoch is not broadcast and spreads only with regular messages.
-    /// `valkey-cli --cluster fix` assigns an open slot to the node with most of its keys, bumps the
-    /// epoch there, and then migrates the remaining keys from the old owner. The old owner would
-    /// delete them if it saw the claim first.
+    /// `valkey-cli --cluster fix` relies on that delay. It assigns an open slot to the node with
+    /// most of its keys, bumps that node's epoch, and then migrates the remaining keys from the old
+    /// owner. The old owner would delete those keys if it saw the new claim first.
     pub fn raise_epoch(&mut self) -> (u64, bool) {
         let mine = self.my().config_epoch;
         if mine != 0 && mine == self.max_epoch() {

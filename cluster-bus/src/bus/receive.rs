@@ -11,8 +11,8 @@ use tracing::{debug, info};
 
 /// Epochs up to this value are always accepted, regardless of the wall clock.
 const EPOCHS_MIN: u64 = 1 << 40;
-/// Growth of the accepted epoch limit per millisecond of wall-clock time. No cluster consumes
-/// epochs this fast, and the range lasts for centuries.
+/// The highest accepted epoch grows by this much per millisecond of wall-clock time. No cluster
+/// uses up epochs this fast, and the limit takes centuries to reach `u64::MAX`.
 const EPOCHS_PER_MS: u64 = 1 << 20;
 
 /// Progress of learning this node's own address from incoming connections.
@@ -51,11 +51,12 @@ impl Bus {
         taken
     }
 
-    /// Normalizes the order of the plain and TLS ports to this node's ([`Bus::ordered_ports`]).
+    /// Swaps the two client ports in a message if the sender lists its plain and TLS ports in the
+    /// opposite order from this node ([`Bus::ordered_ports`]).
     ///
-    /// The sender's order differs during a rolling change of `tls-cluster`. Without this, its ports
-    /// would appear to have changed and our link to it would be closed, and no new link can be
-    /// established until both nodes have the same setting.
+    /// The orders differ while `tls-cluster` is being changed one node at a time. Without the swap,
+    /// the sender's ports would appear to have changed and our link to it would be closed. It could
+    /// not be reopened until both nodes have the same setting.
     fn arrange_ports(&self, message: &mut Message<'_>) {
         let Some(header) = &mut message.header else {
             return;
@@ -75,13 +76,13 @@ impl Bus {
         }
     }
 
-    /// Returns whether the epochs in a message are plausible. All nodes must be able to exceed any
-    /// accepted epoch, so a value near the maximum would exhaust the range.
+    /// Returns whether the epochs in a message are plausible. Nodes must always be able to take a
+    /// greater epoch, so a value near `u64::MAX` must be rejected.
     ///
-    /// The limit depends on the wall clock, not on the epochs seen so far. Otherwise an unknown
-    /// peer could raise one node's epochs step by step until all other nodes rejected its messages.
-    /// Since the limit grows over time, a node that continues from an epoch at the limit is soon
-    /// accepted again.
+    /// The limit is derived from the wall clock. If it were relative to the epochs seen so far, an
+    /// attacker could raise one node's epoch in small steps until all other nodes rejected that
+    /// node's messages. A clock-based limit keeps growing, so even a node whose epoch was pushed to
+    /// the limit can soon use greater ones.
     fn is_credible(&self, header: &Header<'_>, body: &Body<'_>, now: Now) -> bool {
         let (claims, other) = match body {
             Body::Ping(body) | Body::Pong(body) | Body::Meet(body) => {
@@ -163,8 +164,9 @@ impl Bus {
             }
             Body::MfStart => {
                 sender.ok_or(DropReason::UnknownSender)?;
-                // Use the role in the header, which may be newer than our table. The shard's log
-                // checks whether the sender is a member.
+                // Check that the sender is our replica by its header, which may be newer than our
+                // table. Whether it is a Raft member is checked later, when the transfer is
+                // handled.
                 if self.leads() && header.replica_of == Some(self.my().id) {
                     info!("Manual failover requested by replica {}", header.sender);
                     self.actions.push_back(Action::FailoverRequested {
@@ -271,8 +273,9 @@ impl Bus {
         let node = self.table.node_mut(ix);
         node.liveness.note_data(now);
         node.liveness.spoke_at = Some(now.mono_ms);
-        // If slots were assigned before this node joined, shards may also have been lost before
-        // then.
+        // If a node already has slots in its first message, the cluster predates this node. A
+        // Raft-replicated shard may have been lost and forgotten before then, so assume that one
+        // was.
         let had_slots = !node.heard && header.slots.iter().any(|slots| *slots != 0);
         self.forgotten.has_log |= had_slots;
         node.heard = true;
@@ -301,8 +304,9 @@ impl Bus {
         if header.replica_of.is_none() && header.config_epoch > node.config_epoch {
             let was_older = node.config_epoch < my_epoch;
             node.config_epoch = header.config_epoch;
-            // This node has already announced that it follows the sender, but under the sender's
-            // old epoch, so other nodes discarded the message as stale. Announce it again.
+            // If the sender is our new Raft leader, announce again that we follow it. Our first
+            // announcement carried the sender's old config epoch, so other nodes discarded it as
+            // stale.
             self.todo.broadcast |= self.cfg.quorum && was_older && self.my().replica_of == Some(ix);
             match self.table.node(ix).slot_count {
                 // The epoch only matters once the node claims slots, and is saved then.
@@ -392,8 +396,10 @@ impl Bus {
             // Like Valkey, apply only the handshake now and process the rest with the next message.
             sender = None;
             if is_needed {
-                // Process this message now: other nodes keep gossiping that the node was forgotten,
-                // which applies until it is known to lead.
+                // This node was forgotten and is being re-added because it leads a shard, so
+                // process the rest of its message now. Other nodes keep gossiping that it was
+                // forgotten, and we would remove it again unless we have recorded that it is a
+                // leader.
                 self.note_sender(ix, link, header, now);
                 sender = Some(ix);
             }
@@ -418,7 +424,8 @@ impl Bus {
                 .node_mut(ix)
                 .update_witness_state(header.holdfast, info);
             self.note_line(ix, &body.extensions, !inbound, now);
-            // Process slot epochs first: they may make the header's claims override our log.
+            // Process the slot epochs (ownership versions) before the header's slot bitmap. A newer
+            // slot epoch allows the sender to take a slot that our Raft log still lists as ours.
             self.take_claims(ix, header, body, now);
             self.take_config(ix, header, body.extensions.shard, now);
             self.take_gossip(ix, body, now);
@@ -433,8 +440,9 @@ impl Bus {
 
     /// Learns this node's IP address from the local address of an inbound connection.
     fn learn_own_address(&mut self, kind: MessageType, link: LinkId, sender: Option<Ix>, now: Now) {
-        // Nodes of a durable server repeatedly send `MEET` to every address in their node list.
-        // That includes themselves, at whatever address their own hostname resolves to.
+        // In durable server mode, a `MEET` from a known node does not establish our address. Those
+        // nodes repeatedly send `MEET` to every configured node, including themselves, at whatever
+        // address the hostname resolves to.
         let greets_again = self.cfg.server && sender.is_some();
         if self.cfg.server && sender == Some(self.me) {
             return;
@@ -464,11 +472,13 @@ impl Bus {
         }
     }
 
-    /// Returns whether to adopt `local`, to which a known node has connected, as our address.
+    /// Returns whether to adopt `local`, an address at which a known node has connected to us, as
+    /// our own address.
     ///
-    /// `nodes.conf` may contain a stale address, to which clients would be redirected. But some
-    /// nodes may connect over a different network than clients do, so the stored address is kept if
-    /// any node uses it within a node timeout.
+    /// The address loaded from `nodes.conf` may be stale, and clients would be redirected to it. A
+    /// different `local` does not prove that, because some nodes may use another network than
+    /// clients do. It is therefore adopted only if no node connects to the stored address within
+    /// one node timeout.
     fn is_found_at(&mut self, local: &str, now: Now) -> bool {
         if self.my().addr.ip == local {
             return true;
@@ -502,8 +512,8 @@ impl Bus {
         }
         let counts = self.links.get_mut(&link).is_some_and(Link::take_answer);
         // The first ping after startup omits the shard ID, since not all servers support
-        // extensions. Its reply therefore does not say whether the shard's slots were reassigned,
-        // so ping again.
+        // extensions. Without that ID, the peer cannot report in its reply that our shard's slots
+        // were reassigned, so ping again.
         let is_vague = |link: &Link| link.holdfast && !link.names_shard;
         let asks_again = counts && self.leads() && self.links.get(&link).is_some_and(is_vague);
         let node = self.table.node_mut(ix);
@@ -547,8 +557,9 @@ impl Bus {
         self.changed(false);
     }
 
-    /// Closes an unresponsive link to a known node after an operator's `MEET` to it. The link may
-    /// be half-open, and no timeout detects that while handshakes are being answered.
+    /// After an operator's `MEET` reaches an already known node, closes our existing link to that
+    /// node if a ping on it has long gone unanswered. The link may be half-open. The normal timeout
+    /// would not detect that, because the handshake replies count as signs of life.
     fn renew_silent_link(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
         let is_long_ago = |at| now.since(at) > self.cfg.node_timeout_ms / 2;
@@ -587,9 +598,10 @@ impl Bus {
 
     /// Sets a node's address, and reconnects if its bus address has changed.
     ///
-    /// A change to the client ports alone keeps the link. An operator may have set `tls-port` and
-    /// enabled `tls-cluster` on that node at once. No new link can then be established until
-    /// `tls-cluster` is enabled here too, and the node would appear to be down.
+    /// If only the client ports have changed, the link is kept, because reconnecting might fail.
+    /// For example, an operator may have set `tls-port` and enabled `tls-cluster` on that node
+    /// together. Until `tls-cluster` is enabled here too, no new link could be opened and the node
+    /// would appear to be down.
     pub(super) fn set_address(
         &mut self,
         ix: Ix,

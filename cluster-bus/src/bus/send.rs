@@ -52,13 +52,14 @@ impl Bus {
     /// Returns the config epoch under which to advertise a primary's slots, or 0 if the claim must
     /// not take effect.
     ///
-    /// An operator may have given a lost durable shard's slots to a node without a log, which
-    /// deletes their keys on seeing a greater epoch. A restarted member of that shard therefore
-    /// does not advertise the epoch from `nodes.conf`. It claims the slots only once it leads or
-    /// has received a message from the leader.
+    /// After a restart, a member of a Raft-replicated shard advertises 0 until it leads or receives
+    /// a message from the leader. The epoch in `nodes.conf` is not safe to use: while the shard was
+    /// down, an operator may have given its slots to a `durability async` node. That node would
+    /// delete its keys on seeing a claim with a greater epoch.
     fn advertised_epoch(&self, primary: Ix) -> u64 {
         let node = self.table.node(primary);
-        // A witness is a member of shards whose IDs differ from its own.
+        // A witness votes in several shards but advertises a shard ID of its own, so it may be a
+        // member of any primary's shard.
         let may_be_member = self.cfg.witness || node.shard == self.my().shard;
         if !self.cfg.quorum || !may_be_member || node.slot_count == 0 {
             return node.config_epoch;
@@ -126,8 +127,9 @@ impl Bus {
         let inbound = link.inbound;
         let reads_epochs = link.reads_epochs;
 
-        // A durable server sends no gossip during a handshake: the peer may belong to a cluster and
-        // would keep contacting the gossiped nodes.
+        // In durable server mode, send no gossip until the handshake is complete. The peer may turn
+        // out to belong to an unrelated cluster, and would keep trying to contact the nodes that we
+        // named.
         let is_greeted = peer.is_none_or(|node| node.has(flags::HANDSHAKE));
         let told = match self.cfg.server && is_greeted {
             true => Vec::new(),
@@ -214,8 +216,8 @@ impl Bus {
         }
     }
 
-    /// Builds the ping extensions. With `reads_epochs`, our shard's own claims are omitted, because
-    /// the receiver gets them in `OWNED_SLOTS`.
+    /// Builds the ping extensions. `reads_epochs` means that the receiver understands the separate
+    /// `OWNED_SLOTS` extension. Our shard's own slot claims are then sent there and omitted here.
     fn extensions(
         &self,
         (to_holdfast, reads_epochs): (bool, bool),
@@ -312,8 +314,9 @@ impl Bus {
 
     /// Returns a link for election messages: the outbound one if it is up, or else the inbound one.
     ///
-    /// After a partition, the two links can recover up to a node timeout apart. An unsent vote is
-    /// lost, and the next election would be several timeouts away.
+    /// The fallback matters after a partition, when the outbound link can recover up to a node
+    /// timeout later than the inbound one. A vote that cannot be sent is lost, and the next
+    /// election is several timeouts away.
     fn any_link(&self, node: &Node) -> Option<LinkId> {
         let is_up = |link: &LinkId| self.links.get(link).is_some_and(|l| l.up);
         [node.conn.link, node.conn.inbound]
@@ -366,9 +369,11 @@ impl Bus {
         true
     }
 
-    /// Forwards a pub/sub message to all nodes or, with `sharded`, to those in this node's shard. A
-    /// durable server sends both kinds to all nodes, because its witness has subscribers but is
-    /// listed in a separate shard.
+    /// Forwards a pub/sub message to all nodes or, with `sharded`, only to those in this node's
+    /// shard.
+    ///
+    /// In durable server mode (one shard that appears standalone), sharded messages also go to all
+    /// nodes. Clients can subscribe on the witness, which the bus lists under a different shard ID.
     pub fn publish(&mut self, sharded: bool, channel: &[u8], message: &[u8]) {
         self.publish_except(&[], sharded, channel, message);
     }

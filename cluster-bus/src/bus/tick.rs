@@ -20,8 +20,8 @@ pub const TICK_MS: u64 = 128;
 const LATE_MS: u64 = 50;
 /// Minimum timeout for handshakes and connection attempts.
 const HANDSHAKE_TIMEOUT_MIN_MS: u64 = 1000;
-/// For a node with a hostname, whose address may have changed, the connect timeout is the node
-/// timeout divided by this.
+/// Divisor of the node timeout that gives the connect timeout for a node with a hostname. The
+/// timeout is short because the node's IP address may have changed, and the hostname is tried next.
 const PLACES_PER_TIMEOUT: u64 = 4;
 /// Memory used by a link with an empty queue. As in Valkey, it counts toward
 /// `cluster-link-sendbuf-limit`, so a limit of 1 forces all links to reconnect.
@@ -33,7 +33,8 @@ pub(super) struct Ticks {
     /// The time of the last tick.
     pub(super) ticked_at: Option<u64>,
     iteration: u64,
-    /// The earliest tick at which `nodes.conf` is written for [`Bus::note`] changes alone.
+    /// The earliest tick at which `nodes.conf` may be written if only non-urgent changes are
+    /// pending.
     news_due: u64,
     pub(super) suspects: usize,
 }
@@ -72,7 +73,9 @@ impl Bus {
         } else {
             self.outbid_forgotten(now);
             self.tend_replicas(now);
-            // The majority can be lost before any node is suspected: see `Bus::is_out_of_touch`.
+            // Recompute the cluster state if the majority is unreachable. That can happen before
+            // any node is marked `PFAIL`, because only the majority check counts time during which
+            // this process was stalled.
             self.todo.state |= !self.reaches_majority();
         }
         self.watch_quorums(now);
@@ -181,8 +184,8 @@ impl Bus {
             &node.addr.ip
         };
         let (host, port) = (host.clone(), node.addr.bus_port);
-        // Use a shorter timeout: if all nodes restarted at new addresses, nothing may answer at the
-        // old ones.
+        // Use a shorter timeout if the node has a hostname, so that the hostname is tried sooner.
+        // If all nodes restarted at new IP addresses, a connection to an old one may just hang.
         let limit_ms = match node.addr.hostname.is_empty() {
             true => timeout_ms,
             false => (timeout_ms / PLACES_PER_TIMEOUT).max(HANDSHAKE_TIMEOUT_MIN_MS),
@@ -249,7 +252,8 @@ impl Bus {
             && now.since(sent) > timeout_ms / 2
             && silent_ms > timeout_ms / 2
         {
-            // Only the connection may be dead. The next tick reconnects.
+            // The node may be alive and only this connection dead, so close it. The next tick
+            // reconnects.
             self.close_link(id, now);
         }
         let node = self.table.node(ix);

@@ -16,7 +16,8 @@ pub enum DropReason {
     /// The protocol version is not 1.
     #[error("unknown protocol version")]
     BadVersion,
-    /// The type is unknown, or has a light header but no light form.
+    /// The message type is unknown, or the message uses the short ("light") header although its
+    /// type does not allow that.
     #[error("unknown message type")]
     UnknownType,
     /// The parts do not add up to the total length.
@@ -35,7 +36,8 @@ pub enum DropReason {
     /// common while nodes join or after a reset.
     #[error("sender is not a known node")]
     UnknownSender,
-    /// The sender is unknown and may not be admitted: see [`Membership`].
+    /// The sender is unknown and belongs to a different cluster or durable server, so it may not
+    /// join: see [`Membership`].
     #[error(
         "the sender belongs to another cluster or durable server, or has another 'cluster-name' \
          or 'durable-nodes'"
@@ -127,9 +129,9 @@ pub struct PingBody<'a> {
     /// untrustworthy.
     pub gossip: Option<Vec<Gossip<'a>>>,
     pub extensions: Extensions,
-    /// The slots that the sender's shard owns according to its log; see [`decode_owned`]. Empty if
-    /// the sender leads no durable shard, or lists its claims in `extensions` as earlier releases
-    /// do.
+    /// The encoded slots that the sender's shard owns according to its Raft log; see
+    /// [`decode_owned`]. Empty if the sender is not a Raft leader. Also empty if it uses the older
+    /// format, which lists these slots in `extensions`.
     pub owned: &'a [u8],
 }
 

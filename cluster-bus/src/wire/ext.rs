@@ -33,8 +33,8 @@ const AVAILABILITY_ZONE: u16 = 8;
 /// [`Extensions::line`], and then the Sentinel port, if any.
 const HOLDFAST_INFO: u16 = 0x4846;
 
-/// Slot claims with their epochs: the sender's own, and those about which the receiver appears to
-/// be wrong.
+/// Slot claims with their epochs. Contains the sender's own claims, plus corrections: other shards'
+/// claims to slots that the receiver advertises as its own.
 const SLOT_CLAIMS: u16 = 0x4847;
 const SLOT_CLAIM_LEN: usize = 56;
 /// The slots that the sender's shard owns, for nodes that set [`super::mflags::OWNED_BY_EPOCH`].
@@ -70,8 +70,8 @@ pub struct HoldfastInfo {
     pub quorum: bool,
     /// The node was removed from its shard, and serves nothing until it rejoins.
     pub removed: bool,
-    /// The node leads its shard and has recently confirmed a quorum. This overrides failure reports
-    /// about it.
+    /// The node is the Raft leader of its shard and has recently confirmed a quorum. Receivers then
+    /// treat it as alive, even if other nodes report it as failed.
     pub followed: bool,
     /// `sentinel-port`; 0 if none.
     pub sentinel_port: u16,
@@ -98,8 +98,10 @@ pub struct Extensions {
     pub availability_zone: String,
     /// Holdfast-specific node state.
     pub holdfast: Option<HoldfastInfo>,
-    /// The 56-bit lineage under which the sender's shard is served (`bus/rivals.rs`), sent with
-    /// `holdfast`. 0 if the sender knows of none or runs an earlier release.
+    /// A 56-bit number that identifies the copy of the shard that is being served. It changes when
+    /// an operator rebuilds the shard, so that two independent copies can be detected
+    /// (`bus/rivals.rs`). Sent only together with `holdfast`. 0 if the sender knows of no served
+    /// copy or runs an earlier release.
     pub line: u64,
     /// Slot claims of the sender's shard and of other shards.
     pub claims: Vec<SlotClaim>,
@@ -137,11 +139,11 @@ fn claim_bytes(claim: &SlotClaim) -> Vec<u8> {
     parts.concat()
 }
 
-/// Reads a string that will later be embedded in `nodes.conf` lines and replies. A string that is
-/// unsafe there is returned as empty.
+/// Reads a string that will later be embedded in `nodes.conf` lines and replies. Returns an empty
+/// string if it contains characters that would break those formats, or is too long.
 ///
-/// An operator can give a node almost any name. Rejecting the message would make the node appear
-/// failed.
+/// This is not treated as an error, because an operator can give a node almost any name. Rejecting
+/// all messages of such a node would make it appear failed.
 fn text_of(data: &[u8]) -> String {
     let text = data.split(|byte| *byte == 0).next().unwrap_or_default();
     let is_refused = |c: char| c.is_whitespace() || c.is_control() || ",\"'=".contains(c);

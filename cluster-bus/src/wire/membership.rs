@@ -12,8 +12,9 @@ pub enum Membership {
     /// A node of a cluster, with a digest of its `cluster-name`. Earlier releases read this as
     /// [`Membership::Cluster`].
     NamedCluster([u8; 20]),
-    /// A node configured for a durable server that has not joined one yet. Holds a digest of the
-    /// server's name and node list, since two lists may overlap by mistake.
+    /// A node that is configured for a durable server but has not joined one yet. Holds a hash of
+    /// the configured server name and node list. Peers compare it, so that two servers whose node
+    /// lists overlap by mistake do not merge.
     Free([u8; 20]),
     /// A node of the durable server with this shard ID.
     Server(ShardId),
@@ -55,15 +56,16 @@ impl Membership {
         }
     }
 
-    /// Returns whether an unknown node with membership `other` may be admitted. `known` is the
-    /// durable server whose members are already known here, if any.
+    /// Returns whether an unknown node with membership `other` may be added to the node table.
+    /// `known` is the shard ID of the durable server whose nodes are already in the table, if any.
     ///
-    /// A durable server's single shard owns all slots. If it met another server or a cluster, the
-    /// older claim would lose and that shard would quarantine all of its keys.
+    /// A durable server is a single shard that owns all slots. It must not meet another server or a
+    /// cluster, because their slot claims would conflict, and the losing shard would stop serving
+    /// all of its keys.
     ///
-    /// A server is converted into a cluster's first shard one node at a time. New nodes are
-    /// admitted only once the conversion is complete, because an unconverted node would keep
-    /// serving slots that the shard has given away.
+    /// A durable server can be converted into the first shard of a cluster, one node at a time. No
+    /// new node is accepted until all are converted, because an unconverted node would keep serving
+    /// slots that the shard has migrated away.
     pub(crate) fn admits(self, other: Membership, known: Option<ShardId>) -> bool {
         match (self, other) {
             (Membership::Cluster | Membership::NamedCluster(_), _) => {

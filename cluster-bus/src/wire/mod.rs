@@ -210,6 +210,7 @@ pub mod mflags {
     pub const PLAIN_FIRST: u8 = 1 << 5;
     /// Holdfast only: TLS ports come first, because the sender's bus uses TLS.
     pub const TLS_FIRST: u8 = 1 << 6;
-    /// Holdfast only: this `UPDATE` is informational and does not dispute a claim of the receiver.
+    /// Holdfast only: this `UPDATE` just reports another node's slots. Unlike a normal `UPDATE`, it
+    /// does not mean that the receiver's own slot claim is outdated.
     pub const NEWS: u8 = 1 << 7;
 }

@@ -1,4 +1,4 @@
-//! Decodes an RDB file into batches that the executor loads between its turns.
+//! Decodes an RDB file into batches, which the executor loads between iterations of its event loop.
 
 use holdfast_engine::LoadBatch;
 use holdfast_executor::persist::{Databases, Failure, LoadRequest, Loaded, RdbIn};
@@ -144,7 +144,8 @@ impl Reading {
                 // If the queue is full, the batch is dropped.
                 let _ = back.try_send(batch);
             }
-            // The executor holds the second reference until it cancels the load.
+            // Stop if the load was cancelled. The reader and the executor each hold a reference to
+            // the progress counter, and the executor drops its reference when it cancels.
             match progress.strong_count() {
                 0 | 1 => Err(Gone),
                 _ => Ok(()),

@@ -355,8 +355,10 @@ impl Session {
                 // Older primaries do not support all of these commands.
                 true => {
                     info!("(Non critical) Primary does not understand {what}: {answer}");
-                    // Every Valkey version that can load the JSON module supports
-                    // `REPLCONF version`, and no Redis version does.
+                    // Assume that a primary that rejects `REPLCONF version` is Redis, whose module
+                    // commands differ from Valkey's. No Redis version supports the command. Some
+                    // old Valkey versions do not either, but that is harmless, because they cannot
+                    // load the JSON module.
                     is_redis |= what == VERSION;
                 }
                 false => {}
@@ -386,9 +388,10 @@ impl Session {
         let first = if takes_over { &asked[..] } else { usual };
         let mut answer = self.question(stream, first).await?;
         if takes_over && answer.starts_with(NOT_A_REPLICA_ERROR) {
-            // The target may already have taken over, with its reply lost. In that case it can
-            // continue from this node's offset. Do not accept a full resynchronization, which would
-            // bring different data.
+            // The peer says that it is already a primary. An earlier `PSYNC FAILOVER` may have
+            // succeeded and only its reply was lost. In that case a plain `PSYNC` can continue from
+            // this node's offset, so try that. If the peer offers a full resynchronization instead,
+            // its data differs, and the failover fails.
             let again = self.question(stream, usual).await?;
             if again.starts_with("+CONTINUE") {
                 answer = again;
@@ -482,7 +485,8 @@ impl Session {
             let Kept { to, whole } = kept.map_err(failed)?;
             self.forward_file(stream, length, &to, add).await?;
             let make_way = self.executor.run(MakeWayForSync(self.link));
-            // If the executor has exited, no concurrent save can be writing the file.
+            // Stop if the executor no longer wants this file. If the executor has exited, continue:
+            // no concurrent save can then be writing to the same path.
             if !make_way.await.unwrap_or(true) {
                 return Err(End::Unwanted);
             }
@@ -505,8 +509,9 @@ impl Session {
             let opened = beside(move || files.open(request)).await;
             let input = opened.map_err(failed)?;
             if self.plan.is_logged {
-                // The data belongs in the log, so do not keep the file. Another node may become
-                // leader before the log contains all of it.
+                // In a durable shard, the data is copied from the open file into the Raft log.
+                // Unlink the file now, so that it is not left behind if another node becomes leader
+                // before the copy is complete.
                 let (files, path) = (self.files.clone(), self.plan.file[0].clone());
                 let unlinked = beside(move || files.unlink(&path)).await;
                 unlinked.map_err(failed)?;
@@ -561,9 +566,10 @@ impl Session {
         if self.plan.is_logged {
             return self.wait_logged(stream, loaded).await;
         }
-        // The primary closes an RDB channel after sending the file. Keep loading even without a
-        // connection: the next connection resumes from the file's offset. Otherwise a load that
-        // outlasts the connection could never complete.
+        // Keep loading even if the connection is lost, because the next connection can resume from
+        // the file's replication offset. Otherwise a load that outlasts the connection could never
+        // complete. In dual-channel replication, the file's connection counts as lost from the
+        // start, since the primary closes it after sending the file.
         let mut is_lost = self.is_file_channel;
         loop {
             match timeout(ACK_PERIOD, &mut loaded).await {
@@ -679,7 +685,9 @@ impl Session {
                         asked.note(at.executed);
                     }
                     let is_there = asked.is_answered_by(at.offset);
-                    // The biased `select!` starves the ticker while input is always available.
+                    // Check for an overdue periodic acknowledgement here. While input is always
+                    // available, the biased `select!` below never reaches the ticker that normally
+                    // sends it.
                     let is_late = acked.elapsed() >= 2 * ACK_PERIOD;
                     if is_there || is_first || is_late {
                         acked = Instant::now();
@@ -770,14 +778,13 @@ async fn read_rest(stream: &mut (impl AsyncRead + Unpin), buf: &mut Vec<u8>) {
     }
 }
 
-/// Pauses so that a dense stream accumulates, which amortizes the handoff to the executor over many
-/// writes. The executor keeps working in the meantime, and does not need to wake this thread when
-/// it finishes.
+/// Pauses briefly so that a high-rate replication stream accumulates. Passing many writes to the
+/// executor at once is cheaper than passing them one by one. The executor keeps working during the
+/// pause, and does not need to wake this thread when it finishes.
 ///
-/// This deliberately blocks the thread: otherwise every packet would wake it, and tokio's timers
-/// have a resolution of one millisecond, so no timer on this thread is more precise than the pause
-/// anyway. The pause never delays a durable shard's log, because durable shards do not batch the
-/// stream.
+/// This deliberately blocks the thread, because with an async sleep every packet would wake it.
+/// Blocking does little harm to other tasks, since the pause is shorter than the 1 ms resolution of
+/// tokio's timers. It never delays a Raft log either, because durable shards do not use this pause.
 async fn gather() {
     #[cfg(not(madsim))]
     std::thread::sleep(GATHER);

@@ -16,8 +16,9 @@ use std::sync::Arc;
 /// Returns the slot hand-offs in a stopped node's log that are not known to be committed, by entry
 /// index.
 ///
-/// Another primary may have continued to serve those slots. The target then knows nothing of the
-/// job, and applying the hand-off would delete the only copy of the keys.
+/// A rebuild must not apply these. If a hand-off was never committed, a later primary may have
+/// aborted the migration and kept serving the slots, and the target has dropped its copy. Applying
+/// the hand-off would then delete the only copy of the keys.
 ///
 /// # Errors
 /// Returns a message if the log is missing, in use or corrupt.
@@ -43,11 +44,13 @@ fn undecided_among(unconfirmed: &[Committed]) -> BTreeMap<u64, JobId> {
             SlotRecord::HandOff { job } => {
                 found.insert(entry.index, job);
             }
-            // The target adopted the slots, so the hand-off was committed.
+            // `Forget` is only logged after the target has taken over the slots, which proves that
+            // the hand-off was committed.
             SlotRecord::Forget { job } => found.retain(|_, it| *it != job),
-            // The hand-off was also committed if its slots have since come back, for example
-            // through `ADDSLOTS` after the target was lost. Later writes would not apply to the old
-            // keys.
+            // This shard is acquiring some of the same slots again, for example through `ADDSLOTS`
+            // after the target was lost. That proves that the hand-off was committed. It must not
+            // be revoked: the old keys would remain, and later writes in the log could fail to
+            // apply on top of them.
             SlotRecord::Assign { slots, .. }
             | SlotRecord::Stage { slots, .. }
             | SlotRecord::Claim { slots, .. } => {
@@ -63,7 +66,8 @@ fn undecided_among(unconfirmed: &[Committed]) -> BTreeMap<u64, JobId> {
 /// Returns the changes to the survivor's log: the `undecided` hand-offs are revoked, and a
 /// `Rebuilt` record is appended.
 fn amends(undecided: &BTreeMap<u64, JobId>) -> Result<Amendments, String> {
-    // The journal position is unused in this entry.
+    // The first argument is the position in the stream of writes, which this kind of entry does not
+    // use.
     let rebuilt = Entry::new(0, Body::Record(SlotRecord::Rebuilt));
     let rebuilt = rebuilt.encode(Level::REBUILT).map_err(|e| e.to_string())?;
     Ok(Amendments {
@@ -101,9 +105,10 @@ mod tests {
         (100..).zip(records).map(entry).collect()
     }
 
-    /// A hand-off must count as committed if later records assign its slots back. A node that was
-    /// offline receives these records at once, and with the old keys it could not apply later
-    /// writes and would fail to start.
+    /// A slot hand-off must count as committed if later records assign its slots back to this
+    /// shard. A node that was offline can have all of these records in its log without knowing that
+    /// they are committed. If the hand-off were revoked, the old keys would remain, later writes
+    /// could fail to apply, and the node would not start.
     #[test]
     fn hand_off_is_committed_if_its_slots_came_back() {
         let job = JobId([1; 20]);

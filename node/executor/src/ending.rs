@@ -46,7 +46,8 @@ impl Executor {
         }
     }
 
-    /// Asks other nodes for what the shutdown needs. Returns what to wait for, if anything.
+    /// Starts the work with other nodes that must precede the shutdown: transferring leadership, or
+    /// asking replicas to acknowledge all writes. Returns what to wait for, if anything.
     fn await_others(&mut self, options: ShutdownOptions) -> Option<Awaited> {
         let leads = self.core.leads();
         if (leads
@@ -68,8 +69,8 @@ impl Executor {
         self.abort_handover("the server is shutting down");
         self.followers.ask_for_acks();
         let pause = self.core.pause();
-        // Set the pause directly, so that it is not recorded as a client pause even if another
-        // internal pause is active.
+        // Pause writes by setting the field directly. The usual path could record the pause as one
+        // requested by a client, if the server has already started a pause of its own.
         self.core.pause = Some(Pause {
             until_ms: u64::MAX,
             all: pause.is_some_and(|pause| pause.all),
@@ -77,9 +78,9 @@ impl Executor {
         Some(Awaited::Followers { pause })
     }
 
-    /// Called when the control thread has completed or abandoned [`ToControl::HandOver`]. The
-    /// shutdown finishes in this turn, after a running script that has not written anything is
-    /// killed.
+    /// Called when the control thread has finished or given up transferring leadership
+    /// ([`ToControl::HandOver`]). The shutdown then completes in this event loop iteration. If a
+    /// script is running and has not written anything, it is killed first.
     pub fn end_hand_over(&mut self) {
         if let Some(pending) = &mut self.shutdown
             && pending.awaits_successor()
@@ -89,8 +90,10 @@ impl Executor {
         }
     }
 
-    /// Whether the shutdown need not wait any longer. A replica that is about to take over must
-    /// know which slots this node owns.
+    /// Whether the shutdown can stop waiting. All replicas must have caught up.
+    ///
+    /// With `SHUTDOWN FAILOVER`, no slot migration may be about to complete either. The replica
+    /// that takes over must know which slots this node owns.
     fn may_end(&self, options: ShutdownOptions) -> bool {
         self.followers.followers_are_caught_up(&self.core)
             && !(options.failover && self.migrate.awaits_claim(&self.core))
@@ -191,7 +194,8 @@ impl Executor {
     /// Writes and closes the persistence files. Returns whether the shutdown may proceed.
     fn close_files(&mut self, options: ShutdownOptions) -> bool {
         if self.aof.state() == LogState::Waiting && self.aof.rewriting().is_some() {
-            // The next start would look for a file that does not exist yet.
+            // Refuse to exit, because the next start would look for a base file that does not exist
+            // yet.
             if !options.force {
                 tracing::warn!("Writing initial AOF, can't exit.");
                 return false;
@@ -263,7 +267,8 @@ mod tests {
         t.ex.end_hand_over();
         t.pass(0);
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Shutdown)));
-        // The node still answers while the log is closed and during the driver's last turn.
+        // The node still answers while its Raft log is being closed, and in the last event loop
+        // iteration after `Exit`.
         t.send(client, "PING\n");
         t.ex.on_message(ToExecutor::Exit);
         t.send(client, "PING\n");
@@ -326,8 +331,8 @@ mod tests {
         assert!(t.ex.close_files(ShutdownOptions::default()));
     }
 
-    /// Each signal follows its own shutdown directive, so `force` in `shutdown-on-sigterm` must not
-    /// make Ctrl-C lose data.
+    /// Each signal has its own shutdown directive. `force` in `shutdown-on-sigterm` must not apply
+    /// to Ctrl-C, where it would let the server exit after a failed save and lose data.
     #[test]
     fn each_signal_has_a_directive() {
         for interrupted in [false, true] {

@@ -106,7 +106,8 @@ pub struct Executor {
     pub(crate) client_memory: ClientMemory,
     /// Messages deferred until the running script ends.
     pub(crate) kept_messages: VecDeque<ToExecutor>,
-    /// Commands that wait for snapshots to copy huge values.
+    /// Commands that are delayed until a running snapshot has copied the huge values that they
+    /// would change.
     pub(crate) huge_values: HugeValues,
     pub(crate) deriving: Deriving,
     /// Commands that wait for replies from the shards of a cluster.

@@ -29,13 +29,14 @@ pub struct Gate {
     keys: BTreeMap<Key, JournalPos>,
     /// Writes in order of position, for removing entries as they commit.
     order: VecDeque<(JournalPos, Key)>,
-    /// The newest write that touched every key (`FLUSHALL`).
+    /// Position of the newest write that affects every key, such as `FLUSHALL`.
     all: JournalPos,
     durable: JournalPos,
 }
 
 impl Gate {
-    /// Records a write of `key` by the effects that end at `at`.
+    /// Records an uncommitted write of `key`. It is committed once the write stream is committed up
+    /// to position `at`.
     pub fn on_write(&mut self, db: u16, key: &[u8], at: JournalPos) {
         let key = key_of(db, key);
         if self.keys.insert(key, at) != Some(at) {
@@ -43,7 +44,8 @@ impl Gate {
         }
     }
 
-    /// Records a write of every key by the effects that end at `at`.
+    /// Records an uncommitted write that affects every key. It is committed once the write stream
+    /// is committed up to position `at`.
     pub fn on_write_all(&mut self, at: JournalPos) {
         self.all = at;
     }

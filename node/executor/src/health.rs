@@ -27,9 +27,11 @@ pub type LogsView = Box<dyn Fn() -> Vec<GroupStatus> + Send>;
 #[derive(Default)]
 pub struct HealthState {
     pub(crate) logs: Option<LogsView>,
-    /// Shards whose log has failed at this witness and has not been reopened yet.
+    /// On a witness (a voter without data): the shards whose Raft log has failed on this node and
+    /// has not been reopened yet.
     pub(crate) failed_logs: BTreeSet<ShardId>,
-    /// What the durable server is waiting for, while it is being formed.
+    /// While the nodes of a new durable server are still finding each other: a message that says
+    /// what this node is waiting for.
     pub(crate) forming: Option<String>,
     /// The explanation given to clients when no primary is available for their commands.
     explanation: Option<String>,
@@ -134,8 +136,9 @@ impl Executor {
         }
     }
 
-    /// Whether this is a cluster node without slots. If such a node is alone in its shard, it is
-    /// new or has lost its disk, and a rolling restart must wait for it.
+    /// Whether this is a cluster node without slots. Such a node that is also alone in its shard is
+    /// either new or has lost its disk. It is reported as joining, so that a rolling restart waits
+    /// for it.
     fn is_unassigned(&self) -> bool {
         let routing = self.core.shard.routing.as_deref();
         self.core.settings.mode.is_cluster() && routing.is_none_or(|it| !it.has_slots(&it.me))
@@ -147,8 +150,11 @@ impl Executor {
             return self.forwarding.shard();
         };
         let group = journal.group()?;
-        // Refresh the report, which is stale if a slow command has just ended. While a script runs,
-        // let it go stale: health checks are answered, but no entries are applied.
+        // Report the current condition to the Raft layer first, because the last report is out of
+        // date if a slow command has just ended.
+        //
+        // Skip this while a long script is suspended between time slices. Health checks are still
+        // answered then, but no log entries are applied, so the node must appear stalled.
         if !self.scripts.is_paused() {
             group.report(self.local_condition());
         }
@@ -191,8 +197,9 @@ impl Executor {
         endpoint.map_or_else(|| node.to_string(), Endpoint::address)
     }
 
-    /// Reports the local condition to the shard's log at the end of a turn. The log treats a
-    /// missing report as a stalled executor, so `is_due` forces a report even if nothing changed.
+    /// Reports the executor's condition to the Raft layer if it has changed. `is_due` forces a
+    /// report even without a change, because the Raft layer considers the executor stalled if
+    /// reports stop.
     pub(crate) fn report_condition(&mut self, is_due: bool) {
         let condition = self.local_condition();
         if let Some(journal) = self.core.shard.journal.quorum_mut() {

@@ -28,11 +28,12 @@ pub struct ReplicaView {
     pub silent: Duration,
 }
 
-/// The destination of each turn's effects. The executor owns the journal and calls it on its own
-/// thread, so no method may block.
+/// Receives the stream of executed writes, and tracks how much of it is durable. Under
+/// `durability quorum` this is the Raft log. The executor calls the journal on its own thread, so
+/// no method may block.
 pub trait Journal: Send {
-    /// Appends the effects of one or more turns as one entry and returns the position after them.
-    /// `effects` is never empty.
+    /// Appends a batch of effects (the commands that replicate executed writes) as one entry, and
+    /// returns the position after it. `effects` is never empty.
     fn append(&mut self, effects: &[u8]) -> JournalPos;
 
     /// Returns the position after the last appended entry.
@@ -53,7 +54,8 @@ pub trait Journal: Send {
         0
     }
 
-    /// Returns the size of the in-flight entries in bytes, excluding parts of units.
+    /// Returns the size in bytes of the entries that are not yet durable. Entries that hold only a
+    /// part of a large write are not counted.
     fn in_flight_bytes(&self) -> u64 {
         self.position().0.saturating_sub(self.durable().0)
     }
@@ -78,18 +80,18 @@ pub trait Journal: Send {
     /// the reads have executed.
     fn lease_valid(&self) -> bool;
 
-    /// Returns the latest time at which a quorum is known to have followed this node. Every quorum
-    /// response advances it, even one that arrives too late to renew the lease.
+    /// Returns the latest time at which a quorum is known to have accepted this node as its leader.
+    /// Every quorum response advances it, even one that arrives too late to renew the lease.
     fn followed_since(&self) -> Option<Moment> {
         None
     }
 
-    /// Starts a round in which a quorum confirms that this node is still the leader. Used for reads
-    /// that do not trust the lease or have none.
+    /// Starts asking a quorum to confirm that this node is still the leader. Reads wait for this if
+    /// they are configured not to rely on the lease, or if the lease has expired.
     fn begin_round(&mut self) {}
 
-    /// Whether the latest confirmation round is complete. If so, reads executed before it started
-    /// may be answered.
+    /// Whether a quorum has confirmed this node's leadership since the last
+    /// [`Journal::begin_round`]. If so, reads executed before that call may be answered.
     fn round_done(&self) -> bool {
         self.lease_valid()
     }
@@ -105,8 +107,8 @@ pub trait Journal: Send {
         None
     }
 
-    /// Proposes a slot record, ordered after all effects appended so far. Returns `false` if this
-    /// node is not serving.
+    /// Proposes a log entry that changes the shard's slot state. It is ordered after all writes
+    /// appended so far. Returns `false` if this node is not the active leader.
     fn propose_slots(&mut self, _: SlotRecord) -> bool {
         false
     }
@@ -128,7 +130,7 @@ pub trait Journal: Send {
         usize::MAX
     }
 
-    /// Returns the log format level that all members support, which limits what may be logged.
+    /// Returns the log format version that all members support, which limits what may be logged.
     /// Returns `None` without a replicated log.
     fn level(&self) -> Option<Level> {
         None
@@ -145,37 +147,44 @@ pub trait Journal: Send {
         None
     }
 
-    /// The metadata of the next entry with effects or a slot record. `None` without a shard log.
+    /// Returns the metadata that will be attached to the next log entry that holds writes or a slot
+    /// change. Returns `None` without a Raft log.
     fn next_metadata(&mut self) -> Option<&mut Metadata> {
         None
     }
 
-    /// Starts a unit: content that is logged in parts before it takes effect. Returns `None` if
-    /// units are unnecessary or unavailable.
+    /// Starts a unit, which is a large write that is logged as several entries and takes effect
+    /// only with a final one. Returns the unit's ID, or `None` if this journal does not need units
+    /// or cannot use them now.
     fn begin_unit(&mut self) -> Option<u64> {
         None
     }
 
-    /// Logs another part of a unit. Returns `false` if the unit does not belong to the current
-    /// leadership.
+    /// Logs another part of a large write that was started with [`Journal::begin_unit`]. Returns
+    /// `false` if leadership has changed since then.
     fn append_part(&mut self, _unit: u64, _content: Vec<u8>) -> bool {
         false
     }
 
-    /// Like [`Journal::append`], but the effects are described by spans that refer to `literal` and
-    /// to the unit's content. Ends the unit. Only for journals that support units.
+    /// Logs the final entry of a large write that was started with [`Journal::begin_unit`], which
+    /// makes it take effect. Returns the position after it.
+    ///
+    /// The write is assembled from the spans. Each refers either to bytes of `literal` or to parts
+    /// that are already logged.
     fn append_unit(&mut self, _unit: u64, literal: &[u8], _spans: Vec<Span>) -> JournalPos {
         self.append(literal)
     }
 
-    /// Ends a unit without applying it.
+    /// Abandons a large write that was started with [`Journal::begin_unit`]. Its logged parts have
+    /// no effect.
     fn abort_unit(&mut self, _unit: u64) {}
 
     /// Runs periodic maintenance. Called several times per second, and when this node starts
     /// serving.
     fn tend(&mut self) {}
 
-    /// Reports whether any client reads from this node as a replica, or would do so if it were one.
+    /// Reports whether any client of this node is in `READONLY` mode, regardless of the node's
+    /// current role.
     fn show_readers(&mut self, _any: bool) {}
 
     /// Returns the number of other nodes that are known to have everything up to `upto` on disk.
@@ -241,14 +250,15 @@ pub trait Journal: Send {
 }
 
 impl dyn Journal {
-    /// Returns the primary that the shard replicates from according to its log (`REPLICAOF`), with
-    /// the committed offset.
+    /// Returns the external primary that this shard replicates (`REPLICAOF`), as recorded in its
+    /// log, with the committed offset in that primary's stream.
     pub(crate) fn origin(&self) -> Option<&Origin> {
         self.shard_state()?.origin.as_ref()
     }
 
-    /// Sets the replication origin to record with the next appended effects or proposed slot
-    /// record: the offset reached in the primary's stream, or the end of replication.
+    /// Sets the state of replication from an external primary that the next log entry will record.
+    /// `origin` holds the offset reached in that primary's stream. `None` records that replication
+    /// has ended.
     pub(crate) fn note_origin(&mut self, origin: Option<Origin>) {
         if let Some(metadata) = self.next_metadata() {
             metadata.origin = Some(origin);

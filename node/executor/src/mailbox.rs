@@ -24,7 +24,7 @@ pub const TO_EXECUTOR_MAX: usize = 1024;
 /// A closure that reads the executor's state, and returns its result over a channel that it owns.
 pub type Read = Box<dyn FnOnce(&Executor) + Send>;
 
-/// A closure that runs between turns with mutable access to the executor.
+/// A closure that gets mutable access to the executor, between event loop iterations.
 #[cfg(any(test, madsim))]
 pub type Visit = Box<dyn FnOnce(&mut Executor) + Send>;
 
@@ -46,8 +46,9 @@ pub enum ToExecutor {
         /// `SPUBLISH` rather than `PUBLISH`.
         sharded: bool,
     },
-    /// A [`Request`]. If `now` is set, it is handled even while a script is suspended with its
-    /// changes half applied.
+    /// A [`Request`]. It normally waits until a running script has finished. If `now` is set, it is
+    /// handled even between the time slices of a long script, whose writes are then only partly
+    /// applied.
     Request { request: Box<Request>, now: bool },
     /// A read of the executor's state. `now` has the same meaning as for `Request`.
     Read { read: Read, now: bool },
@@ -69,7 +70,7 @@ pub enum ToExecutor {
 }
 
 impl ToExecutor {
-    /// Creates a request that runs between turns and whose result is discarded.
+    /// Creates a message that runs `ask` on the executor and discards the result.
     pub fn request(ask: impl Ask) -> ToExecutor {
         let request = Box::new(ask.request(None));
         let now = false;
@@ -291,8 +292,8 @@ impl ExecutorInbox {
     /// Rearms the waker, so that the next sender wakes the executor again. Must be called before
     /// draining the queue.
     ///
-    /// A plain store is not enough. The CPU could read the queue before other threads see the
-    /// store, and a message sent in between would cause no wakeup.
+    /// This includes a memory fence. With a plain store, the CPU could read the queue before other
+    /// threads see the flag, and a message sent in between would cause no wakeup.
     pub fn on_woken(&mut self) {
         self.wake_flag.lie_down();
     }
@@ -335,7 +336,7 @@ mod tests {
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Follow(Some(1)))));
         out.send(ToControl::ResetStats);
         assert!(inbox.try_recv().is_err());
-        // `Follow` also bypasses messages that are already held.
+        // `Follow` is delivered immediately even if earlier messages are being held back.
         out.send(ToControl::Follow(None));
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Follow(None))));
         out.release();
@@ -344,8 +345,9 @@ mod tests {
         assert!(matches!(inbox.try_recv(), Ok(ToControl::Shutdown)));
     }
 
-    /// A congested queue stays congested until it is retried. Client commands wait meanwhile, and
-    /// the end of a transaction must not resume them.
+    /// Once the queue has been full, it reports congestion until `retry` succeeds, because the
+    /// caller of `retry` is what resumes the waiting clients. The `hold` and `release` around a
+    /// transaction must not clear that state.
     #[test]
     fn queue_stays_congested_until_retried() {
         let (mut out, mut inbox) = control_queue();

@@ -156,8 +156,11 @@ requests! { ex:
     CountLinkBytes(bytes: LinkBytes) -> () { ex.listeners.channels.count_with(bytes); }
     EndTakeoverPause() -> () { ex.end_takeover_pause() }
     SendSetslot(argv: Vec<Bytes>) -> Option<(u64, usize)> { ex.send_setslot(&argv) }
-    /// Returns whether a client's `SETSLOT` is still pending. Once `count` replicas have
-    /// acknowledged it, also pauses writes to the slot and returns its key count.
+    /// Polls a `CLUSTER SETSLOT` that is waiting for replicas. The first result is whether the
+    /// client is still waiting.
+    ///
+    /// Once `count` replicas have acknowledged offset `upto`, this also pauses writes to the slot,
+    /// and the second result is the slot's key count.
     LookForSetslot(upto: u64, count: usize, client: DeferredToken, slot: Option<u16>) -> (bool, Option<u64>) {
         let have = ex.followers.have_setslot(&ex.core, upto, client);
         let all_have = have.is_some_and(|have| have >= count);
@@ -165,7 +168,8 @@ requests! { ex:
         (have.is_some(), all_have.then(keys))
     }
 
-    // Slot migration. `term` is the number reported by `ExecEvent::Leadership`.
+    // Slot migration. In these requests, `term` is not the Raft term. It is the number with which
+    // `ExecEvent::Leadership` identified the current period of leadership.
 
     HearMigrations(events: Events) -> Vec<ImportNotice> {
         ex.migrate.connect(events);
@@ -204,7 +208,7 @@ requests! { ex:
     }
     SendOnImport(job: JobId, message: LinkMessage) -> () { ex.migrate.send_on_import(&mut ex.core, &mut ex.followers, job, message) }
     CloseImport(job: JobId) -> () { ex.close_import(job) }
-    /// Like [`BeginImport`], for a plain shard (one without a replicated log).
+    /// Like [`BeginImport`], for a node without a Raft log (`durability async`).
     BeginPlainImport(
         token: DeferredToken,
         job: JobId,
@@ -241,7 +245,7 @@ requests! { ex:
     }
     NoteSockets(sockets: usize) -> () { ex.migrate.set_sockets(sockets); }
 
-    // Slots with held keys (keys that remain here although another node owns their slot).
+    // Slots with held keys (keys that this node stores but hides from clients).
 
     DropForeign(slots: SlotRanges, from: u16) -> DropStep { ex.drop_foreign(&slots, from) }
     BeginHeldExport(slots: SlotRanges, version: RdbVersion) -> Option<SnapshotId> {
@@ -276,8 +280,8 @@ requests! { ex:
         }
     }
 
-    // The state built from a shard's log. These return `None` if this node has since moved to
-    // another shard.
+    // Requests that concern the data of one Raft group, given as `group`. They return `None` if
+    // this node has since moved to another shard.
 
     /// Applies committed entries. `entries` is called when the executor handles the request.
     /// `surprise` is notified if the result needs follow-up by the caller.
@@ -335,7 +339,8 @@ ex.snapshot.abort_shard_snapshot(&mut ex.core);
     SetLinks(links: Links) -> () { ex.set_links(links) }
     SetShardView(view: ShardView) -> () { ex.forwarding.set_shard_view(view) }
     SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
-    /// Records whether the log that this witness keeps for a shard has failed.
+    /// Records whether the Raft log that this node keeps for a shard, as a witness (a voter without
+    /// data), has failed.
     NoteFailedLog(shard: ShardId, has_failed: bool) -> () {
         let failed = &mut ex.core.shard.health.failed_logs;
         match has_failed {

@@ -67,7 +67,8 @@ impl Endpoint {
         format!("{host}:{port}")
     }
 
-    /// Returns whether the node's address is unknown, because another server has taken it over.
+    /// Returns whether the node has no known address. This happens when a different server now
+    /// answers at its old one.
     pub(crate) fn is_nowhere(&self) -> bool {
         (self.port, self.tls_port) == (0, 0)
     }
@@ -89,8 +90,8 @@ pub struct Routing {
     pub me: NodeId,
     /// This node's role.
     pub role: ShardRole,
-    /// This node's primary, if it is a replica and knows it. A witness is its own primary, as in
-    /// `CLUSTER NODES`.
+    /// This node's primary, if it is a replica and knows it. A witness (a Raft voter without data)
+    /// names itself here, as it does in `CLUSTER NODES`.
     pub primary: Option<NodeId>,
     /// The nodes of this node's shard, itself included.
     pub shard: BTreeSet<NodeId>,
@@ -116,10 +117,12 @@ pub struct Routing {
     pub migrating: BTreeMap<u16, Endpoint>,
     /// Slots marked by `CLUSTER SETSLOT … IMPORTING`, with their sources.
     pub importing: BTreeMap<u16, NodeId>,
-    /// The slots that shards claim according to their logs, with epochs. A slot in this shard's log
-    /// is not served if another shard has a newer claim to it.
+    /// The slots that each shard has announced as its own, with their ownership epochs. If another
+    /// shard announces a slot with a higher epoch, this shard stops serving it, even though its log
+    /// still has the slot.
     pub claims: SlotClaims,
-    /// Whether other nodes have had time to report their claims. No clients are served until then.
+    /// Whether other nodes have had time since startup to announce which slots they own. No clients
+    /// are served before that, because this shard may have lost slots while the node was down.
     pub introduced: bool,
     /// Every node that may be named in a redirection.
     endpoints: Vec<Endpoint>,
@@ -127,19 +130,19 @@ pub struct Routing {
     owners: Arc<[u16]>,
 }
 
-/// A slot's state according to a durable shard's log and this node's leadership. The routing table
-/// lags behind both.
+/// What the shard's Raft log says about a slot, and whether this node is the leader. This is more
+/// current than the routing table, which is updated later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standing {
     /// Whether the log assigns the slot to this shard.
     pub owned: bool,
     /// Whether this node is the shard's leader.
     pub leads: bool,
-    /// Set if the log marks the slot as open, that is, migrating or importing (`SETSLOT`).
+    /// Set if the log marks the slot as migrating or importing (`CLUSTER SETSLOT`).
     pub open: Option<Open>,
 }
 
-/// The migration direction of an open slot.
+/// Whether a slot is being migrated out of or into this shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Open {
     /// The slot is migrating to the given node's shard.
@@ -304,8 +307,8 @@ impl Routing {
         }
     }
 
-    /// Returns whether `other` is known to have the same [`Routing::run_ends`]. May give false
-    /// negatives.
+    /// Returns whether `other` is known to divide the slots into the same ranges by owner
+    /// ([`Routing::run_ends`]). May give false negatives.
     pub fn shares_runs(&self, other: &Routing) -> bool {
         Arc::ptr_eq(&self.owners, &other.owners)
     }
@@ -357,9 +360,11 @@ impl Routing {
         at.is_some_and(|at| self.owners.iter().any(|owner| usize::from(*owner) == at))
     }
 
-    /// On a witness, returns the redirection for keyless commands, if any slot owner is known. The
-    /// target is always the same node, as scans and functions require. Clients that send such
-    /// commands to an arbitrary node follow it like any other `MOVED`.
+    /// If this node is a witness, and so has no data, returns the `MOVED` redirection for commands
+    /// without keys. Returns `None` if no slot owner is known.
+    ///
+    /// The target is always the owner of the lowest usable slot. It must be the same node each
+    /// time, because a `SCAN` cursor or a loaded function is only valid on one node.
     pub fn from_witness(&self) -> Option<Route<'_>> {
         if self.role != ShardRole::Witness {
             return None;
@@ -423,18 +428,21 @@ impl Routing {
         if owner.is_none() && !mine {
             return Route::Unbound;
         }
-        // Also check the log. A migrating slot has no keys here before the log adopts it, or after
-        // it is handed off.
+        // `primarys` is whether this node is a replica of the slot's owner. The Raft log must also
+        // assign the slot to this shard, because the routing table can be wrong during a migration.
+        // The keys are not available here before the log takes the slot over, or after it gives the
+        // slot up.
         let primarys = role == ShardRole::Replica
             && owner.is_some_and(|owner| Some(owner.node) == self.primary)
             && query.standing.is_none_or(|it| it.owned);
 
-        // Open slots matter on the primary, and on a replica that serves `READONLY` reads.
+        // Whether the slot is migrating or importing only matters on the primary, and on a replica
+        // that serves a `READONLY` client.
         let looks = role == ShardRole::Primary || query.readonly;
         let open = query.standing.and_then(|it| it.open).filter(|_| looks);
-        // The log records a migration before the table does, and the table omits the slot while it
-        // knows no node of the target shard. Keys that are missing here may still exist on the
-        // target.
+        // Take the migration target from the Raft log as well as from this table. The log records a
+        // migration first, and the table omits it while no node of the target shard is known.
+        // Ignoring the migration would report keys as missing although they exist on the target.
         let logged = match &open {
             Some(Open::Out(to)) => Some(self.endpoint(to)),
             _ => None,
@@ -495,8 +503,8 @@ impl Routing {
             Some(owner) if owner.node != self.me && owner.is_nowhere() => Route::Unbound,
             Some(owner) if owner.node != self.me => Route::Moved(slot, owner),
             Some(_) if query.standing.is_some_and(|it| !it.leads) => Route::NotLeading,
-            // The shard's log has handed off the slot, and the cluster bus does not know the new
-            // owner yet.
+            // The Raft log has given the slot to another shard, but the cluster bus does not know
+            // the new owner yet.
             Some(_) | None => Route::Unbound,
         }
     }
@@ -698,8 +706,9 @@ mod tests {
         );
     }
 
-    /// A replica serves reads only for slots that its log owns. The table may list its primary as
-    /// the owner of a slot that, in the log, is already handed off or not adopted yet.
+    /// A replica serves reads only for slots that its Raft log assigns to its shard. During a
+    /// migration, the routing table may list its primary as the owner although the log has already
+    /// given the slot up, or has not taken it over yet.
     #[test]
     fn a_replica_reads_only_what_its_log_owns() {
         let mut routing = table();
@@ -724,9 +733,10 @@ mod tests {
         }
     }
 
-    /// A node serves its slots exactly while it is leader, whatever the routing table says. After a
-    /// restart the table lists it as the owner before any election, and later it becomes leader
-    /// before the table is updated.
+    /// A node serves its slots exactly while it is the Raft leader, whatever the routing table
+    /// says. The table can be wrong both ways. After a restart, it lists the node as the owner
+    /// before any election. After an election, it is updated only some time after the node has
+    /// become the leader.
     #[test]
     fn a_node_serves_as_soon_as_it_leads_and_not_before() {
         let mut routing = table();

@@ -26,7 +26,8 @@ pub(crate) struct Piece<'a> {
     pub stream: &'a [u8],
     /// The bytes for the append-only file.
     pub file: &'a [u8],
-    /// The log unit that already holds part of these effects, and the spans that it holds.
+    /// Set for a large write whose arguments were logged in advance. Holds the ID under which they
+    /// were logged, and the byte spans from which the effects are assembled.
     pub unit: Option<(u64, &'a [Span])>,
     /// The position after this chunk. Set by the journal, which is the first sink.
     pub end: JournalPos,
@@ -60,7 +61,7 @@ pub(crate) struct SinkContext<'a> {
     pub table: &'static Table,
     pub stats: &'a mut Stats,
     pub conns: &'a mut Connections,
-    /// Connections that need the driver's attention.
+    /// Connections that must be flushed or closed at the end of this event loop iteration.
     pub dirty: &'a mut Dirty,
 }
 

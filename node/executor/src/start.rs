@@ -79,7 +79,8 @@ impl Executor {
         if !executor.core.config.get("aclfile").is_empty() {
             executor.access.load_users(&executor.core)?;
         }
-        // Use a placeholder journal until the log is open. A witness has no data to wait for.
+        // Until the Raft log is open, use a placeholder journal that refuses data commands. A
+        // witness (a voter without data) does not need one, since it loads no keys.
         if executor.core.settings.mode.is_durable() && !executor.core.config.yes("witness") {
             executor.set_journal(Box::new(UnopenedLog));
             executor.persist.note_start(now.unix_us / 1_000_000);

@@ -20,7 +20,7 @@ pub enum Special {
     /// Executed immediately even inside a transaction: `EXEC`, `DISCARD`, `MULTI`, `WATCH`, `QUIT`,
     /// `RESET`.
     NotQueued,
-    /// `EXEC`, which is routed by the queued commands.
+    /// `EXEC`, whose routing depends on the keys of the queued commands.
     Exec,
     /// Allowed for a RESP2 client in subscriber mode.
     Subscriber,
@@ -126,8 +126,9 @@ impl Table {
         self.find_in(&self.originals, argv)
     }
 
-    /// Looks up a command from effects, a replication stream or a file. These contain renamed names
-    /// where a client used them, and original names in server-generated commands.
+    /// Looks up a command that was read from the log, a replication stream or a file. Both names
+    /// are tried, because such a command has its `rename-command` name if a client sent it, and its
+    /// original name if the server generated it.
     pub fn find_logged(&self, argv: &[&[u8]]) -> Option<&Entry> {
         self.find(argv).or_else(|| self.find_own(argv))
     }

@@ -13,9 +13,9 @@ const OWN_FILES: u64 = 32;
 /// Lower and upper bound of the descriptors reserved for the node's later use. Within these bounds,
 /// the reserve is an eighth of the limit.
 const SPARE_FILES: [u64; 2] = [32, 256];
-/// Extra descriptors requested for links: those of a large cluster, and connections from
-/// unauthenticated peers. At `maxclients`, such links would otherwise use up the descriptors that
-/// the log needs. If the kernel does not grant the extra, `maxclients` is not reduced.
+/// Extra descriptors requested for links to the nodes of a large cluster, and for connections from
+/// unauthenticated peers. Without them, such links could use up the descriptors that the log needs
+/// once `maxclients` is reached. If the kernel does not grant them, `maxclients` is not reduced.
 const LINK_FILES: u64 = 10_000;
 
 fn spare(files: u64) -> u64 {

@@ -6,7 +6,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
-/// The subdirectory of the server's directory in which the log is built.
+/// The subdirectory of the server's directory in which `holdfast make-durable` builds the log.
 pub const MAKING: &str = "making-durable";
 
 /// Locks the data directory of a durable node. Plain nodes take no lock, because only a shard's log
@@ -38,7 +38,7 @@ pub fn lock(path: &Path) -> io::Result<Option<File>> {
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
-        // Some file systems do not support locks.
+        // Locking itself failed, for example on a file system that does not support locks.
         Err(TryLockError::Error(error)) => Err(at(path, error)),
     }
 }
@@ -54,7 +54,8 @@ pub fn mark_in_use(config: &Config) -> io::Result<Option<File>> {
     };
     match dir.try_lock_shared() {
         Ok(()) => Ok(Some(dir)),
-        // Other programs lock directories too, such as `flock` in a start script.
+        // Only a conversion in progress is an error. Other programs lock directories too, such as
+        // `flock` in a start script.
         Err(TryLockError::WouldBlock) if config.path(MAKING).exists() => {
             Err(io::Error::other(format!(
                 "'holdfast make-durable' is converting the directory '{}'.",

@@ -14,7 +14,7 @@ pub fn raise_priority() {
         use rustix::process::{getpriority_process, setpriority_process};
         const EARLIER: i32 = 5;
         if let Ok(nice) = getpriority_process(None) {
-            // Most processes lack the privilege.
+            // Ignore a failure, since most processes lack the privilege.
             let _ = setpriority_process(None, nice - EARLIER);
         }
     }

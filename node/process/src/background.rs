@@ -66,7 +66,7 @@ pub fn start(options: &[String]) -> io::Result<ExitCode> {
     }
 }
 
-/// Detaches from the terminal and its session if this process is the daemon.
+/// If this process is the daemon, starts a new session so that it detaches from the terminal.
 pub fn leave_session() {
     if is_daemon() {
         // This fails harmlessly after a re-exec, when the process already has its own session.

@@ -7,16 +7,17 @@ use holdfast_raft_log::disk;
 use std::fs::File;
 use std::io;
 
-/// Locks `nodes.conf`, since two nodes that share it would have the same identity. The directory
-/// lock is not enough: the file may be outside the directory, and one node's configuration may have
-/// been copied from another's.
+/// Locks `nodes.conf`, because two nodes that shared it would have the same node id. The lock on
+/// the data directory does not cover this: the file may be outside that directory, and a copied
+/// configuration can point two nodes at the same path.
 pub fn lock_cluster_file(config: &Config) -> io::Result<Option<File>> {
     if !config.yes("cluster-enabled") {
         return Ok(None);
     }
     let path = config.path(config.get("cluster-config-file"));
-    // Lock a separate file, because `nodes.conf` is replaced on every change. Where no other file
-    // can be created, `nodes.conf` is written in place and can be locked directly.
+    // Lock a separate file, because every change replaces `nodes.conf` with a new file, which the
+    // lock would not cover. If no file can be created next to it, `nodes.conf` cannot be replaced
+    // either and is written in place, so it is locked directly.
     let locked = match lock(&disk::with_suffix(&path, ".lock")) {
         Err(e) if path.exists() && disk::cannot_replace(&e) => lock(&path)?,
         locked => locked?,
@@ -57,7 +58,9 @@ pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
             Err(_) => path.try_exists().map_err(|e| at(&path, e))?,
         };
         if has_keys {
-            // The file may also be a backup that this node made under `durability quorum`.
+            // The message covers two causes, because the file may have been saved under
+            // `durability async`, or be a backup from a `durability quorum` node that has lost its
+            // log.
             return Err(io::Error::other(format!(
                 "{} holds keys, but there is no log in {}, and 'durability quorum' reads only the \
                  log. If this node has lost its log, start with an empty directory, join the node \
@@ -77,8 +80,9 @@ pub fn check_data_matches_durability(config: &Config) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Checks that two nodes cannot share a `nodes.conf`. They would have the same identity, and
-    /// the one without the matching log would advise removing the file.
+    /// Two nodes must not share a `nodes.conf`, because they would have the same node id. One of
+    /// them would also find that the file does not match its log, and advise the operator to remove
+    /// a file that the other node needs.
     #[test]
     fn two_nodes_do_not_share_a_nodes_conf() {
         let dir = tempfile::tempdir().expect("a folder");

@@ -82,7 +82,6 @@ impl Host for StdHost {
         let name = rustix::system::uname();
         let words = [name.sysname(), name.release(), name.machine()];
         let words = words.map(|w| w.to_string_lossy().into_owned());
-        // A failure only causes a wrong number in a report.
         let pages = rustix::system::sysinfo();
         let bytes = pages.totalram as u64 * u64::from(pages.mem_unit);
         (words.join(" "), bytes)
@@ -276,15 +275,18 @@ fn sync_dir_of(path: &Path) -> io::Result<()> {
     disk::sync_names(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// Creates a directory if necessary and syncs its parent, since a crash that lost the directory
-/// entry would lose every file synced inside it. For a new directory, also syncs all further
-/// ancestors that it can, since they may be new too.
+/// Creates a directory if it does not exist, and syncs its parent. Without that sync, a crash could
+/// lose the directory's entry, and with it every file that was synced inside.
+///
+/// If the directory is new, its ancestors may be new too, so the remaining ones are also synced, up
+/// to the first that cannot be.
 pub fn make_dir(path: &Path) -> io::Result<()> {
     let is_new = !path.is_dir();
     std::fs::create_dir_all(path)?;
     let mut parents = path.ancestors().skip(1);
     match parents.next().map_or(Ok(()), disk::sync_names) {
-        // A parent that this process cannot even read was not created by it.
+        // The parent cannot be opened for syncing. This process cannot have created a directory
+        // that it may not read, so the error is ignored.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
         synced => synced?,
     }

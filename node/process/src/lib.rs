@@ -1,9 +1,11 @@
 //! The server process: socket drivers, files, logging, metrics and signals.
 //!
-//! This crate performs the I/O of the executor and starts the control thread. The simulator
-//! replaces it.
+//! This crate performs all I/O for the executor (the component that executes commands), and starts
+//! the control thread, which runs Raft and the cluster bus. Simulation tests use the simulator in
+//! its place.
 
-// Links the value types that are defined in separate crates.
+// This crate is imported only so that it is linked, which registers the value types of the modules
+// (JSON, time series and so on).
 use holdfast_modules as _;
 
 mod background;

@@ -203,9 +203,9 @@ impl Subscriber for Log {
         is_written(metadata, LEVEL.load(Ordering::Relaxed))
     }
 
-    /// Called again whenever the level changes. Dependencies have hundreds of call sites on the
-    /// write path. Caching the answer at each call site reduces a disabled one to a single
-    /// comparison.
+    /// Tells `tracing` whether a call site is enabled, so that it can cache the answer. A disabled
+    /// call site then costs a single comparison, which matters because dependencies have hundreds
+    /// of them on the write path. `tracing` calls this again whenever the level changes.
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
         if self.enabled(metadata) {
             Interest::always()

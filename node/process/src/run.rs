@@ -90,7 +90,8 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) ->
             return ExitCode::FAILURE;
         }
     };
-    // Set by the container image, whose users typically start without a configuration file.
+    // The container image sets this variable, because its users typically start the server without
+    // a configuration file.
     if let Ok(value) = std::env::var(PROTECTED_MODE)
         && !config.is_given("protected-mode")
         && let Err(reason) = config.force("protected-mode", &value)
@@ -260,7 +261,8 @@ fn start(
     }
     let executor = driver.run()?;
     Manager::of(&config).on_stopping();
-    // The writer of a cancelled file may not notice in time to remove it.
+    // Remove temporary files here. The thread that writes a cancelled save may not notice the
+    // cancellation and clean up before the process exits.
     let _unfinished = crate::files::file::remove_unfinished();
     if let Some(reason) = executor.fatal() {
         return Err(io::Error::other(reason));
@@ -318,7 +320,7 @@ fn write_pid_file(config: &Config) {
     let path = config.path(name);
     match std::fs::write(&path, format!("{}\n", std::process::id())) {
         Ok(()) => {
-            // Other users may monitor the process.
+            // Make the PID file accessible to other users, whose tools may monitor the process.
             umask::open_to_others(&path, 0o666);
             runtime_files::register(&path, runtime_files::Kind::Pid);
         }

@@ -1,7 +1,7 @@
 //! Measures the cost of forwarding GET and SET when clients of a durable server are not connected
 //! to the primary.
 //!
-//! `cargo bench -p holdfast-server --bench forwarding`
+//! `cargo bench -p holdfast-server --bench passing`
 //!
 //! Runs two data nodes and a witness. Clients connect first to the primary, then to the other data
 //! node, which forwards their commands. The `cpu` column is the CPU time of both data nodes per

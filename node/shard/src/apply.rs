@@ -8,7 +8,8 @@ use holdfast_raft_log::Committed;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 
-/// A slot record that has been applied. Each one is reported to the control thread.
+/// A slot record (a log entry that changes the shard's slots) that has been applied. Each one is
+/// reported to the control thread.
 #[derive(Clone, Debug)]
 pub struct AppliedRecord {
     /// The record's id, if this node proposed it.
@@ -23,14 +24,16 @@ pub struct AppliedRecord {
 pub enum Effect {
     /// The caller has nothing to act on.
     Nothing,
-    /// This node's own effects are committed up to this position.
+    /// The entry holds writes that this node has already executed. They are now committed up to
+    /// this position.
     Mine(JournalPos),
-    /// A part of a unit that this node is logging was committed. The fields are the unit and the
-    /// part's length.
+    /// This node is logging a large write in several parts, and one part was committed. The fields
+    /// are the write's unit id and the part's length.
     MyPart(u64, usize),
     /// A slot record was applied or rejected.
     Record(Box<AppliedRecord>),
-    /// The entry was not consumed; see [`Step::Rebuild`].
+    /// The entry was not applied, because memory holds writes that will never commit. The caller
+    /// must rebuild the in-memory state and retry; see [`Step::Rebuild`].
     Rebuild,
 }
 
@@ -169,8 +172,8 @@ fn given_up(applied: &Applied) -> Option<&SlotRanges> {
     }
 }
 
-/// Hides the keys of exactly those slots that are being staged for import or are quarantined (held
-/// keys).
+/// Updates which slots are hidden from clients: those that are still being imported, and those that
+/// another shard has taken over but whose keys are kept here for recovery.
 pub fn hide_staged(engine: &mut Engine, replica: &Replica) {
     engine.set_hidden_slots(replica.slots().hidden());
 }

@@ -46,7 +46,8 @@ pub struct Level(pub u32);
 impl Level {
     /// Effects and slot records. Supported by every version.
     pub const FIRST: Level = Level(1);
-    /// Effects may be logged in parts, and the level in force can be raised.
+    /// A large write may be split across several entries, and the log supports entries that raise
+    /// the format level.
     pub const UNITS: Level = Level(2);
     /// Effects may include function libraries.
     pub const FUNCTIONS: Level = Level(3);
@@ -57,11 +58,12 @@ impl Level {
     /// A single effect may carry many keys imported from another shard
     /// ([`KEYS_EFFECT`](holdfast_engine::KEYS_EFFECT)).
     pub const KEYS: Level = Level(4);
-    /// Adds no entry kinds. Once it is in force, a member whose version does not encrypt its
-    /// connections stops with an explanatory error.
+    /// Members encrypt their connections. This level adds no entry kinds. Raising the log to it
+    /// makes an older version, which cannot encrypt, stop with an explanatory error.
     pub const SEALED: Level = Level(5);
-    /// Adds no entry kinds. Once it is in force, a member whose version admits nodes on a password
-    /// hash alone stops with an explanatory error.
+    /// A joining node must present the password itself. This level adds no entry kinds. Raising the
+    /// log to it makes an older version, which accepts a password hash alone, stop with an
+    /// explanatory error.
     pub const PASSWORDS: Level = Level(6);
     /// Effects may include values of module types: JSON documents, sketches and time series.
     pub const MODULES: Level = Level(7);
@@ -77,7 +79,8 @@ impl std::fmt::Display for Level {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The position in the effect stream at which this entry starts.
+    /// The byte offset at which this entry starts in the shard's stream of replicated write
+    /// commands.
     pub start: u64,
     pub body: Body,
     pub metadata: Metadata,
@@ -90,21 +93,22 @@ pub enum Body {
     Effects(Bytes),
     /// A change to the shard's slots. Does not advance the position.
     Record(SlotRecord),
-    /// More content for an open unit (see [`crate::unit`]). Does not advance the position, and
-    /// neither do [`Body::Abort`] and [`Body::Raise`].
+    /// One part of a *unit*, a write that is too large for one entry (see [`crate::unit`]). A part
+    /// does not advance the stream position. Neither do [`Body::Abort`] and [`Body::Raise`].
     Part {
         unit: u64,
         /// The bytes to append to the unit's content.
         content: Bytes,
     },
-    /// Ends a unit and applies its effects, which are assembled from literal bytes and ranges of
-    /// the unit's content. Advances the position by the total length of the pieces.
+    /// Completes a write that was logged in parts, and applies it. Its commands are assembled from
+    /// `pieces`, each of which is literal bytes or a range of the logged parts. Advances the stream
+    /// position by the total length of the pieces.
     Unit {
         unit: u64,
         /// The pieces whose concatenation forms the effects.
         pieces: Vec<Piece>,
     },
-    /// Ends a unit without any effect.
+    /// Cancels the partly logged write with this unit id. Its parts are discarded.
     Abort(u64),
     /// Puts this format level in force from this entry on.
     Raise(Level),
@@ -155,7 +159,7 @@ pub enum EntryError {
 }
 
 impl Entry {
-    /// Creates an entry that does not change the origin.
+    /// Creates an entry without metadata.
     pub fn new(start: u64, body: Body) -> Entry {
         Entry {
             start,
@@ -337,8 +341,9 @@ mod tests {
         assert_eq!(&bytes[..], b"\x08\x05\x12\x03abc");
     }
 
-    /// An entry with an origin can be encoded and decoded only at `Level::ORIGINS` or later. A
-    /// member that ignored the origin would accept writes once it became leader.
+    /// An entry that records an external primary (`origin`) can be encoded and decoded only at
+    /// `Level::ORIGINS` or later. An older member would ignore the field, and as leader would
+    /// accept client writes although the shard is a replica.
     #[test]
     fn origin_requires_its_format_level() {
         let entry = Entry {

@@ -9,8 +9,9 @@ pub const AUX_POSITION: &str = "holdfast-position";
 
 /// The auxiliary field with the format level in force, which a reader must support.
 pub const AUX_LEVEL: &str = "holdfast-level";
-/// The auxiliary field with the last entry whose effects are in the file, which can be later than
-/// the last entry that the snapshot covers. See [`crate::unit`].
+/// The auxiliary field with the last log entry whose writes are in the file. This can be later than
+/// the entry after which log replay starts, because replay must reread all parts of an unfinished
+/// large write. See [`crate::unit`].
 pub const AUX_CONTAINS: &str = "holdfast-contains";
 
 /// The auxiliary field with the slots that were emptied while the file was being written. Their

@@ -49,8 +49,7 @@ pub struct Origin {
     pub port: u16,
     /// The replication progress.
     pub reached: Reached,
-    /// Whether the shard's data, as far as it knows, comes from a different server that it
-    /// replicated from earlier.
+    /// Whether the shard's data is known to come from an earlier origin rather than from this one.
     pub is_unrelated: bool,
 }
 

@@ -70,10 +70,11 @@ struct Pending {
 pub enum Step {
     /// The data does not change.
     Nothing,
-    /// This node already executed the effects. Replies held up to this position may be released.
+    /// This node executed these writes before it proposed them, so there is nothing to apply.
+    /// Replies that wait for a commit up to this position may now be sent.
     Mine(JournalPos),
-    /// A part of a unit that this node is logging was committed. The fields are the unit and the
-    /// part's length.
+    /// This node is logging a large write in several parts, and one part was committed. The fields
+    /// are the write's unit id and the part's length.
     MyPart(u64, usize),
     /// Effects that were not executed here and must be applied to the engine.
     Effects(Bytes),
@@ -119,15 +120,16 @@ pub struct Replica {
     /// The newest format level that this node supports.
     knows: Level,
     units: OpenUnits,
-    /// The units that this node is logging in its current leadership, with the number of bytes
-    /// proposed for each.
+    /// The large writes that this node is logging in parts as the current leader. Maps each write's
+    /// unit id to the number of bytes proposed so far.
     my_units: BTreeMap<u64, u64>,
     next_unit: u64,
     /// The total encoded size of the pending entries.
     pending_bytes: u64,
     pending_part_bytes: u64,
-    /// The index up to which effects are already in memory from a snapshot. Entries up to it are
-    /// replayed only to recover open units. See item 3 in [`super::unit`].
+    /// The last log index whose writes were already loaded from a snapshot. Entries up to it are
+    /// not applied again. They are read only to collect the parts of large writes that were
+    /// unfinished at the time of the snapshot. See item 3 in [`super::unit`].
     contains: Option<u64>,
     /// The indices of entries whose effects an operator has chosen to skip on this node.
     skipped: Arc<BTreeSet<u64>>,
@@ -136,7 +138,8 @@ pub struct Replica {
 /// An encoded entry, ready to be submitted to the Raft group.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The leadership to which the proposal is fenced.
+    /// The period of leadership in which the proposal was made. The Raft group rejects the proposal
+    /// if that period has ended.
     pub leadership: LeadershipId,
     pub payload: Bytes,
 }
@@ -157,7 +160,8 @@ pub enum Broken {
         /// This node's current position.
         at: u64,
     },
-    /// The entry that ends a unit refers to parts that are not in the log.
+    /// The final entry of a large write refers to earlier parts of the write that are not in the
+    /// log.
     #[error("log entry {index} ends unit {unit}, which has missing parts")]
     Unit { index: u64, unit: u64 },
     /// An entry cannot be decoded.
@@ -182,9 +186,12 @@ pub enum Broken {
     },
 }
 
-/// Strips slot epochs from a record for members at level 1, which do not support them. Assigned
-/// slots get their epoch once the level has been raised. Other epochs can be dropped only if they
-/// are the lowest.
+/// Removes slot epochs (ownership version numbers) from a record, because members at format level 1
+/// do not support them.
+///
+/// An `Assign` record always loses its epoch. Its slots get one after the level has been raised.
+/// `Stage` and `Claim` records lose their epochs only if every epoch has the lowest value. Level 1
+/// assumes that value, so no information is lost.
 fn without_epochs(mut record: SlotRecord) -> SlotRecord {
     match &mut record {
         SlotRecord::Assign { taken, .. } => *taken = 0,
@@ -259,8 +266,8 @@ impl Replica {
         self
     }
 
-    /// Declares that the snapshot has the effects of all entries up to `index`, which can be later
-    /// than the last entry it covers.
+    /// Declares that the loaded snapshot already includes the writes of all entries up to `index`.
+    /// Log replay may start before `index`, and must not apply those writes again.
     pub fn containing(mut self, index: u64) -> Replica {
         self.contains = Some(index);
         self
@@ -306,13 +313,15 @@ impl Replica {
         self.knows
     }
 
-    /// For a snapshot taken now, returns the last entry that it covers (for log compaction) and the
-    /// last entry whose effects it contains.
+    /// Returns two entries for a snapshot taken now: the entry up to which the log may be
+    /// compacted, and the last entry whose writes are in the snapshot. They differ while a large
+    /// write is only partly logged, because its parts must stay in the log.
     pub fn covers(&self) -> Option<(EntryId, EntryId)> {
         self.last.map(|last| (self.units.base(last), last))
     }
 
-    /// Returns the size of the buffered parts of other nodes' open units.
+    /// Returns the number of bytes buffered for large writes that another node has only partly
+    /// logged.
     pub fn unit_bytes(&self) -> usize {
         self.units.bytes()
     }
@@ -341,8 +350,9 @@ impl Replica {
         self.last
     }
 
-    /// Returns `true` if memory holds effects of entries after the last applied one. This is
-    /// temporarily the case after loading a snapshot that was taken while a unit was open.
+    /// Returns `true` if memory holds writes from entries after the last applied one. This happens
+    /// after loading a snapshot that was taken while a large write was only partly logged. Replay
+    /// then restarts at that write's first part and has to catch up.
     pub fn is_ahead(&self) -> bool {
         let last = self.last.map_or(0, |last| last.index);
         self.contains.is_some_and(|upto| upto > last)
@@ -422,8 +432,8 @@ impl Replica {
             _ => leadership,
         };
         if self.leadership != leadership {
-            // Units that are already in the log are aborted at the start of the next leadership;
-            // see `stale_units`.
+            // Forget the large writes that this node has only partly logged. If it leads again in
+            // the same term, it aborts the ones that reached the log; see `stale_units`.
             self.my_units.clear();
             self.next_metadata = Metadata::default();
         }
@@ -434,12 +444,13 @@ impl Replica {
         matches!(leadership, Leadership::Leader(_)) && self.serving().is_none()
     }
 
-    /// Discards pending proposals that will never commit, provided that none of them has changed
-    /// memory (unit parts, aborts and level raises). Returns `true` if they were discarded.
+    /// Discards the pending proposals if none of them has changed memory or has a waiter, and
+    /// returns `true` if it did so. That holds for parts of large writes, their aborts, and format
+    /// level raises. The caller has established that the proposals will never commit.
     fn drop_harmless(&mut self) -> bool {
         let harmless = |p: &Pending| match p.kind {
             PendingKind::Part(_) | PendingKind::Abort | PendingKind::Raise(_) => true,
-            // The proposer of a record is waiting for its outcome.
+            // Effects have changed memory, and the proposer of a record is waiting for its outcome.
             PendingKind::Effects | PendingKind::Record(_) => false,
         };
         let all = self.pending.iter().all(harmless);
@@ -473,13 +484,13 @@ impl Replica {
         self.propose(Body::Effects(effects), len, PendingKind::Effects)
     }
 
-    /// Checks whether `record` assigns a slot that is being exported or was handed off, while some
-    /// members do not support slot epochs yet. If so, returns such a slot, and the record must
-    /// wait.
+    /// Returns a slot for which `record` must be postponed, if any. An `Assign` record must wait if
+    /// the slot is migrating or has migrated to another shard, and some members do not support slot
+    /// epochs (ownership versions) yet.
     ///
-    /// Without epochs, the assignment is indistinguishable from the target returning the slot,
-    /// although an operator may be reclaiming it because the target is down. This shard would then
-    /// forget the handoff, and the target would drop the only copy of the data when it came back.
+    /// An operator may be reclaiming the slot because the target shard is down. Without epochs,
+    /// that looks the same as the target giving the slot back. This shard would then forget the
+    /// migration, and the target would drop the only copy of the data when it came back.
     pub fn waits_for_epochs(&self, record: &SlotRecord) -> Option<u16> {
         let SlotRecord::Assign { slots, .. } = record else {
             return None;
@@ -508,8 +519,8 @@ impl Replica {
         Ok((id, proposal))
     }
 
-    /// Opens a unit and returns its id. Returns `None` if this node is not serving or the level in
-    /// force does not support units.
+    /// Starts a *unit*, a large write that is logged in several parts, and returns its id. Returns
+    /// `None` if this node may not propose, or if the current format level does not support units.
     pub fn begin_unit(&mut self) -> Option<u64> {
         self.serving().filter(|_| self.level >= Level::UNITS)?;
         let unit = self.next_unit;
@@ -536,12 +547,13 @@ impl Replica {
         Ok((from, proposal))
     }
 
-    /// Creates the proposal that completes a unit whose effects have been executed.
+    /// Creates the final entry of a unit (a large write logged in parts), after the write has been
+    /// executed.
     ///
     /// # Errors
-    /// Fails if this node is not serving or the unit belongs to another leadership. The caller must
-    /// not execute the effects in that case. An entry that referred to parts missing from the log
-    /// would stop every member.
+    /// Fails if this node may not propose, or if it began the unit in an earlier period of
+    /// leadership. Some parts might then be missing from the log, and an entry that referred to
+    /// them would stop every member. The caller must not execute the write in these cases.
     pub fn propose_unit(&mut self, unit: u64, pieces: Vec<Piece>) -> Result<Proposal, NotServing> {
         if !self.my_units.contains_key(&unit) {
             return Err(NotServing);
@@ -550,10 +562,10 @@ impl Replica {
         self.propose(Body::Unit { unit, pieces }, len, PendingKind::Effects)
     }
 
-    /// Creates a proposal that ends a unit without effect.
+    /// Creates a proposal that cancels a unit (a large write logged in parts).
     ///
     /// # Errors
-    /// Fails if this node is not serving, in which case the leadership change ends the unit.
+    /// Fails if this node may not propose. The change of leadership then cancels the unit instead.
     pub fn propose_abort(&mut self, unit: u64) -> Result<Proposal, NotServing> {
         self.propose(Body::Abort(unit), 0, PendingKind::Abort)
     }
@@ -570,8 +582,9 @@ impl Replica {
             .ok()
     }
 
-    /// Returns the units that this node left open in an earlier leadership of the same term. Only
-    /// this node can abort them.
+    /// Returns the ids of large writes that this node left partly logged when it last led in the
+    /// same term. A new term would discard them automatically, but within one term this node must
+    /// abort them.
     pub fn stale_units(&self) -> Vec<u64> {
         let mine = |unit: &u64| self.my_units.contains_key(unit);
         let aborted = self
@@ -604,8 +617,9 @@ impl Replica {
             metadata,
             ..Entry::new(start.0, body)
         };
-        // Units and external replication start only once their level is in force, and the level
-        // never decreases.
+        // Encoding fails only if the entry needs a higher format level, which should not happen.
+        // Multi-part writes and external replication start only once the log has reached their
+        // level, and the level never decreases.
         let payload = entry.encode(level).map_err(|_| NotServing)?;
         let end = JournalPos(start.0 + len);
         self.position = end;
@@ -728,7 +742,8 @@ impl Replica {
                 }
                 self.pending.pop_front()
             }
-            // This record is written offline by a tool that does not know the position.
+            // A `Rebuilt` record is exempt from the position check, because the offline tool that
+            // writes it does not know the position.
             _ if matches!(body, Body::Record(SlotRecord::Rebuilt)) => None,
             _ if start != self.position.0 => {
                 return Err(Broken::Gap {
@@ -788,10 +803,13 @@ impl Replica {
         }
     }
 
-    /// Clears `contains` if it no longer applies. A snapshot contains entries beyond those it
-    /// covers only while a unit is open, starting with the unit's first part. If the log has no
-    /// such unit, the shard was rebuilt from this snapshot alone and new entries have reused those
-    /// indices.
+    /// Clears `contains`, the index up to which replayed entries are skipped, if it no longer
+    /// applies.
+    ///
+    /// Entries need skipping only if the snapshot was taken while a large write was partly logged.
+    /// The log after the snapshot then starts with that write's first part. If it starts with
+    /// anything else, the shard was rebuilt from the snapshot alone. New entries have then reused
+    /// those indices and must be applied.
     fn check_contained(&mut self, is_part: bool) {
         if !is_part && !self.units.is_any_open() {
             self.contains = None;
@@ -858,7 +876,8 @@ impl Replica {
         Ok(Step::Mine(end))
     }
 
-    /// Skips an entry whose effects the snapshot already contains, updating only the open units.
+    /// Skips an entry whose writes are already in the snapshot. It only tracks the parts of large
+    /// writes, since such a write may complete after the snapshot.
     fn pass_over(&mut self, id: EntryId, body: Body) {
         let before = self.last.replace(id);
         match body {

@@ -297,7 +297,8 @@ fn reassigning_exported_slots_waits_for_epochs() {
                 matches!(step, Ok(Step::Record { outcome: Ok(_), .. })),
                 "{step:?}"
             );
-            // After the `Export` record, the hand-off may already have been proposed.
+            // From the `Export` record on, reassigning the slot must wait, because the `HandOff`
+            // record that gives the slot away may already have been proposed.
             let expected = waits.filter(|_| at > 0);
             assert_eq!(leader.waits_for_epochs(&assign(slots(5, 5))), expected);
         }
@@ -314,7 +315,8 @@ fn applied(step: Result<Step, Broken>) -> Option<Bytes> {
     }
 }
 
-/// Proposes a unit of two parts with unrelated effects in between, as entries 1 to 4.
+/// Proposes a large write and returns its log entries 1 to 4: the first part, an unrelated write,
+/// the second part, and the final entry.
 fn a_unit(leader: &mut Replica) -> Vec<Bytes> {
     let unit = leader.begin_unit().expect("units are known");
     let mut log = Vec::new();
@@ -379,7 +381,8 @@ fn new_term_discards_open_units() {
         (follower.unit_bytes(), follower.position()),
         (0, JournalPos(7))
     );
-    // A unit that ends in a later term cannot occur in a valid log, and is detected.
+    // The new term discarded the parts, so the write's final entry must now fail. A valid log never
+    // contains this sequence.
     let late = follower.on_committed(&entry(5, 2, OTHER, end));
     assert!(
         matches!(late, Err(Broken::Unit { index: 5, .. })),
@@ -416,8 +419,9 @@ fn new_leadership_in_same_term_aborts_stale_units() {
     assert_eq!(leader.covers(), Some((at, at)));
 }
 
-/// A leader cannot complete a unit that was begun in an earlier leadership. An entry that referred
-/// to parts missing from the log would stop every member.
+/// A leader cannot complete a multi-part write that it began in an earlier period of leadership.
+/// Some parts may be missing from the log, and an entry that referred to them would stop every
+/// member.
 #[test]
 fn a_unit_of_an_earlier_leadership_takes_no_effect() {
     let mut leader = leader(Level::UNITS);
@@ -472,8 +476,9 @@ fn units_wait_for_their_level() {
     assert_eq!(leader.propose_level(Level::NEWEST), None);
 }
 
-/// A `Rebuilt` record marks the existing stagings and raises the level, although the tool that
-/// writes it knows neither the position nor the slots.
+/// Applying a `Rebuilt` record marks all slot imports in progress as rebuilt and raises the format
+/// level. This must work although the offline tool that writes the record knows neither the stream
+/// position nor the slots.
 #[test]
 fn rebuilt_record_marks_stagings_and_raises_the_level() {
     let mut replica = follower(Level::FUNCTIONS);
@@ -636,7 +641,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Builds a log from `events`, in which several units may be open at once.
+/// Builds a log from `events`. The parts of several large writes may be interleaved in it.
 fn log_of(events: Vec<Event>) -> Vec<Committed> {
     let (mut term, mut log) = (1, vec![entry(0, 1, ME, None)]);
     let mut leader = leader(Level::UNITS);
@@ -691,8 +696,9 @@ fn all_effects(replica: &mut Replica, log: &[Committed]) -> Vec<u8> {
 }
 
 proptest! {
-    /// Starting from a snapshot taken at any point, even with open units, yields the same data as
-    /// applying the whole log.
+    /// Loading a snapshot and replaying the rest of the log yields the same data as applying the
+    /// whole log. This holds for a snapshot taken at any point, even between the parts of a large
+    /// write.
     #[test]
     fn snapshot_plus_log_tail_equals_full_log(
         events in prop::collection::vec(event(), 0..60),
@@ -720,16 +726,17 @@ proptest! {
     }
 }
 
-/// Returns a replica restored from a snapshot that covers entry 3 and contains the effects up to
-/// entry `upto`.
+/// Returns a replica restored from a snapshot. Log replay resumes after entry 3, but the snapshot
+/// already includes the writes up to entry `upto`.
 fn from_snapshot(upto: u64) -> Replica {
     let slots = ShardSlots::new(ShardId([9; 20]));
     let last = entry(3, 1, OTHER, None).id();
     Replica::restored(ME, slots, JournalPos(5), Some(last)).containing(upto)
 }
 
-/// Entries that a snapshot already contains are skipped only while a unit is open. A shard rebuilt
-/// from such a snapshot reuses those indices for new entries, whose writes must not be skipped.
+/// Replay skips entries that the snapshot already includes only if the log resumes with a part of
+/// an unfinished large write. Otherwise the shard was rebuilt from the snapshot alone. It then
+/// reuses those indices for new entries, which must be applied.
 #[test]
 fn contained_entries_are_skipped_only_while_a_unit_is_open() {
     for upto in [3, 5] {
@@ -814,8 +821,9 @@ fn position_at_maps_log_index_to_position() {
     }
 }
 
-/// A level 1 shard refuses to stage slots that have an epoch. Its members do not support epochs,
-/// and dropping one could make the shard lose an ownership dispute that it should win.
+/// A shard at format level 1 refuses to import slots that have an epoch (ownership version). Its
+/// members cannot store the epoch. Without it, the shard could lose the slots to another shard's
+/// older claim.
 #[test]
 fn slots_that_have_an_epoch_are_not_staged_without_it() {
     let (source, slots) = (ShardId([3; 20]), SlotRanges::single(7));

@@ -64,7 +64,7 @@ pub enum Span {
     },
 }
 
-/// The state of a unit that has not ended yet.
+/// A large write of which some parts have been logged, but not yet the final entry.
 #[derive(Debug)]
 struct Open {
     /// The entry before the unit's first part.
@@ -74,7 +74,8 @@ struct Open {
     parts: Vec<Bytes>,
 }
 
-/// The units that are open as of the last applied entry. All belong to that entry's term.
+/// The units (large writes logged in parts) that are unfinished as of the last applied entry. All
+/// belong to that entry's term.
 #[derive(Debug, Default)]
 pub struct OpenUnits {
     leader_term: Option<(u64, MemberId)>,
@@ -113,8 +114,9 @@ impl OpenUnits {
             .map_or_else(Vec::new, |open| open.parts)
     }
 
-    /// Returns the last entry that a snapshot may cover. Covering a later one would allow the parts
-    /// of open units to be compacted away.
+    /// Returns the entry up to which a snapshot may replace the log. This is `last`, unless a large
+    /// write is only partly logged. It is then the entry before the earliest such part, so that
+    /// compaction keeps the parts.
     pub fn base(&self, last: EntryId) -> EntryId {
         let firsts = self.open.values().filter_map(|open| open.before);
         firsts.min_by_key(|id| id.index).unwrap_or(last)
@@ -349,8 +351,8 @@ pub fn long_arguments(
     })
 }
 
-/// Arguments at least this long are searched for with lookahead. Shorter ones must be at the
-/// expected position.
+/// When an argument of the effects is matched against the logged request, one of at least this many
+/// bytes is also searched for in the following tokens. A shorter one must be the very next token.
 const SEEK_BYTES_MIN: usize = 16;
 /// The maximum lookahead, in tokens.
 const SEEK_TOKENS: usize = 16;
@@ -379,9 +381,12 @@ fn first_token(effects: &[u8]) -> Option<(Token<'_>, usize)> {
     }
 }
 
-/// Splits `effects` into references to the logged commands `text` and literals. Matching affects
-/// only the size of the result: unmatched bytes become literals, and so does everything if there
-/// would be more than `spans_max` spans. The search starts at `expected` and advances it.
+/// Describes `effects` as a list of spans, so that bytes already logged as part of the request
+/// `text` need not be logged again. Each span is a reference into `text` or a literal.
+///
+/// A missed match only makes the result larger, because unmatched bytes become literals. If there
+/// would be more than `spans_max` spans, all of `effects` becomes one literal. The search starts at
+/// the cursor `expected` and advances it.
 fn refer(
     effects: &[u8],
     text: &(impl Words + ?Sized),
@@ -431,9 +436,9 @@ fn refer(
     spans.0
 }
 
-/// Splits `effects` into references to the logged commands `text` and literals. The `omitted`
-/// arguments are absent from `effects` and are inserted as references to their known offsets in
-/// `text`.
+/// Describes `effects` as a list of spans, each a literal or a reference into the already logged
+/// request `text`. The arguments listed in `omitted` were left out of `effects`. Each is put back
+/// as a reference to its known offset in `text`.
 pub fn refer_around(
     effects: &[u8],
     omitted: &[Omitted],
@@ -622,8 +627,9 @@ mod tests {
         assert!(assemble(&pieces, parts(&text, 999)).unwrap() == resp(&expected));
     }
 
-    /// Each stretch between two long arguments is within the span limit, but together they would
-    /// not fit in one entry.
+    /// The limit on the number of spans applies to the write as a whole. Here, each run of commands
+    /// between two long arguments stays below the limit, but the spans of all runs together would
+    /// not fit in one log entry.
     #[test]
     fn span_limit_applies_across_stretches() {
         let value = "v".repeat(100);

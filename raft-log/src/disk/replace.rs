@@ -63,7 +63,8 @@ pub fn replace_file(
     }
 }
 
-/// A blocking, non-cancellable [`replace_file`] that tolerates file systems without directory sync.
+/// Atomically replaces a small file, like [`replace_file`]. This variant blocks, cannot be
+/// cancelled, and succeeds on file systems that cannot sync directories.
 ///
 /// # Errors
 /// Same as [`replace_file`].

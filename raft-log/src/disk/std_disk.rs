@@ -32,8 +32,8 @@ impl StdDisk {
         StdDisk::default()
     }
 
-    /// Creates a disk that tolerates file systems without directory sync. For plain nodes, which
-    /// give only Valkey's durability guarantees.
+    /// Creates a disk that tolerates file systems without directory sync. It is meant for nodes
+    /// that have no Raft log and give only Valkey's durability guarantees.
     pub fn for_plain_nodes() -> Self {
         StdDisk { is_lenient: true }
     }
@@ -287,13 +287,14 @@ impl Disk for StdDisk {
                 } else {
                     dir
                 };
-                // This process cannot have created an ancestor that it cannot read.
+                // Stop at an ancestor that cannot be opened. This process cannot have created it,
+                // so it needs no sync.
                 if File::open(dir).is_err() {
                     break;
                 }
                 match sync_all_names(dir) {
-                    // Nor can it have created an ancestor that does not support sync, such as one
-                    // on autofs or squashfs.
+                    // Stop at an ancestor that does not support sync, such as one on autofs or
+                    // squashfs. This process cannot have created it.
                     Err(e) if e.kind() == io::ErrorKind::InvalidInput => break,
                     synced => at(dir, synced)?,
                 }

@@ -25,9 +25,11 @@ const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// temporarily.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(5);
 const SNAPSHOT_RETRY_MAX: Duration = Duration::from_secs(600);
-/// Limits on the log's size, as multiples of its target size. Up to `NEEDED`, the log keeps the
-/// entries that a member will need after the snapshot it is receiving. Up to `SLOW_MEMBER`, it
-/// keeps the entries that are being sent to a slow member.
+/// Limits on how far lagging members can delay compaction, as multiples of the log's target size.
+///
+/// A member that is receiving a snapshot will need the entries after it. These are kept until the
+/// log exceeds `NEEDED`. Entries that are being sent to a slow member are kept until the log
+/// exceeds `SLOW_MEMBER`.
 const NEEDED: u64 = 5;
 const SLOW_MEMBER: u64 = 6;
 /// The log's target size is at least the size of the last snapshot divided by this. Each snapshot
@@ -38,12 +40,12 @@ const SNAPSHOT_SIZE_DIVISOR: u64 = 8;
 /// A witness compacts its log when the log is larger than this many segments.
 const WITNESS_SEGMENTS: u64 = 2;
 
-/// Takes snapshots and compacts the log. Also switches the log to salted segments once all members
-/// support them.
+/// Takes snapshots and compacts the log. Also switches the log to the newer, salted segment format
+/// once all members support it.
 pub(super) async fn cut(core: Arc<Core>) {
     let mut not_before = Instant::now();
-    // The newest snapshot that witnesses may need, and the task that is sending them the previous
-    // one.
+    // `taken` is the newest snapshot that has not been sent to the witnesses yet. `giving` is the
+    // task that is sending them an earlier snapshot.
     let mut taken: Option<Stored> = None;
     let mut giving: Option<JoinHandle<()>> = None;
     let mut damage = None;
@@ -55,8 +57,8 @@ pub(super) async fn cut(core: Arc<Core>) {
             }
             return;
         }
-        // An old snapshot may have been pinned for hours by a transfer to another member. Without
-        // this, its file would remain until the next snapshot.
+        // Remove snapshot files that are no longer in use. A transfer to another member may have
+        // pinned an old one for hours, and its file would otherwise remain until the next snapshot.
         core.snapshots.clean().await;
         // Until all members support salts, keep the old format so that a downgraded node can still
         // read its log.
@@ -185,8 +187,9 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
         .current()
         .is_some_and(|stored| stored.index() + u64::from(!stored.is_damaged()) > last.index)
     {
-        // A multi-entry operation that began before the previous snapshot is still incomplete in
-        // the log.
+        // Discard a snapshot that covers no new entries. This can happen because a snapshot covers
+        // the log only up to the start of an unfinished multi-entry write, and the same write may
+        // already have limited the previous snapshot.
         core.snapshots.discard(&path).await;
         return Err("it would cover no more entries than the previous snapshot".into());
     }
@@ -204,8 +207,8 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
         last_membership,
     };
     let completed = async {
-        // As in `install_snapshot`, entries that conflict with the snapshot must first be removed
-        // from disk.
+        // Flush the log, so that entries that conflict with the snapshot are removed from disk
+        // before the snapshot is adopted. `install_snapshot` does the same.
         core.log.settle_unless_full().await?;
         let path = path.clone();
         core.snapshots.complete(meta, path, checksum).await
@@ -232,8 +235,8 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
     Ok(stored)
 }
 
-/// Sends the snapshot to the witnesses. While a data voter is absent, they must keep every entry
-/// that it lacks, unless they hold a snapshot that covers those entries.
+/// Sends the snapshot to the witnesses, so that they can compact their logs. Without a snapshot, a
+/// witness must keep every entry that an absent data voter lacks.
 async fn send_to_witnesses(core: &Core, stored: &Stored) {
     let metrics = core.metrics();
     if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
@@ -375,7 +378,8 @@ async fn compact_witness_log(core: &Core) -> Result<(), String> {
     };
     let covered = core.snapshots.current().map(|stored| stored.index());
     let purged = core.log.purged().map(|id| id.index);
-    // Use only flushed entries: the rest of the log may be waiting for the space that this frees.
+    // Compact only up to the last flushed entry. Waiting for later entries to be flushed could
+    // block forever, because on a full disk they need the space that this compaction frees.
     let flushed = core.log.watch_flushed().get();
     if let Some((matched, flushed)) = matched.zip(flushed) {
         let upto = matched.min(applied.index).min(flushed);
@@ -396,7 +400,8 @@ async fn compact_witness_log(core: &Core) -> Result<(), String> {
             let marker = Stored { meta, file: None };
             core.snapshots.mend_dir().await.map_err(|e| e.to_string())?;
             if !core.log.has_flushed(&entry.id) {
-                // As in `install_snapshot`, conflicting entries must first be removed from disk.
+                // Flush the log, so that conflicting entries are removed from disk first.
+                // `install_snapshot` does the same.
                 core.log.settle().await.map_err(|e| e.to_string())?;
             }
             core.snapshots

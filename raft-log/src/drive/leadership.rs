@@ -30,7 +30,8 @@ pub(super) async fn leadership(core: Arc<Core>) {
     let mut failed = core.log.watch_failed();
     let mut absent = NotServing::default();
     loop {
-        // A newly elected leader waits until the entry that opens its leadership is applied.
+        // A newly elected leader may serve only after its first log entry is applied. Until then,
+        // also wake up on each applied entry.
         let is_elected = standing.borrow_watched().state == ServerState::Leader;
         let waits = is_elected && SharedState::lock(&core.shared).seat.is_none();
         let began = core.clock.now();
@@ -80,8 +81,8 @@ impl NotServing {
     fn look(&mut self, core: &Arc<Core>, metrics: &Metrics) {
         let waits = |leader_term: &LeaderId| {
             core.config.role == Role::Data
-                // Until an entry of this term is committed, the delay is due to the disks, not the
-                // `App`.
+                // Count the time only once an entry of this term is committed. Before that, the
+                // delay is caused by the disks, not by the `App`.
                 && metrics.local_committed.is_some_and(|id| id.leader_id == *leader_term)
                 && core.applied.first_index_of(*leader_term).is_none()
                 && SharedState::lock(&core.shared).leaving.is_none()
@@ -160,7 +161,8 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     let term = metrics.current_term;
     let leader_term =
         leader_term(core, metrics).filter(|_| core.log.watch_failed().get().is_none());
-    // A sole voter gets no responses, so flush notifications cannot be batched with them.
+    // As leader, report completed log flushes to openraft only together with the next response from
+    // another member. A sole voter gets no responses, so it must report them immediately.
     let with_answers = leader_term.is_some() && !is_alone(core, metrics);
     core.log.defer_flush_notifications(with_answers);
     let Some(leader_term) = leader_term else {
@@ -201,8 +203,9 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
         return;
     }
     let first_index = match used {
-        // A proposal was rejected in this term. Open the new leadership with a fresh entry, which
-        // comes after all earlier proposals that reached the log.
+        // This node has already served in this term, but stopped because a proposal was rejected.
+        // Write a blank entry before serving again. It comes after all earlier proposals that
+        // reached the log, so their outcome is known once it is applied.
         true => next_opening(core, leader_term),
         false => core.applied.first_index_of(leader_term),
     };
@@ -223,8 +226,8 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     {
         let mut shared = SharedState::lock(&core.shared);
         if shared.leaving == Some(leader_term) {
-            // A leadership transfer started while the entry was being written. New proposals would
-            // be lost.
+            // A leadership transfer has started in the meantime. Do not announce this node as
+            // leader: the proposals that it would then accept would be lost.
             return;
         }
         shared.seat = Some(seat);
@@ -236,8 +239,9 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     core.leadership.set(Leadership::Leader(id));
 }
 
-/// Returns the index of the blank entry that opens another leadership in the same term, once that
-/// entry is applied. Starts writing the entry if necessary.
+/// Lets a leader resume serving in the same term after a rejected proposal. Writes a blank entry
+/// that separates the old proposals from the new ones, and returns its index once it is applied.
+/// Returns `None` until then.
 ///
 /// The write has no timeout. With one, the leader could not resume serving while the disks are
 /// slow.
@@ -304,8 +308,9 @@ fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
         .seat
         .as_ref()
         .is_some_and(|s| s.leader == leader_term && !s.fence.is_broken());
-    // Grant while holding the shared state lock. A leadership transfer sets `leaving` under that
-    // lock before it revokes the lease.
+    // Grant the read lease while holding the shared state lock. A leadership transfer sets
+    // `leaving` under that lock and then revokes the lease, so this grant cannot undo the
+    // revocation.
     if seated && shared.leaving != Some(leader_term) {
         let promise = core.context.acks.promise(leader_term);
         core.leases
@@ -315,8 +320,8 @@ fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
     }
 }
 
-/// Decides whether the leader sends heartbeats. They are paused for a while if no quorum
-/// acknowledges them.
+/// Decides whether the leader sends heartbeats. If no quorum acknowledges them, they are paused for
+/// a while so that the other members can elect a new leader.
 fn speak(core: &Core, leader_term: LeaderId) {
     let now = core.clock.now();
     let since = core
@@ -331,8 +336,9 @@ fn speak(core: &Core, leader_term: LeaderId) {
     // A CPU-starved node could not have processed responses, so their absence means nothing.
     let starved = core.candidacy.is_starved();
     let (silent, time_limit) = (now.since(since), core.leases.followed.length());
-    // A removed leader must stay silent. Its followers have been removed too, and they only check
-    // their membership with other nodes once they stop hearing from a leader.
+    // A leader that has been removed from the shard must stop sending heartbeats. Its remaining
+    // followers have been removed too, but they ask other nodes about their membership only once
+    // heartbeats stop.
     let speaks = !core.removed.get() && (starved || speaks(silent, time_limit));
     core.leases.speaks.store(speaks, Ordering::Relaxed);
     let unfollowed = !starved && silent >= time_limit;
@@ -358,7 +364,8 @@ pub(super) async fn confirm(core: Arc<Core>) {
                 if matches!(core.leadership.get(), Leadership::Leader(_)) {
                     sleep(POLL).await;
                 } else {
-                    // The waiters learn from the leadership channel that the leadership has ended.
+                    // This node no longer leads, so drop the request. The waiting reads learn of
+                    // that from the `leadership` watch channel.
                     acks.done(wanted);
                 }
                 continue;
@@ -391,7 +398,8 @@ fn note_matched(core: &Core, metrics: &Metrics) {
     let Some(replication) = &metrics.replication else {
         return;
     };
-    // Hold the lock until the new value is published for the witnesses. See `Core::promote`.
+    // Hold this lock until the new compaction limit for the witnesses is published. Otherwise
+    // `Core::promote` could add a data voter in between that lacks entries below the limit.
     let mut cuts = core.cuts();
     let membership = metrics.membership_config.membership();
     let keeps_data = |id: &MemberId| {

@@ -30,7 +30,8 @@ pub(super) async fn witness(core: Arc<Core>) {
                     shard = %core.config.shard, to = %core.name_of(&successor),
                     "the witness is transferring leadership"
                 );
-                // Mark the leadership as being transferred from here on.
+                // Mark the leadership as being transferred, so that no membership change starts
+                // during the transfer.
                 SharedState::lock(&core.shared).leaving = Some(core.metrics().vote.leader_id);
                 if core
                     .raft
@@ -67,7 +68,8 @@ pub(super) async fn witness(core: Arc<Core>) {
     }
 }
 
-/// Returns the data voters that have the entire log, with the preferred successor `meant` first.
+/// Returns the voting data nodes that have the entire log. If the preferred successor (`meant`) is
+/// among them, it comes first.
 fn caught_up_data_nodes(metrics: &Metrics, meant: Option<MemberId>) -> Vec<MemberId> {
     let membership = metrics.membership_config.membership();
     let Some(replication) = &metrics.replication else {

@@ -11,11 +11,14 @@ use crate::types::SILENT;
 /// Records of the leaders' messages. Readable from any thread without a lock.
 #[derive(Default)]
 pub(crate) struct LeaderContact {
-    /// Tracks whether messages from a leader are fresh. A leader counts as hearing from itself.
+    /// Detects long gaps between the leader's messages. A message that arrives right after such a
+    /// gap may have been sent before it, and is not treated as current. Time in which this node
+    /// leads is not a gap.
     hearing: Freshness,
     /// When the last message from a leader arrived, as [`Moment::nanos`], or 0 if never.
     led_at: AtomicU64,
-    /// When a leader with a quorum last sent a fresh commit count. Encoded like `led_at`.
+    /// When a leader that has a quorum last reported its number of committed entries. Reports that
+    /// arrive right after a long gap are ignored. Encoded like `led_at`.
     told_at: AtomicU64,
     /// The number of committed entries reported at `told_at`.
     told_commits: AtomicU64,
@@ -32,7 +35,7 @@ impl LeaderContact {
             && !request.unfollowed
         {
             let count = last.index.saturating_add(1);
-            // A delayed message may arrive after a newer one.
+            // Keep the maximum, because a delayed message may arrive after a newer one.
             self.told_commits.fetch_max(count, Ordering::Relaxed);
             if is_news {
                 // A reader that observes this store also observes the count stored above, or a

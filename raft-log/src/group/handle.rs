@@ -148,8 +148,8 @@ impl Group {
             .store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// Returns whether a leader has admitted this node and its first snapshot is still in transit.
-    /// Until it arrives, the log contains no membership.
+    /// Returns whether the leader has added this node to the shard, but the node is still waiting
+    /// for its first snapshot. Until that arrives, the local log contains no membership.
     pub fn is_being_admitted(&self) -> bool {
         self.core.is_being_admitted()
     }
@@ -181,8 +181,8 @@ impl Group {
         }
     }
 
-    /// Asks the members on the nodes in `via` to admit this node. Returns once it has caught up and
-    /// is a voter.
+    /// Asks the members on the nodes in `via` to add this node to the shard. Returns once it has
+    /// caught up and is a voter.
     ///
     /// # Errors
     /// See [`ChangeError`]. [`ChangeError::Busy`] means that no member responded in time, and the
@@ -370,17 +370,22 @@ impl Group {
         !self.core.excluded.0.is_empty()
     }
 
-    /// Returns the id of the shard's current lineage, followed by the known ids of lineages that
-    /// ended when the shard was rebuilt. All members share the first id. Ids are non-zero 56-bit
-    /// numbers. The list is empty while this node does not know the shard's secret.
+    /// Returns the ids of the shard's lineages. A lineage is one continuous history of the log.
+    /// When an operator rebuilds the shard from a survivor, the shard starts a new lineage.
+    ///
+    /// The current id comes first and is the same on all members. The known earlier ids follow. Ids
+    /// are non-zero 56-bit hashes of the shard's secret, so the list is empty while this node does
+    /// not know the secret.
     pub fn lines(&self) -> Vec<u64> {
         self.core.lines()
     }
 
-    /// Asks `node` for the lineage of its copy of the shard. The node must prove that it knows the
-    /// shard's current secret or one from before a rebuild, because claims of a rebuild on the
-    /// cluster bus are not authenticated. Returns `None` if the node does not respond or fails the
-    /// proof.
+    /// Asks `node` for its lineage id, which identifies the shard's history and changes when an
+    /// operator rebuilds the shard. Use this to verify a rebuild announced on the cluster bus,
+    /// which is not authenticated.
+    ///
+    /// The node must prove that it knows the shard's current secret or one from before a rebuild.
+    /// Returns `None` if it does not respond or fails the proof.
     #[cfg(not(madsim))]
     pub async fn lineage_at(&self, node: &NodeId) -> Option<u64> {
         crate::connector::query_lineage(&self.core.context, node).await
@@ -392,15 +397,17 @@ impl Group {
         None
     }
 
-    /// Stops this member because another group serves the shard with a different lineage. The group
-    /// cannot be started from this directory again, unless the shard is rebuilt from it.
+    /// Permanently stops this member, because another Raft group with a different history now
+    /// serves the shard. The group cannot be started from this directory again, unless an operator
+    /// rebuilds the shard from it.
     pub async fn give_way(&self, why: &str) {
         self.core.context.incarnations.end(why).await;
         self.core.log.fail(why.to_owned());
     }
 
-    /// Records that, according to a current member, the shard was rebuilt without this node. The
-    /// local log may not name any current member. The node serves nothing until it has rejoined.
+    /// Marks this node as removed, after a current member has reported that the shard was rebuilt
+    /// without it. The group may be unable to detect this, because its log may name no current
+    /// member to ask. The node serves nothing until it has rejoined.
     pub fn note_removal(&self) {
         self.core.note_removal();
     }
@@ -469,16 +476,17 @@ impl Group {
             .store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the highest format level between `in_force` and `newest` that all members support.
-    /// The leader may then write entries of this level, because nodes that do not support it can no
-    /// longer join.
+    /// Returns the log format level that the leader may write: the highest one that all members
+    /// support, but at least the current level `in_force` and at most `newest`.
+    ///
+    /// The result is also recorded, so that nodes that do not support it can no longer join.
     pub fn level(&self, in_force: u32, newest: u32) -> u32 {
         let known = || self.core.known_level();
         let noted = &self.core.level;
         let level = known().unwrap_or(0).min(newest).max(in_force);
         noted.store(level, Ordering::SeqCst);
-        // `Core::step_add` registers its change before it reads the level, and this code does the
-        // reverse, so at least one side observes the other.
+        // Store the level before checking for membership changes. `Core::step_add` registers its
+        // change before it reads the level, so at least one side observes the other.
         if self.core.changes.are_under_way() || known() < Some(level) {
             noted.store(in_force, Ordering::SeqCst);
             return in_force;

@@ -31,8 +31,8 @@ impl Leases {
     pub(super) fn new(config: &GroupConfig) -> Leases {
         Leases {
             read: Lease::new(config.lease_under(None)),
-            // Shorter than openraft's own lease. The margin covers the time that a proposal waits
-            // in openraft's queue.
+            // Shorter than openraft's own lease, so that a proposal accepted here is not rejected
+            // after it has waited in openraft's queue.
             writable: Lease::new(config.election_max - config.lease_margin * 2),
             followed: Lease::new(config.election_max * QUORUM_LOSS_ELECTION_TIMEOUTS),
             confirmed: watch::channel(None).0,

@@ -1,4 +1,6 @@
-//! Tracks the shard's lineages. Each rebuild of the shard ends one lineage and starts another.
+//! Tracks the shard's lineages. A lineage is one continuous history of the shard's log, identified
+//! by a number. When an operator rebuilds a shard from one survivor, the old history is abandoned
+//! and a new lineage starts.
 
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
@@ -8,18 +10,20 @@ use crate::secret;
 #[cfg(not(madsim))]
 use crate::secret::Secret;
 
-/// Maximum number of ended lineages that are remembered per shard.
+/// Maximum number of abandoned histories whose ids are remembered per shard. Each rebuild of the
+/// shard by an operator abandons one.
 const LINEAGES_MAX: usize = 64;
 
-/// Lineages that ended with a rebuild of the shard, as reported by other members.
+/// The ids of the shard's earlier histories, as reported by other members. A history is abandoned
+/// when an operator rebuilds the shard from one survivor.
 pub(super) struct Ended {
     lines: BTreeSet<u64>,
-    /// Number of lineages that have been persisted.
+    /// How many of the ids in `lines` have been written to disk.
     noted: usize,
 }
 
 impl Ended {
-    /// Starts with lineages that are already persisted.
+    /// Creates the set from ids that were read from disk, and so need not be written again.
     pub fn from_disk(lines: BTreeSet<u64>) -> Ended {
         Ended {
             noted: lines.len(),
@@ -53,8 +57,9 @@ impl Core {
         Vec::new()
     }
 
-    /// Records ended lineages reported by a member. Persists them before returning, because after a
-    /// restart there may be no other member left that knows them.
+    /// Records ids that a member has reported for the shard's earlier histories, which were
+    /// abandoned when an operator rebuilt the shard. Persists the ids before returning, because
+    /// after a restart there may be no other member left that knows them.
     pub async fn on_ended_lineages(&self, told: &[u64]) {
         {
             let mut ended = self.ended();

@@ -60,18 +60,19 @@ fn config(config: &GroupConfig) -> Result<Config, StartError> {
         election_timeout_max: ms(config.election_max),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        // Enabled later, once it is safe. Never enabled on a witness.
+        // Elections are enabled later, once this node may stand. They are never enabled on a
+        // witness.
         enable_elect: false,
-        // openraft's probe counts only responses that arrive within a heartbeat interval. `drive`
-        // counts all of them.
+        // openraft's quorum-loss probe counts only responses that arrive within a heartbeat
+        // interval. The `drive` module detects quorum loss instead, and also counts late responses.
         quorum_loss_probe_interval: None,
         removed_leader_step_down: StepDownPolicy::Never,
         broadcast_submitted_on_append: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
         // `drive` compacts the log, based on its size in bytes.
         max_in_snapshot_log_to_keep: u64::MAX / 2,
-        // A member that restarts from a stale copy of its log is detected by its greeting. Until
-        // then, it must not crash the leader.
+        // Do not panic the leader if a follower's log becomes shorter. That happens when a member
+        // restarts from a stale copy of its directory, which a separate check detects and stops.
         allow_log_reversion: Some(true),
         max_payload_entries: 4096,
         replication_lag_threshold: 4096,
@@ -104,7 +105,8 @@ async fn load(raft: Raft) -> Result<Raft, StartError> {
     Err(error)
 }
 
-/// Reads the shard's secrets. `has_history`: this node has a log, intact or damaged.
+/// Reads the secrets with which the shard's members authenticate each other. `has_history` is
+/// `true` if this node already has a log, intact or damaged.
 async fn read_secrets(
     disk: &dyn Disk,
     config: &GroupConfig,
@@ -114,8 +116,8 @@ async fn read_secrets(
     let mut known = Secrets::read(disk, &config.dir).await?;
     if known.is_none() && has_history {
         if incarnations.own.count == 1 {
-            // Persist the derived secret, so that a missing secret file can later be recognized as
-            // lost.
+            // The shard was created by a version without secrets, so its secret is derived from the
+            // shard id. Persist it, so that a missing secret file can later be recognized as lost.
             let old = Secrets::first(Secret::of_old_shard(config.shard));
             old.write(disk, &config.dir).await?;
             known = Some(old);
@@ -142,7 +144,8 @@ fn backlog_counter(shared: Arc<Mutex<SharedState>>) -> impl Fn(LeaderId, u64, u6
     }
 }
 
-/// What this node's disk holds at the start, or held before it was damaged.
+/// Returns the vote term and the end of the log that this node has on disk at startup. If the log
+/// is damaged, returns what the node had before the damage.
 fn mark_at_start(log: &LogStore, snapshots: &Snapshots, damage: Option<&Damage>) -> Mark {
     let covered = snapshots.current().map_or(0, |stored| stored.index() + 1);
     let started = Mark {
@@ -179,7 +182,7 @@ impl Group {
         };
         let opened = repair::open(&disk, &owner, limits).await?;
         let counters = server.scrub_counters();
-        // A repair that an earlier process began counts too.
+        // Also count damage that an earlier process found and whose repair is still unfinished.
         if opened.was_salvaged || opened.damage.is_some() && counters.damaged_files() == 0 {
             counters.count_damage();
         }

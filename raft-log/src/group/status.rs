@@ -60,7 +60,8 @@ impl Core {
     /// partitioned leader also still considers itself leader, although the others may have replaced
     /// or removed it.
     pub fn present_leader(&self, metrics: &Metrics) -> Option<MemberId> {
-        // By this time, a follower would have started an election.
+        // A leader that has been silent for longer is not live: a follower would have started an
+        // election by then.
         let is_heard = |silent| silent < self.config.election_max * 2;
         let is_present = match metrics.state == ServerState::Leader {
             true => !self.context.unfollowed.load(Ordering::Relaxed),
@@ -110,8 +111,9 @@ impl Core {
         Some(Greeting { silent, ..greeting })
     }
 
-    /// Returns how long a node stays ready without a quorum. Losing only the leader must not make
-    /// the other nodes unready.
+    /// Returns how long a node still reports itself as ready after it has lost contact with a
+    /// quorum. The period covers one election, so that the loss of only the leader does not fail
+    /// the other nodes' readiness checks.
     fn quorum_grace(&self) -> Duration {
         self.config.election_max * 2 + ELECTION_GRACE
     }
@@ -156,7 +158,8 @@ impl Core {
         let (now, lag_max) = (self.clock.now(), APPLY_LAG_MAX + self.config.heartbeat * 2);
         let progress = &mut self.context.health.lock().progress;
         match commits {
-            // A serving leader executes each entry before proposing it.
+            // A serving leader is always current, because it executes each entry before proposing
+            // it.
             _ if serves => progress.observe(now, applied, applied, lag_max),
             Some(commits) => progress.observe(now, commits, applied, lag_max),
             None => progress.is_current(),
@@ -179,8 +182,8 @@ impl Core {
             && self.is_current(metrics)
     }
 
-    /// Returns this node's health. `reasons` lists every cause in the log layer for a member not
-    /// being ready.
+    /// Returns this node's health: the worst of the application's own report and all problems in
+    /// the Raft layer that currently apply.
     pub fn condition(&self, metrics: &Metrics) -> Condition {
         let me = &self.config.me;
         let configs = metrics.membership_config.membership().get_joint_config();

@@ -35,7 +35,8 @@ pub(crate) struct Candidacy {
     /// Until this time, the node neither votes nor stands for election, because before its restart
     /// it may have promised a leader not to.
     pub mute_until: Option<Promised>,
-    /// The target of the last leadership transfer, and the last log id that it has.
+    /// The member to which leadership was last transferred, and the id of the last entry in its
+    /// log.
     successor: Mutex<Option<(MemberId, Option<LogId>)>>,
     /// Notified when a connection from a leader closes.
     pub left: Notify,
@@ -107,7 +108,8 @@ impl LaggingPeers {
         self.behind_seen.notify_one();
     }
 
-    /// Whether a peer was noted less than `age` ago. Older records are dropped.
+    /// Returns whether a lagging data node was recorded less than `age` ago. Older records are
+    /// dropped.
     pub fn any_within(&self, age: Duration) -> bool {
         let mut behind = self.lock();
         let now = Instant::now();
@@ -153,8 +155,8 @@ impl Core {
         now.since(heeded) < self.config.election_max / 2
     }
 
-    /// Returns whether this node may still be bound by a previous incarnation's promise not to
-    /// vote.
+    /// Returns whether this node must still refrain from voting after startup. Before the restart,
+    /// it may have promised a leader not to vote for some time.
     pub fn is_mute(&self) -> bool {
         self.candidacy
             .mute_until
@@ -170,8 +172,8 @@ impl Core {
     /// Checks whether this node may respond to a vote request. `transfer` means that the leader has
     /// released its followers from their promises. Refusing is always safe.
     pub fn may_vote(&self, transfer: bool) -> Result<(), &'static str> {
-        // No electable candidate counts this node's vote. A candidate that does has been removed
-        // too, and does not know it yet.
+        // A removed node does not vote. Only a candidate that has been removed too, and does not
+        // know it yet, would still count this node as a voter.
         if self.removed.get() {
             return Err("was removed from the shard");
         }
@@ -242,12 +244,13 @@ impl Core {
         }
     }
 
-    /// Handles a member's greeting, which reports its newest membership (`known`) and its log
-    /// position (`held`).
+    /// Handles a member's periodic greeting. `known` is the log id of the newest membership that
+    /// the member has, and `held` is its log position.
     ///
-    /// A data node that does not know of its own promotion never requests votes, and neither does
-    /// one that `is_repairing` its log. If there is no leader to update such a node, a witness
-    /// records it as lagging anyway.
+    /// A witness must notice a data node that lacks entries, so that it can become leader and send
+    /// them. It normally notices when it rejects that node's vote request. But a data node requests
+    /// no votes while it is repairing its log, or while it lacks the entry that made it a voter. In
+    /// those cases the witness uses the greeting instead, unless there is a leader.
     pub fn on_greeted(
         &self,
         from: MemberId,
@@ -275,7 +278,8 @@ impl Core {
         *self.lock_successor() = Some((member, last));
     }
 
-    /// Returns the target of the last leadership transfer, and the last log id that it has.
+    /// Returns the member to which leadership was last transferred, and the id of the last entry in
+    /// its log.
     pub fn successor(&self) -> Option<(MemberId, Option<LogId>)> {
         *self.lock_successor()
     }
@@ -286,8 +290,11 @@ impl Core {
     }
 
     /// On a witness, records that a data node cannot become leader because it lacks entries that
-    /// the witness has. Does nothing while there is a live leader: that leader will send the
-    /// entries, and the node may merely be its successor requesting votes too early.
+    /// the witness has.
+    ///
+    /// Does nothing while there is a live leader, because that leader will send the missing
+    /// entries. The node may also just be the target of a leadership transfer that requested votes
+    /// too early.
     fn note_behind(&self, member: MemberId) {
         if self.config.role != Role::Witness || self.has_recent_heartbeat(self.clock.now()) {
             return;

@@ -24,8 +24,10 @@ impl Cuts {
     }
 
     /// Returns whether a member whose log ends at `end` has every entry that the witnesses may have
-    /// discarded. `began` is this leader's first entry, which comes after everything that earlier
-    /// leaders allowed them to discard.
+    /// discarded.
+    ///
+    /// This leader does not know how much earlier leaders let the witnesses discard. The member
+    /// must therefore also have `began`, this leader's first entry, which comes after all of that.
     pub fn are_held(&self, end: u64, began: Option<u64>) -> bool {
         end >= self.allowed && began.is_some_and(|began| end > began)
     }

@@ -175,7 +175,8 @@ fn joining_node_gets_the_secrets_with_the_right_password() {
             "it may not speak as a member"
         );
     }
-    // Otherwise the caller would accept a secret from any impostor.
+    // A caller with a password must reject a receiver that requires none. Otherwise it would accept
+    // a secret from any impostor.
     let (caller, receiver) = ask(&Admission::Open, PASSWORD);
     assert_eq!(refused(caller), Refusal::NoPassword);
     assert!(receiver.is_err());
@@ -386,7 +387,8 @@ fn encryption_is_required_once_all_members_support_it() {
     let (caller, receiver) = speak(SECRET, false, true);
     let refusals = (refused(caller), refused(receiver));
     assert_eq!(refusals, (Refusal::Unknown, Refusal::Unknown));
-    // An excluded member must still be able to connect, so that it learns of its exclusion.
+    // A member that was excluded by a rebuild has only the former secret. It must still be able to
+    // connect, even unencrypted, so that it learns of its exclusion.
     let (caller, receiver) = speak(FORMER, false, true);
     assert!(caller.is_ok());
     assert_eq!(receiver.unwrap(), Proven::Member(ShardId::default()));

@@ -112,17 +112,19 @@ pub struct State {
 }
 
 impl State {
-    /// Returns whether the log contains the committed entry `id`. It does if it is long enough and
-    /// its last entry is from `id`'s leader or a later one, because it is then a prefix of that
-    /// leader's log, which contains all earlier commits.
+    /// Returns whether the log contains the committed entry `id`: it must be long enough, and its
+    /// last entry must be from `id`'s leader or a later one.
+    ///
+    /// The result is reliable only if no truncation is pending. Until it is truncated, the log may
+    /// end with entries of a later leader that never had `id`.
     pub fn has(&self, id: &LogId) -> bool {
         self.last
             .is_some_and(|last| last.index >= id.index && last.leader_id >= id.leader_id)
     }
 
-    /// Returns the last entry of this log that is known to be committed. After a crash, the log may
-    /// be shorter than what a quorum committed, or may still end with entries that have been
-    /// replaced.
+    /// Returns the last entry of this log that is known to be committed. This can be earlier than
+    /// `self.committed`: after a crash, the log may lack committed entries, or may still end with
+    /// entries that a later leader replaced.
     pub fn committed_here(&self) -> Option<LogId> {
         match (self.committed, self.last) {
             (Some(committed), Some(_)) if self.has(&committed) => Some(committed),
@@ -232,8 +234,8 @@ pub fn frame(buf: &[u8], salt: Salt) -> Result<Frame, Bad> {
     let whole = buf.get(..len).ok_or(Bad::Short)?;
     let body = HEADER..HEADER + u32_at(whole, 4) as usize;
     let crc = u32_at(whole, 20);
-    // Compare the salt before computing the CRC, because a client's value may imitate millions of
-    // headers of large records.
+    // Compare the salt first, because that is cheap. A client's value may imitate millions of
+    // headers of large records, and computing a CRC for each would make recovery very slow.
     if whole[28..32] != salt.mark() || crc != salt.crc(&whole[..20], &whole[body.clone()]) {
         return Err(Bad::Damaged("checksum does not match"));
     }
@@ -286,8 +288,9 @@ pub fn is_one_bit_away(buf: &[u8], salt: Salt) -> bool {
     let Some(found) = syndrome(body_len) else {
         return false;
     };
-    // A CRC is linear. A flipped bit changes it by a value that depends only on the distance of
-    // the bit from the end. The first 32 of these values are the bits of the stored CRC itself.
+    // A CRC is linear, so a flipped bit changes it by a value that depends only on the bit's
+    // distance from the end. Generate these values in order and compare each with the actual
+    // difference. The first 32 stand for a flip in the stored CRC itself.
     let next = |value: &u32| Some((value >> 1) ^ ((value & 1) * POLYNOMIAL));
     let changes = std::iter::successors(Some(1 << 31), next);
     let bits = (4 + 20 + body_len as usize) * 8;

@@ -3,7 +3,8 @@
 
 use std::collections::VecDeque;
 
-/// Maximum size of a run in bytes, unless it consists of a single entry.
+/// Maximum size in bytes of a run, a group of consecutive log entries that share one index record.
+/// A run with a single entry may be larger.
 pub const RUN_BYTES: u64 = 64 * 1024;
 
 /// Consecutive entries in one segment, possibly interleaved with other records.

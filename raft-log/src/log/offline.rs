@@ -25,8 +25,9 @@ pub async fn remove_log(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     if disk.stat(dir).await?.is_none() {
         return Ok(());
     }
-    // Hold the lock until the directory is removed. Other errors are ignored: on a full disk the
-    // lock file may be impossible to create, in which case the lock is not held either.
+    // Hold the lock until the directory is removed. Ignore errors other than `InUse`: on a full
+    // disk the lock file may be impossible to create, in which case no one else holds the lock
+    // either.
     let lock = recover::lock(disk, dir).await;
     if let Err(in_use @ StartError::InUse { .. }) = lock {
         return Err(in_use);
@@ -101,8 +102,8 @@ impl Offline {
         }
     }
 
-    /// Reads the entries `from..=to`, stopping at the end of the run that contains `from`. Returns
-    /// an empty list if that entry does not exist.
+    /// Reads the entries `from..=to`, but may return fewer: it stops at the end of the indexed
+    /// group of entries that contains `from`. Returns an empty list if that entry does not exist.
     ///
     /// # Errors
     /// Fails on a disk error or a damaged entry.
@@ -145,9 +146,9 @@ impl Offline {
 
     /// Durably appends `records` and closes the log.
     ///
-    /// The append is atomic across a crash. The first record is written last, and until then the
-    /// log ends at the gap where it belongs. The `synced` field of the other records points at the
-    /// old end, so recovery treats them as a torn tail and truncates them.
+    /// The append is atomic across a crash, because the first record is written last. Until then,
+    /// there is a gap in its place. Recovery stops at that gap and discards the later records as an
+    /// incomplete write, since none of them claims that anything past the old end was synced.
     ///
     /// # Errors
     /// Returns any disk error.

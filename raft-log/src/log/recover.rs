@@ -182,8 +182,9 @@ async fn create(
         number: 0,
         running: 0,
         state: State::default(),
-        // Start unsalted: the shard may have members on older versions, and this node may be
-        // downgraded.
+        // Use the older, unsalted segment format at first. The shard may still have members on
+        // older versions, so this node may yet be downgraded to a version that cannot read the
+        // newer one.
         salt: Salt::NONE,
     };
     let (segment, running) = create_segment(disk, &owner.dir, &head).await?;

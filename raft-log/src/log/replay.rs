@@ -37,10 +37,12 @@ pub struct Replay<'a> {
     pub segments: BTreeMap<u64, Segment>,
     /// Running checksum of the last valid record.
     pub running: u32,
-    /// Number of the newest segment that is known to have been used.
+    /// Number of the newest segment that the identity file lists as used. Later segments have never
+    /// held entries.
     used: u64,
     watermark: Option<Watermark>,
-    /// Whether reading starts at the watermark instead of the head of its segment.
+    /// Whether reading starts at the watermark, the last position recorded as synced, instead of at
+    /// the start of that segment.
     resumes: bool,
 }
 
@@ -66,8 +68,9 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Creates a replay that skips the records before `watermark`. The first segment read must be
-    /// the watermark's.
+    /// Creates a replay that starts at `watermark`, a position that was recorded as synced, and
+    /// takes the log's state from it. The first segment read must be the one that contains that
+    /// position.
     pub fn resuming(owner: &'a Owner, identity: &Identity, watermark: Watermark) -> Self {
         Replay {
             state: watermark.head.state.clone(),
@@ -166,7 +169,9 @@ impl<'a> Replay<'a> {
             return Err(damage());
         }
         let is_blank = bad.is_none() || scanner.is_blank().await?;
-        // A segment that was never used contains no data, so any invalid head counts as torn.
+        // Invalid data must be the remains of an interrupted write, or else it is damage. If the
+        // header is invalid (`lacks_head`), the segment was never used and holds no entries, so it
+        // need not look like an interrupted write.
         if !is_blank && !is_torn(&mut scanner, lacks_head).await? {
             return Err(damage());
         }
@@ -187,8 +192,9 @@ impl<'a> Replay<'a> {
             return Err("the segment number does not match its file name");
         }
         if self.segments.is_empty() {
-            // The head summarises the earlier segments, except for their entries. A later record
-            // must say that those were compacted (`check_complete`).
+            // This is the first segment read, so take the log's state from its header. The header
+            // summarizes the earlier segments but does not contain their entries. `check_complete`
+            // later verifies that those entries were compacted.
             self.state = head.state.clone();
         } else if head.running != self.running || head.state != self.state {
             return Err("the segment does not follow the previous segment");

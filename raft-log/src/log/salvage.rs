@@ -101,8 +101,9 @@ impl<'a> DamagedLog<'a> {
         Ok(tail.map(|_| log.state))
     }
 
-    /// Returns whether the segment still has data up to the watermark. If its end was lost, records
-    /// written after an old watermark may have been lost undetectably.
+    /// Returns whether the segment still has data up to `watermark`, the last position recorded as
+    /// synced. If not, the end of the file has been lost. The watermark may lag behind the log, so
+    /// it is then unknown how many records are gone.
     async fn reaches(&self, watermark: &Watermark) -> bool {
         let path = segment_path(&self.owner.dir, watermark.head.number);
         let Ok(file) = self.disk.open(&path, OpenMode::Read).await else {
@@ -114,8 +115,8 @@ impl<'a> DamagedLog<'a> {
         last.await.is_ok_and(has_data)
     }
 
-    /// Returns whether [`DamagedLog::truncate`] would keep the vote and every entry after
-    /// `covered`.
+    /// Returns whether the damage is confined to entries that the snapshot ending at `covered`
+    /// replaces. If so, [`DamagedLog::truncate`] loses neither the vote nor any later entry.
     pub async fn is_intact_after(&self, covered: Option<LogId>) -> Result<bool, StartError> {
         let watermark = Watermark::read(self.disk, self.owner).await?;
         let mut log = Replay::new(self.owner, &self.identity, watermark);
@@ -138,10 +139,11 @@ impl<'a> DamagedLog<'a> {
         Ok(&self.numbers)
     }
 
-    /// Keeps the log's valid prefix if it continues the snapshot that ends at `covered`. Otherwise
-    /// starts an empty log after that snapshot. The remaining data is quarantined.
+    /// Repairs the log so that it can be opened. Keeps the valid records before the damage if they
+    /// connect to the snapshot that ends at `covered`. Otherwise starts an empty log after that
+    /// snapshot. The discarded data is preserved in `.quarantined` files.
     ///
-    /// After a crash, the log either opens with an earlier state or is salvaged again.
+    /// If a crash interrupts this, the log either opens with an earlier state or is repaired again.
     pub async fn truncate(mut self, covered: Option<LogId>) -> Result<(), StartError> {
         let (disk, dir) = (self.disk, &self.owner.dir);
         let mut log = Replay::new(self.owner, &self.identity, None);
@@ -169,7 +171,8 @@ impl<'a> DamagedLog<'a> {
         }
         segment.file.set_len(segment.len).await?;
         segment.file.sync().await?;
-        // The purge record for the removed segments may be among the lost records.
+        // The record that marked the log as compacted up to the snapshot may have been lost. Write
+        // it again, or the removed segments would count as missing.
         if let Some(covered) = covered.filter(|it| Some(*it) > log.state.purged) {
             let (mut buf, record) = (BytesMut::new(), Record::Purge(covered));
             format::encode(&mut buf, &record, segment.len, log.running, segment.salt);
@@ -199,7 +202,8 @@ impl<'a> DamagedLog<'a> {
     }
 }
 
-/// Returns whether the valid records continue the snapshot that ends at `covered`.
+/// Returns whether the log's valid records connect without a gap to the snapshot that ends at entry
+/// `covered`.
 async fn continues(log: &Replay<'_>, covered: Option<LogId>) -> bool {
     let Some(covered) = covered.filter(|it| Some(*it) > log.state.purged) else {
         return covered == log.state.purged && log.check_complete().is_ok();

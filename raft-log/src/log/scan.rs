@@ -150,8 +150,8 @@ impl<'a> Scanner<'a> {
             || later_sectors.any(|start| is_zero(start, start + SECTOR)))
     }
 
-    /// Returns whether a later valid record states that the invalid record at offset `bad` was
-    /// durable.
+    /// Returns whether a later valid record states that the file had been synced past offset `bad`.
+    /// If so, the invalid record at `bad` is damage, not an interrupted write.
     pub async fn vouched_for(&mut self, bad: u64) -> io::Result<bool> {
         loop {
             self.fill(format::HEADER).await?;
@@ -243,8 +243,8 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// Decodes the entries `from..=to` of one run and appends them to `out`. Used to read an open log.
-/// `salt` is the segment's salt.
+/// Decodes the entries `from..=to` and appends them to `out`. `run` locates the group of
+/// consecutive entries in `file` that contains them, and `salt` is the segment's salt.
 ///
 /// # Errors
 /// Returns a description of the damage, including its offset.

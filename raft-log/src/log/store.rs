@@ -43,7 +43,8 @@ pub struct Shared {
     last: watch::Sender<Option<u64>>,
     flushed: watch::Sender<Option<u64>>,
     failed: watch::Sender<Option<String>>,
-    /// Number of requests for entries that had already been purged.
+    /// Incremented to interrupt the replication streams, for example when one has requested entries
+    /// that were already purged.
     missed: watch::Sender<u64>,
     cache_bytes_max: u64,
     /// Memory used by the cache, in bytes.
@@ -166,8 +167,9 @@ impl Shared {
         gone.into_values().map(|segment| segment.path).collect()
     }
 
-    /// Returns the purge point if it would allow segments before `current` to be deleted, and the
-    /// entry at that point is durable.
+    /// Returns the entry up to which the log has been purged in memory, if persisting that purge
+    /// would free disk space. That requires the entry to be durable, and a segment before `current`
+    /// to contain only purged entries.
     pub fn pending_purge(&self, current: u64) -> Option<LogId> {
         let mem = self.lock();
         let upto = mem.state.purged?;
@@ -202,9 +204,10 @@ impl Shared {
         before.map(|id| id.index)
     }
 
-    /// Notifies openraft that the entries after `before` are durable. If notifications are batched
-    /// with member responses and no member has acknowledged these entries yet, defers the
-    /// notification until the next response.
+    /// Notifies openraft that the entries after index `before` are durable on this node.
+    ///
+    /// On a leader with other voters, the entries cannot commit until another member has them too.
+    /// If none has acknowledged them yet, the notification is deferred until the next response.
     pub fn tell(&self, done: IOFlushed<Types>, before: Option<u64>) {
         {
             let mut mem = self.lock();
@@ -246,8 +249,8 @@ impl Mem {
         });
     }
 
-    /// Returns [`Cached::total`] for entry `id`, or the total at the start of the cache if the
-    /// entry is not cached.
+    /// Returns how many bytes had been appended since startup once entry `id` was added. If that
+    /// entry is not cached, returns the count just before the oldest cached entry.
     fn total_at(&self, id: Option<LogId>) -> u64 {
         let Some(front) = self.cache.front() else {
             return self.appended_bytes;
@@ -257,10 +260,11 @@ impl Mem {
         cached.map_or(front.total - front.entry.bytes(), |cached| cached.total)
     }
 
-    /// Returns whether the committed entry is durable and no pending truncation removes its index.
+    /// Returns whether the committed entry is on this node's disk: the durable log reaches its
+    /// index, and no pending truncation removes that index.
     ///
-    /// Comparing the leader id of the last durable entry is not enough. That leader may have been
-    /// elected without this entry, which a later leader then committed.
+    /// It is not enough that the last durable entry is from the same or a later leader. That leader
+    /// may have been elected without the entry, before a still later leader committed it.
     fn has_flushed(&self, committed: &LogId) -> bool {
         let reaches = |last: &Option<LogId>| last.is_some_and(|last| last.index >= committed.index);
         reaches(&self.durable) && self.truncations.iter().all(reaches)
@@ -428,13 +432,13 @@ impl LogStore {
         self.shared.lock().state.purged
     }
 
-    /// Returns the durable position: the term of the newest vote and the end of the log. The end is
-    /// reported as 0 while the disk may still hold entries that another leader is replacing.
+    /// Returns the term of the newest vote, and the index after the last durable entry. The index
+    /// is reported as 0 while the disk may still hold entries that a new leader is replacing.
     pub fn durable(&self) -> Mark {
         let mem = self.shared.lock();
         let end = match (mem.durable, mem.state.last) {
-            // A leader writes each index only once, so the durable log is a prefix of the current
-            // log.
+            // The last durable entry and the last appended one are from the same leader. A leader
+            // writes each index only once, so the durable log is a prefix of the current log.
             (Some(durable), Some(last))
                 if durable.leader_id == last.leader_id && durable.index <= last.index =>
             {
@@ -474,8 +478,8 @@ impl LogStore {
 
     /// Sets whether flush notifications to openraft are deferred until another member responds.
     /// With several voters, nothing can be committed without such a response, and every
-    /// notification makes openraft re-evaluate its whole state. Any deferred notification is
-    /// delivered now.
+    /// notification makes openraft re-evaluate its whole state. This call also delivers any
+    /// notification that is currently deferred.
     pub fn defer_flush_notifications(&self, with_answers: bool) {
         self.deliver_deferred_flush(|mem| {
             mem.defers_flush_notifications = with_answers;
@@ -541,9 +545,9 @@ impl LogStore {
     /// Purges the log up to `covered`, the snapshot's last entry, if a crash prevented that purge.
     /// Must be called before openraft reads the log.
     ///
-    /// openraft does this itself, unless the log ends with an entry of a later term than `covered`.
-    /// Such an entry was never committed, but openraft would keep the log and then be unable to
-    /// append.
+    /// openraft normally does this itself. It misses one case: the log is shorter than the
+    /// snapshot, but ends with an uncommitted entry of a later term than `covered`. openraft would
+    /// keep that log and then be unable to append.
     ///
     /// # Errors
     /// Fails if the log has failed or is closed.
@@ -656,9 +660,9 @@ impl LogStore {
                     "entry {at} is missing in the log"
                 )));
             };
-            // The index reflects a truncation only once it is durable, so a run may still end with
-            // replaced entries. Stop at the cache, which holds their replacements along with all
-            // other non-durable entries.
+            // Read from disk only up to the first cached entry. The index reflects a truncation
+            // only once it is durable, so it may still point to entries that have been replaced.
+            // Their replacements are in the cache, like all entries that are not durable yet.
             let to = run
                 .last
                 .min(end - 1)
@@ -803,9 +807,9 @@ impl RaftLogReader<Types> for LogStore {
         self.read(from, to, u64::MAX).await
     }
 
-    /// Returns no entries if `start` has been purged. openraft keeps requesting entries for a
-    /// follower while a snapshot is being sent to it, and would send the entries after the gap as
-    /// if they were contiguous.
+    /// Returns no entries if `start` has been purged, rather than the later entries that remain.
+    /// openraft would send those to the follower as if there were no gap. It makes such requests
+    /// while a snapshot is being sent to that follower.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -813,7 +817,8 @@ impl RaftLogReader<Types> for LogStore {
     ) -> Result<Vec<Entry>, io::Error> {
         let is_committed = self.shared.committed().is_some_and(|id| id.index >= start);
         let entries = match self.read(start, end, READ_BYTES).await {
-            // A snapshot is about to replace these entries, and the member will receive it instead.
+            // The committed entries are in a damaged segment, which a snapshot is about to replace.
+            // Return nothing for now. The member will receive that snapshot instead.
             Err(error) if disk::is_unreadable(&error) && is_committed => {
                 tokio::time::sleep(DAMAGE_RETRY).await;
                 return Ok(Vec::new());
@@ -821,8 +826,9 @@ impl RaftLogReader<Types> for LogStore {
             read => read?,
         };
         if entries.first().is_some_and(|entry| entry.id.index != start) {
-            // openraft treats an empty result as a heartbeat and asks again. It re-evaluates what
-            // the member needs only after the replication stream ends (`crate::net`).
+            // `start` has been purged. openraft treats an empty result as a heartbeat and asks
+            // again, so interrupt the replication stream. Only after the stream ends does openraft
+            // re-evaluate what the member needs (`crate::net`).
             self.interrupt();
             return Ok(Vec::new());
         }

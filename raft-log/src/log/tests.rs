@@ -329,7 +329,8 @@ fn newest_segment(disk: &MemDisk) -> PathBuf {
         .unwrap()
 }
 
-/// Overwrites a segment of a closed log and clears the watermark, to simulate a power failure.
+/// Simulates a power failure in a closed log. Replaces a segment's content, and empties the
+/// `synced` file that records how much of the log was durable.
 fn lose_power(disk: &MemDisk, segment: &Path, content: Vec<u8>) {
     disk.set_content(segment, content);
     disk.set_content(Path::new("/log/synced"), Vec::new());

@@ -158,7 +158,8 @@ impl Writer {
         }
     }
 
-    /// Writes and syncs the watermark when the log is opened.
+    /// Records the log's durable end in the `synced` file and syncs that file. Called when the log
+    /// is opened.
     pub async fn begin(&mut self) {
         self.write_watermark().await;
         self.watermark.sync().await;
@@ -320,7 +321,8 @@ impl Writer {
             self.remove_segments().await?;
         }
         let lacks_salt = self.salt == Salt::NONE && self.shared.salts();
-        // A damaged segment can be removed only once it has a successor.
+        // Start a new segment early if the current one is damaged or still has the unsalted format.
+        // A damaged segment can be deleted only after writing has moved on to the next one.
         let is_retired = lacks_salt || self.shared.is_damaged(self.number);
         if self.offset >= self.segment_bytes || is_retired && self.closing.is_none() {
             self.rotate().await?;
@@ -369,9 +371,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the watermark. All records written so far must be durable.
+    /// Records the log's durable end in the `synced` file. All records written so far must be
+    /// durable.
     async fn write_watermark(&mut self) {
-        // The watermark would expose this injected bug as damage, and hide the lost writes.
+        // Skip the write under the simulator's injected bug that omits the sync. Recovery would
+        // otherwise report the lost writes as disk damage, and the simulator could not detect them
+        // as data loss.
         if injected("ack_before_fsync") {
             return;
         }
@@ -413,7 +418,8 @@ impl Writer {
         let mut buf = BytesMut::with_capacity(FIRST_BYTES);
         let running = format::encode(&mut buf, &record, self.offset, before, self.salt);
         let len = buf.len() as u64;
-        // A torn write must not expose the remains of `data`: recovery would report damage.
+        // Sync first, so that the remains of the failed write of `data` are durably gone. A torn
+        // write of the purge record could otherwise expose them, and recovery would report damage.
         file.sync().await?;
         match file.write_at(self.offset, buf.freeze()).await {
             Err(e) if is_full(&e) => {
@@ -518,7 +524,7 @@ impl Writer {
         }
         if any {
             match self.disk.sync_dir(&self.owner.dir).await {
-                // Segments that reappear after a crash are removed again.
+                // Harmless: any segments that reappear after a crash are removed again.
                 Err(e) if is_full(&e) => {
                     tracing::debug!("removed segments may reappear after a crash: {e}")
                 }

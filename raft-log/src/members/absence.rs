@@ -41,20 +41,21 @@ impl Silent {
 }
 
 impl Core {
-    /// Returns a long-absent voter that can safely be demoted. `missed` carries state between
-    /// calls. Leader only.
+    /// Returns a voter that has been unresponsive for a long time and can safely be demoted.
+    /// `missed` tracks across calls how long it has been unresponsive. Leader only.
     pub(super) fn spare_voter(&self, metrics: &Metrics, missed: &mut Missed) -> Option<MemberId> {
         let membership = metrics.membership_config.membership();
         let silent = membership.voter_ids().find(|id| !self.answers(metrics, id));
         let limit = self.config.absence_max;
         let absent = missed.voter.note(self.clock.now(), silent, limit)?;
-        // Witnesses retain the entries that a data node lacks only while that node is a voter, so
-        // two other data nodes must have them.
+        // Once a data node is demoted, witnesses no longer retain the entries that it lacks. Two
+        // other data nodes must therefore have those entries.
         (self.holders(metrics, &absent) >= 2).then_some(absent)
     }
 
-    /// Returns a long-absent learner to promote if the only voters are two data nodes. `missed`
-    /// carries state between calls. Leader only.
+    /// Returns a long-absent learner to promote, if the only voters are two data nodes. If one of
+    /// the two were lost, no majority would remain to promote the learner when it returns. `missed`
+    /// tracks across calls how long it has been absent. Leader only.
     pub(super) fn third_voter(&self, metrics: &Metrics, missed: &mut Missed) -> Option<MemberId> {
         let membership = metrics.membership_config.membership();
         let silent = membership
@@ -65,11 +66,11 @@ impl Core {
         self.needs_third_voter(metrics, &absent).then_some(absent)
     }
 
-    /// Promotes an absent learner immediately if a removal has left only two voters. The learner
-    /// may have just lost its vote to a node that was meant to replace the removed one. Leader
-    /// only.
+    /// If a removal has left only two voters, promotes an absent learner immediately, so that the
+    /// shard has three again. This can happen when a new node was meant to replace the removed one,
+    /// but took over the absent member's vote instead. Leader only.
     pub(super) async fn restore_third_voter(&self) -> Result<(), ChangeError> {
-        // The metrics reflect a change only shortly after it is committed.
+        // Wait briefly, because the metrics reflect a committed change with a short delay.
         self.doze(PAUSE).await;
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
@@ -117,8 +118,11 @@ impl Core {
         Ok(())
     }
 
-    /// Promotes an absent learner. It may lack entries that witnesses have discarded, but the data
-    /// voters have those, and the shard would be unavailable without them anyway. Leader only.
+    /// Promotes an absent learner to voter. Leader only.
+    ///
+    /// The learner may lack entries that the witnesses have discarded. That is acceptable: the
+    /// voting data nodes have those entries, and if those nodes were lost, the shard would be
+    /// unavailable anyway.
     pub(super) async fn give_vote(
         &self,
         absent: MemberId,

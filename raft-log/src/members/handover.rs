@@ -16,9 +16,10 @@ use crate::raft::{LeaderId, LogId, Vote};
 use crate::types::{Leadership, Role};
 
 impl Core {
-    /// Returns the best successor. Unresponsive members are skipped, since choosing one would only
-    /// stall the shard. A member that passes a trial election is preferred, because under an
-    /// asymmetric partition a responsive member may be unable to reach the others. Leader only.
+    /// Returns the best member to transfer leadership to. Unresponsive members are skipped, since
+    /// choosing one would stall the shard. A member that confirms it could collect a majority of
+    /// votes is preferred, because under an asymmetric partition it may reach this node but not the
+    /// others. Leader only.
     pub async fn next_leader(&self) -> Option<MemberId> {
         let mut possible = self.possible_leaders();
         // A member that is loading can be elected, but cannot serve until it has finished.
@@ -60,7 +61,8 @@ impl Core {
             .collect()
     }
 
-    /// Like [`Core::next_leader`], but returns the node name.
+    /// Returns the node name of the best member to transfer leadership to. See
+    /// [`Core::next_leader`].
     pub async fn next_leader_name(&self) -> Option<NodeId> {
         let next = self.next_leader().await?;
         self.membership().get_node(&next).map(|member| member.name)
@@ -87,8 +89,9 @@ impl Core {
         task.await.unwrap_or(Err(ChangeError::Stopped))
     }
 
-    /// Waits until no transfer is in progress. The caller may stop this node next, which in
-    /// mid-transfer would leave the shard without a leader. Leader only.
+    /// Waits until no leadership transfer is in progress. A transfer request must not return before
+    /// that, because the caller may stop this node next, which in mid-transfer would leave the
+    /// shard without a leader. Leader only.
     async fn until_settled(&self) -> Result<(), ChangeError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
@@ -159,7 +162,8 @@ impl Core {
         // Let the successor nearly catch up before stopping writes.
         wait(false, STEP_TIMEOUT).await?;
         if self.metrics().vote.leader_id != leader_term {
-            // This node may have been re-elected, and the new term's lease would stay valid.
+            // Abort if the term changed during the wait. This node may have been re-elected, and
+            // its lease for the new term would stay valid during the transfer.
             return Err(ChangeError::Busy("this leadership term has ended".into()));
         }
         let fence = {
@@ -169,7 +173,8 @@ impl Core {
             }
             shared.leaving = Some(leader_term);
             let seat = shared.seat.take();
-            // Revoke the lease permanently before the members are released from their promises.
+            // Revoke the read lease now, because the transfer lets the followers elect a new leader
+            // at once. `leaving` prevents the lease from being renewed.
             self.leases.read.revoke();
             seat
         };
@@ -177,8 +182,9 @@ impl Core {
         self.leadership
             .set(Leadership::Follower { leader: None, term });
         let give_up = |e: ChangeError| {
-            // Resuming leadership in the same term requires a new opening entry. Clear only this
-            // term's marker, since a later term may have its own transfer in progress.
+            // Cancel the transfer and wake the leadership task, which writes a blank entry and
+            // resumes serving. Clear `leaving` only for this term, since a later term may have its
+            // own transfer in progress.
             let mut shared = SharedState::lock(&self.shared);
             shared.leaving.take_if(|of| *of == leader_term);
             drop(shared);
@@ -237,10 +243,11 @@ impl Core {
             }
             sleep(Duration::from_millis(5)).await;
         }
-        // openraft accepts no more writes and sends no more heartbeats in this term. If the
-        // successor has died, there may be no other candidate, since a witness does not stand. This
-        // node therefore grants the successor an unsolicited vote for the next term. That ends the
-        // current term, and lets this node stand for the term after that.
+        // The successor has not taken over, and openraft accepts no more writes and sends no more
+        // heartbeats in this term. If the successor has died, there may be no other candidate,
+        // since a witness does not normally stand for election. So force the term to end by voting
+        // for the successor in the next term, unasked. This node can then stand for the term after
+        // that.
         if self.metrics().vote.leader_id == leader_term {
             let next = LeaderId {
                 term: leader_term.term + 1,
@@ -292,7 +299,8 @@ impl Core {
                     "this node did not receive a majority of votes".into(),
                 ));
             }
-            // The pre-vote has no effect while a majority is in contact with a leader.
+            // Retrying is harmless: each attempt starts with a pre-vote, which has no effect while
+            // a majority is in contact with a leader.
             let may = !self.is_mute();
             let leads = metrics.state == ServerState::Leader;
             if may && !leads && self.raft.trigger().elect(true).await.is_err() {

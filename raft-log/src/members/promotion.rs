@@ -1,12 +1,13 @@
 //! Decides whether a caught-up learner becomes an additional voter or replaces an existing one.
 //!
-//! Adding a voter while another is lost raises the quorum without adding a replica: with one of
-//! four voters lost, the shard needs all the others. A learner therefore takes over the vote of an
+//! Adding a voter while another is down raises the quorum but not the fault tolerance: with one of
+//! four voters down, the shard needs all the others. A learner therefore takes over the vote of an
 //! absent voter, in one joint change. The replaced voter stays a member, and is an ordinary learner
 //! if it returns.
 //!
-//! A durable server also has a fixed number of votes ([`Links::max_voters`]). When all are taken, a
-//! learner replaces a voter that is no longer configured, or stays a learner.
+//! If the configuration lists the shard's nodes, the number of voters is also capped
+//! ([`Links::max_voters`]). At the cap, a learner replaces a voter that is no longer listed, or
+//! stays a learner.
 //!
 //! [`Links::max_voters`]: crate::links::Links::max_voters
 
@@ -55,12 +56,14 @@ struct Voter {
     role: Role,
     presence: Presence,
     keeps_up: bool,
-    /// See [`crate::links::Links::is_displaced`]. Never set for the leader.
+    /// Whether the voter is no longer in the configured node list, or another node now has its
+    /// address. Never set for the leader. See [`crate::links::Links::is_displaced`].
     is_displaced: bool,
 }
 
-/// Decides how to promote a learner with the given `role`. If `may_displace` is set, it may replace
-/// a displaced voter that is still running.
+/// Decides whether a learner with the given `role` becomes an additional voter, replaces one, or
+/// waits. It normally replaces only an absent voter. If `may_displace` is set, it may also replace
+/// a running voter that is no longer in the configured node list.
 fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<usize>) -> Seat {
     if voters.iter().any(|it| it.presence == Presence::Unknown) {
         return Seat::Wait;
@@ -76,8 +79,8 @@ fn choose(role: Role, may_displace: bool, voters: &[Voter], max_voters: Option<u
             return Seat::Wait;
         }
     }
-    // Witnesses retain the entries that a data node lacks only while that node is a voter. Before
-    // it is demoted, two other data nodes must have them.
+    // A witness may replace a data node only if two other data nodes have the log. Once the data
+    // node is demoted, the witnesses no longer retain the entries that it lacks.
     let leaves_two_copies = |old: &Voter, counts: fn(&Voter) -> bool| {
         let others = voters.iter().filter(|it| it.id != old.id);
         let copies = others.filter(|it| it.role == Role::Data && counts(it));

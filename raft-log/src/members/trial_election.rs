@@ -89,7 +89,7 @@ impl Core {
                 why if why.is_empty() => Ok(()),
                 why => Err(why),
             },
-            // The member runs an older version without this RPC.
+            // The member runs an older version without this RPC, so assume that it is ready.
             Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(()),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Err(_) => {

@@ -40,7 +40,8 @@ impl Kept {
         all.insert(member, kept);
     }
 
-    /// Like [`Kept::keep`], after a greeting. Also clears the renewal mark set by [`Kept::renew`].
+    /// Caches a connection on which the member has just answered a greeting. Unlike [`Kept::keep`],
+    /// this also completes a replacement of the connection that [`Kept::renew`] requested.
     pub fn keep_greeted(&self, member: MemberId, client: RaftServiceClient<Channel>) {
         let kept = KeptClient {
             client,
@@ -106,7 +107,8 @@ impl Context {
         Ok(client)
     }
 
-    /// Like [`Context::kept_client`], but uses a new connection after [`Kept::renew`].
+    /// Returns a gRPC client for greeting a member. It uses the cached connection, unless
+    /// [`Kept::renew`] has requested a new one.
     ///
     /// # Errors
     /// Same as [`Context::client`].

@@ -21,8 +21,9 @@ use crate::types::Role;
 
 /// How long a commit notification waits for new entries to piggyback on.
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
-/// Minimum interval between commit notifications to a member without readers, while entries are
-/// being sent. The member then applies entries in batches, and wakes its executor once per batch.
+/// Minimum interval at which the commit index is included with entries sent to a member that serves
+/// no client reads. The member then applies entries in batches, and wakes its executor only once
+/// per batch.
 const COMMIT_LAG: Duration = Duration::from_millis(10);
 /// The leader counts as busy if a new entry follows a commit within this time.
 const BUSY: Duration = Duration::from_micros(120);
@@ -31,9 +32,9 @@ const BUSY: Duration = Duration::from_micros(120);
 const WITNESS_LAG: Duration = Duration::from_millis(20);
 /// Entries that are still uncommitted after this time are sent to the witness.
 const LATE: Duration = Duration::from_millis(4);
-/// Initial period for which a witness receives entries without delay, after two consecutive late
-/// commits. It doubles with each further late commit. An occasional disk stall does not disable the
-/// delay.
+/// If two consecutive commits are slow, the leader stops batching entries for the witness for this
+/// long. The period doubles with each further slow commit. A single slow commit, as from a brief
+/// disk stall, does not stop the batching.
 const URGENCY_MIN: Duration = Duration::from_millis(10);
 const URGENCY_MAX: Duration = Duration::from_secs(1);
 
@@ -44,7 +45,8 @@ pub(super) struct Requests<'s, S> {
     clock: Clock,
     /// The term that the stream belongs to.
     leader: Option<LeaderId>,
-    /// Whether the member has no readers.
+    /// Whether the member serves no client reads, and so does not need to learn of commits
+    /// promptly.
     unread: &'s AtomicBool,
     /// Set if the member is a witness.
     witness: Option<(&'s Context, &'s WitnessUrgency)>,
@@ -54,7 +56,7 @@ pub(super) struct Requests<'s, S> {
     sent: Option<u64>,
     /// Whether the log had more entries than fit in the last request.
     is_behind: bool,
-    /// When a member without readers was last sent the commit index.
+    /// When the commit index was last sent. Tracked only while the member serves no client reads.
     told: Moment,
     /// The time at which openraft last had a new commit index to send. `None` once entries have
     /// followed it.
@@ -91,18 +93,20 @@ where
         }
     }
 
-    /// Waits until the next request is due, and returns it.
+    /// Waits until the next append request should be sent, and returns it.
     ///
-    /// openraft notifies every follower of each commit, in a separate request if there is nothing
-    /// else to send. Such a request costs both sides as much as an entry. For a member without
-    /// readers, later entries and heartbeats deliver the commit index soon enough, so openraft is
-    /// not polled until there are new entries. For other members, the notification is delayed
-    /// briefly if entries are likely to follow, as under a steady write load. If no entry closely
-    /// followed the last commit, it is sent immediately, so that the write is visible on the
-    /// replica without delay.
+    /// openraft notifies every follower of each commit, in a separate request if it has no entries
+    /// to send. Such a request costs as much as an entry, so this method avoids it where it can:
+    ///
+    /// - If the member serves no client reads, openraft is not polled until there are new entries.
+    ///   Those entries and heartbeats deliver the commit index soon enough.
+    /// - Otherwise, under a steady write load, the notification waits briefly for entries to carry
+    ///   it.
+    /// - Without such a load, it is sent at once, so that the write is visible on the replica
+    ///   without delay.
     ///
     /// The first request of a stream is always sent, because it may be a probe of the follower's
-    /// log. The second is always polled, to find out whether the stream continues.
+    /// log. openraft is always polled for the second, to find out whether the stream continues.
     pub async fn next(&mut self) -> Option<AppendEntriesRequest<Types>> {
         loop {
             if self.taken > 1 && self.unread.load(Ordering::Relaxed) {
@@ -152,8 +156,9 @@ where
 
     /// Returns openraft's next request, or `None` once another term has begun.
     ///
-    /// openraft also ends the stream at that point, but may not have done so yet. If polled, it
-    /// would look for its own entries in the next leader's log, which may be shorter.
+    /// openraft also ends the stream in a new term, but may not have done so yet. It must not be
+    /// polled in between: it would look for the old term's entries in a log that the new leader may
+    /// already have truncated.
     async fn take(&mut self) -> Option<AppendEntriesRequest<Types>> {
         let next = poll_fn(|cx| match self.log.leader() == self.leader {
             true => self.input.poll_next_unpin(cx),
@@ -174,7 +179,7 @@ where
     }
 }
 
-/// Waits until the log has entries after `sent`, or the member has readers.
+/// Waits until the log has entries after `sent`, or the member starts to serve client reads.
 async fn until_more(log: &LogStore, sent: Option<u64>, unread: &AtomicBool) {
     let mut last = log.watch_last();
     let mut more = pin!(last.wait_for(|last| *last > sent));
@@ -220,8 +225,8 @@ impl Context {
         committed.map_or(0, |id| id.index)
     }
 
-    /// Returns whether the data voters that have all committed entries on disk form a majority.
-    /// Leader only.
+    /// Returns whether the data nodes can commit without any witness. They can if the voting data
+    /// nodes that have all committed entries on disk form a majority. Leader only.
     fn commits_without_witnesses(&self) -> bool {
         let Some(metrics) = self.metrics.get() else {
             return false;
@@ -240,7 +245,8 @@ impl Context {
             let member = membership.get_node(id);
             member.is_some_and(|member| member.role == Role::Data) && matched >= committed
         };
-        // A joint configuration needs two majorities.
+        // During a joint configuration, two majorities are needed, so assume that the witnesses are
+        // required.
         let is_settled = membership.get_joint_config().len() == 1;
         let level = membership.voter_ids().filter(holds).count();
         is_settled && level * 2 > membership.voter_ids().count()

@@ -100,11 +100,12 @@ pub struct Peer {
     unanswered: AtomicBool,
     /// Number of consecutive append streams that timed out.
     silences: AtomicU32,
-    /// Whether the member has no readers, according to its last response. Always true for a
+    /// Whether the member serves no client reads, according to its last response. Always true for a
     /// witness.
     unread: AtomicBool,
     is_witness: bool,
-    /// Whether this witness receives entries without delay.
+    /// If the member is a witness, tracks when entries must be sent to it at once instead of in
+    /// batches.
     urgency: WitnessUrgency,
     target: MemberId,
     callee: Callee,
@@ -328,8 +329,9 @@ impl RaftNetworkV2<Types> for Peer {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // openraft's election timer starts when it decides on a vote, but persisting that vote may
-        // have taken a long time.
+        // Send no pre-vote right after this node has voted, because that could disrupt the election
+        // that it voted in. openraft starts its election timer before the vote is written, so after
+        // a slow write the timer may expire at once.
         if self.context.log.has_just_voted(option.hard_ttl()) {
             return Err(unreachable("this node has just voted").into());
         }

@@ -132,8 +132,10 @@ async fn next_chunk(mut sending: Sending) -> Option<(wire::SnapshotChunk, Sendin
 
 type Sent = Pin<Box<dyn Future<Output = Result<wire::SnapshotReply, Status>> + Send>>;
 
-/// Sends a snapshot file and returns the receiver's reply. A marker (a witness's snapshot without a
-/// file) is never sent, because installing it would erase the receiver's data.
+/// Sends a snapshot file and returns the receiver's reply.
+///
+/// A witness's snapshot may be only a log position without a file. That is never sent, because
+/// installing it would erase the receiver's data.
 ///
 /// # Errors
 /// Fails if there is no file, the file cannot be opened, or the RPC fails or stalls.

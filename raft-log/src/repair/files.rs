@@ -1,8 +1,8 @@
 //! Opens a member's log and snapshot, and salvages them if they are damaged.
 //!
-//! The file `damaged` is made durable before anything is truncated, and stays until the repair is
-//! complete. It is a checksummed file ([sealed]) with these lines, of which the last two are
-//! optional:
+//! The file `damaged` records the vote and last entry that the member had before the damage. It is
+//! made durable before anything is truncated, and stays until the repair is complete. It is a
+//! checksummed file with these lines, of which the last two are optional:
 //!
 //! ```text
 //! what <file, offset and cause>
@@ -10,7 +10,7 @@
 //! last <term> <member> <index>
 //! ```
 //!
-//! Without `vote`, or if the file itself is damaged, the floor is unknown.
+//! Without `vote`, or if the file itself is damaged, it is unknown what the member has lost.
 
 use std::io;
 use std::path::Path;
@@ -55,8 +55,9 @@ pub async fn open(
 ) -> Result<Opened, StartError> {
     let has_peers = has_met_others(&**disk, &owner.dir).await?;
     let opened = match Watermark::verify(&**disk, &owner.dir).await {
-        // A sole member cannot repair from peers, so it tolerates an invalid watermark if its log
-        // ends with a complete record.
+        // The `synced` file, which records where the log should end, is invalid. That normally
+        // counts as damage. A sole member has no peers to repair from, so it starts anyway if its
+        // log ends with a complete record.
         Err(error) if has_peers || !ends_cleanly(disk, owner).await? => Err(error),
         _ => open_intact(disk, owner, limits).await,
     };
@@ -144,8 +145,8 @@ async fn verified_snapshots(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Snapshot
     Ok(snapshots)
 }
 
-/// Records the floor, then truncates the log to its valid prefix and quarantines a damaged
-/// snapshot.
+/// Durably records the vote and last entry that the damaged log had. Then truncates the log to its
+/// valid prefix, and sets the snapshot aside if it is damaged too.
 async fn truncate(
     disk: &Arc<dyn Disk>,
     owner: &Owner,

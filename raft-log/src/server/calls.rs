@@ -237,8 +237,10 @@ impl Service {
         let last = rpc.last_log_id;
         let is_rehearsal = pre_vote && rpc.leadership_transfer;
         if rpc.leadership_transfer {
-            // The transferring leader wrote the last entry of its successor's log. Honor the
-            // transfer only if this node has not accepted a later leader since. A term can have
+            // During a leadership transfer, a voter may vote although the leader's lease has not
+            // expired. Allow that only if this node has not accepted a later leader since the
+            // transfer began. The last entry of the candidate's log identifies the leader that
+            // began it. Compare leader ids rather than terms, because in openraft a term can have
             // several leaders.
             let by = last.map(|last| last.leader_id);
             let lets_go = core
@@ -260,8 +262,8 @@ impl Service {
                 ..wire::VoteReply::default()
             }));
         }
-        // Another election would waste the vote just granted. Give its recipient time to become
-        // leader.
+        // Reject pre-votes right after voting, so that the candidate that got the vote has time to
+        // become leader. Another election would waste that vote.
         if pre_vote && core.log.has_just_voted(core.config.election_min) {
             return Err(Status::unavailable("has just voted"));
         }
@@ -303,10 +305,13 @@ fn vote_reply(response: &VoteResponse<Types>) -> wire::VoteReply {
     }
 }
 
-/// Replaces a final answer with `NotLeader` if the requester knows a committed membership that this
-/// node lacks. This leader is then a stale copy from when it was the only voter. It must not make
-/// the requester delete its log, which may be the shard's only remaining copy. The real leader may
-/// be another node.
+/// Guards against a final answer to a join or leave request from a leader that runs from a stale
+/// backup. A backup taken when the node was the only voter elects itself, and knows of no later
+/// members. Its answer would make the requester delete its log, which may be the shard's only
+/// remaining copy.
+///
+/// Such a leader is recognized because the requester has a newer committed membership. The answer
+/// is then replaced with `NotLeader`, so that the requester tries another node.
 fn unless_stale_copy(
     core: &Core,
     committed: Option<LogId>,

@@ -101,8 +101,9 @@ impl Service {
             let all = until_stopped(core.stopped.subscribe(), all);
             let replies = all.map(move |request: Result<wire::AppendRequest, Status>| {
                 let rpc = request.and_then(|request| {
-                    // The member may be running twice, and this instance may have been superseded
-                    // since the stream began.
+                    // Check on every request that the sender is still the member's latest known
+                    // process. The member may have been started twice, and the other process may
+                    // have been accepted since this stream began.
                     if !core.context.incarnations.is_present(&from, incarnation) {
                         return Err(superseded());
                     }
@@ -165,15 +166,15 @@ fn append_from_wire(
 /// Passes an append request or heartbeat to openraft, and returns whether this node follows the
 /// sender.
 ///
-/// openraft responds only once everything it has accepted is durable. A slow disk should not cost
-/// the leader its lease, so if a heartbeat response is delayed, the follower's promise is checked
-/// directly. The promise need not be durable, because a restarted node does not vote until all
-/// promises of its previous run have expired.
+/// openraft responds only once everything it has accepted is durable, so a slow disk could cost the
+/// leader its lease. A delayed heartbeat is therefore acknowledged as soon as openraft has accepted
+/// the leader in memory, which makes this node refuse other candidates for a while. That state need
+/// not be durable, because a restarted node refuses to vote for at least as long.
 ///
-/// There is one exception. A leadership transfer releases voters from their promises to that
-/// leader, and a voter relies on its persisted vote to tell whether it has followed a later leader
-/// since. A voter therefore makes no promise to a leader until its vote for that leader is durable.
-/// openraft writes no vote while it is storing a snapshot.
+/// A voter takes this shortcut only once its vote for the leader is durable, which is delayed while
+/// openraft stores a snapshot. Otherwise it would remember only the previous leader after a crash.
+/// A late leadership transfer from that leader could then get its vote during the new leader's
+/// lease.
 async fn append(
     core: &Core,
     rpc: AppendEntriesRequest<Types>,
@@ -217,10 +218,9 @@ async fn append_durably(
 
 /// Starts the calls in arrival order, and yields their results in that order.
 ///
-/// tokio's cooperative scheduling makes a busy task yield, after which its calls may resume in a
-/// different order. openraft rejects out-of-order entries, which forces the leader to probe this
-/// node's log again. The calls are therefore exempt from the coop budget. Reading the requests is
-/// not.
+/// The calls are exempt from tokio's cooperative scheduling budget. Otherwise tokio could suspend
+/// them and resume them in a different order. openraft rejects out-of-order entries, which forces
+/// the leader to probe this node's log again. Reading the requests still counts against the budget.
 fn in_order<F: Future>(calls: impl Stream<Item = F>) -> impl Stream<Item = F::Output> {
     #[cfg(not(madsim))]
     let calls = calls.map(tokio::task::coop::unconstrained);

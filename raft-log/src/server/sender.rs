@@ -36,8 +36,9 @@ impl Service {
         self.recognise(proven, route, None).await
     }
 
-    /// Like [`Service::member`]. `shown` is the incarnation history that a restarted member
-    /// presents.
+    /// Returns a message's group and its verified sender, like [`Service::member`], but can also
+    /// accept a sender that has restarted. Such a sender presents `shown`, its history of starts
+    /// and its log position, to prove that it is not a copy.
     pub async fn recognise(
         &self,
         proven: Option<ShardId>,
@@ -87,7 +88,8 @@ impl Service {
         }
     }
 
-    /// Returns a message's group and its claimed sender, without checking the sender's incarnation.
+    /// Returns a message's group and its claimed sender. Checks the shard and the exclusion list,
+    /// but not whether the sender runs from a copy of the member's directory.
     pub(super) fn addressed(
         &self,
         proven: Option<ShardId>,
@@ -129,13 +131,13 @@ pub(super) fn check_vote(core: &Core, from: MemberId, vote: &Vote) -> Result<(),
     Ok(())
 }
 
-/// Checks whether this node may acknowledge `leader`.
+/// Checks whether this node may acknowledge messages from `leader`.
 ///
-/// A restarted voter may not until the other members have accepted its incarnation. It could be a
-/// copy of the member, following a leader that the others have abandoned.
+/// After a restart, a voter must wait until the other members have confirmed that it is not a stale
+/// copy of the member. A copy could otherwise support a leader that the others have abandoned.
 ///
-/// A node that is the only voter according to its log needs no acceptance. The existence of
-/// `leader` may instead prove that it is a stale copy.
+/// A node whose log lists it as the only voter has no one to wait for. But if another leader
+/// contacts it, that may prove that it is a stale copy, and it is then stopped permanently.
 pub(super) async fn check_may_acknowledge(core: &Core, leader: &Vote) -> Result<(), Status> {
     may_follow(core)?;
     core.repair.floor().map_err(Status::unavailable)?;
@@ -151,8 +153,9 @@ pub(super) async fn check_may_acknowledge(core: &Core, leader: &Vote) -> Result<
     Ok(())
 }
 
-/// Fails if this node has been removed. A leader that still counts it as a member has been excluded
-/// as well, and may be unable to reach the members that know this.
+/// Fails if this node has been removed from the shard, so that it acknowledges no leader. Only an
+/// outdated leader, which has itself been excluded, would still count this node as a member. That
+/// leader may not know of its exclusion, and must not get a quorum with this node's help.
 pub(super) fn may_follow(core: &Core) -> Result<(), Status> {
     match core.removed.get() {
         true => Err(Status::unavailable("was removed from the shard")),

@@ -58,14 +58,16 @@ pub(super) async fn receive(
         }
     }
     file.sync().await.map_err(unwritten)?;
-    // The disk may have filled up in the meantime, and adopting the snapshot needs a little more
-    // space. openraft would wait for that space, and neither vote nor accept entries while this
-    // file exists.
+    // Check the free space again, because the disk may have filled up during the transfer.
+    // Installing the snapshot needs a little more space. Without it, openraft would wait
+    // indefinitely for space that this very file occupies, and would neither vote nor accept
+    // entries.
     file.check_free_space(ROOM_LEFT).await.map_err(unwritten)?;
     Ok(file.checksum)
 }
 
-/// Counts a snapshot as waiting for the `App` until dropped, which also covers an aborted transfer.
+/// A guard that counts one snapshot as waiting for the `App`. It decrements the count on drop, so
+/// the count stays correct if the transfer is aborted.
 struct Waiting<'a>(&'a AtomicU64);
 
 impl Waiting<'_> {

@@ -79,8 +79,10 @@ async fn stopped_group_is_dropped() {
     server.stop().await;
 }
 
-/// A vote request that is delayed after a leadership transfer must not release the voter's promise
-/// to a later leader, even one in the same term that the successor is standing for.
+/// A vote request from a leadership transfer may bypass the lease of the leader that started the
+/// transfer, but not that of a later leader. Here the request is delayed until the voter follows a
+/// later leader, so it must be refused. This holds even though that leader's term is the one that
+/// the request is for.
 #[tokio::test]
 async fn late_transfer_does_not_release_a_promise_to_a_later_leader() {
     let shard = ShardId([1; 20]);
@@ -287,9 +289,10 @@ async fn messages_are_bound_to_their_shard_and_sender() {
     server.stop().await;
 }
 
-/// A voter must acknowledge a leader only after persisting its vote, which openraft does not write
-/// while storing a snapshot. Otherwise, after a crash, it would remember only the previous leader
-/// and vote for that leader's successor despite its newer promise.
+/// A voter must acknowledge a new leader only after persisting its vote for it. Here that write is
+/// delayed, because openraft is storing a snapshot. If the voter acknowledged first and then
+/// crashed, it would remember only the previous leader. A late leadership transfer from that leader
+/// could then get its vote during the new leader's lease.
 #[tokio::test]
 async fn voter_acknowledges_a_leader_only_after_persisting_its_vote() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -460,8 +463,9 @@ async fn a_vote_is_given_although_many_commits_are_applied_meanwhile() {
     server.stop().await;
 }
 
-/// A witness must not treat a caught-up successor as lagging because of a greeting that was sent
-/// before the successor learned of its promotion and arrives during the leadership transfer.
+/// A witness must not conclude from an outdated greeting that the target of a leadership transfer
+/// lacks entries. The target sent the greeting before it received the latest membership, but the
+/// transfer shows that it has caught up since.
 #[tokio::test]
 async fn witness_does_not_treat_a_caught_up_successor_as_lagging() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -508,8 +512,8 @@ async fn witness_does_not_treat_a_caught_up_successor_as_lagging() {
     server.stop().await;
 }
 
-/// A witness that leads must admit no node, because it does not know the active format level, which
-/// the joining node might not support.
+/// A witness that is leader must refuse to add nodes to the shard. It does not know the log's
+/// current format level, so it cannot check that the joining node supports it.
 #[tokio::test]
 async fn leading_witness_admits_no_node() {
     let server = RaftServer::new(Arc::new(Nowhere));

@@ -4,8 +4,8 @@
 //! - Each shard has at most one leaseholder at a time.
 //! - Each slot is served by at most one shard at a time.
 //!
-//! A sample (`Sighting`) is taken inside the executor between two turns, so it reflects a single
-//! instant, and samples arrive in time order. Each rule explains why it has no false positives.
+//! A sample (`Sighting`) is taken between two iterations of the executor's event loop, so it
+//! reflects a single instant. Samples arrive in time order.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,8 @@ struct Served {
 pub struct Invariants {
     seen: u64,
     digests: BTreeMap<(Id, u64), (u64, usize)>,
-    /// For each shard, the latest leadership (term and node) seen holding a lease, and its machine.
+    /// For each shard, the latest leader (term and node ID) that was seen holding a lease, and the
+    /// machine that it ran on.
     leases: BTreeMap<Id, ((u64, Id), usize)>,
     served: BTreeMap<Id, Served>,
     compared: u64,
@@ -88,8 +89,8 @@ impl Invariants {
         }
     }
 
-    /// Checks that no earlier leader serves after a later one. A new leader needs a quorum in which
-    /// the old leader's lease has expired and will not be renewed.
+    /// Checks that no earlier leader serves after a later one has. A new leader can only be elected
+    /// once the old leader's lease has expired, and its voters then refuse to renew that lease.
     fn leases(&mut self, now: &Sighting, term: u64, judgement: &mut Judgement) {
         let of = (term, now.node);
         let (latest, by) = *self.leases.entry(now.shard).or_insert((of, now.machine));
@@ -105,10 +106,14 @@ impl Invariants {
 
     /// Checks that no two shards serve a slot at the same time.
     ///
-    /// A serving node has applied every entry of its log that another shard has learned of. If two
-    /// samples of a shard are at most one entry apart, a slot that it serves in both cannot have
-    /// left and returned. The shard served it throughout, so no other shard may be seen serving it
-    /// in between.
+    /// Samples of different shards are taken at different times, so seeing a slot in both may just
+    /// mean that it moved. A violation therefore needs three samples: shard A serves the slot, then
+    /// shard B, then A again. If A's log index advanced by at most one between its two samples, the
+    /// slot cannot have left A and returned, because that takes two entries. A must have served it
+    /// throughout.
+    ///
+    /// A's index cannot be stale here: a node that is serving has already applied any hand-off that
+    /// another shard knows about.
     fn slots(&mut self, now: &Sighting, slots: &[u8], judgement: &mut Judgement) {
         let before = self.served.get(&now.shard);
         for (_, other) in self.served.iter().filter(|(shard, _)| **shard != now.shard) {
@@ -204,7 +209,8 @@ mod tests {
         assert!(broken(good).is_empty());
         let bad = broken(vec![serves(1, A, 2, 2, 0), serves(0, A, 1, 1, 0)]);
         assert_eq!(bad, ["n0 would answer in term 1 after n1 did in term 2"]);
-        // Within one term, only a node with a greater ID can become a second leader.
+        // openraft orders leaders by `(term, node ID)`. Unlike in standard Raft, a second leader
+        // can therefore be elected in the same term, but only if its ID is greater.
         assert!(broken(vec![serves(0, A, 1, 1, 0), serves(1, A, 2, 1, 0)]).is_empty());
         let bad = broken(vec![serves(1, A, 2, 1, 0), serves(0, A, 1, 1, 0)]);
         assert_eq!(bad.len(), 1);

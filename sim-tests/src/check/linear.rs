@@ -60,9 +60,12 @@ impl Visited {
         }
     }
 
-    /// Adds a configuration. Returns false if a known one allows every continuation of it.
-    /// Unanswered operations are optional, so having used fewer of them never rules a continuation
-    /// out.
+    /// Records a search configuration: the operations linearized so far (`done`) and the resulting
+    /// state. Returns `false` if there is no need to explore it.
+    ///
+    /// That is the case if an earlier configuration reached the same state with the same answered
+    /// operations, and used only a subset of the unanswered ones. Unanswered operations are
+    /// optional, so any continuation from here was also possible from there.
     fn insert(&mut self, done: &Bits, state: &State) -> bool {
         let answered = done.iter().zip(&self.answered).map(|(a, b)| a & b);
         let paths = self
@@ -203,8 +206,9 @@ fn longest_reads(ops: &[Operation]) -> BTreeMap<Key, &[u64]> {
     longest
 }
 
-/// Returns whether each list matches its longest read on their common length. An append-only list
-/// that differs can never produce that read.
+/// Returns whether each list in `state` agrees with the longest `LRANGE` reply for its key, at all
+/// positions that both have. If not, the search can stop early, since appending could never produce
+/// that reply.
 fn agrees(state: &State, longest: &BTreeMap<Key, &[u64]>) -> bool {
     state
         .entries()
@@ -214,7 +218,9 @@ fn agrees(state: &State, longest: &BTreeMap<Key, &[u64]>) -> bool {
         })
 }
 
-/// For each unanswered operation, returns the latest earlier identical unanswered operation.
+/// For each operation, returns the index of its closest identical predecessor, considering only
+/// operations that got no reply. The search linearizes such duplicates in call order, to avoid
+/// trying all their permutations.
 fn earlier_twins(ops: &[Operation]) -> Vec<Option<usize>> {
     (0..ops.len())
         .map(|i| {
@@ -233,8 +239,9 @@ fn earlier_twins(ops: &[Operation]) -> Vec<Option<usize>> {
         .collect()
 }
 
-/// Drops unanswered operations that cannot affect the verdict, and normalizes all `SET` and `RPUSH`
-/// values that no reply shows to a single value.
+/// Simplifies a history without changing the verdict. Drops unanswered operations that no reply can
+/// depend on. Also replaces all `SET` and `RPUSH` values that appear in no reply with one common
+/// value, so that the search can treat those writes as identical.
 fn relevant(operations: &[Operation]) -> Vec<Operation> {
     let mut shown = BTreeSet::new();
     let (mut only_sets, mut only_lists) = (true, true);
@@ -271,9 +278,13 @@ fn relevant(operations: &[Operation]) -> Vec<Operation> {
             Op::Get(_) | Op::LRange(_) => {}
             Op::Del(_) | Op::Incr(_) | Op::Txn(_) => all_unseen = false,
         });
-        // The value was never observed, and no reply can depend on the write: a `SET` is
-        // overwritten by the next one, and an `RPUSH` would appear in the last `LRANGE`, which
-        // follows every reply that reports a length.
+        // An unanswered write whose value appears in no reply can be dropped in two cases:
+        //
+        // - The history has only `GET` and `SET`, so a write can affect a reply only through its
+        //   value.
+        // - It has only list operations, and an `LRANGE` was sent after the last `RPUSH` reply. Had
+        //   the write affected the length in any of those replies, that `LRANGE` would show its
+        //   value.
         all_unseen && (only_sets || (only_lists && last_range >= last_push))
     };
     let unseen = (0..).find(|v| !shown.contains(v)).expect("a free value");

@@ -255,8 +255,8 @@ mod tests {
         assert_eq!(forgotten(&writes, &[], &back(&[1])).len(), 1);
         // The write was acknowledged after the restart.
         assert!(forgotten(&[write(20, 0)], &[], &back(&[])).is_empty());
-        // A takeover with different data happened before the restart, by another node or by the
-        // same one.
+        // A node became primary without these writes before the restart, so the restart is not to
+        // blame for losing them. This holds whether it was another node or the same one.
         assert!(forgotten(&writes, &[takeover(3, 50, &[])], &back(&[])).is_empty());
         assert!(forgotten(&writes, &[takeover(0, 50, &[])], &back(&[])).is_empty());
         assert_eq!(

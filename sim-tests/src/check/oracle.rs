@@ -174,8 +174,9 @@ pub fn unique_register(ops: &[Operation]) -> Result<(), Broken> {
             _ => return Ok(()),
         }
     }
-    // For each time t, find the latest call among the writes acknowledged before t. Any write
-    // acknowledged before that call has been overwritten by t.
+    // Prepare a lookup for stale reads. Sort the acknowledged writes by reply time, and store with
+    // each the latest call time among the writes so far. For a read that starts after that reply,
+    // any write that completed before the stored call time has certainly been overwritten.
     let mut acked: Vec<(u64, u64, u64)> = writes
         .values()
         .filter_map(|o| o.ret_us.map(|r| (r, o.call_us, o.id)))

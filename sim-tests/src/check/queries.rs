@@ -203,7 +203,8 @@ impl Documents {
                 return Err(format!("it has {} twice", hit.key));
             }
         }
-        // A full nearest-neighbor result may omit documents at this distance or farther.
+        // If a nearest-neighbor result has as many hits as requested, it may omit documents that
+        // are at least as far away as its farthest hit.
         let farthest = match query {
             Query::Nearest { count, .. } if hits.len() > count => {
                 return Err(format!("it has {} neighbours", hits.len()));

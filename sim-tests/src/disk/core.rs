@@ -637,8 +637,8 @@ impl DiskCore {
         content.settled += content.pending.len() as u64;
         for change in content.pending.drain(..) {
             match change {
-                // A file system journal orders size changes, but losing a truncation only restores
-                // bytes that checksums must handle anyway. So truncations can be lost too.
+                // Truncations can be lost too. A real file system journal orders size changes, but
+                // losing a truncation only restores bytes that the checksums must handle anyway.
                 Change::Truncate(len) => {
                     if survives(rng) {
                         durable.resize(len as usize, 0);

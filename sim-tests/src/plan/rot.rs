@@ -11,7 +11,8 @@ const FIRST_US: u64 = 3_000_000;
 /// The file or region to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The last records of a log, which no later record confirms.
+    /// The last records of a log. Corruption there is the hardest to tell from a torn write,
+    /// because no later record proves that they were synced.
     Tail,
     Segment,
     Snapshot,
@@ -53,7 +54,8 @@ impl Plan {
         let loses_disk =
             |(_, fault): &(u64, Fault)| matches!(fault, Fault::Lose { .. } | Fault::Replace { .. });
         let has_log = !matches!(self.subject, Subject::Plain | Subject::Members);
-        // Upgrade runs are exempt because all of their restarts must happen.
+        // Skip runs with a rolling upgrade. Scheduling corruption can remove other faults from the
+        // plan, and an upgrade needs all of its restarts.
         let is_exempt = !has_log || self.is_upgraded || self.faults.iter().any(loses_disk);
         if is_exempt || !rng.chance(0.8) {
             return;
@@ -73,8 +75,8 @@ impl Plan {
                 node: voters[0],
                 target,
                 when,
-                // After a power failure, zeros at the end of a log are indistinguishable from a
-                // torn write.
+                // Zero a sector only if the process was killed. After a power failure, zeros at the
+                // end of a log are indistinguishable from a torn write.
                 zeroes_sector: when == When::Killed && rng.chance(0.5),
                 which: rng.u64(),
             };
@@ -106,7 +108,7 @@ impl Plan {
         let us = 2_000_000;
         let at_us = rng.range(FIRST_US, self.chaos_us - us);
         let down_us = 3_000_000;
-        // Other faults would stop the writes or the election.
+        // Remove other faults from this period, because they would stop the writes or the election.
         let quiet = at_us - 2_000_000..at_us + us + down_us;
         let stays = |fault: &Fault| matches!(fault, Fault::Migrate { .. } | Fault::Break { .. });
         self.faults

@@ -133,8 +133,8 @@ fn standing(line: &str) -> String {
     format!("{} {flags} {} {}", word(0), word(3), slots.join(" "))
 }
 
-/// For plain shards: checks that no migration is running and that each object's keys are on a
-/// single shard.
+/// Under `durability async`: checks that no migration is still running, and that no group of test
+/// keys (an object) is left on more than one shard.
 async fn remains(world: &World, clients: &Clients, layout: &Layout, wrong: &mut Vec<String>) {
     let mut asked = vec![argv(&["CLUSTER", "GETSLOTMIGRATIONS"])];
     for object in 0..OBJECTS {

@@ -167,7 +167,7 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
     let segment_bytes = rng.range(4, 32) * 1024;
     let log_bytes = segment_bytes * rng.range(4, 10);
     let repl_timeout = match plan.subject {
-        // The connection to the external server can die silently.
+        // Use a short timeout, because the connection to the external server can die silently.
         Subject::Following => "3",
         _ => "60",
     };
@@ -194,7 +194,8 @@ fn arguments(plan: &Plan, machine: &Machine, is_older: bool) -> Vec<String> {
         ("durable-nodes", &places.join(" ")),
         ("sentinel-port", &sentinel_port),
         ("cluster-node-timeout", "2000"),
-        // Members are forgotten and rejoin within seconds.
+        // Keep the blacklist short, because the simulated operator forgets members and rejoins them
+        // within seconds.
         ("cluster-blacklist-ttl", "5"),
         ("durability", "quorum"),
         ("durability-timeout", "2000"),
@@ -228,7 +229,8 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
         ("protected-mode", "no"),
         ("cluster-enabled", "yes"),
         ("cluster-node-timeout", "1000"),
-        // Nodes are forgotten and re-added within seconds.
+        // Keep the blacklist short, because the simulated operator forgets nodes and re-adds them
+        // within seconds.
         ("cluster-blacklist-ttl", "2"),
         ("cluster-replica-no-failover", yes_if(!plan.elects)),
         // The simulator derives a machine's shard from its index, so replicas must not change
@@ -244,7 +246,7 @@ fn plain_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
         ("repl-diskless-load", load),
         ("repl-backlog-size", backlog),
         ("dual-channel-replication-enabled", has_two_channels),
-        // Connections can die silently.
+        // Use a short timeout, because connections can die silently.
         ("repl-timeout", "3"),
         ("repl-ping-replica-period", "1"),
     ]
@@ -274,7 +276,8 @@ fn outside_arguments(plan: &Plan, machine: &Machine) -> Vec<String> {
     .collect()
 }
 
-/// Runs one server process from start to exit. `since` is the start time of the run.
+/// Runs one process of a durable node from start to exit, and records an unexpected exit as a
+/// problem. `since` is the start time of the run.
 pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Instant, watch: Watch) {
     let is_older = plan.is_upgraded && machine.disk.core().files().is_empty();
     let index = machine.index;
@@ -284,7 +287,8 @@ pub async fn process(plan: Plan, record: Recorder, machine: Machine, since: Inst
     note_end(ended, &record, &machine, since, may_end(&plan));
 }
 
-/// Like `process`, for a node under `durability async`.
+/// Runs one process of a node under `durability async` from start to exit, and records an
+/// unexpected exit as a problem.
 pub async fn plain_process(
     plan: Plan,
     record: Recorder,
@@ -299,7 +303,8 @@ pub async fn plain_process(
     note_end(ended, &record, &machine, since, true);
 }
 
-/// Like `process`, for the external server.
+/// Runs one process of the external server that a durable shard replicates, and records an
+/// unexpected exit as a problem.
 pub async fn outside_process(plan: Plan, record: Recorder, machine: Machine, since: Instant) {
     let words = outside_arguments(&plan, &machine);
     let load = Duration::ZERO;
@@ -329,7 +334,9 @@ fn note_end(
     let Err(error) = ended else { return };
     let (name, text) = (format!("n{}", machine.index), error.to_string());
     let now_us = since.elapsed().as_micros() as u64;
-    // A node must repair any damage that a plan causes, so these errors always indicate bugs.
+    // Errors that contain these words always indicate a bug, even in runs where a node may exit.
+    // They report damaged or inconsistent data, and a node must be able to repair any damage that
+    // the simulator causes.
     let own = [
         "corrupt",
         "log entry",
@@ -393,7 +400,8 @@ async fn run<W: Future<Output = ()>>(
     tokio::select! {
         biased;
         ended = controls => match ended {
-            // The executor was asked to stop. Let it run its final turn.
+            // The control loop has asked the executor to stop. Let the executor finish the last
+            // iteration of its event loop.
             Ok(()) => serving.await,
             Err(error) => Err(io::Error::other(error.to_string())),
         },

@@ -27,8 +27,8 @@ use std::time::Duration;
 
 /// Delay between retries of a step.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Time limit for an action in µs, measured from healing or from the action's start, whichever is
-/// later.
+/// Time limit for an operator action in µs, measured from the end of all faults or from the
+/// action's start, whichever is later.
 const COMPLETE_US: u64 = 30_000_000;
 /// The `MIGRATE` timeout, in ms.
 const MIGRATE_MS: &str = "1000";
@@ -36,7 +36,8 @@ const MIGRATE_MS: &str = "1000";
 const UNOWNED: Duration = Duration::from_millis(500);
 /// Time after which a forgotten node has expired from all blacklists; see `cluster-blacklist-ttl`.
 const FORGOTTEN: Duration = Duration::from_secs(3);
-/// Like `FORGOTTEN`, for nodes of durable shards.
+/// Time after which a forgotten node of a durable shard has expired from all blacklists; see
+/// `cluster-blacklist-ttl`.
 const SHARD_FORGOTTEN: Duration = Duration::from_secs(6);
 /// Number of commands needed to move a slot between durable shards.
 const STEPS: usize = 6;
@@ -95,9 +96,9 @@ pub async fn fix_all(world: World, clients: Clients, layout: Layout) {
         .await;
 }
 
-/// Returns the objects whose slots may move between durable shards. Objects whose keys are deleted
-/// or expire are excluded, because a stale copy left by a failed `MIGRATE` could reappear, as in
-/// Valkey.
+/// Returns the objects (groups of test keys in one slot) that may be moved manually between durable
+/// shards. Objects whose keys are deleted or expire are excluded. A failed `MIGRATE` can leave a
+/// copy on the target, which would bring such a key back, as it does in Valkey.
 fn lasting() -> Vec<u32> {
     let lasts = |object: &u32| Kind::of(*object) != Kind::Deletable;
     (expiries::OBJECTS..OBJECTS).filter(lasts).collect()
@@ -185,8 +186,8 @@ impl Operator {
         self.complete(&what, step).await
     }
 
-    /// Makes one attempt to move an object's slot to `shard`. Returns whether the shard already
-    /// owns it.
+    /// Makes one attempt to move an object's slot to `shard`. Returns `true` only if the shard
+    /// already owned the slot at the start, so the caller must call again to confirm a move.
     async fn bring(&self, object: u32, shard: usize) -> bool {
         let key = key(object, 0);
         let slot = key_slot(key.as_bytes());
@@ -231,7 +232,8 @@ impl Operator {
     /// by then.
     async fn add_again(&self, object: u32) -> bool {
         if movable(&self.world.plan).contains(&object) {
-            // The slot may have just been granted to another shard.
+            // Skip slots that migrate in this run: the slot may have just been granted to another
+            // shard.
             return true;
         }
         let slot = slot_of(object);
@@ -308,9 +310,9 @@ impl Operator {
         self.complete(&what, step).await
     }
 
-    /// Returns whether sending `FORGET` to node `told` could remove node `id` from its durable
-    /// shard, which is the documented behavior for nodes marked as failed. That must be avoided,
-    /// because all nodes here come back.
+    /// Returns whether sending `CLUSTER FORGET id` to the node `told` could remove `id` from its
+    /// durable shard. This happens, by design, if `id` is marked as failed. The caller must avoid
+    /// it, because the forgotten nodes are expected to come back as members.
     async fn would_be_removed(&self, told: usize, id: &str) -> bool {
         if self.world.plan.subject == Subject::Plain {
             return false;
@@ -329,9 +331,9 @@ impl Operator {
         said
     }
 
-    /// Returns the primary of each shard, or `None` if one is unreachable, a shard has two, or a
-    /// freshly started node is mistaken for one. On such a node, a slot being imported would appear
-    /// empty.
+    /// Returns the primary of each shard, or `None` unless there is exactly one per shard and
+    /// together they own all slots. This also guards against a freshly started node that reports
+    /// itself as a primary, on which a slot being imported would appear empty.
     async fn all_primaries(&self) -> Option<Vec<Primary>> {
         let primaries = self.primaries().await;
         let shards = primaries.iter().map(|it| self.layout.shard_of(it.machine));

@@ -133,7 +133,8 @@ impl Clients {
     pub async fn owner_of(&self, object: u32) -> Option<SocketAddr> {
         let mut at = self.any_node(&mut self.lock());
         for _ in 0..4 {
-            // Nodes do not forward the commands of a client that has requested the slot map.
+            // Send `CLUSTER SLOTS` first to get a redirection, because nodes do not forward the
+            // commands of a client that has requested the slot map.
             let asked = [
                 argv(&["CLUSTER", "SLOTS"]),
                 argv(&["TYPE", &key(object, 0)]),
@@ -181,8 +182,8 @@ pub fn words(op: &Op, name: impl Fn(u8) -> String) -> Vec<String> {
     }
 }
 
-/// Formats a value. Some values are zero-padded so that the server has to log them in parts, either
-/// alone or within a transaction.
+/// Formats a value. Some values are zero-padded to make them large, so that the write or its
+/// transaction is too big for one log entry and the server has to split it.
 fn digits(value: u64) -> String {
     let width = match value % 12 {
         3 => 700,
@@ -198,7 +199,8 @@ pub fn number(reply: &Reply) -> Option<u64> {
     std::str::from_utf8(reply.as_bytes()?).ok()?.parse().ok()
 }
 
-/// Converts a reply to the model's representation.
+/// Converts the reply to `op` into the form that the linearizability checker uses. Returns `None`
+/// if the reply has an unexpected type.
 pub fn ret(object: u32, op: &Op, reply: &Reply) -> Option<Ret> {
     Some(match (op, reply) {
         (Op::Get(_), Reply::Null) => Ret::Nil,
@@ -226,7 +228,9 @@ pub fn ret(object: u32, op: &Op, reply: &Reply) -> Option<Ret> {
 pub fn meaning(reply: &Reply) -> Meaning {
     let error = match reply {
         Reply::Error(error) => error,
-        // Scripts in a transaction are rejected individually (`READONLY`).
+        // If a transaction consists of scripts, each script is rejected separately, for example
+        // with `READONLY`. `EXEC` then returns an array of errors, which is classified by the first
+        // one.
         Reply::Array(items) if items.iter().all(|item| matches!(item, Reply::Error(_))) => {
             return items.first().map_or(Meaning::Answer, meaning);
         }

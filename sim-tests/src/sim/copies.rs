@@ -70,8 +70,9 @@ pub async fn check(
     }
 }
 
-/// Finds differences that digests do not cover: consumer groups, hash field expiries and functions.
-/// Only unchecked clients create these.
+/// Compares the data that `DEBUG DIGEST` does not cover: consumer groups, hash field expiries and
+/// functions. Skipped unless the run has clients that send arbitrary commands, since only they
+/// create such data.
 async fn beside_digests(world: &World, machines: &[usize]) -> Option<String> {
     if world.plan.unchecked == 0 {
         return None;
@@ -109,8 +110,9 @@ fn all_held(executor: &mut Executor) -> BTreeMap<String, Option<Held>> {
 /// Returns whether the digests differ only because the shard has split into two primaries, each
 /// consistent with its own replicas.
 ///
-/// In a plain shard, a primary may receive a slot just as a replica takes over all its other slots.
-/// As in Valkey, it then remains the primary of that one slot, whose keys no other node has.
+/// Under `durability async`, this split is legitimate. A primary may receive a migrated slot just
+/// as a replica takes over all its other slots. As in Valkey, it then remains the primary of that
+/// one slot, whose keys no other node has.
 async fn has_two_leaders(
     world: &World,
     clients: &Clients,

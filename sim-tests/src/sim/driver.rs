@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Capacity of the queue of connection events to the executor.
 const EVENTS_MAX: usize = 1024;
-/// Maximum number of events handled per turn.
+/// Maximum number of events handled in one iteration of the executor's event loop.
 const TURN_EVENTS_MAX: usize = 256;
 /// Maximum size of a read, or of an output chunk.
 const CHUNK_BYTES: usize = 64 * 1024;

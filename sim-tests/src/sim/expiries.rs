@@ -12,7 +12,8 @@ use std::time::Duration;
 /// Maximum clock difference between two nodes in µs: the plan's skew plus a few jumps.
 pub const SKEW_US: u64 = 1_500_000;
 
-/// Number of objects, starting from the first, whose slots hold expiring keys.
+/// Number of objects (groups of test keys that share a slot) that also get expiring keys. These are
+/// the objects numbered from 0.
 pub const OBJECTS: u32 = 6;
 
 /// This client's ID in the history.

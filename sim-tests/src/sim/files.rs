@@ -113,8 +113,8 @@ impl Files {
     pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let (old, new) = (dir_of(from), dir_of(to));
         if old != new {
-            // Both directories share one file system journal, so the old name is durable before the
-            // new one.
+            // Sync the source directory first. On a real disk, both directories share one file
+            // system journal, so the old name is durable before the new one.
             self.disk.at_once(false, |core| core.sync_dir(old))?;
         }
         self.disk.at_once(true, |core| core.rename(from, to))?;
@@ -376,7 +376,8 @@ async fn sync_log(files: Files, written: Arc<Mutex<Written>>, wake: Arc<Notify>)
                 let mut written = lock(&written);
                 written.synced = written.synced.max(upto);
             }
-            // If the executor's queue is full, the executor will run another turn anyway.
+            // Wake the executor. A full queue can be ignored, because the executor is then about to
+            // run anyway.
             let _ = files.executor.try_send(ToExecutor::Wake);
         }
     }

@@ -19,8 +19,8 @@ pub struct Layout {
     world: World,
     /// Node IDs by machine index.
     ids: Arc<Mutex<Vec<String>>>,
-    /// Machines whose nodes have not joined their shard yet, and lead a shard of their own until
-    /// then.
+    /// Machines whose nodes have not joined their assigned shard yet. Until it joins, such a node
+    /// is the leader of its own empty shard.
     joining: Arc<Mutex<BTreeSet<usize>>>,
     shards: usize,
     data_nodes: usize,

@@ -1,9 +1,10 @@
-//! A minimal write-behind store on one replicated log, which mirrors the real node's execution
-//! model.
+//! A minimal key-value store on one Raft log, which handles writes in the same way as the real
+//! node.
 //!
-//! It executes requests immediately on `speculative`, proposes the writes, and replies once they
-//! are committed. A new leader starts from the applied state, which only [`App::apply`] changes, so
-//! uncommitted writes are discarded when leadership changes.
+//! It executes requests immediately on a speculative copy of the state, proposes the writes, and
+//! replies once they are committed. A second, applied copy is changed only by committed entries
+//! ([`App::apply`]). A new leader resets the speculative copy from the applied one, which discards
+//! uncommitted writes.
 
 use super::world::{Machine, World};
 use crate::check::model::{Op, Ret, State};
@@ -177,7 +178,7 @@ pub struct Server {
     waiting: VecDeque<Waiting>,
 }
 
-/// Maximum number of requests per turn.
+/// Maximum number of requests that are executed together and proposed as one log entry.
 const TURN: usize = 32;
 
 impl Server {
@@ -293,8 +294,9 @@ impl Server {
                 .propose(leadership, Bytes::from(payload))
                 .is_err()
             {
-                // Nothing in this turn takes effect. The speculative state is now invalid, and the
-                // leadership has ended.
+                // The proposal was rejected, so this node is no longer the leader and no request in
+                // this batch takes effect. The speculative state, which already contains their
+                // writes, must not be used again.
                 self.leadership = None;
                 answers
                     .into_iter()

@@ -25,8 +25,9 @@ use tokio::sync::{mpsc, oneshot};
 
 const PORT: u16 = 7001;
 const OBJECTS: u32 = 8;
-/// Time limit for replacing a leader when disks are slow. An election takes the timeouts plus about
-/// five syncs, and as many again for each log that happens to start a new segment.
+/// Time limit for electing a new leader when disks are slow, in µs. An election takes the election
+/// timeouts plus about five syncs. Each member whose log starts a new segment file at that moment
+/// adds about five more.
 const REPLACED_US: u64 = 15_000_000;
 
 /// A handle to a node's process.
@@ -327,8 +328,8 @@ async fn operate(world: &World, doors: &NodeHandles, fault: Fault) {
         Fault::Failover { which } => which,
         Fault::IsolateLeader { us, which } => {
             if let Some((node, _)) = doors.leader(world) {
-                // Either isolate or pause the leader. A paused leader can only detect the gap from
-                // its clock.
+                // Either isolate or pause the leader. A paused leader can tell that its lease has
+                // expired only from its clock.
                 let fault = match us / 1000 % 4 {
                     0 | 1 => {
                         let until_us = world.now_us() + us;

@@ -26,7 +26,8 @@ pub struct Looks {
     record: Recorder,
     since: Instant,
     shards: usize,
-    /// Whether a restarted primary may have older data, because only RDB files are kept.
+    /// Whether a restarted primary may have lost recent writes, because the run uses periodic RDB
+    /// files instead of an append-only file.
     forgets: bool,
     seen: Arc<Mutex<Seen>>,
 }
@@ -48,7 +49,8 @@ struct Seen {
 struct Known {
     /// The node's role, or `None` until it has loaded its data.
     role: Option<ShardRole>,
-    /// For a replica, the lists as encoded replies.
+    /// On a replica, the contents of the test lists, as encoded `LRANGE` replies. If the node is
+    /// promoted before the next sample, this is the data that it is known to have.
     lists: Vec<u8>,
     /// Number of replicated commands that the node failed to execute.
     refused: u64,
@@ -110,7 +112,8 @@ impl Looks {
             self.note_refused(machine.index);
         }
         if executor.is_loading() {
-            // The data is incomplete during loading, and the node must not be elected.
+            // Do not sample the data during loading. It is incomplete, and the node must not be
+            // elected with it.
             return Known {
                 role: known.role,
                 lists: Vec::new(),
@@ -140,23 +143,26 @@ impl Looks {
         }
     }
 
-    /// Reports a failed replicated command. The network never corrupts data, so replication must
-    /// have resumed at an offset where the two nodes' data differed. The replica's subsequent full
-    /// resync would hide that.
+    /// Reports a problem because a replica failed to execute a replicated command. The simulated
+    /// network never corrupts data, so replication must have resumed from a point at which the two
+    /// nodes' data differed. This has to be reported now, because the replica's next full resync
+    /// removes the evidence.
     fn note_refused(&self, machine: usize) {
         let now_us = self.since.elapsed().as_micros() as u64;
         let text = format!("n{machine} cannot execute what another node of its shard has sent");
         self.record.problem(now_us, text);
     }
 
-    /// Returns whether the data that a restarted process loaded becomes the shard's authoritative
-    /// data, which counts as a takeover.
+    /// Returns whether a restarted primary must be recorded as taking over its shard with the data
+    /// that it loaded. That is the case if it is the shard's current primary, and it may have lost
+    /// writes in the restart or was not recorded as the primary before.
     fn begins_again(&self, machine: usize, epoch: Option<u64>) -> bool {
         let shard = machine % self.shards;
         // Initially, machine n is the primary of shard n.
         let (leader, newest) = *self.lock().leaders.get(&shard).unwrap_or(&(shard, 0));
-        // A primary that was replaced while down does not know that yet, but has an older epoch. A
-        // takeover just before a crash may not have been sampled.
+        // An older epoch means that this primary was replaced while it was down and does not know
+        // it yet. With a current epoch, the machine can still differ from the recorded leader: it
+        // may have taken over just before its crash, between two samples.
         epoch.is_some_and(|epoch| epoch >= newest) && (self.forgets || leader != machine)
     }
 

@@ -87,7 +87,8 @@ impl Operator<'_> {
                 if said == "OK" {
                     self.join(replica, shard).await?;
                 }
-                // If the reset was rejected, the node has become the shard's leader.
+                // The node is in its shard either way: it has rejoined, or the reset was rejected
+                // because the node had become the shard's leader.
                 self.layout.set_joining(replica, false);
             }
             Change::Forget => {
@@ -106,7 +107,8 @@ impl Operator<'_> {
                 self.join(replica, shard).await?;
             }
             Change::OldCopy => {
-                // The expected outcome is only certain when there are no other faults.
+                // In half of the cases, suspend all other faults. Only then is the shard certain to
+                // detect the old copy, so only then is that checked below.
                 let is_calm = which >> 40 & 1 == 1;
                 if is_calm {
                     self.world.keep_calm(true);
@@ -116,8 +118,9 @@ impl Operator<'_> {
                 let copied = self.index(any, "log_flushed").await;
                 sleep(Duration::from_micros(1_000_000 + (which >> 24) % 4_000_000)).await;
                 let committed = self.index(any, "log_committed").await;
-                // Members exchange their log extents every second, so wait for that. Once the
-                // member has stopped, a copy that is newer than its last report cannot be detected.
+                // Wait until the member has reported its new log position to the others, which
+                // happens every second. They detect the old copy by its log being shorter than the
+                // last reported position.
                 sleep(Duration::from_secs(2)).await;
                 self.world
                     .bounce(any, true, Medium::Restored(copy), down_us)
@@ -266,8 +269,9 @@ impl Operator<'_> {
         })
         .await?;
         self.world.restart_in_place(&theirs);
-        // Known limitation: a returning shard keeps serving its old slots while it is partitioned
-        // from the nodes that know of the reassignment.
+        // Suspend other faults while the shard returns, to avoid a known limitation. A returning
+        // shard keeps serving its old slots for as long as it is partitioned from the nodes that
+        // know of the reassignment.
         self.world.keep_calm(true);
         sleep(LONGEST_FAULT).await;
         sleep(Duration::from_micros(down_us)).await;
@@ -291,7 +295,8 @@ impl Operator<'_> {
         })
         .await?;
         self.world.keep_calm(false);
-        // The witness may have started to remove these nodes before the shard was known to be lost.
+        // Wait for these nodes to become members again, or replace them. The witness may have
+        // started to remove them before the shard was known to be lost.
         for machine in &lost {
             self.recover(*machine).await?;
         }
@@ -344,8 +349,9 @@ impl Operator<'_> {
             let well = self.is_healthy(machine).await;
             let now_us = self.world.now_us();
             if well {
-                // The other members may have accepted a copy as its next incarnation without having
-                // notified it yet.
+                // Require the node to stay healthy for a while. The other members may have accepted
+                // a copy of this node in its place, and the node looks healthy until it learns of
+                // that.
                 if now_us > *healthy_since.get_or_insert(now_us) + HEALTHY_US {
                     return Ok(true);
                 }
@@ -368,9 +374,10 @@ impl Operator<'_> {
         self.meet(machine).await?;
         let mut dies = self.begun_us & 1 == 1 && !self.world.chaos_over();
         self.until("a node to join its shard", async || {
-            // An earlier attempt may have succeeded without a reply, and the node may have become
-            // leader since. Also check its health, because others may still list it as their leader
-            // from before it left.
+            // Stop if this node already leads the shard: an earlier attempt may have succeeded
+            // without a reply, and the node may have been elected since. Being listed as the leader
+            // by another node is not proof, because that entry may date from before this node left.
+            // So also check that the node reports itself as a healthy member.
             if self.follow(shard, machine).await && self.is_healthy(machine).await {
                 return Some(());
             }
@@ -471,11 +478,12 @@ impl Operator<'_> {
         .await
     }
 
-    /// Finds a data node that has left its shard and now leads an empty shard of its own.
+    /// Finds a data node that has unexpectedly left its shard and now leads an empty shard of its
+    /// own.
     ///
-    /// This happens when a request to leave times out, which it can while the shard has no quorum,
-    /// and completes later. By then, a retry had told the operator that the node was the leader and
-    /// could not leave.
+    /// This happens in the following sequence. A `CLUSTER RESET` times out, for example because the
+    /// shard has no quorum. The retry is rejected because the node has become the leader, so the
+    /// operator assumes that the node stays. The first request then completes after all.
     async fn alone(&self, shard: usize) -> Option<usize> {
         let mut leaders = Vec::new();
         for machine in self.layout.data_nodes(shard) {
@@ -572,8 +580,9 @@ impl Operator<'_> {
     }
 }
 
-/// Extracts the names from a `CLUSTER GETHELDSLOTS` reply. Skips entries for temporarily unowned
-/// slots, whose keys must be restored along with the slots.
+/// Extracts the entry names from a `CLUSTER GETHELDSLOTS` reply, for dropping their keys. Skips
+/// `not-owned` entries: their slots are only temporarily unassigned, and the keys are needed again
+/// once the slots are added back.
 fn names(held: &Reply) -> Vec<String> {
     let Reply::Array(entries) = held else {
         return Vec::new();

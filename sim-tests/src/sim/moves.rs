@@ -24,8 +24,8 @@ const SLOW_US: u64 = 1_000_000;
 const SLOW_LATENCY_US: u64 = 40_000;
 /// Duration of a disk slowdown on the migration target, in µs.
 const SLOW_DISK_US: u64 = 300_000;
-/// Extra latency of each disk operation during that slowdown, in µs. Persisting a claim takes ten
-/// operations.
+/// Extra latency of each disk operation during that slowdown, in µs. The target needs ten
+/// operations to record its new slots on disk, so its announcement is delayed by ten times this.
 const STALL_US: u64 = 10_000;
 /// Time for all nodes to reconnect and exchange gossip after an outage.
 const HEARD: Duration = Duration::from_secs(2);
@@ -65,9 +65,10 @@ pub async fn migrate(world: &World, clients: &Clients, layout: &Layout, which: u
         let object = *rng.pick(&drawn(which));
         return outlast(world, clients, layout, object, rng.u64()).await;
     }
-    // Slow down the network or the target's disk, so that more writes fall between the source's
-    // last message and the target's claim. Not combined with outages: an outage in that window can
-    // delay the claim and lose later writes.
+    // Slow down the network or the target's disk. This widens the window between the source's last
+    // message and the target's announcement that it owns the slots, so that more client writes fall
+    // into it. Runs with outages are excluded: an outage in that window can delay the announcement
+    // so much that writes are lost.
     let may_be_late = !world.plan.elects && !world.plan.has_outages;
     let has_slow_network = may_be_late && rng.chance(0.5);
     if has_slow_network {
@@ -102,15 +103,17 @@ pub async fn migrate(world: &World, clients: &Clients, layout: &Layout, which: u
     if world.plan.elects {
         return world.suffer_later(after_us, fault);
     }
-    // Block other faults meanwhile. A restarted source that cannot learn of the target's claim
-    // keeps serving the slots, and its writes are lost, as in Valkey.
+    // Run this fault to completion here, so that no other fault overlaps it. Another fault could
+    // keep a restarted source from learning that the target owns the slots. The source would then
+    // keep serving them, and those writes would be lost, as in Valkey.
     sleep(Duration::from_micros(after_us)).await;
     world.note(format_args!("fault {fault}"));
     world.suffer(fault).await;
     sleep(HEARD).await;
 }
 
-/// Returns a fault that delays persisting a slot claim, which other nodes learn of only afterwards.
+/// Returns a fault that slows down the disk of `node`. This delays its slot claim, which it
+/// announces only after persisting it.
 fn slow_disk(plan: &Plan, node: usize) -> Fault {
     let faults = Faults {
         sync_us: plan.sync_us,

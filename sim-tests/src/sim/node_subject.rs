@@ -1,4 +1,5 @@
-//! Runs the subjects that simulate the whole server with durable shards and their witness.
+//! Runs the simulations of complete nodes with durable shards, as opposed to those of a single Raft
+//! log or of `durability async`.
 
 use super::afterwards;
 use super::boot;

@@ -29,7 +29,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Maximum number of attempts for a rejected write, with backoff capped at 5–100 ms.
+/// Maximum number of attempts for a rejected write. The limit on the random delay between attempts
+/// doubles from 5 ms up to 100 ms.
 const TRIES: u32 = 60;
 /// Time after healing within which every list must accept a write, in µs.
 const PROGRESS_US: u64 = 30_000_000;
@@ -42,8 +43,8 @@ const FAVOURED: f64 = 0.7;
 const CUT_US: u64 = 250_000;
 /// Replication lag of a replica when it is asked to take over.
 const BEHIND: Duration = Duration::from_millis(50);
-/// Time by which a primary in a planned failover has announced its final offset, unless the network
-/// is slow.
+/// Time that a primary normally needs, after a planned failover is requested, to pause writes and
+/// send its final replication offset to the replica.
 const END_SAID: Duration = Duration::from_micros(1_600);
 /// How long two competing replicas are partitioned from each other, in µs.
 const APART_US: u64 = 60_000;
@@ -118,8 +119,9 @@ async fn play(world: World, looks: Looks, root: Rng) {
         has_takeovers,
         ..
     } = *world.plan;
-    // Slot moves and `TAKEOVER` also create epochs, and two nodes may then briefly share one. Only
-    // check epoch uniqueness without them.
+    // Enable the check that no two nodes own slots under the same config epoch. It only holds if
+    // all epochs come from elections. Slot moves and `TAKEOVER` create epochs without a vote, so
+    // two nodes may briefly share one.
     if movable.is_empty() && !moves_by_hand && !has_takeovers {
         looks.begin();
     }
@@ -160,7 +162,7 @@ async fn play(world: World, looks: Looks, root: Rng) {
         let _ = task.await;
     }
     if let Some(moving) = moving {
-        // As above.
+        // A panicking task aborts the run anyway.
         let _ = moving.await;
     }
     if !writers.finish(root.derive("finish", 0)).await {
@@ -185,7 +187,8 @@ async fn play(world: World, looks: Looks, root: Rng) {
         takeovers.len()
     ));
     let mut broken = lost::judge(promise, &writes, &takeovers, &found);
-    // If all failovers are planned, the final lists already reveal such losses.
+    // Check for writes that a restarted primary lost. If all failovers are planned, the final lists
+    // already reveal such losses.
     if promise.elects && promise.logs {
         broken.extend(lost::forgotten(&writes, &takeovers, &looks.returns()));
     }
@@ -251,8 +254,8 @@ async fn hand_over(world: &World, clients: &Clients, layout: &Layout, which: u64
         world.suffer_later(0, Fault::Isolate { node, us });
     }
     if how < 4 {
-        // Let delayed packets arrive before the next such fault, since consecutive partitions could
-        // last too long.
+        // Wait until the partition has healed and the delayed packets have arrived. Back-to-back
+        // partitions could add up to an outage long enough for the primary to be marked as failed.
         sleep(Duration::from_micros(CUT_US * 2)).await;
     }
 }
@@ -294,8 +297,9 @@ async fn crash_leader(world: &World, clients: &Clients, layout: &Layout, which: 
     world.suffer_later(us / 2, Fault::Crash { node, down_us });
 }
 
-/// Asks a replica of a shard to take over in coordination with its primary. With automatic failover
-/// enabled, often sends `FORCE` to all replicas at once, or `TAKEOVER` to one, instead.
+/// Triggers a manual failover of a shard. Normally sends a plain `CLUSTER FAILOVER` to one replica.
+/// In runs with automatic failover, it often uses a riskier form instead: `FORCE` on all replicas
+/// at once, or `TAKEOVER` on one.
 pub(super) async fn fail_over(
     world: &World,
     clients: &Clients,
@@ -303,7 +307,8 @@ pub(super) async fn fail_over(
     shard: usize,
     which: u64,
 ) {
-    // Use `FORCE` in two thirds of the cases or, in runs with takeovers, `TAKEOVER` in one third.
+    // Runs without `has_takeovers` use `FORCE` in two thirds of the cases. Runs with it use
+    // `TAKEOVER` in one third.
     let is_forced = (which >> 8).is_multiple_of(3) == world.plan.has_takeovers;
     if world.plan.elects && is_forced {
         let mut linked = linked_replicas(clients, layout, shard).await;
@@ -315,7 +320,8 @@ pub(super) async fn fail_over(
             linked.truncate(1);
         }
         if let [a, b] = linked[..] {
-            // Make both replicas request votes in the same epoch.
+            // Briefly partition the two replicas from each other, so that both request votes in the
+            // same epoch.
             for (from, to) in [(a, b), (b, a)] {
                 let us = APART_US;
                 world.suffer_later(0, Fault::OneWay { from, to, us });

@@ -55,7 +55,7 @@ pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
         path = &files.iter().rfind(is_sibling)?.0;
     }
     let intact = content(disk, path)?;
-    // Preallocated zeros follow the records of a segment.
+    // Find the end of the actual data, ignoring the preallocated zeros at the end of a log segment.
     let last = intact.iter().rposition(|byte| *byte != 0)? as u64;
     let offset = match is_tail {
         true => rng.range(last.saturating_sub(TAIL_BYTES), last),

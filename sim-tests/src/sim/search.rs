@@ -125,8 +125,9 @@ impl Search {
         expiries::SKEW_US + jumps.sum::<u64>()
     }
 
-    /// Returns the number of objects whose slots may hold documents. Manually moved slots are
-    /// excluded because the operator would leave documents behind.
+    /// Returns the number of objects (groups of test keys that share a slot) whose slots may hold
+    /// documents. Slots that the simulated operator moves manually are excluded, because it
+    /// migrates only the object's own keys and would leave documents behind.
     fn objects(&self) -> u32 {
         match self.world.plan.moves_by_hand {
             true => expiries::OBJECTS,

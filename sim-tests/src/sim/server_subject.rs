@@ -1,5 +1,5 @@
-//! The `server` subject: a durable server, whose nodes share one `durable-nodes` list. Clients
-//! treat it as a single standalone server, whichever node they connect to.
+//! Simulates a durable server: a single shard whose nodes share one `durable-nodes` list. Clients
+//! treat it as one standalone server, whichever node they connect to.
 
 mod clients;
 mod jobs;

@@ -320,7 +320,7 @@ impl Client {
         let row = Engine::command(argv[0]).map(|row| &row.resolve(&argv).spec);
         let mut keys = Vec::new();
         if let Some(row) = row.filter(|row| row.arity_ok(argv.len())) {
-            // The server rejects arguments that do not match the key specs.
+            // Ignore the error: the server rejects arguments that do not match the key specs.
             let _ = row.each_key(&argv, &mut |at, _| keys.push(at));
         }
         for at in keys {
@@ -333,16 +333,17 @@ impl Client {
         command
     }
 
-    /// Returns the current key prefix: the hash tag of an object whose slot tolerates extra keys.
-    /// That slot may migrate.
+    /// Returns the current key prefix, which is the hash tag of one of the checked objects. The
+    /// keys thus land in a slot that may migrate. Only slots that are never moved manually are
+    /// used, because a manual move would leave these extra keys behind.
     fn tag(&self) -> String {
         let root = rng::Rng::new(self.world.plan.seed);
         let mut rng = root.derive("unchecked keys", self.world.plan_us() / SLOT_US);
         format!("{{o{}}}", rng.below(u64::from(expiries::OBJECTS)))
     }
 
-    /// Generates a handwritten command, since random ones rarely block clients on each other or
-    /// make large changes.
+    /// Generates a command from a fixed list of templates. Fully random commands rarely make one
+    /// client block until another writes, and rarely make large changes.
     fn sensible_command(&mut self) -> Words {
         let rng = &mut self.rng;
         // Prefer the first key of each type.
@@ -392,8 +393,9 @@ impl Client {
         command.collect()
     }
 
-    /// Generates an argument that may be too long to be copied into effects or to fit in one log
-    /// entry, which takes only 1 KiB here. The longest ones get their own allocation.
+    /// Generates an argument of random length. The lengths cover the server's special cases for
+    /// large arguments: too long to be copied when the write is recorded, too long for one log
+    /// entry (only 1 KiB in the simulator), and long enough to get a separate allocation.
     fn word(&mut self) -> Vec<u8> {
         const LENGTHS: [usize; 8] = [1, 31, 32, 100, 1100, 1100, 1100, 2500];
         let len = match self.rng.below(200) {

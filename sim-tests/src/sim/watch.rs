@@ -15,8 +15,8 @@ const LOOK: Duration = Duration::from_millis(20);
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 /// Number of samples after which a replica is digested again even if its index has not changed.
 const DIGEST_EVERY: u64 = 256;
-/// A replica that is advancing is only digested at multiples of this index, so that different
-/// replicas are sampled at the same entries.
+/// While a replica is applying entries, its data is digested only at log indexes that are multiples
+/// of this. Different replicas then have digests for the same indexes, which can be compared.
 const MOVING: u64 = 8;
 
 /// The results of a node's previous samples.

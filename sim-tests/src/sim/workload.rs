@@ -70,8 +70,9 @@ impl Kind {
     }
 }
 
-/// A client's current access pattern. A read-only client stays with a node for as long as it
-/// responds, even a deposed leader. A client that also writes would time out there and move on.
+/// A client's current access pattern. Read-only phases exist to catch stale reads: a client that
+/// only reads stays with a deposed leader for as long as it responds, whereas a write would time
+/// out and send the client to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AccessPattern {
     Mixed,
@@ -94,7 +95,8 @@ fn favoured(rng: &mut Rng, objects: u32) -> u32 {
     (rng.below(objects) * rng.below(objects) / objects) as u32
 }
 
-/// Maximum number of attempts for a rejected operation, with backoff capped at 5–100 ms.
+/// Maximum number of attempts for a rejected operation. The limit on the random delay between
+/// attempts doubles from 5 ms up to 100 ms.
 const TRIES: u32 = 60;
 
 /// Performs `op`, retrying while it is rejected, and records it as a single operation.

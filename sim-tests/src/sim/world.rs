@@ -111,8 +111,9 @@ struct Inner {
     cuts: BTreeMap<(usize, usize), u32>,
     /// Number of relocations so far, used to assign new addresses.
     moves: u8,
-    /// Objects whose data an operator has abandoned: how many times, and whether clients are
-    /// currently waiting.
+    /// The objects (groups of test keys) whose data the operator has abandoned along with a lost
+    /// shard. Each maps to how often that has happened, and whether clients must currently wait for
+    /// its slot to be reassigned.
     given_up: BTreeMap<u32, (u32, bool)>,
     favoured: Vec<u32>,
 }
@@ -120,8 +121,9 @@ struct Inner {
 /// Upper bound on the duration of any planned fault.
 pub const LONGEST_FAULT: Duration = Duration::from_millis(4500);
 
-/// Offset between the number of an abandoned object and that of its successor. Successors have the
-/// same kind and the same keys.
+/// When the operator abandons a lost shard's data, the affected test keys start again empty. The
+/// checker must not see that as data loss, so it tracks them as a new object, whose number is the
+/// old one plus this offset.
 pub const SUCCESSORS: u32 = 600;
 
 /// Delay after which an operator repairs a corrupted file that the node cannot repair.
@@ -256,7 +258,8 @@ impl World {
         }
     }
 
-    /// Replaces abandoned objects with empty successors in the same slots.
+    /// Lets clients use these abandoned objects again. The keys are the same but now empty, so each
+    /// gets a new object number and is checked as a separate history.
     pub fn restart_in_place(&self, objects: &[u32]) {
         let mut inner = self.lock();
         for object in objects {
@@ -265,8 +268,8 @@ impl World {
         }
     }
 
-    /// Returns the number of an object's current successor. Waits while the object is being
-    /// abandoned.
+    /// Returns the number under which operations on `object` are currently recorded. It changes
+    /// each time the object's data is abandoned with a lost shard. Waits while that is in progress.
     pub async fn present(&self, object: u32) -> u32 {
         loop {
             let (times, waits) = self
@@ -481,8 +484,9 @@ impl World {
         died.is_ok()
     }
 
-    /// Injects a fault and heals it when its duration has elapsed. Returns `false` for faults that
-    /// the subject handles, such as failovers and migrations.
+    /// Injects a fault and heals it when its duration has elapsed. Does nothing and returns `false`
+    /// for faults that need operator commands or knowledge of the leader, such as failovers and
+    /// migrations.
     pub async fn suffer(&self, fault: Fault) -> bool {
         // One exhaustive match on purpose: the arms are short and independent, one per fault.
         match fault {
@@ -556,8 +560,9 @@ impl World {
                 };
                 Handle::current().pause(id);
                 sleep(Duration::from_micros(us)).await;
-                // Most pauses suspend the whole machine, not just the process, which also stops one
-                // of its clocks.
+                // In three of four cases, treat the pause as a suspend of the whole machine instead
+                // of just the process. The clock that excludes suspended time then does not
+                // advance.
                 self.resume(node, us / 1000 % 4 != 1);
             }
             Fault::Isolate { node, us } => self.cut_off(&[node], us).await,
@@ -702,8 +707,8 @@ impl World {
         self.is_calm.load(Ordering::Relaxed)
     }
 
-    /// Injects the plan's faults on schedule, passing subject-specific ones to `operator`. Returns
-    /// when all have healed.
+    /// Injects the plan's faults on schedule, and returns when all have healed. Faults that need
+    /// operator commands or knowledge of the leader are passed to `operator`.
     pub async fn play(&self, operator: impl AsyncFn(Fault)) {
         let mut running = Vec::new();
         for (at_us, fault) in self.plan.faults.clone() {

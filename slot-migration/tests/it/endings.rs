@@ -13,8 +13,13 @@ use holdfast_slot_migration::{
 
 const ABORT: SlotRecord = SlotRecord::Abort { job: JOB };
 
-/// Encodes a transition as a letter: `.` continues, `a` aborting, `e` ended, `x` abandoned to the
-/// next primary, `d` continues and notifies the target shard separately.
+/// Encodes a source job's state change as one letter:
+///
+/// - `.`: unchanged.
+/// - `d`: unchanged, but it notifies the target shard over a separate connection.
+/// - `a`: aborting.
+/// - `e`: ended.
+/// - `x`: left for the next primary to finish.
 fn source_letter(before: SourceState, after: SourceState, actions: &[SourceAction]) -> char {
     let delivers = |it: &SourceAction| matches!(it, SourceAction::Deliver(_));
     match after {
@@ -105,7 +110,9 @@ fn source_resumes_writes_however_it_ends() {
     }
 }
 
-/// Like [`source_letter`], plus `r` for querying the source shard and `A` for adopting.
+/// Encodes a target job's state change as one letter: `.` unchanged, `r` asking the source for the
+/// outcome, `A` taking ownership of the slots, `a` aborting, `e` ended, `x` left for the next
+/// primary to finish.
 fn target_letter(before: TargetState, after: TargetState) -> char {
     match after {
         _ if after == before => '.',
@@ -118,7 +125,8 @@ fn target_letter(before: TargetState, after: TargetState) -> char {
     }
 }
 
-/// Incomplete data is never adopted, and a job that may have been handed off is never aborted.
+/// The target must never take ownership with incomplete data. Once it has all data, it must not
+/// abort on a failure either, because the source may already have handed the slots over.
 #[test]
 fn target_aborts_incomplete_jobs_and_resolves_the_rest() {
     use TargetState::*;
@@ -192,8 +200,8 @@ fn target_aborts_incomplete_jobs_and_resolves_the_rest() {
     }
 }
 
-/// However a legacy migration ends, the source must reply to the hand-off request exactly once and
-/// resume writes.
+/// However a key-by-key (`SETSLOT`) migration ends, the source must reply exactly once to the
+/// target's handoff request, and must not leave writes paused.
 #[test]
 fn grant_replies_and_resumes_writes_however_it_ends() {
     let slots = SlotRanges::single(7);
@@ -362,14 +370,14 @@ fn plain_primary_drops_keys_of_failed_import() {
         actions.iter().any(|it| matches!(it, PlainAction::Drop(..)))
     };
     it.on_view(true, |_| Some(NODES[0]), now);
-    // A loaded file ends in the middle of an import.
+    // Case 1: the data file loaded at startup ends in the middle of an import.
     it.on_notice(begun(), now);
     assert!(it.is_importing() && dropped(&mut it));
-    // The source no longer owns the slots when they are claimed.
+    // Case 2: the source no longer owns the slots when this node tries to claim them.
     claim(&mut it);
     it.on_claimed(JOB, false, now);
     assert!(dropped(&mut it));
-    // A full resync replaces the data.
+    // Case 3: a full resync replaces this node's data during its primary's import.
     it.on_view(false, |_| Some(NODES[0]), now);
     it.on_notice(begun(), now);
     assert!(it.is_importing());
@@ -409,7 +417,8 @@ fn flush_aborts_exports() {
     assert!(!it.is_exporting());
 }
 
-/// A replica mirrors its primary and never deletes keys on its own.
+/// Only a primary accepts imports or deletes the keys of unfinished ones. A replica must leave both
+/// to its primary, so that their data stays identical.
 #[test]
 fn plain_node_imports_only_as_primary() {
     let (now, slots) = (at(0), SlotRanges::single(7));

@@ -126,8 +126,9 @@ fn target_aborts_or_resolves_on_silent_source() {
     }
 }
 
-/// A target in doubt must keep asking for the outcome, with exponential backoff, because the source
-/// shard may be leaderless for a long time.
+/// A target that has all data but has lost its link must keep asking the source for the outcome,
+/// with exponential backoff. It cannot decide alone, and the source shard may be leaderless for a
+/// long time.
 #[test]
 fn a_target_in_doubt_asks_until_it_has_an_answer() {
     let limits = Limits::default();

@@ -34,7 +34,7 @@ struct Node {
     keys: BTreeSet<u64>,
     /// Imported keys, hidden from clients.
     staged: BTreeSet<u64>,
-    /// Number of claims that this node has received.
+    /// How many entries of `World::claims` (ownership changes) have reached this node.
     heard: usize,
     is_paused: bool,
     is_granted: bool,

@@ -125,8 +125,9 @@ fn outcome_is_answered_only_after_the_decision() {
     }
 }
 
-/// The target must confirm a handoff only after the adoption is applied. The source forgets the
-/// handoff on confirmation, and would answer a later query with "aborted".
+/// The target must confirm a handoff only after its own `Adopt` record is applied. The source
+/// forgets the job on confirmation. If the target then lost that record and asked again, the source
+/// would answer "aborted".
 #[test]
 fn adoption_is_confirmed_only_after_it_is_applied() {
     let staged = SlotRecord::Staged {
@@ -191,8 +192,9 @@ fn legacy_handoff_follows_the_log() {
     );
 }
 
-/// A legacy export must time out if no handoff is requested. Otherwise a tool that dies between the
-/// two requests would block the slot forever.
+/// In a key-by-key migration, the target first requests a job from the source and then requests the
+/// handoff. The job must time out if the second request never comes. Otherwise an interruption
+/// between the two would block the slot forever.
 #[test]
 fn unrequested_legacy_handoff_times_out() {
     let mut it = primary(true, &[assign(7)]);
@@ -297,7 +299,7 @@ fn moves_can_be_cancelled_until_they_are_decided() {
     assert!(actions(&mut it).contains(&finished));
     assert!(!it.is_exporting() && it.source_job(JOB).is_none());
 
-    // After the handoff, the target may already own the slot.
+    // A handed-off job no longer counts as exporting, because the target may already own the slot.
     assert_eq!(start(&mut it, OTHER_JOB, 7), Ok(()));
     it.on_record(&export(OTHER_JOB, 7), at(0));
     it.on_record(&SlotRecord::HandOff { job: OTHER_JOB }, at(0));
@@ -468,8 +470,9 @@ fn rejected_stage_fails_the_establish() {
     assert!(!it.is_importing());
 }
 
-/// A claim must end when either shard refuses it, because until then the slot cannot be imported in
-/// any other way.
+/// A target's attempt to take a slot with `SETSLOT … NODE` must end if the source reports it as
+/// aborted or the target's own log rejects it. An attempt that stayed open would block all other
+/// imports of the slot.
 #[test]
 fn a_claim_ends_when_either_shard_refuses_it() {
     let is_over = |it: &mut Migrations| {
@@ -499,8 +502,9 @@ fn a_claim_ends_when_either_shard_refuses_it() {
     assert!(is_over(&mut it));
 }
 
-/// `give_up` must abort a running export first, because a `PutAside` for slots that are being
-/// exported would be rejected repeatedly.
+/// When another shard has a newer claim to slots that are being migrated away, `give_up` must abort
+/// that migration first. The log rejects a `PutAside` record for such slots, so proposing one would
+/// fail on every retry.
 #[test]
 fn give_up_aborts_the_export_first() {
     let mut shard = ShardSlots::new(SOURCE);
@@ -530,8 +534,9 @@ fn give_up_aborts_the_export_first() {
     assert_eq!(records, [SlotRecord::Abort { job: JOB }, aside]);
 }
 
-/// `unsettled` must exclude slots that are being exported. Another formerly standalone node may
-/// have an equal claim to the same slots.
+/// `unsettled` returns the slots whose epoch from before the shard joined a cluster must be raised,
+/// because another formerly standalone node could have an equal claim to them. It must omit slots
+/// that are being migrated away, because their epoch may not change during the migration.
 #[test]
 fn unsettled_excludes_exported_slots() {
     let mut shard = ShardSlots::new(SOURCE);

@@ -78,8 +78,8 @@ fn staged(job: JobId) -> SlotRecord {
     SlotRecord::Staged { job, position: 7 }
 }
 
-/// Builds a shard with two slots in each state. A job's first slot equals the byte that makes up
-/// its ID.
+/// Builds a shard with two adjacent slots in each state. A job's first slot equals the repeated
+/// byte of its ID: for example, `JobId([30; 20])` has slots 30 and 31.
 fn one_of_each() -> ShardSlots {
     let mut shard = ShardSlots::new(ME);
     let node = NODE;
@@ -253,7 +253,8 @@ fn a_move_begins_only_with_slots_that_nothing_else_moves() {
             Err(BeingImported(50)),
         ),
         (60, Err(NotOwned(60)), Err(PutAside(60)), Err(PutAside(60))),
-        // A migrating slot can be exported to the same node that may already have some of its keys.
+        // A slot marked as migrating can still be exported to the node that it is migrating to,
+        // which may already have some of its keys.
         (
             70,
             Ok("exported"),
@@ -457,8 +458,9 @@ fn epochs_move_with_their_slots() {
     assert_eq!(shard.epoch(60), SlotEpoch::taken(9, ME));
 }
 
-/// The source must remember a handoff in case the target returns and queries it, unless the slots
-/// came back through the target.
+/// The source must remember an unconfirmed handoff even if an operator assigns the slots to it
+/// again, because the target may return and ask for the outcome. It may forget the handoff if the
+/// slots come back by migration, which proves that the target took ownership.
 #[test]
 fn a_hand_off_is_forgotten_when_its_slots_are_back_from_the_target() {
     let outcome = |slots: &mut ShardSlots, record: &SlotRecord| {

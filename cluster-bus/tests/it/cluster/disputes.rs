@@ -6,8 +6,8 @@ use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{BusConfig, CommittedShard, DebugFault, Failover};
 use holdfast_ids::{ALONE, SETTLED, ShardRole, SlotEpoch, SlotSet};
 
-/// A lost shard that returns must yield its slots if the operator has forgotten it and reassigned
-/// them.
+/// An operator forgets an unreachable shard and assigns its slots to another one. If the old shard
+/// returns, it must give those slots up.
 #[test]
 fn returning_shard_yields_to_new_owner() {
     let mut world = three_shards();
@@ -41,7 +41,8 @@ fn returning_shard_yields_to_new_owner() {
     world.run(5000);
     world.agreed(50, 1);
 
-    // The shard's log has now quarantined the slots.
+    // Simulate the returned shard's next step: its Raft log gives up the slots and quarantines
+    // their keys.
     let now = world.now;
     let nothing = CommittedShard {
         slots: SlotSet::new(),
@@ -60,8 +61,8 @@ fn returning_shard_yields_to_new_owner() {
     world.agreed(50, 1);
 }
 
-/// A returning shard must yield only the slots that were reassigned, because it holds the only
-/// copies of the keys in the others.
+/// A shard that returns after being presumed lost must give up only the slots that an operator
+/// reassigned. It must keep the others, because it holds the only copies of their keys.
 #[test]
 fn returning_shard_yields_only_reassigned_slots() {
     let mut world = three_shards();
@@ -117,8 +118,9 @@ fn shard_without_slots() -> World {
     world
 }
 
-/// A returning node that is elected while its earlier pings are in flight must not serve based on
-/// their replies, which say nothing about its slots.
+/// A restarted node becomes leader while its earlier pings are still in flight. Their replies must
+/// not allow it to serve: those pings claimed no slots, so the replies cannot report that its slots
+/// were reassigned.
 #[test]
 fn returning_shard_ignores_replies_to_earlier_pings() {
     let mut world = shard_without_slots();
@@ -153,8 +155,9 @@ fn returning_shard_learns_new_owner_from_other_nodes() {
     assert!(back.is_introduced() && back.myself().slots.is_empty());
 }
 
-/// Builds a cluster in which node 0 is a durable shard with the first half of the slots. The other
-/// nodes have no log, and node 2 has no slots. Only the first `nodes` nodes have met.
+/// Builds a three-node cluster in which node 0 is a Raft-replicated shard with the first half of
+/// the slots. Nodes 1 and 2 use `durability async`, and node 2 has no slots. Only the first `nodes`
+/// nodes have met.
 fn one_durable_shard(nodes: usize) -> World {
     let mut world = World::new(3, |n| BusConfig {
         quorum: n == 0,
@@ -197,8 +200,9 @@ fn comes_back_without_slots(mut world: World) {
     assert_eq!(runs, [(0, 8191)]);
 }
 
-/// Checks that a lost shard that returns yields its slots to the plain node that now owns them.
-/// Otherwise the new owner would delete its keys, including all writes since the reassignment.
+/// An operator assigns a lost shard's slots to a `durability async` node. If the shard returns, it
+/// must give up the slots. Otherwise the new owner would delete its keys, including all writes
+/// since the reassignment.
 #[test]
 fn returning_shard_yields_to_plain_node() {
     let mut world = one_durable_shard(3);
@@ -207,8 +211,8 @@ fn returning_shard_yields_to_plain_node() {
     for n in [1, 2] {
         world.buses[n].forget(&name(0), now).unwrap();
     }
-    // Add some slots one at a time, as tools do. They must merge into one range, since every
-    // message carries each range.
+    // Add some slots one at a time, as tools do. They must be recorded as a single claim, because
+    // each separate claim makes every ping larger.
     for (first, last) in [(0, 8189), (8190, 8190), (8191, 8191)] {
         let slots = SlotSet::from_ranges([(first, last)]);
         world.buses[2].add_slots(&slots, world.now).unwrap();
@@ -217,8 +221,8 @@ fn returning_shard_yields_to_plain_node() {
     comes_back_without_slots(world);
 }
 
-/// A returning shard must yield its slots even to an owner that does not know it, because it was
-/// forgotten before that owner joined.
+/// A lost shard that returns must give up its reassigned slots even if their new owner has never
+/// known it. Here the shard was forgotten before that owner joined.
 #[test]
 fn returning_shard_yields_to_node_that_joined_later() {
     let mut world = one_durable_shard(2);
@@ -232,8 +236,9 @@ fn returning_shard_yields_to_node_that_joined_later() {
     comes_back_without_slots(world);
 }
 
-/// The new owner of a lost shard's slots must keep them when a node that was partitioned with that
-/// shard reports a greater epoch for it.
+/// Node 2 takes over the slots of shard 0 while shard 0 and node 1 are in another partition, where
+/// the shard raises its config epoch and then dies. Node 2 must keep the slots when node 1 later
+/// reports that greater epoch.
 #[test]
 fn stale_gossip_does_not_return_slots_to_lost_shard() {
     for starts_again in [false, true] {
@@ -248,7 +253,7 @@ fn stale_gossip_does_not_return_slots_to_lost_shard() {
         assert!(epochs[0] > epochs[1], "{epochs:?}");
         world.kill(0);
         if starts_again {
-            // After the restart, node 1 does not know that the shard has a log.
+            // After the restart, node 1 no longer knows that shard 0 uses `durability quorum`.
             world.kill(1);
             world.restart(1);
         }
@@ -266,7 +271,8 @@ fn stale_gossip_does_not_return_slots_to_lost_shard() {
     }
 }
 
-/// Builds a cluster in which node 2, which has no log, replicates the durable shard.
+/// Builds a cluster in which node 2, which uses `durability async`, is a replica of the
+/// Raft-replicated shard on node 0.
 fn followed_shard() -> World {
     let mut world = one_durable_shard(3);
     world.buses[2].replicate(&name(0), true).unwrap();
@@ -279,8 +285,9 @@ fn take_over(world: &mut World) {
     world.buses[2].fail_over(Failover::Takeover, now).unwrap();
 }
 
-/// A returning shard must yield to the replica that took over, even though no node has forgotten
-/// the shard and its claim is processed at once.
+/// A replica replaces an unreachable shard with `CLUSTER FAILOVER TAKEOVER`. If the shard returns,
+/// it must give up its slots. No node has forgotten the shard in this test, so all of them process
+/// its old claim immediately.
 #[test]
 fn returning_shard_yields_to_replica_after_takeover() {
     for starts_again in [false, true] {
@@ -288,7 +295,7 @@ fn returning_shard_yields_to_replica_after_takeover() {
         world.kill(0);
         world.run(5000);
         if starts_again {
-            // After the restart, node 2 does not know that the shard has a log.
+            // After the restart, node 2 no longer knows that shard 0 uses `durability quorum`.
             world.kill(2);
             world.restart(2);
             world.run(1000);
@@ -298,9 +305,10 @@ fn returning_shard_yields_to_replica_after_takeover() {
     }
 }
 
-/// A promoted replica must not follow its lost shard when a node that was partitioned with the
-/// shard reports a greater epoch for it. This holds even after a restart, when the replica no
-/// longer knows that the shard has a log.
+/// A replica takes over from its shard during a partition, while the shard raises its config epoch
+/// on the other side. The promoted node must not become a replica again when it learns of that
+/// greater epoch. That must hold even after a restart, when it no longer knows that the shard uses
+/// `durability quorum`.
 #[test]
 fn promoted_replica_does_not_follow_lost_shard() {
     let mut world = followed_shard();
@@ -318,8 +326,8 @@ fn promoted_replica_does_not_follow_lost_shard() {
     comes_back_without_slots(world);
 }
 
-/// A replica must be able to take the slots that a shard released for it, even if the shard's next
-/// leader never owned them.
+/// A Raft-replicated shard releases its slots so that an asynchronous replica can take them over.
+/// The takeover must work even if the shard first elects a new leader, which never owned the slots.
 #[test]
 fn replica_takes_slots_released_by_previous_leader() {
     let mut world = World::new(3, |n| BusConfig {
@@ -345,8 +353,9 @@ fn replica_takes_slots_released_by_previous_leader() {
     assert_eq!(world.buses[2].myself().slots, SlotSet::full());
 }
 
-/// A partitioned member that still considers itself the leader must not raise its epoch. Otherwise
-/// it would take back the slots that its shard has released to a plain replica.
+/// A partitioned member that still considers itself the Raft leader must not raise its config
+/// epoch. Otherwise it would take back slots that its shard has since released to an asynchronous
+/// replica.
 #[test]
 fn leader_without_quorum_does_not_raise_its_epoch() {
     let mut world = World::new(3, |n| BusConfig {
@@ -379,8 +388,9 @@ fn leader_without_quorum_does_not_raise_its_epoch() {
     assert_eq!(world.sources[2], None);
 }
 
-/// A shard must yield to the replica that took over even if all nodes restart, the shard first. The
-/// shard does not advertise its log to nodes that have not contacted it yet.
+/// A lost shard must give up its slots to the replica that took over, even if all nodes restart and
+/// the shard starts first. Its first messages then do not say that it uses `durability quorum`,
+/// because it sends that only to nodes that have contacted it.
 #[test]
 fn shard_that_restarts_first_still_yields() {
     let mut world = followed_shard();
@@ -400,8 +410,9 @@ fn shard_that_restarts_first_still_yields() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A replica's takeover must not win against a reachable shard that has not released its slots,
-/// even if only other nodes have heard from the shard recently.
+/// `CLUSTER FAILOVER TAKEOVER` must not take slots from a Raft-replicated shard that is reachable
+/// and has not released them. That holds even if the replica itself has received no message from
+/// the shard recently.
 #[test]
 fn takeover_does_not_override_reachable_shard() {
     let mut world = followed_shard();
@@ -412,8 +423,9 @@ fn takeover_does_not_override_reachable_shard() {
     assert!(world.buses[0].claims_over_ours().is_empty());
 }
 
-/// A shard that takes back slots it handed off must use a greater epoch, so that the other shard's
-/// claim loses if that shard was lost and returns.
+/// A shard migrates slots away, and an operator later assigns them to it again. It must use a
+/// greater slot epoch this time, so that it wins if the migration target was presumed lost and
+/// returns.
 #[test]
 fn retaken_slots_get_a_greater_epoch() {
     let mut world = three_shards();
@@ -433,9 +445,10 @@ fn retaken_slots_get_a_greater_epoch() {
     assert_eq!(bus.draw_slot_epoch(), again);
 }
 
-/// Checks that retaken slots get a greater epoch even if the node was not the leader when the
-/// handoff commits. With the old epoch, the shard would treat the slots as returned and forget the
-/// handoff, and the other shard would then delete the keys.
+/// Slots that a shard migrated away must get a greater slot epoch if an operator assigns them to it
+/// again. That must hold even if this node was a follower when the migration committed. With the
+/// old epoch, the shard would treat the slots as migrated back and forget the migration, and the
+/// target shard would then delete the keys.
 #[test]
 fn slots_handed_off_between_terms_get_a_greater_epoch_when_retaken() {
     let mut world = three_shards();
@@ -456,9 +469,10 @@ fn slots_handed_off_between_terms_get_a_greater_epoch_when_retaken() {
     assert!(bus.draw_slot_epoch() > given);
 }
 
-/// A node that moves to another shard must claim its old shard's released slots under a greater
-/// epoch. With equal epochs, a node that was down and missed the release could make the new shard
-/// quarantine the keys.
+/// A node that moves to another shard must allocate a greater slot epoch than it used in its old
+/// shard. Another node may have been down when the old shard released its slots, and still remember
+/// that claim. With equal epochs, the old claim could win and make the new shard quarantine the
+/// keys.
 #[test]
 fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
     let mut world = three_shards();
@@ -524,8 +538,9 @@ fn give_slots_up(is_lost: bool) {
     world.agreed(50, 3);
 }
 
-/// Nodes must discard the slot epochs of moves that a shard lost when it was rebuilt from an older
-/// log. Stale epochs would force the next owner to quarantine the keys, leaving them unserved.
+/// A shard that is rebuilt from an older log goes back to lower slot epochs, and other nodes must
+/// lower their records to match. Otherwise the old, greater epochs would beat the claim of the
+/// slots' next owner, which would then stop serving the keys.
 #[test]
 fn epochs_lost_in_a_rebuild_do_not_outrank_the_next_owner() {
     let mut world = three_shards();
@@ -551,7 +566,8 @@ fn epochs_lost_in_a_rebuild_do_not_outrank_the_next_owner() {
     assert!(world.buses[1].myself().slots.contains(50));
 }
 
-/// Makes node `n` the leader of shard 0, with the given lineages.
+/// Makes node `n` the leader of shard 0. `lines` identifies its copy of the shard: the current
+/// lineage number, followed by the numbers that the shard had before each rebuild.
 fn lead_line(world: &mut World, n: usize, lines: &[u64]) {
     let now = world.now;
     world.set_lines(n, lines);
@@ -561,7 +577,8 @@ fn lead_line(world: &mut World, n: usize, lines: &[u64]) {
     world.run(1000);
 }
 
-/// Makes node `n` a follower of `leader` in shard 0, with the given lineages.
+/// Makes node `n` a follower of `leader` in shard 0. `lines` identifies its copy of the shard: the
+/// current lineage number, followed by the numbers that the shard had before each rebuild.
 fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
     let now = world.now;
     let following = CommittedShard {
@@ -573,8 +590,8 @@ fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
     world.buses[n].set_self(following, now);
 }
 
-/// If a shard is rebuilt a second time, from a lost node that returned, the later rebuild must
-/// yield to the earlier one without ever serving.
+/// An operator rebuilds one shard twice, from different nodes, which creates two copies of it. The
+/// copy that starts later must detect the earlier one and stop without ever serving.
 #[test]
 fn later_of_two_rebuilt_shards_yields() {
     let before = 7;
@@ -612,8 +629,9 @@ fn one_of_two_rebuilt_shards_yields_when_partition_heals() {
     }
 }
 
-/// Followers must advertise the lineage that their shard serves, because a node rebuilt from an old
-/// log does not know the current leader.
+/// A second copy of a shard, rebuilt from an old log, may know only a follower of the copy that is
+/// already serving. Followers must therefore advertise their copy's ID (its lineage number), so
+/// that the second copy detects the conflict.
 #[test]
 fn followers_advertise_served_lineage_to_rebuilt_node() {
     let before = 7;
@@ -630,8 +648,9 @@ fn followers_advertise_served_lineage_to_rebuilt_node() {
     assert!(!world.buses[2].is_introduced(), "it has never served");
 }
 
-/// A newly elected leader must not yield to a later rebuild of its shard, because the shard has
-/// been served continuously, although by another node.
+/// An operator rebuilds a second copy of a shard while the first copy is between leaders. The first
+/// copy's new leader must keep serving, and the second copy must stop. The new leader has never
+/// served itself, but it knows that its predecessor did.
 #[test]
 fn new_leader_does_not_yield_to_later_rebuild() {
     let before = 7;
@@ -653,8 +672,9 @@ fn new_leader_does_not_yield_to_later_rebuild() {
     assert_eq!(world.buses[2].rival(), Some(name(1)));
 }
 
-/// A rebuilt shard must not yield to its lost nodes when they return. They learn from the shard's
-/// log that they were abandoned.
+/// An operator rebuilds a shard without its unreachable members. When those members return, the
+/// rebuilt shard must keep serving instead of treating them as a competing copy. They learn from
+/// the shard's log that they were replaced.
 #[test]
 fn rebuilt_shard_does_not_yield_to_its_lost_nodes() {
     let mut world = World::new(2, quorum);
@@ -667,15 +687,17 @@ fn rebuilt_shard_does_not_yield_to_its_lost_nodes() {
     assert!(world.buses[1].is_introduced());
 }
 
-/// Lost nodes must learn over the bus that their shard was rebuilt. They are a majority of their
-/// old configuration, and no member remains that could notify them through the log.
+/// An operator rebuilds a shard without its unreachable members, which later return and elect their
+/// own leader. That leader must learn of the rebuild over the bus, because its Raft configuration
+/// contains no node of the rebuilt shard that could notify it.
 #[test]
 fn lost_nodes_learn_that_their_shard_was_rebuilt() {
     let mut world = World::new(3, quorum);
     world.meet_all();
     world.run(2000);
     lead_line(&mut world, 1, &[3, 7]);
-    // Node 2 has just joined and does not know the ended lineages yet.
+    // Node 2 has just joined. It knows the shard's current lineage number (3), but not the one from
+    // before the rebuild (7).
     follow_line(&mut world, 2, 1, &[3]);
     lead_line(&mut world, 0, &[7]);
     world.run(5000);
@@ -683,8 +705,9 @@ fn lost_nodes_learn_that_their_shard_was_rebuilt() {
     assert_eq!(outlived, [true, false, false]);
 }
 
-/// A leader that joined after a rebuild must not yield to the lost nodes, even before it learns
-/// that their lineage has ended.
+/// Node 0 joined a shard after an operator rebuilt it, and now leads it. It must keep serving when
+/// a member from before the rebuild returns, even before it learns that the member's lineage number
+/// (7) is its own shard's old one.
 #[test]
 fn leader_unaware_of_rebuild_does_not_yield_to_lost_nodes() {
     let mut world = World::new(2, quorum);
@@ -700,8 +723,9 @@ fn leader_unaware_of_rebuild_does_not_yield_to_lost_nodes() {
     assert_eq!(outlived, [false, true]);
 }
 
-/// A leader must yield only to a lineage that the peer proves. The bus is unauthenticated, so an
-/// unknown peer can get the leader to connect to it and then impersonate a member of its shard.
+/// A leader must not stop serving just because a peer claims to belong to a separately rebuilt copy
+/// of its shard. The peer has to prove that first. The bus is unauthenticated, so an attacker can
+/// get the leader to connect to it and then impersonate a member of the shard.
 #[test]
 fn leader_does_not_yield_to_unproven_lineage() {
     for lines in [vec![7], vec![7, 9]] {
@@ -725,8 +749,9 @@ fn leader_does_not_yield_to_unproven_lineage() {
     }
 }
 
-/// The last remaining node must take slots under a new epoch even if its config epoch is 0. One
-/// node of every new cluster keeps that epoch, so it does not mean that the node is fresh.
+/// A node that has forgotten all other nodes must still take slots under a high slot epoch, even if
+/// its config epoch is 0. One node of every new cluster keeps config epoch 0, so that value does
+/// not show that the node never joined a cluster.
 #[test]
 fn last_remaining_node_takes_slots_under_a_new_epoch() {
     let mut world = three_shards();
@@ -757,8 +782,9 @@ fn reset_node_starts_with_the_lowest_epoch() {
     assert!(world.buses[2].next_slot_epoch() > SETTLED);
 }
 
-/// A node's slots must not settle while it knows other nodes only through an aborted handshake,
-/// because those nodes do not know which slots it has.
+/// A node raises its initial slot epochs to `SETTLED` once other nodes have had time to dispute its
+/// slots. Nodes that it knows only from the gossip of an aborted handshake must not count, because
+/// they have not seen its slots.
 #[test]
 fn slots_settle_only_after_direct_contact() {
     let mut world = three_shards();
@@ -901,9 +927,9 @@ fn three_shards_and_a_newcomer() -> World {
     world
 }
 
-/// A new node must wait until it knows all slot owners before it takes slots. Otherwise it would
-/// outbid the owners or, right after `MEET`, use the lowest epoch and lose the slots to a lost
-/// shard's remembered claims.
+/// A new node must wait until it knows all slot owners before it takes slots. Otherwise it could
+/// take slots from a live owner. Right after `MEET`, it would also use the lowest slot epoch, and
+/// lose the slots to a dead shard's claim that other nodes still remember.
 #[test]
 fn new_node_knows_all_slot_owners_once_it_stops_waiting() {
     let mut world = three_shards_and_a_newcomer();

@@ -9,21 +9,21 @@ use holdfast_ids::SlotSet;
 /// would lose to any claim that another node remembers.
 #[test]
 fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
-    // An epoch in the shard's own log, which may be newer than `nodes.conf`.
+    // Case 1: the greatest epoch is in this shard's own log, which may be newer than `nodes.conf`.
     let mut world = three_shards();
     let now = world.now;
     world.buses[1].set_self(owning(1, 100, 199, 1000), now);
     assert!(world.buses[1].next_slot_epoch() > 1000);
     assert!(world.buses[1].draw_slot_epoch() > 1000);
 
-    // An epoch in another shard's log.
+    // Case 2: the greatest epoch is in another shard's log.
     let mut world = three_shards();
     let now = world.now;
     world.buses[2].set_self(owning(2, 200, 16383, 1000), now);
     world.run(3000);
     assert!(world.buses[1].next_slot_epoch() > 1000);
 
-    // Another node's config epoch.
+    // Case 3: the greatest epoch is another node's config epoch.
     let mut world = three_shards();
     while world.buses[2].myself().epoch < 50 {
         world.buses[0].bump_epoch();
@@ -55,8 +55,9 @@ fn slot_epoch_is_not_reused_once_others_reach_it() {
     }
 }
 
-/// A node that is asked to add slots before it has contacted the others must not reclaim one that
-/// turns out to have an owner. A new claim would make the owner's shard give the slot up.
+/// A restarted node is asked to add slots before it has contacted the other nodes, and one of those
+/// slots turns out to have an owner. The node must not take a new slot epoch for that slot, because
+/// that would force the owner to give it up.
 #[test]
 fn slots_lost_in_the_meantime_are_not_reclaimed() {
     let mut world = World::new(3, |n| BusConfig {
@@ -74,7 +75,8 @@ fn slots_lost_in_the_meantime_are_not_reclaimed() {
     world.buses[1].add_slots(&slots, world.now).unwrap();
     assert!(world.buses[1].bump_epoch().1);
     world.run(1000);
-    // After a restart, the node does not know which nodes were forgotten.
+    // After a restart, the node must assume that the slots belonged to a forgotten shard, so it
+    // takes a new slot epoch for the slots that it adds.
     world.restart(2);
     let slots = SlotSet::from_ranges([(50, 51)]);
     world.buses[2].add_slots(&slots, world.now).unwrap();
@@ -88,9 +90,9 @@ fn slots_lost_in_the_meantime_are_not_reclaimed() {
     assert!(world.buses[2].node(&name(1)).is_some());
 }
 
-/// All nodes must recognize a leader that is elected before it has contacted them and takes the
-/// same epoch as its lost predecessor. Otherwise clients would be redirected to the predecessor
-/// forever.
+/// A leader that is elected before it has contacted other shards may take the same config epoch as
+/// its dead predecessor. All nodes must still accept it as the slots' owner. Otherwise they would
+/// redirect clients to the predecessor forever.
 #[test]
 fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
     let mut world = World::new(5, quorum);

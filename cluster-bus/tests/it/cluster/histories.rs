@@ -240,7 +240,8 @@ impl History {
                 let slots = SlotSet::from_ranges([run_of(run)]);
                 self.world.buses[source].hand_over(&slots, &name(target));
                 self.commit(of);
-                // The target adopts the slots under the incremented epoch.
+                // The target shard takes ownership of the slots, with the slot epoch's move count
+                // incremented.
                 let moves = epoch.moves + 1;
                 self.adopting(to, run, SlotEpoch { moves, ..epoch });
             }
@@ -253,8 +254,8 @@ impl History {
         self.world.settle();
     }
 
-    /// Has the target adopt a handed-off range, immediately or after a delay, once it has a leader
-    /// with a quorum.
+    /// Makes the target shard take ownership of a migrated range, immediately or after a random
+    /// delay. Heals all faults first if the target has no leader with a quorum.
     fn adopting(&mut self, to: usize, run: usize, epoch: SlotEpoch) {
         let ms = [0, 0, 300, 2000][self.below(4)];
         self.run(ms);

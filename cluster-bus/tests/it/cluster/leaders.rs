@@ -60,8 +60,8 @@ fn a_replica_asks_its_leader_for_the_leadership() {
 }
 
 /// All nodes must see the old leader as a replica as soon as the new leader announces itself. The
-/// log names the new leader before the bus does, so the old leader first announces its new role
-/// under a stale epoch.
+/// old leader learns of the change from Raft first, so its first announcement carries a stale
+/// config epoch and is ignored. It must therefore announce its role again.
 #[test]
 fn old_leader_is_seen_as_replica_once_new_leader_announces() {
     let mut world = two_quorum_shards();
@@ -107,8 +107,9 @@ fn old_leader_knows_when_new_leader_has_announced() {
     assert!(world.buses[0].has_heard_leader());
 }
 
-/// An old leader must follow the new one without waiting for the log's slots, because the executor
-/// that reports them may be busy for a long time.
+/// A deposed leader must follow the new one as soon as it knows which node that is. It must not
+/// wait for the shard's full slot state, which comes from the executor thread and can be delayed
+/// for a long time.
 #[test]
 fn old_leader_follows_new_one_before_log_state_arrives() {
     let mut world = two_quorum_shards();
@@ -178,8 +179,8 @@ fn a_new_leader_wins_even_if_the_old_one_had_a_greater_epoch() {
     world.agreed(0, 1);
 }
 
-/// A durable shard that is about to replace a primary without a log must detect when it may have
-/// missed an election.
+/// A Raft-replicated shard that is about to take over from a `durability async` primary must detect
+/// whether that primary may have been replaced in an election that the shard did not see.
 #[test]
 fn shard_detects_when_it_may_have_missed_an_election() {
     let mut world = World::new(4, |n| BusConfig {
@@ -241,8 +242,8 @@ fn shard_detects_when_it_may_have_missed_an_election() {
     }
 }
 
-/// Checks that the election check ignores leaders without a quorum. They may have been deposed, and
-/// their successors may have voted in an election.
+/// Checks that `hears_elections` does not count replies from leaders without a quorum. They may
+/// have been deposed, and their successors may have voted in an election.
 #[test]
 fn election_check_ignores_leaders_without_quorum() {
     let mut world = World::new(4, |n| if n < 3 { quorum(n) } else { config(n) });
@@ -265,9 +266,9 @@ fn election_check_ignores_leaders_without_quorum() {
     }
 }
 
-/// Builds a cluster in which shards 0 and 2 are durable, with two members each, node 4 is a primary
-/// without a log, and node 5 is its replica. `node` (4 or 5) is then partitioned together with the
-/// two leaders, and both shards elect new leaders.
+/// Builds a partitioned cluster. Nodes 0 and 2 lead Raft-replicated shards, with followers 1 and 3.
+/// Node 4 is a `durability async` primary, and node 5 is its replica. The partition puts `node` (4
+/// or 5) on one side with nodes 0 and 2. Nodes 1 and 3 then become leaders on the other side.
 fn partitioned_with_leaders(node: usize) -> World {
     let mut world = World::new(6, |n| if n < 4 { quorum(n) } else { config(n) });
     world.buses[4].add_slots(&third(2), world.now).unwrap();
@@ -299,8 +300,9 @@ fn partitioned_with_leaders(node: usize) -> World {
     world
 }
 
-/// Leaders without a quorum must not vote for the replica of a healthy primary that reaches their
-/// successors. Electing the replica would lose acknowledged writes when the partition heals.
+/// A replica is partitioned together with two deposed Raft leaders, while its primary stays healthy
+/// on the other side. The deposed leaders must not vote for the replica. Electing it would lose
+/// acknowledged writes when the partition heals.
 #[test]
 fn leaders_without_quorum_do_not_vote() {
     let world = partitioned_with_leaders(5);
@@ -308,8 +310,8 @@ fn leaders_without_quorum_do_not_vote() {
     assert!(world.buses[4].serves());
 }
 
-/// A primary that reaches only leaders without a quorum must stop serving, because their successors
-/// can elect its replica.
+/// A primary that can reach only deposed Raft leaders must stop serving, because the new leaders on
+/// the other side of the partition can elect its replica.
 #[test]
 fn primary_reaching_only_leaders_without_quorum_stops_serving() {
     let world = partitioned_with_leaders(4);
@@ -483,8 +485,9 @@ fn temporary_witness_leader_gets_no_replicas() {
     assert_eq!((seen.replica, seen.shard), (false, shard(0)));
 }
 
-/// A new leader must not wait long for unreachable nodes, so that a node that restarts alone or
-/// with the whole cluster serves immediately.
+/// Before it serves, a new leader asks all nodes whether its slots were reassigned. It must not
+/// wait long for unreachable ones, so that a node that restarts alone or with the whole cluster
+/// serves promptly.
 #[test]
 fn new_leader_does_not_wait_for_unreachable_nodes() {
     let mut world = three_shards();
@@ -589,9 +592,9 @@ fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
     world.agreed(0, 1);
 }
 
-/// A shard's slots must stay covered on a node that does not know yet that the new leader came from
-/// another shard. This holds even if the old leader restarts, after which its first message omits
-/// its shard ID.
+/// A shard's new leader came from another shard, and a partitioned node still records it under the
+/// old shard ID. That node must not leave the shard's slots unassigned. The test also restarts the
+/// old leader, because its first message after a restart omits its shard ID.
 #[test]
 fn shard_stays_covered_while_new_leader_has_stale_shard_id() {
     for starts_again in [false, true] {
@@ -666,8 +669,9 @@ fn end_pings(world: &mut World) {
     world.run(300);
 }
 
-/// A leader must broadcast when it loses or regains its quorum. A primary without a log may keep
-/// accepting writes until it learns that other nodes can elect its replica.
+/// A Raft leader must broadcast when it loses or regains its quorum. Until a `durability async`
+/// primary learns of the loss, it counts that leader toward its majority, and may keep accepting
+/// writes after its replica was elected elsewhere.
 #[test]
 fn leader_broadcasts_loss_of_quorum() {
     let mut world = three_quorum_shards();
@@ -681,8 +685,9 @@ fn leader_broadcasts_loss_of_quorum() {
     }
 }
 
-/// A node that happens to see a leader briefly without its quorum must ping that leader directly.
-/// The loss is too short to be broadcast, and gossip only says that the leader responds.
+/// A node that happens to see a leader briefly without its quorum must ping that leader to learn of
+/// the recovery. Nothing else would report it: the outage is too short to be broadcast, and gossip
+/// only says that the leader responds.
 #[test]
 fn leader_without_quorum_is_pinged_directly() {
     let mut world = three_quorum_shards();
@@ -784,8 +789,9 @@ fn shard_learns_successor_of_unreachable_primary() {
     );
 }
 
-/// A node must count as moved to another shard only while it is reachable. A witness leaves a shard
-/// when its data nodes have moved to other shards, but not when they are merely silent.
+/// A node must count as having moved to another shard only while it is reachable. This matters
+/// because a witness leaves a shard once all of its data nodes have moved elsewhere, and must not
+/// do so based on outdated information.
 #[test]
 fn only_reachable_node_counts_as_moved_to_another_shard() {
     let mut world = two_quorum_shards();

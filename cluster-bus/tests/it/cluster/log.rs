@@ -15,9 +15,10 @@ struct Log(Arc<Mutex<Vec<String>>>);
 impl Log {
     /// Captures the messages that this thread logs while `f` runs.
     fn keep_while(&self, f: impl FnOnce()) {
-        // With a single subscriber, the first thread to reach a callsite caches its interest for
-        // all threads, and that thread may belong to another test. With two subscribers, both are
-        // consulted.
+        // Register a second subscriber to work around `tracing`'s callsite cache. With only one,
+        // the first thread to reach a log statement decides for all threads whether it is enabled,
+        // and that thread may belong to another test without a subscriber. With two, `tracing`
+        // consults both.
         let _second = Dispatch::new(self.clone());
         tracing::subscriber::with_default(self.clone(), f);
     }
@@ -124,8 +125,9 @@ fn with_replicas() -> World {
     world
 }
 
-/// A node must log a failover with Valkey's messages even if the old primary announces it first,
-/// because tools and operators search the log for them.
+/// An observer must log a failover with Valkey's wording, because tools and operators search the
+/// log for it. Here the observer learns of the failover from the old primary instead of the new
+/// one.
 #[test]
 fn log_reports_failover_announced_first_by_old_primary() {
     let mut world = with_replicas();

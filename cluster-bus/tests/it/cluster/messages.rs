@@ -102,8 +102,9 @@ fn vote_is_persisted_before_sending_and_granted_once_per_epoch() {
     assert!(!drain(bus, now).iter().any(is_vote), "once an epoch");
 }
 
-/// A plain replica of a durable shard must get no votes. A Valkey node automatically becomes a
-/// replica of a durable primary once its last slot has moved there.
+/// An asynchronous replica of a Raft-replicated shard must get no failover votes, because Raft
+/// chooses that shard's primary. Such a replica can arise without an operator: a Valkey primary
+/// automatically becomes a replica of the node that takes its last slot.
 #[test]
 fn plain_replica_of_durable_shard_gets_no_votes() {
     let mut world = World::new(4, |n| if n == 3 { config(n) } else { quorum(n) });
@@ -202,8 +203,8 @@ fn dropped_message_counts_as_received() {
     assert_eq!(received(&world), sent);
 }
 
-/// A node must reject messages with implausibly high epochs, because no node could ever exceed the
-/// maximum epoch.
+/// A node must reject messages with implausibly high epochs. If it accepted `u64::MAX`, no later
+/// claim or election could use a greater epoch.
 #[test]
 fn implausibly_high_epochs_are_rejected() {
     let mut world = three_shards();
@@ -248,8 +249,8 @@ fn node_stays_accepted_after_unknown_peer_raises_its_epochs() {
     }
 }
 
-/// Even a node without peers must reject the maximum epoch. It may have data and slots, which
-/// another node could claim forever under that epoch.
+/// Even a node without peers must reject an epoch of `u64::MAX`. It may already have slots and
+/// data, and it could never win them back from a node that claimed them under that epoch.
 #[test]
 fn lone_node_rejects_maximum_epoch() {
     let mut world = World::new(1, quorum);
@@ -265,8 +266,9 @@ fn lone_node_rejects_maximum_epoch() {
     assert_eq!(taken, Err(DropReason::EpochTooHigh));
 }
 
-/// A leader must ignore a lineage reported on an inbound link, where anyone can impersonate a node.
-/// Trusting a report that its shard was rebuilt without it would make it stop serving or shut down.
+/// A ping with the same shard ID but another lineage number says that an operator has rebuilt the
+/// shard elsewhere. The leader must ignore that on an inbound link, where anyone can impersonate a
+/// node. Otherwise a forged ping could make it stop serving or shut down.
 #[test]
 fn leader_ignores_lineage_on_inbound_link() {
     for lines in [vec![7], vec![7, 9]] {
@@ -314,9 +316,9 @@ fn forgotten(nodes: impl IntoIterator<Item = NodeId>, ttl_s: u64) -> Extensions 
     }
 }
 
-/// A node must cap the TTL of a gossiped blacklist entry, which any unknown peer can send.
-/// Otherwise nodes that an operator rejoins would separate again for as long as any of them keeps
-/// the entry.
+/// A node must cap the TTL of a gossiped `CLUSTER FORGET` entry, because any peer can send one.
+/// With a huge TTL, an operator could never re-add the named node: gossip would keep removing it
+/// for as long as any node has the entry.
 #[test]
 fn gossiped_blacklist_ttl_is_capped() {
     let mut world = World::settled(3, config);

@@ -63,8 +63,9 @@ fn node_joins_despite_abandoned_handshake() {
     }
 }
 
-/// A half-open link must be reconnected even while `MEET` is repeated. Each handshake is answered
-/// on a new connection, so the node never appears silent.
+/// A half-open link must be reconnected even while an operator keeps sending `MEET`. The risk is
+/// that the peer answers each handshake on a new connection, so it never appears silent and the
+/// normal timeout does not fire.
 #[test]
 fn half_open_link_reconnects_despite_repeated_meets() {
     let mut world = World::settled(3, config);
@@ -338,11 +339,11 @@ fn a_starved_node_suspects_nobody() {
     assert!(world.buses[0].node(&name(3)).unwrap().failed);
 }
 
-/// Time after which all nodes have forgotten a running node, and before which it does not ask to
-/// rejoin (one node timeout).
+/// How long tests wait after `CLUSTER FORGET` of a running node (one node timeout). By then all
+/// nodes have forgotten it, and it has not yet asked to rejoin.
 ///
-/// From then on it is briefly re-added until gossip removes it again, so which nodes know it at a
-/// given moment depends on ping timing.
+/// Waiting longer would make assertions depend on ping timing, because the node is then repeatedly
+/// re-added and removed again by gossip.
 const REJOIN_DELAY_MS: u64 = 2000;
 
 #[test]
@@ -375,8 +376,8 @@ fn forgotten_node_is_blacklisted_temporarily() {
     );
 }
 
-/// A shard's nodes must keep a member that other nodes have forgotten, because the shard looks up
-/// its members' addresses on the bus.
+/// A node must not drop a member of its own Raft group when other nodes gossip a `CLUSTER FORGET`
+/// for it, because the Raft group looks up its members' addresses on the bus.
 #[test]
 fn shard_keeps_member_forgotten_by_other_nodes() {
     let mut world = two_quorum_shards();
@@ -452,9 +453,9 @@ fn nothing_of_the_old_cluster_outlives_a_reset() {
     assert_eq!(bus.nodes_conf(now), new.nodes_conf(now));
 }
 
-/// The epoch of a new node at a reused address must not be attributed to the old node. Otherwise
-/// the old node's messages would look stale, even the announcement that it follows its successor,
-/// and it would get no votes.
+/// When a new node answers at an old node's address, its config epoch must not be recorded for the
+/// old node. Otherwise the old node's own messages would carry a lower epoch and be ignored as
+/// stale. Other nodes would then not see it become a replica, and would never vote for it.
 #[test]
 fn reused_address_is_not_attributed_to_old_node() {
     let mut world = World::settled(3, config);

@@ -1,5 +1,5 @@
-//! Tests for the reported claims of other shards' nodes. Quarantined keys are deleted based on
-//! them.
+//! Tests that the bus correctly reports which slots other shards claim. A shard relies on these
+//! reports to decide whether it may delete the keys that it kept for slots it has lost.
 
 use super::{owning, quorum};
 use crate::world::{World, name, shard};
@@ -16,8 +16,9 @@ fn read_log(world: &mut World, n: usize) {
     world.buses[n].set_followed(n == 0, now);
 }
 
-/// Whenever any node of a shard is reachable, one such node must carry the shard's claims. This
-/// must hold while links break and the leader is partitioned, restarts or briefly loses its quorum.
+/// Whenever `other_nodes` lists any node of a shard, at least one listed node must include that
+/// shard's slot claims. This must hold while links break and the leader is partitioned, restarts or
+/// briefly loses its quorum.
 #[test]
 fn reachable_shard_always_reports_its_slots() {
     let mut world = World::new(3, quorum);

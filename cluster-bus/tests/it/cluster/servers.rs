@@ -1,4 +1,6 @@
-//! Tests for admission: only nodes of the same cluster or the same durable server may meet.
+//! Tests for which unknown nodes are accepted after `MEET`. Two nodes may connect only if they
+//! belong to the same cluster or the same durable server (a Raft-replicated shard that appears
+//! standalone).
 
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{BusConfig, Membership};
@@ -49,8 +51,9 @@ fn free_nodes_come_to_know_each_other_and_the_members_of_a_server() {
     assert_eq!(seen.membership, server);
 }
 
-/// Free nodes with different node lists must not connect, even if a node appears in both lists by
-/// mistake.
+/// Nodes that have not joined a durable server yet (`Free`) must connect only if they are
+/// configured with the same node list. That keeps two servers apart even if one node appears in
+/// both lists by mistake.
 #[test]
 fn free_nodes_with_other_lists_stay_apart() {
     let lists = [1, 1, 2].map(|n| Some(Membership::Free([n; 20])));
@@ -90,8 +93,9 @@ fn a_cluster_and_a_durable_server_stay_apart() {
     }
 }
 
-/// Checks that a free node joins only one of two durable servers. Otherwise the free node would
-/// relay each server's claim to all slots to the other server.
+/// A node that has not joined a durable server yet (`Free`) and is contacted by two of them must
+/// connect to only one. Each server claims all slots, and a node connected to both would relay
+/// those conflicting claims between them.
 #[test]
 fn free_node_joins_only_one_of_two_servers() {
     let [a, b] = [0, 1].map(|n| Some(Membership::Server(shard(n))));
@@ -101,8 +105,9 @@ fn free_node_joins_only_one_of_two_servers() {
     assert!(knows(&world, 2, 0) != knows(&world, 2, 1));
 }
 
-/// Nodes that know each other must stay connected even if their memberships differ. Either may have
-/// had its disk restored from a backup, or may have a new address.
+/// Nodes that already know each other must stay connected even if they come to advertise different
+/// durable servers. The check applies only to unknown nodes, because a known node may have had its
+/// disk restored from a backup, or may have a new address.
 #[test]
 fn known_nodes_stay_connected_regardless_of_membership() {
     let mut world = world(&[

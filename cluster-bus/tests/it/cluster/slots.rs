@@ -144,8 +144,9 @@ fn import_from_non_owner_does_not_take_the_slot() {
     world.agreed(6001, 2);
 }
 
-/// Granted slots must change owner regardless of epochs, even when slots move in both directions
-/// and each side takes a new epoch before it sees the other's claim.
+/// When a source has agreed to hand slots to a migration target (`grant`), the target's claim must
+/// win regardless of config epochs. That must hold even when slots move in both directions and each
+/// side takes a new epoch before it sees the other's claim.
 #[test]
 fn granted_slots_change_their_owner_whatever_the_epochs_are() {
     let mut world = World::settled(3, config);
@@ -178,9 +179,10 @@ fn granted_slots_change_their_owner_whatever_the_epochs_are() {
     }
 }
 
-/// A manually imported slot must stay with its new owner even if the source, which is importing
-/// too, resolves an epoch collision before it learns of the move. The source's stale claim would
-/// make the new owner delete the keys.
+/// A manually imported slot must stay with its new owner even if the source raises its config epoch
+/// before it learns of the move. Here the source imports another slot, gets the same epoch as the
+/// new owner, and raises its epoch to resolve the collision. If the source's outdated claim won,
+/// the new owner would delete the keys.
 #[test]
 fn manually_imported_slot_survives_greater_epoch_of_source() {
     let mut world = World::settled(3, config);
@@ -223,8 +225,9 @@ fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A node must refuse granted slots during and right after a minority partition. Its replica may
-/// have replaced it, and a new epoch would undo that failover.
+/// A migration target must not take the slots offered to it during or right after a minority
+/// partition. Its replica may have replaced it, and the new config epoch that comes with the slots
+/// would undo that failover.
 #[test]
 fn granted_slots_are_refused_during_and_after_minority_partition() {
     let mut world = World::settled(5, config);
@@ -256,8 +259,8 @@ fn granted_slots_are_refused_during_and_after_minority_partition() {
     world.agreed(5, 1);
 }
 
-/// A node must refuse granted slots right after a restart, because its replica may have replaced it
-/// while it was down.
+/// A migration target must not take the slots offered to it right after a restart, because its
+/// replica may have replaced it while it was down.
 #[test]
 fn granted_slots_are_refused_right_after_restart() {
     let mut world = World::settled(3, config);
@@ -275,8 +278,8 @@ fn granted_slots_are_refused_right_after_restart() {
     world.agreed(5, 1);
 }
 
-/// A restarted node must refuse granted slots until a majority responds, even before it has
-/// detected that the other nodes are unreachable.
+/// A restarted migration target must not take the slots offered to it until a majority of the
+/// primaries has responded. That applies even before it has marked the silent nodes as unreachable.
 #[test]
 fn granted_slots_are_refused_until_a_majority_responds() {
     let mut world = World::settled(5, config);
@@ -347,8 +350,9 @@ fn a_new_node_has_missed_no_elections() {
     world.agreed(5, 3);
 }
 
-/// A granted slot must be able to move back and forth between two disconnected nodes, which learn
-/// of each other's claims only through a third node after the grant has ended.
+/// A slot must be able to migrate back and forth between two nodes that have no bus link to each
+/// other. Each source learns of the target's claim only through a third node, after it has already
+/// withdrawn its permission to take the slot (`end_grant`).
 #[test]
 fn slot_moves_back_between_disconnected_nodes() {
     let mut world = World::settled(3, config);
@@ -400,8 +404,9 @@ fn no_epoch_takes_a_slot_from_a_quorum_shard() {
     assert!(world.buses[0].myself().epoch > before);
 }
 
-/// A restarted node must treat it as unknown whether a peer has a log until it hears from that
-/// peer. A durable shard hands off slots only to nodes that have a log.
+/// After a restart, a peer's durability mode must count as unknown until that peer sends a message.
+/// The answer must not be guessed, because a Raft-replicated shard migrates slots only to nodes
+/// that also have a Raft log.
 #[test]
 fn a_node_that_has_started_does_not_know_who_has_a_log() {
     let mut world = World::new(3, |n| if n == 2 { config(n) } else { quorum(n) });
@@ -438,8 +443,8 @@ fn a_durable_node_takes_no_slot_before_it_has_read_its_log() {
 /// elsewhere while it was down. Taking it would make the new owner delete the keys.
 #[test]
 fn a_node_that_has_just_started_takes_no_slot_that_went_elsewhere() {
-    // Node 3 has no slots. If the slot does not move elsewhere, the importing node gets it after
-    // all.
+    // Each pair is the importing node and the node that ends up with the slot. The two are equal if
+    // the slot does not move elsewhere. Node 3 covers the case of an importing node without slots.
     for (target, successor) in [(0, 2), (3, 2), (0, 0), (3, 3)] {
         let mut world = World::new(4, config);
         for n in 0..3 {
@@ -484,15 +489,16 @@ fn give_up_shard(world: &mut World, nodes: usize) {
     world.run(2000);
 }
 
-/// Slots that were added after their lost owner was forgotten must survive the stale claim
-/// remembered by a node that was down at the time.
+/// An operator forgets a dead node and assigns its slots to another one. A third node that was down
+/// at the time later gossips the dead node's old claim. The new owner must keep the slots.
 #[test]
 fn added_slots_survive_stale_claim_of_forgotten_node() {
     add_slots_of_a_lost_node(false);
 }
 
-/// A lost node's slots must survive its stale claim even if their new owner has just restarted and
-/// waits for possible owners that never respond.
+/// An operator assigns a dead node's slots to a node that has just restarted. That node delays
+/// taking a new epoch while it waits for peers that never respond. It must still keep the slots
+/// when the dead node's old claim is gossiped later.
 #[test]
 fn slots_added_right_after_restart_survive_stale_claim() {
     add_slots_of_a_lost_node(true);
@@ -530,8 +536,9 @@ fn add_slots_of_a_lost_node(starts_again: bool) {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A new node that is asked to add a slot must not outbid an owner that it has not contacted yet,
-/// even if it knows the newest epoch. The owner would delete the keys.
+/// A new node is asked to add a slot whose owner it has not contacted yet. It must not take a
+/// config epoch above the owner's, even though it knows the cluster's newest epoch. Otherwise the
+/// owner would lose the slot and delete its keys.
 #[test]
 fn new_node_does_not_outbid_uncontacted_owner() {
     let mut world = World::new(4, config);
@@ -593,8 +600,9 @@ fn a_new_node_takes_no_slots_of_one_that_is_down() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
 }
 
-/// A new node that was given a forgotten shard's slots must take an epoch for them even though
-/// another node has never responded. Otherwise the lost shard would take them back.
+/// A new node that is assigned a forgotten shard's slots normally waits for all nodes to respond
+/// before it takes a new epoch. It must stop waiting if one node stays down. Otherwise the
+/// forgotten shard could return and take the slots back.
 #[test]
 fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
     let mut world = newcomer_while_one_is_down();
@@ -610,8 +618,8 @@ fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
     world.agreed(5, 3);
 }
 
-/// A restarted node of an abandoned shard has no quorum, and must not take the slots back from the
-/// node without a log that now owns them.
+/// An operator forgets a Raft-replicated shard and assigns its slots to a `durability async` node.
+/// If a member of that shard restarts without a quorum, it must not take the slots back.
 #[test]
 fn durable_node_without_quorum_takes_no_slots() {
     let mut world = World::new(3, |n| BusConfig {
@@ -635,8 +643,9 @@ fn durable_node_without_quorum_takes_no_slots() {
     assert_eq!([1, 2].map(|n| world.owner(n, 5)), [Some(2); 2]);
 }
 
-/// Checks that a restarted follower claims no slots for its lost leader, although it remembers that
-/// leader's slots and epoch.
+/// An operator forgets a Raft-replicated shard and reassigns its slots. If a follower of that shard
+/// restarts, it must not advertise the dead leader's old claim, although `nodes.conf` still has
+/// that leader's slots and epoch.
 #[test]
 fn durable_follower_claims_no_slots_for_silent_leader() {
     let mut world = World::new(4, |n| BusConfig {

@@ -22,7 +22,8 @@ struct History {
     seed: u64,
     /// For each node, the subset of `SLOTS` whose keys it has.
     keys: Vec<BTreeSet<u16>>,
-    /// Active grants: the granting node, the slot and the expiry time.
+    /// Migrations in which the source has allowed the target to take a slot: the source node, the
+    /// slot, and when the permission expires.
     granted: Vec<(usize, u16, u64)>,
     /// The last logged state of each node.
     said: Vec<String>,
@@ -90,8 +91,8 @@ impl History {
         }
     }
 
-    /// Copies each primary's keys to its reachable replicas, matching the offsets that
-    /// [`World::run`] reports next.
+    /// Copies each primary's keys to its reachable replicas. This keeps the key model consistent
+    /// with [`World::run`], which next reports those replicas as caught up.
     fn replicate(&mut self) {
         for n in 0..NODES {
             let source = self.world.sources[n].filter(|source| {
@@ -125,7 +126,8 @@ impl History {
         if from == to || !leads(from) || !leads(to) || !is_its || !is_known || !is_linked {
             return;
         }
-        // The source pauses writes only once the target's replicas also have the keys.
+        // Skip the move unless all of the target's live replicas can receive the keys. A real
+        // migration reaches its final step only once they have them.
         let copies = |n: &usize| self.world.sources[*n] == Some(to) && !self.is_dead(*n);
         let copies: Vec<usize> = (0..NODES).filter(copies).collect();
         if !copies.iter().all(|n| self.world.reachable(*n, to)) {

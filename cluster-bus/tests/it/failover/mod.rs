@@ -167,8 +167,8 @@ fn replicate_is_refused_as_by_valkey() {
     );
 }
 
-/// A plain replica of a durable shard must not be elected, because the shard has acknowledged
-/// writes that the replica may lack.
+/// An asynchronous replica of a Raft-replicated shard must not be elected, because the shard has
+/// acknowledged writes that the replica may lack.
 #[test]
 fn a_plain_replica_of_a_quorum_shard_is_not_elected() {
     let mut world = World::new(3, |n| BusConfig {
@@ -261,7 +261,8 @@ fn an_election_begins_at_once_if_all_replicas_know_of_the_failure() {
     while !failed(&world) {
         world.run(100);
     }
-    // The fixed delay alone would be half a second.
+    // Wait less than the usual election delay of at least 500 ms, to show that the delay is
+    // skipped.
     world.run(300);
     assert_eq!(world.owner(1, 0), Some(3), "ties go to the smaller node ID");
 }
@@ -367,8 +368,9 @@ fn replica_does_not_force_votes_against_reachable_primary() {
     world.agreed(0, 0);
 }
 
-/// A replica must not be elected if its primary moved while it was down and it finds another node
-/// at the old address, because it copies that node's data.
+/// A replica restarts with an outdated address for its primary, and finds a different node there.
+/// It must not take over from its healthy primary, because it may have copied the wrong node's
+/// data.
 #[test]
 fn replica_with_stale_primary_address_is_not_elected() {
     let mut world = cluster(3, &[0], config);
@@ -433,8 +435,8 @@ fn a_lost_primary_fails_although_another_node_has_its_address() {
     }
 }
 
-/// After a stall, a replica must hear from its peers before it starts an election, because its
-/// primary may have recovered in the meantime.
+/// After a stall, a replica must wait for messages from its peers before it starts an election,
+/// because its primary may have recovered in the meantime.
 #[test]
 fn stalled_replica_waits_for_peers_before_election() {
     let mut world = cluster(3, &[0], config);
@@ -449,8 +451,8 @@ fn stalled_replica_waits_for_peers_before_election() {
     world.agreed(0, 3);
 }
 
-/// `is_replica_of` must match only the current primary, because a primary's failover request at
-/// shutdown applies only to its own replicas.
+/// `is_replica_of` must match only the current primary. A primary that shuts down asks a replica to
+/// take over, and a node that follows another primary by then must ignore the request.
 #[test]
 fn is_replica_of_tracks_the_current_primary() {
     let mut world = cluster(3, &[0, 0], config);
@@ -578,9 +580,9 @@ fn manual_failover_times_out() {
     world.agreed(0, 3);
 }
 
-/// A manual failover must wait until slots that the primary has granted are taken. Otherwise the
-/// replica would take them too, and both it and the target would acknowledge writes until it saw
-/// the target's claim.
+/// A manual failover must wait while the primary is handing slots to a migration target. Otherwise
+/// the promoted replica would claim those slots too, and both it and the target would acknowledge
+/// writes to them until the replica saw the target's claim.
 #[test]
 fn manual_failover_waits_for_granted_slots() {
     let mut world = cluster(3, &[0], config);
@@ -648,9 +650,9 @@ fn a_primary_takes_no_epoch_while_its_replica_takes_over() {
     follows(&world, 0, 3);
 }
 
-/// A manual failover's write pause must outlast the election by a node timeout. If the primary's
-/// control loop is blocked on its disk, the executor misses the takeover and stops serving only
-/// after that long.
+/// A manual failover's write pause must last one node timeout longer than the election can. If the
+/// old primary's bus thread is blocked on the disk, its executor is not notified of the takeover.
+/// The executor stops serving only after a node timeout, and must accept no writes before then.
 #[test]
 fn write_pause_lasts_until_stalled_primary_stops_serving() {
     let mut world = cluster(3, &[0], |n| BusConfig {

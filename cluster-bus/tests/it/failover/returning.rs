@@ -5,8 +5,9 @@ use crate::world::{World, config, name};
 use holdfast_cluster_bus::{BusConfig, DebugFault, Failover};
 use holdfast_ids::SlotSet;
 
-/// An elected replica must win an epoch tie with its old primary, whose epoch no node voted for.
-/// Otherwise all writes since the election would be lost.
+/// A partitioned primary raises its config epoch without a vote, and its replica is elected under
+/// the same epoch. The replica must win the tie. Otherwise all writes since the election would be
+/// lost.
 #[test]
 fn elected_replica_wins_epoch_tie_with_old_primary() {
     let mut world = cluster(3, &[0], config);
@@ -24,8 +25,9 @@ fn elected_replica_wins_epoch_tie_with_old_primary() {
     follows(&world, 0, 3);
 }
 
-/// Checks that a returning primary yields to its successor even if its epoch collides with a third
-/// node's. Resolving the collision first would raise the old primary's epoch above the election's.
+/// A replaced primary returns with the same config epoch as a third node. It must become its
+/// successor's replica without first resolving that collision. Resolving it would raise its epoch
+/// above the successor's and take the slots back.
 #[test]
 fn returning_primary_yields_before_resolving_epoch_collision() {
     let mut world = cluster(3, &[0], config);
@@ -51,14 +53,16 @@ fn returning_primary_yields_before_resolving_epoch_collision() {
     follows(&world, 0, 3);
 }
 
-/// A returning primary that is asked to add a slot must not exceed a newer epoch before it learns
-/// whose that epoch is. Otherwise it would take all its other slots back from its successor.
+/// A primary that was replaced during a partition is asked to add a slot. It knows the cluster's
+/// newest epoch, but not that its successor was elected under it. It must not take a greater epoch,
+/// because that would take all of its old slots back from the successor.
 #[test]
 fn returning_primary_does_not_outbid_successor_for_added_slot() {
     let mut world = cluster(3, &[0], config);
     world.buses[1].bump_epoch();
     world.run(1000);
-    // After a restart, the node does not know which nodes were forgotten.
+    // Restart node 0, so that it must assume that it has forgotten some nodes. Adding a slot then
+    // makes it consider a new epoch.
     world.kill(0);
     world.restart(0);
     world.run(5000);
@@ -78,9 +82,9 @@ fn returning_primary_does_not_outbid_successor_for_added_slot() {
     world.agreed(6, 3);
 }
 
-/// Checks that a returning primary does not outbid its successor for the first slots it was
-/// assigned. The primary defers taking an epoch for them, since they may belong to a down node that
-/// has never contacted it.
+/// A new primary is assigned its first slot, but delays taking a config epoch, because the slot may
+/// belong to a node that is down. It then stalls and is replaced by its replica. When it resumes,
+/// the delayed epoch must not exceed its successor's.
 #[test]
 fn returning_primary_does_not_outbid_successor_for_its_first_slots() {
     let mut world = World::new(6, config);
@@ -144,9 +148,10 @@ fn returning_primary_trusts_indirect_report_of_successor() {
     assert_eq!(world.sources[3], Some(4));
 }
 
-/// A returning primary must keep its keys until its successor responds, because other nodes do not
-/// report that the successor has joined its shard. Those keys may be one of only two remaining
-/// copies.
+/// A replaced primary returns and learns indirectly that its slots belong to a node that joined its
+/// shard in the meantime. Gossip carries no shard ID, so the slots appear to have moved to another
+/// shard. The primary must not delete its keys before the new owner responds, because they may be
+/// one of only two remaining copies.
 #[test]
 fn returning_primary_keeps_keys_until_successor_responds() {
     let mut world = cluster(3, &[0, 1], |n| BusConfig {
@@ -197,8 +202,9 @@ fn primary_without_slots_follows_their_new_owner() {
     }
 }
 
-/// A primary that a durable shard has replaced must become that shard's replica if replica
-/// migration is allowed, because rolling back requires a copy outside the shard.
+/// A primary that loses all of its slots to a Raft-replicated shard must become that shard's
+/// replica, if replica migration is allowed. That keeps a copy of the data outside the shard, which
+/// an operator needs in order to undo the move.
 #[test]
 fn a_primary_without_slots_follows_a_durable_shard_as_well() {
     for allowed in [true, false] {
@@ -235,8 +241,9 @@ fn a_primary_without_slots_follows_a_durable_shard_as_well() {
     }
 }
 
-/// A returning primary must follow its successor, even if it learns last that the successor has
-/// given a slot to another shard.
+/// While a primary is down, its successor migrates one slot to another shard. On its return, the
+/// old primary must become a replica of the successor, even though the last slot that it sees
+/// itself lose is the one that went to the other shard.
 #[test]
 fn returning_primary_stays_in_its_shard() {
     for allowed in [true, false] {
@@ -311,9 +318,11 @@ fn slotless_nodes_do_not_replicate_each_other() {
     assert_eq!([world.sources[0], world.sources[3]], [Some(3), None]);
 }
 
-/// Builds a cluster in which node 0 took a slot and failed before announcing it. On its return, its
-/// successor (node 3) owns the other slots. Node 0 keeps that one slot under a newer epoch, and has
-/// just lost it to node 1.
+/// Builds a cluster in which the old primary (node 0) has no slots but a greater config epoch than
+/// its successor (node 3).
+///
+/// Node 0 takes a slot and fails before announcing that, so node 3 takes over only its other slots.
+/// Node 0 returns, keeps that one slot under a newer epoch, and finally migrates it to node 1.
 fn left_without_slots() -> World {
     let mut world = cluster(3, &[0], config);
     let slot = SlotSet::from_ranges([(8000, 8000)]);
@@ -353,8 +362,9 @@ fn slotless_node_is_seen_as_replica_despite_greater_epoch() {
     follows(&world, 0, 3);
 }
 
-/// The node with the slots must count as its shard's leader even if the old primary fails before
-/// announcing its new role, so that a durable shard that replicates this shard can find it.
+/// If a shard appears to have two primaries, `successor_of` must return the one with the slots,
+/// even if the old primary has a greater epoch and died before announcing that it is a replica. A
+/// Raft-replicated shard that copies this shard's data uses that lookup to follow failovers.
 #[test]
 fn slot_owner_leads_the_shard_regardless_of_epochs() {
     let mut world = left_without_slots();
@@ -448,8 +458,9 @@ fn returning_primary_with_late_network_does_not_complete_stale_import() {
     follows(&world, 0, 3);
 }
 
-/// Restarted voters must elect the replica of a primary that has been silent since their restart.
-/// They must not conclude from the silence that the primary has a log.
+/// Restarted primaries must still vote for the replica of a primary that has been down since their
+/// restart. They do not know its durability mode, and must not assume `durability quorum`, which
+/// would make them deny the vote.
 #[test]
 fn voters_that_have_started_again_elect_the_replica_of_a_primary_that_stays_down() {
     for replica_starts_again in [false, true] {

@@ -60,8 +60,9 @@ fn an_election_leaves_out_slots_that_were_given_away() {
     stay_where_they_went(world, &slots);
 }
 
-/// Other replicas must follow a successor even if it leaves out slots, which remain assigned to the
-/// dead old primary.
+/// A promoted replica does not claim slots that its old primary had already given away, so other
+/// replicas still see those slots assigned to the dead primary. They must switch to the new primary
+/// anyway.
 #[test]
 fn other_replicas_follow_a_successor_that_leaves_slots_out() {
     let (mut world, _) = slots_given_away(5, 2);
@@ -75,8 +76,9 @@ fn other_replicas_follow_a_successor_that_leaves_slots_out() {
     follows(&world, 6, 5);
 }
 
-/// A plain replica's takeover must include the slots that its durable shard has released, which is
-/// how a durable shard is rolled back.
+/// An asynchronous replica's `CLUSTER FAILOVER TAKEOVER` must include the slots that its
+/// Raft-replicated primary has released. This is how an operator moves a shard back to asynchronous
+/// replication.
 #[test]
 fn takeover_includes_slots_released_by_durable_shard() {
     let mut world = World::new(2, |n| BusConfig {
@@ -178,9 +180,9 @@ fn takeover_keeps_manually_imported_keys() {
     keeps_keys(&world, 3);
 }
 
-/// A replica must keep manually imported keys, which exist nowhere else, if its primary fails
-/// between notifying it and taking the slot. This holds even if the replica does not know the
-/// slot's owner yet or has restarted since.
+/// A primary replicates the final `SETSLOT` of a manual import, but is replaced before it takes the
+/// slot. The promoted replica must keep the imported keys, which exist nowhere else. That must hold
+/// even if it does not know the slot's owner yet, or has restarted since.
 #[test]
 fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
     for (hears_owner, starts_again) in [(true, false), (false, false), (true, true)] {
@@ -254,8 +256,9 @@ fn takeover_keeps_keys_of_slot_being_imported_back() {
     assert!(!world.lost.iter().any(dropped), "{:?}", world.lost);
 }
 
-/// A replica must keep following a primary that has announced its shard's first manually imported
-/// slot but has not taken it yet.
+/// A primary without slots replicates the final `SETSLOT` of its first import, but has not taken
+/// the slot yet. Its replica then sees the slot go back to the old owner. It must not conclude that
+/// its primary has lost its last slot and switch to that owner.
 #[test]
 fn a_replica_stays_with_a_primary_that_was_about_to_take_its_first_slot() {
     let mut world = World::new(5, config);
@@ -307,9 +310,9 @@ fn a_takeover_from_an_old_server_keeps_all_keys() {
     keeps_keys(&world, 3);
 }
 
-/// The source's replica must not reclaim a migrated slot if the source, whose epoch exceeds the
-/// target's, fails before other nodes learn of the release. The new owner would delete the only
-/// copies of the keys.
+/// A slot migrates from a source whose config epoch exceeds the target's. The source then fails
+/// before other nodes learn that it gave up the slot. Its promoted replica must not take the slot
+/// back, because the target would then delete the only copies of the keys.
 #[test]
 fn migrated_slot_does_not_return_to_sources_replica() {
     let mut world = cluster(3, &[0], config);
@@ -374,8 +377,9 @@ fn node_that_missed_migration_votes_for_new_owners_replica() {
     world.agreed(8000, 3);
 }
 
-/// A source must honor the target's claim only until the grant ends, because the job has then
-/// failed and the source accepts writes to the slot again.
+/// A migration source accepts the target's claim despite a lower config epoch only between `grant`
+/// and `end_grant`. After `end_grant`, the migration has failed and the source accepts writes to
+/// the slot again, so a late claim must not win.
 #[test]
 fn a_grant_counts_until_it_ends() {
     let mut world = cluster(3, &[], config);
@@ -392,8 +396,9 @@ fn a_grant_counts_until_it_ends() {
     assert_eq!([5, 6].map(|slot| world.owner(0, slot)), [Some(0), Some(1)]);
 }
 
-/// A successor must not delete keys when a delayed message from its former primary claims a slot.
-/// That node then becomes its replica, so no other node would have the keys.
+/// A promoted replica must not delete keys when a delayed message from its former primary claims a
+/// slot. The former primary becomes its replica and discards its own data, so no copy of the keys
+/// would remain.
 #[test]
 fn successor_deletes_no_keys_for_claim_from_own_shard() {
     let mut world = cluster(3, &[0], config);

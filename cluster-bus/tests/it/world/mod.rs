@@ -43,7 +43,8 @@ pub struct World {
     pub lagging: BTreeSet<usize>,
     /// Nodes whose writes are paused.
     pub paused: BTreeSet<usize>,
-    /// For each node, the lineages whose secrets it knows, starting with the current one.
+    /// For each node, the lineage numbers that it can prove to have, newest first. A lineage number
+    /// identifies a copy of a shard, and changes when an operator rebuilds the shard.
     pub secrets: Vec<Vec<u64>>,
     /// If `Some`, records every action in order.
     pub log: Option<Vec<String>>,
@@ -177,8 +178,9 @@ impl World {
         self.buses[n].set_lines(lines.to_vec());
     }
 
-    /// If another node advertises a lineage that differs from node `n`'s, checks whether the two
-    /// share a secret, and reports the result to the bus of `n`.
+    /// Simulates the check that node `n` runs when a peer claims to belong to a separately rebuilt
+    /// copy of its shard. The claim counts as proven if the two nodes have a common entry in
+    /// `secrets`. Reports the result to the bus of `n`.
     fn ask_for_line(&mut self, n: usize) {
         let Some(node) = self.buses[n].other_line_at() else {
             return;

@@ -136,8 +136,9 @@ impl Authorities {
         .map_err(error)
     }
 
-    /// Returns the configured certificate identical to `leaf`, if it is self-signed. Otherwise
-    /// OpenSSL also requires its issuer to be trusted.
+    /// Returns the configured certificate that is identical to `leaf`, provided that it is
+    /// self-signed. As in OpenSSL, a configured certificate that is not self-signed is trusted only
+    /// if its issuer is.
     fn self_signed(&self, leaf: &CertificateDer<'_>) -> Option<&Certificate> {
         let same = self.certificates.iter().find(|a| a.der == *leaf)?;
         let parsed = same.parsed.as_ref()?;

@@ -178,10 +178,10 @@ impl Config {
         self.file_has_primary = self.has_primary() && self.get("durability") != "quorum";
     }
 
-    /// Returns what would make the next start a replica, regardless of the current role:
-    /// `config-file`, `command-line` or `no`.
+    /// Returns which setting would make this node start as a replica next time, regardless of its
+    /// current role: `config-file`, `command-line` or `no`.
     ///
-    /// If both sources set `replicaof`, the file is reported. It can be rewritten, and would
+    /// If both set `replicaof`, the file is reported, because it can be rewritten and would
     /// otherwise be overlooked once the command line is changed.
     pub fn starts_as_replica(&self) -> &'static str {
         match (self.argument_has_primary, self.file_has_primary) {

@@ -89,7 +89,8 @@ impl Config {
     /// restart from another working directory could come up as a new node with no keys.
     ///
     /// `CONFIG SET dir` redirects backups but moves neither the shard's log nor the append-only
-    /// file, so a node that has either keeps the directory that holds it.
+    /// file. If the node has one of those, the directory that holds it is persisted instead of the
+    /// current value.
     fn dir_to_persist(&self) -> String {
         let dir = match self.get("durability") {
             "quorum" => self.home(),
@@ -103,10 +104,10 @@ impl Config {
 
     /// Returns the value of `cluster-config-file` or `aclfile` to persist.
     ///
-    /// A node without a log saves its keys to the current `dir` and must load them from there.
-    /// These two files stay in the startup directory, so their paths are made absolute if the
-    /// directories differ. Without `nodes.conf` a restart would create a new node, and without the
-    /// ACL file it would have no users.
+    /// These two files stay in the startup directory after `CONFIG SET dir`. A node without a log
+    /// persists the new `dir`, because it saves its keys there, so the two paths are then made
+    /// absolute. Otherwise a restart would create a new node for lack of `nodes.conf`, and would
+    /// have no users for lack of the ACL file.
     fn file_to_persist(&self, name: &str) -> String {
         let file = self.get(name);
         let is_used = !file.is_empty() && (name == "aclfile" || self.yes("cluster-enabled"));

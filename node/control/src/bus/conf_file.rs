@@ -65,8 +65,8 @@ impl ConfFile {
         }
     }
 
-    /// Replaces the file. After `limit`, returns the [`hangs`] error and lets the write continue in
-    /// the background.
+    /// Replaces the file. If that takes longer than `limit`, returns a timeout error and lets the
+    /// write continue in the background.
     pub async fn replace_within(&mut self, text: Bytes, limit: Duration) -> io::Result<()> {
         let (disk, path) = (self.disk.clone(), self.path.clone());
         let write = async {

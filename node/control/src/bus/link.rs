@@ -33,7 +33,9 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// Maximum message size from an unknown peer. Large enough for a handshake in a cluster of
 /// thousands of nodes.
 const UNKNOWN_PEERS_MESSAGE_MAX: usize = 1 << 20;
-/// Number of bytes buffered for an unknown peer before it needs a permit.
+/// Number of bytes that are buffered freely for a peer that is not a known cluster node. To buffer
+/// more, the link must acquire one of the [`LONG_MESSAGE_PERMITS`], which bounds the memory that
+/// such peers can use.
 const UNKNOWN_PEERS_BYTES: usize = 64 << 10;
 /// Maximum number of unknown peers that may exceed `UNKNOWN_PEERS_BYTES` at the same time.
 const LONG_MESSAGE_PERMITS: usize = 16;
@@ -101,7 +103,8 @@ impl LinkTask {
         })
     }
 
-    /// Spawns a task for an outbound link. See [`in_order`] for `by_ipv6`.
+    /// Spawns the task for an outbound link. If `host` resolves to several addresses, IPv6
+    /// addresses are tried first if `by_ipv6` is set, and IPv4 addresses otherwise.
     pub fn connect(
         id: LinkId,
         (host, port): (String, u16),
@@ -203,15 +206,17 @@ impl LinkTask {
     }
 }
 
-/// Resolves `host` and connects to it. See [`in_order`] for `by_ipv6`.
+/// Resolves `host` and connects to it. IPv6 addresses are tried first if `by_ipv6` is set, and IPv4
+/// addresses otherwise.
 #[cfg(not(madsim))]
 async fn reach(tls: &Tls, host: &str, port: u16, by_ipv6: bool) -> io::Result<TcpStream> {
     let places = lookup_host((host, port)).await?;
     tls.reach_any(&in_order(places, by_ipv6)).await
 }
 
-/// Sorts addresses so that the preferred family (IPv6 if `by_ipv6`) comes first. Clients are
-/// redirected to the address that answers, and they may support only that family.
+/// Sorts a node's addresses so that the preferred family comes first: IPv6 if `by_ipv6` is set, and
+/// IPv4 otherwise. The order matters because the address that accepts the connection is later used
+/// in redirects, and clients may support only the preferred family.
 #[cfg(not(madsim))]
 fn in_order(places: impl Iterator<Item = SocketAddr>, by_ipv6: bool) -> Vec<SocketAddr> {
     let mut places: Vec<SocketAddr> = places.collect();
@@ -280,13 +285,15 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
             if buffer.len() > UNKNOWN_PEERS_BYTES && long_message_permit.is_none() {
                 long_message_permit = match permits.0.try_acquire() {
                     Ok(permit) => Some(permit),
-                    // A legitimate node will reconnect.
+                    // Too many unknown peers are sending long messages, so close this link. If the
+                    // peer is a real cluster node, it will reconnect.
                     Err(_) => return BusEvent::Closed(id),
                 };
             }
         }
-        // Earlier messages may still reference the buffer, which forces a new allocation. Reserve
-        // enough for several messages.
+        // Messages that were split off earlier may still share the buffer's memory, in which case
+        // `reserve` has to allocate. Reserve extra space, so that this does not happen for every
+        // message.
         if buffer.capacity() - buffer.len() < room {
             buffer.reserve(2 * room);
         }
@@ -363,8 +370,9 @@ impl Dispatcher {
 
     async fn open(self, stream: TcpStream, peer: IpAddr) -> io::Result<()> {
         set_low_latency(&stream);
-        // Keepalive detects a peer that vanished without closing. Such a peer opens a new
-        // connection and never uses this one again.
+        // Enable TCP keepalive to detect a peer that vanished without closing the connection. If
+        // that peer returns, it opens a new connection, so this one would otherwise stay open
+        // forever.
         #[cfg(not(madsim))]
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&holdfast_net::listen::KEEPALIVE);
         let local = stream.local_addr().ok().map(|addr| addr.ip());

@@ -73,10 +73,11 @@ const DROP_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const UNSAVED_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Retry interval for writing `nodes.conf` while the disk is full or hung.
 const CONF_RETRY: Duration = Duration::from_secs(1);
-/// Lower bound of the absence limit. A node counts as absent once its loop has been blocked for
-/// `cluster-node-timeout` or this long, whichever is greater.
+/// Lower bound on [`BusNode::absence_limit`], which is otherwise `cluster-node-timeout`.
 const ABSENCE_MIN: Duration = Duration::from_secs(1);
-/// Disk writes that the loop can continue without time out after the absence limit divided by this.
+/// Divisor for the timeout of non-essential disk writes. The control loop waits for such a write
+/// for at most [`BusNode::absence_limit`] / `DISK_PART`, so that it resumes well before other nodes
+/// consider this node failed.
 const DISK_PART: u32 = 4;
 /// Maximum size of a `nodes.conf` that can be loaded.
 pub const CONF_MAX_BYTES: u64 = 64 << 20;
@@ -122,7 +123,8 @@ pub enum BusOutput {
         channel: Bytes,
         message: Bytes,
     },
-    /// Under `durability quorum`: transfer leadership to this replica.
+    /// Under `durability quorum`: this replica has requested a manual failover, so leadership
+    /// should be transferred to it.
     FailoverRequested(NodeId),
     /// Under `durability async`: another node now owns these slots, so their keys must be deleted.
     SlotsLost(SlotSet),
@@ -180,10 +182,11 @@ pub struct BusNode {
     unsaved_since: Option<Instant>,
     /// The node ID currently stored in `nodes.conf`.
     name: Option<NodeId>,
-    /// When this node last continued without the latest `nodes.conf` on disk. See
-    /// [`BusNode::persist`].
+    /// Set while `nodes.conf` is out of date because the disk is full or hung. Holds the time of
+    /// the last failed write, from which the retry is scheduled.
     unwritten: Option<Instant>,
-    /// A vote that is held until `nodes.conf` is written. A newer vote supersedes it.
+    /// A failover vote that must not be sent until it is recorded in `nodes.conf`. A newer vote
+    /// replaces it.
     vote: Option<(LinkId, Bytes)>,
     /// When the last event, including ticks, was handled. This clock keeps running while the
     /// machine is suspended.
@@ -340,8 +343,10 @@ impl BusNode {
         self.absence_limit() / DISK_PART
     }
 
-    /// Reports an absence to the bus if the loop was blocked for too long. Call this after the loop
-    /// may have waited for the disk or the executor, or the process may have been stopped.
+    /// Notifies the bus if the control loop has been stalled for at least
+    /// [`BusNode::absence_limit`], after which other nodes may consider this node failed. Call this
+    /// whenever the loop may have been blocked on the disk or the executor, or the process may have
+    /// been stopped.
     pub fn end_wait(&mut self) {
         let moment = Clock::here().now();
         if moment.since(self.heard) >= self.absence_limit() {
@@ -380,7 +385,7 @@ impl BusNode {
 
     /// Passes an event to the bus. Must be followed by [`BusNode::carry_out`].
     pub fn on_event(&mut self, event: BusEvent) {
-        // Report any absence first, before the bus sees messages that arrived during it.
+        // Report any stall first, before the bus sees messages that arrived during it.
         self.end_wait();
         if matches!(event, BusEvent::Tick) && !self.bus.config().quorum {
             self.hear_all();
@@ -466,11 +471,14 @@ impl BusNode {
 
     /// Handles all events queued so far. Must be followed by [`BusNode::carry_out`].
     ///
-    /// Under `durability async`, writes may be paused until another node claims their slots, and
-    /// they resume when that wait times out. If the loop was blocked on the disk for that long, the
-    /// claim may already be queued, and resuming first would lose the writes. If the machine was
-    /// suspended, the claim may have been lost, so the node stays down until it has received
-    /// messages from the other nodes.
+    /// Under `durability async`, a node that is handing a slot to another node pauses writes to it.
+    /// The pause lasts until the other node announces that it owns the slot, or until a timeout
+    /// expires. Call this before resuming writes on that timeout, for two reasons:
+    ///
+    /// - If the loop was blocked on the disk, the announcement may already be queued. Writes
+    ///   accepted before it is handled would be lost.
+    /// - If the machine was suspended, the announcement may have been missed. This method detects
+    ///   the suspension, and the node then stops serving until the other nodes have responded.
     pub fn hear_all(&mut self) {
         self.end_wait();
         for _ in 0..self.events.len() {
@@ -500,8 +508,9 @@ impl BusNode {
         }
     }
 
-    /// Sends a message. A vote is held until it is persisted, since otherwise this node could vote
-    /// again after a restart.
+    /// Sends a message. While `nodes.conf` is out of date, a failover vote is held back until the
+    /// file has been written. Otherwise this node could forget the vote in a restart and vote
+    /// twice.
     fn send(&mut self, link: LinkId, packet: Bytes) {
         if self.unwritten.is_some() && type_of(&packet) == Some(MessageType::FailoverAuthAck) {
             self.vote = Some((link, packet));
@@ -541,8 +550,8 @@ impl BusNode {
                 Action::Close { link } => self.end_link(link),
                 Action::Persist { text, .. } => {
                     self.persist(Bytes::from(text)).await?;
-                    // The write may have blocked. Check for an absence before sending anything else
-                    // or updating the executor.
+                    // The write may have blocked. Check for a stall before sending anything else or
+                    // updating the executor.
                     self.end_wait();
                     if let Some((link, vote)) = self.vote.take() {
                         self.send(link, vote);
@@ -586,13 +595,14 @@ impl BusNode {
         Ok(outputs)
     }
 
-    /// Replaces `nodes.conf`. Waits while the disk is full, because no message that depends on the
-    /// file may be sent before it is written.
+    /// Replaces `nodes.conf`. Normally this waits while the disk is full, because no message that
+    /// depends on the file may be sent before it is written.
     ///
-    /// In a durable shard, only the node's ID and votes depend on the file. The shard's log
-    /// determines leadership and slot ownership, and the shard ID is stored next to the log. Other
-    /// nodes must learn this state even from a leader whose disk is full or hung, so such a node
-    /// continues without the file. Only its votes for other shards' replicas are held.
+    /// A member of a durable shard does not wait for a full or hung disk once its node ID is in the
+    /// file. Its leadership and slots are recorded in the Raft log and its shard ID is stored next
+    /// to the log, so it can announce them without the file. It must keep doing so, or other nodes
+    /// would not learn that it is the leader. Only its votes in other shards' failover elections
+    /// depend on the file, and those are held back until a write succeeds.
     async fn persist(&mut self, text: Bytes) -> io::Result<()> {
         let name = self.bus.my_id();
         let goes_on = self.bus.config().saves_if_possible;
@@ -650,11 +660,13 @@ impl BusNode {
         saved
     }
 
-    /// Like [`Bus::take_granted`], but fails after `until` or if `nodes.conf` cannot be written.
+    /// Takes ownership of slots that their current owner has agreed to migrate to this node.
+    /// Returns `false` if the deadline `until` has passed, `nodes.conf` cannot be written, or
+    /// [`Bus::take_granted`] refuses.
     ///
-    /// The claim is only announced after the file is written, which could be much later if the disk
-    /// is full. By then the current owner would have resumed writes, and it would discard them on
-    /// seeing the claim.
+    /// The file is test-written first because the new ownership is only announced once it is on
+    /// disk, which could be much later if the disk is full. By then the old owner would have
+    /// resumed accepting writes, and it would discard those writes when the announcement arrives.
     pub async fn take_granted(&mut self, slots: &SlotSet, until: Moment) -> bool {
         if !self.bus.config().saves_if_possible
             && let Err(error) = self.save_conf().await
@@ -762,7 +774,7 @@ mod tests {
     async fn leads(node: &mut BusNode) {
         let now = node.now();
         let truth = CommittedShard {
-            // The node may have just joined this shard.
+            // Use a new shard ID, as if the node had just joined this shard.
             shard: ShardId([7; 20]),
             role: ShardRole::Primary,
             primary: None,
@@ -858,9 +870,10 @@ mod tests {
         node
     }
 
-    /// A node must not claim granted slots while it cannot write `nodes.conf`. The current owner
-    /// would see the claim only once disk space is free, possibly hours later, and would then
-    /// delete the keys, including all writes made in the meantime.
+    /// A node must not take ownership of migrated slots while it cannot write `nodes.conf`. It
+    /// could announce the ownership only once disk space is free, possibly hours later. The old
+    /// owner would keep accepting writes until then, and would lose them when it deletes the slots'
+    /// keys.
     #[tokio::test]
     async fn slots_are_not_claimed_while_conf_is_unwritable() {
         let disk = MemDisk::new();
@@ -903,8 +916,9 @@ mod tests {
         assert_eq!(stays, [false, true], "another node may write the other one");
     }
 
-    /// A tick can time out the wait for another node's claim and resume writes, so queued messages
-    /// must be handled first.
+    /// Queued messages must be handled before a tick. The tick may end a write pause by timeout,
+    /// although a queued message already announces that another node has taken over the paused
+    /// slots.
     #[tokio::test]
     async fn queued_events_are_handled_before_a_tick() {
         let mut node = plain_node(&MemDisk::new()).await;
@@ -957,8 +971,9 @@ mod tests {
         assert_eq!(node.bus.down_reason(), Some(DownReason::Minority));
     }
 
-    /// A node must consider itself down after a machine suspend, before any message arrives and
-    /// writes resume, although `Instant` does not advance during a suspend.
+    /// After a machine suspend, a node must consider itself down even before any message arrives,
+    /// so that it does not resume writes. The suspend must be detected although `Instant` does not
+    /// advance during it.
     #[tokio::test]
     async fn node_is_down_after_machine_suspend() {
         let mut node = plain_node(&MemDisk::new()).await;

@@ -30,13 +30,15 @@ const MAY_BE_REPLACED: &str = "This node has just started, cannot reach enough p
 const MAY_HAVE_SLOTS: &str = "has just joined or has not reported its slots yet: try again in a \
      few seconds. If it is down, add the slots on an older shard that knows their owners. If it \
      is lost permanently, run CLUSTER FORGET for it";
-/// Error text: a durable shard cannot replace the primary that it follows while another successor
-/// may exist.
+/// Error text: a durable shard cannot take over from the non-durable primary that it replicates,
+/// because another replica may already have been promoted.
 const MAY_HAVE_SUCCESSOR: &str = "This node has just started, or cannot reach enough primaries \
      (or recently could not). They may have promoted a replica of the primary that this shard \
      follows: try again in a few seconds. If they are permanently lost, run CLUSTER FORGET for \
      them";
-/// How long to wait for replies from the other primaries before such a takeover.
+/// Before a durable shard takes over from the non-durable primary that it replicates, it pings the
+/// other primaries to rule out that they have promoted another replica. This is how long it waits
+/// for their replies.
 const ANSWERS_MS: u64 = 2000;
 /// Default offset of the bus port from the client port.
 const BUS_PORT_OFFSET: i64 = 10_000;
@@ -89,7 +91,8 @@ pub(super) fn follow_command(bus: &mut Bus, argv: &[Bytes], now: Now) {
                 follow_setslot(bus, slot, action, rest);
             }
         }
-        // The primary at that address has shut down, and this replica is fully caught up.
+        // Sent by a primary that is shutting down, to make this fully caught-up replica take over.
+        // The host and port are the primary's.
         [_, name, force, word, node, host, port]
             if name.eq_ignore_ascii_case(b"failover")
                 && force.eq_ignore_ascii_case(b"force")
@@ -270,7 +273,8 @@ impl ClusterCtl {
         if shard.is_quorum() {
             return self.take_free_slots(bus, shard, slots, call.now, reply);
         }
-        // The serving shard would have to give up the slots in its log and quarantine their keys.
+        // Refuse a slot that a reachable durable shard still serves. That shard would be forced to
+        // give up the slot and hide its keys from clients.
         if let Some((slot, node)) = bus.served_elsewhere(&slots, call.now) {
             let why = format!(
                 "Slot {slot} is still served by node {node}. Release it there with CLUSTER \
@@ -287,9 +291,9 @@ impl ClusterCtl {
 
     /// Claims slots that are unassigned in this node's view.
     ///
-    /// A node that has just started or joined may not know their owner yet. Its claim would be the
-    /// newest, so the real owner would quarantine all of its keys. The command therefore waits
-    /// until the other nodes have reported their slots.
+    /// A node that has just started or joined may not know that the slots already have an owner.
+    /// The newest claim wins, so the real owner would lose the slots and hide their keys from
+    /// clients. The command therefore waits until the other nodes have reported their slots.
     fn take_free_slots(
         &mut self,
         bus: &mut Bus,
@@ -310,7 +314,8 @@ impl ClusterCtl {
         Outcome::Pending(token)
     }
 
-    /// Claims slots that no other shard's log owns.
+    /// Asks this node's shard to take ownership of `slots`. Fails if another durable shard still
+    /// serves one of them.
     fn take_slots(
         &mut self,
         bus: &mut Bus,
@@ -361,11 +366,12 @@ impl ClusterCtl {
         completed
     }
 
-    /// Unassigns slots. This shard's slots are released through its log. Other shards' slots are
-    /// only removed from the local view.
+    /// Unassigns slots. A durable shard releases its own slots by committing an entry to its Raft
+    /// log. All other slots are only removed from this node's view of the cluster.
     ///
-    /// A replica also goes through the log, which refuses the request. Leadership may have just
-    /// moved, and an operator who got OK would assign the slots to another shard.
+    /// On a replica, the request to release the shard's own slots is still submitted, so that it
+    /// fails with an error. Replying OK would be unsafe: an operator who missed a change of leader
+    /// would then assign the slots to another shard while this shard still owns them.
     fn drop_slots(
         &mut self,
         bus: &mut Bus,
@@ -523,7 +529,8 @@ impl ClusterCtl {
             return fail(reply, "Target node is a witness: it stores no data");
         }
         if !quorum && !migrating && node.quorum {
-            // This node would claim the slot as soon as the durable owner hands it to any node.
+            // Refuse to import from a durable owner: this node would claim the slot as soon as that
+            // owner released it, even if it was handed to a different node.
             return fail(reply, format_args!("Node {} {HAS_LOG}", node.id));
         }
         if !migrating && bus.is_vacated(slot) && call.keys_in_slot != 0 {
@@ -580,7 +587,8 @@ impl ClusterCtl {
             return fail(reply, format_args!("Can't assign hashslot {slot} {why}"));
         }
         if quorum && node.myself && !mine {
-            // A non-durable owner has no log in which to commit a hand-off, so a claim is enough.
+            // A durable owner must first commit the hand-off of the slot to its Raft log. If the
+            // owner is not durable, or there is none, this shard simply claims the slot.
             let Some(from) = owner.filter(|owner| !bus.has_no_log(owner)) else {
                 let slots = [slot].into_iter().collect();
                 return match owner {
@@ -607,7 +615,9 @@ impl ClusterCtl {
                 reply,
             );
         }
-        // Cluster tools notify every primary, including those not involved in the migration.
+        // Cluster tools send this command to every primary, even those not involved in the
+        // migration. If this node is not involved and already knows the new owner, there is nothing
+        // to do.
         if !quorum && bus.moved_elsewhere(slot, &node.id) {
             return done(reply);
         }
@@ -645,8 +655,9 @@ impl ClusterCtl {
             Err(ForgetError::MyPrimary) => return fail(reply, "Can't forget my master!"),
             Ok(()) | Err(ForgetError::Unknown) => {}
         }
-        // Always ask the shard, since only its log knows the membership. The bus does not list
-        // witnesses as shard members, and it may already have forgotten the node through gossip.
+        // In a durable shard, always submit the removal, because only the Raft log reliably tells
+        // whether the node is a member. The bus does not list witnesses as shard members, and it
+        // may already have forgotten the node through gossip.
         if shard.is_quorum() {
             return self.ask(
                 shard,
@@ -675,9 +686,10 @@ impl ClusterCtl {
         completed
     }
 
-    /// Asks the shard to replace the primary that it follows, once the other primaries have
-    /// confirmed that no successor was elected. Writes acknowledged by such a successor would be
-    /// lost.
+    /// Advances pending `CLUSTER FAILOVER` commands of a durable shard that replicates a
+    /// non-durable primary. The shard takes over from that primary only after the other primaries
+    /// have confirmed that no other replica was promoted. Otherwise the writes acknowledged by that
+    /// replica would be lost.
     fn begin_successions(
         &mut self,
         bus: &Bus,
@@ -795,8 +807,8 @@ impl ClusterCtl {
             [how] if how.eq_ignore_ascii_case(b"hard") => true,
             _ => return fail(reply, "syntax error"),
         };
-        // As with `REPLICATE`, keys on a node marked as failed do not count: its shard has moved
-        // on, so they are stale.
+        // A primary that is marked as failed may be reset even if it has keys. Its shard has
+        // continued without it, so the keys are stale. `REPLICATE` makes the same exception.
         let me = bus.myself();
         if !me.replica && !me.failed && !call.keyspace_empty {
             return fail(
@@ -818,11 +830,11 @@ impl ClusterCtl {
     }
 }
 
-/// Builds the request to claim slots that no other shard's log owns, or returns why they cannot be
-/// claimed.
+/// Builds the request with which this node's shard takes ownership of `slots`. Returns an error
+/// text if another durable shard still serves one of them.
 ///
-/// Slots may be unassigned because an operator wrote off a lost shard by forgetting its nodes. If
-/// that shard still responds, it is not lost, and the claim is refused.
+/// That can happen even for slots that look unassigned, because an operator may have run
+/// `CLUSTER FORGET` on the nodes of a shard that seemed lost but still responds.
 pub fn own_slots(bus: &mut Bus, slots: SlotSet, now: Now) -> Result<ShardRequest, String> {
     if let Some((slot, node)) = bus.served_elsewhere(&slots, now) {
         return Err(format!(

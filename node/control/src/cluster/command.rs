@@ -86,7 +86,8 @@ pub struct Completed {
 /// The action to take when a shard request completes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Then {
-    /// Reply OK. The shard's new state reaches the bus through `Bus::set_self`.
+    /// Only reply OK. The bus needs no update here, because it receives the shard's new state
+    /// separately through `Bus::set_self`.
     Ok,
     /// Log the outcome. No client is waiting.
     Log(&'static str),
@@ -101,15 +102,16 @@ pub(super) enum Then {
     Stable(u16),
     /// Record that the slot was handed to the given node.
     Given(u16, NodeId),
-    /// The request is one part of the command with this token. See [`ClusterCtl::replicate_all`].
+    /// The request is one of several, one per shard, that a `REPLICATE ALL` command submitted.
+    /// Holds the token of that command.
     Everywhere(Token),
 }
 
 /// The operation that a command intends for another shard's primary.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Aim {
-    /// `REPLICATE`: join the primary's shard. If the primary is not durable, this node's shard
-    /// follows it instead.
+    /// `REPLICATE`: join the primary's shard. If the primary is not durable, this node's whole
+    /// shard replicates from it instead.
     Join,
     /// `SETSLOT … MIGRATING`: start migrating this slot to the primary.
     Open(u16),
@@ -153,8 +155,9 @@ pub struct ClusterCtl {
     pub(super) unknown: Vec<Unknown>,
     pub(super) introductions: Vec<Introduction>,
     pub(super) wanted: Vec<Wanted>,
-    /// Pending `FAILOVER` commands of a durable shard that follows a primary. Each has the time at
-    /// which the other nodes were pinged to confirm that the primary has not been replaced.
+    /// Pending `FAILOVER` commands of a durable shard that replicates a non-durable primary. Each
+    /// command first pings the other nodes to check that the primary has not been replaced already.
+    /// The `u64` is the time of that ping in milliseconds.
     pub(super) successions: Vec<(Token, u64)>,
     /// Pending `REPLICATE ALL` commands.
     pub(super) everywhere: Vec<Everywhere>,

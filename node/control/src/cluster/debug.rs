@@ -25,7 +25,8 @@ pub(super) fn debug(bus: &mut Bus, words: &[Bytes], now: Now, reply: &mut Vec<u8
         b"close-cluster-link-on-packet-drop" => DebugFault::CloseOnDrop(number != 0),
         b"disable-cluster-random-ping" => DebugFault::NoRandomPing(number != 0),
         b"disable-cluster-reconnection" => DebugFault::NoReconnection(number != 0),
-        // Accepted as a no-op: a migration that is driven by a log cannot be held back.
+        // Accepted as a no-op. Slot migrations here are driven by a log, so this subcommand cannot
+        // delay their steps.
         b"slotmigration" => return write::ok(reply),
         _ => return cut_links(bus, words.get(2..).unwrap_or_default(), now, reply),
     };

@@ -85,13 +85,14 @@ pub struct ClusterHost {
     /// The bus. Call [`ClusterHost::settle`] after changing it.
     pub node: BusNode,
     pub ctl: ClusterCtl,
-    /// Slot migrations under `durability async`. Slots cannot be opened manually while a job is
-    /// running.
+    /// The slot migration jobs under `durability async`. Used to refuse manual migration with
+    /// `SETSLOT` while a job is running.
     pub plain: Option<PlainMigration>,
     executor: ExecutorHandle,
     clients: BTreeMap<Token, DeferredToken>,
-    /// Clients waiting for `CLUSTER SAVECONFIG`. Only [`ClusterHost::settle`] may block on the
-    /// disk, because only then does the executor stop serving if the wait is long.
+    /// Clients waiting for `CLUSTER SAVECONFIG`. The write is deferred to [`ClusterHost::settle`],
+    /// the only method that may block on the disk. This node could be failed over during a long
+    /// wait, and only a wait inside `settle` makes the executor stop serving clients.
     saving: Vec<DeferredToken>,
     /// Messages that must reach the executor before the next routing table.
     first: VecDeque<ToExecutor>,
@@ -126,7 +127,7 @@ impl StreamNews {
     fn tell(&mut self, bus: &mut Bus, now: Now) {
         let (offset, heard) = (self.facts.offset(), self.facts.heard());
         if bus.config().quorum || !bus.myself().replica {
-            // A durable shard gets the rest of its state from the log.
+            // In a durable shard the Raft log decides failovers, so the bus needs only the offset.
             return bus.set_offset(offset);
         }
         if !self.facts.has_data() {
@@ -333,8 +334,8 @@ impl ClusterHost {
         }
     }
 
-    /// Handles a client's `CLUSTER` command, or an `INFO` whose arguments are the text before and
-    /// after the `# Cluster Info` fields.
+    /// Handles a client's `CLUSTER` command. Also handles `INFO`, for which the executor passes the
+    /// reply text before and after the `# Cluster Info` fields as two arguments.
     pub fn on_command(
         &mut self,
         token: DeferredToken,
@@ -346,7 +347,8 @@ impl ClusterHost {
             token,
             argv,
             keyspace_empty: false,
-            // The keys are counted again before a slot is given away.
+            // This count may become stale, so the keys are counted again before the slot is
+            // assigned to another node.
             keys_in_slot: client.keys_in_slot,
             client,
             replicated: None,
@@ -483,11 +485,12 @@ impl ClusterHost {
         }
     }
 
-    /// Under `durability async`: claims migrated slots that their owner has granted. The imported
-    /// keys become visible before clients are routed here.
+    /// Under `durability async`: completes a slot migration by taking ownership of the slots, after
+    /// the source node has agreed. The imported keys become visible before clients are routed here.
     ///
     /// Returns `false` if the source no longer owns the slots, this node is not a primary or is
-    /// about to be replaced, or the claim would be announced too late.
+    /// about to be replaced, or the new ownership could not be announced before the deadline in
+    /// `claim`.
     pub async fn take_over(&mut self, claim: &Claim) -> bool {
         let bus = &self.node.bus;
         let is_its = |slot| bus.slot_owner(slot) == Some(claim.source);
@@ -518,9 +521,9 @@ impl ClusterHost {
         self.request(SendOnImport(job, LinkMessage::RequestPause));
     }
 
-    /// Under `durability quorum`: returns the routing table that the executor uses until
-    /// [`ClusterHost::settle`] sends a new one. That only happens after the shard's log is
-    /// replayed, which may take a long time.
+    /// Under `durability quorum`: returns a provisional routing table, built from `nodes.conf`, for
+    /// the executor to use at startup. It is needed because [`ClusterHost::settle`] sends the first
+    /// regular table only after the Raft log is replayed, which may take a long time.
     pub fn last_known(&self) -> ToExecutor {
         let table = last_known_routing(&self.node.bus, &self.ctl.options);
         ToExecutor::Routing(Arc::new(table))
@@ -562,7 +565,8 @@ impl ClusterHost {
     ///
     /// Yields after each new table, so that the thread's other tasks, including the shard's log,
     /// can run. In a large cluster a table takes milliseconds to build, and a zone failure triggers
-    /// hundreds in a row. Waiting for the next event does not yield if one is already queued.
+    /// hundreds in a row. The caller's loop would not otherwise yield during such a burst, because
+    /// the next event is always ready.
     pub async fn settle(&mut self) -> io::Result<bool> {
         for token in std::mem::take(&mut self.saving) {
             let mut bytes = Vec::new();
@@ -606,7 +610,8 @@ impl ClusterHost {
                     }
                 }
                 BusOutput::Lead { drop_data } => {
-                    // Must precede the table that routes clients here.
+                    // The executor must become a primary before it gets the routing table that
+                    // sends clients here.
                     self.first
                         .push_back(ToExecutor::request(LeadInCluster(drop_data)));
                     // Discard any stale follow request that is still queued.
@@ -720,8 +725,9 @@ mod tests {
         }
     }
 
-    /// Cluster commands must wait for the disk only inside `settle`. A replica may be elected
-    /// during the wait, and only `settle` stops the executor from serving.
+    /// Cluster commands must wait for the disk only inside `settle`. A replica may be promoted
+    /// during a long wait, so this node must then stop serving clients. That safeguard covers only
+    /// waits inside `settle`.
     #[tokio::test]
     async fn commands_wait_for_the_disk_only_in_settle() {
         let disk = MemDisk::new();

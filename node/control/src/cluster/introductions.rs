@@ -81,8 +81,9 @@ impl ClusterCtl {
         }
     }
 
-    /// Resumes each pending `REPLICATE` whose target has become known. The target's `MEET` may
-    /// still be in progress, on this node or any other.
+    /// Resumes each pending `REPLICATE` whose target node has become known. Such commands wait
+    /// because the `MEET` that adds the target to the cluster may still be in progress, on this
+    /// node or another.
     fn replicate_unknown(
         &mut self,
         bus: &mut Bus,
@@ -96,7 +97,7 @@ impl ClusterCtl {
             if node.is_none() && now.mono_ms < waiting.until_ms {
                 if now.mono_ms >= waiting.ask_ms {
                     waiting.ask_ms = now.mono_ms + ASK_MS;
-                    // Each reply gossips about some of the nodes that the peer knows.
+                    // Ping every node, since the gossip in their replies may mention the target.
                     for other in bus.nodes().iter().filter(|other| !other.myself) {
                         bus.ping(&other.id, now);
                     }
@@ -125,8 +126,9 @@ impl ClusterCtl {
         completed
     }
 
-    /// Submits the shard request for `aim` once the primary has reported whether it is durable.
-    /// That is still unknown right after a `MEET` or a restart of this node.
+    /// Submits the shard request that carries out `aim`. The request depends on whether `primary`
+    /// is durable, which is unknown right after a `MEET` or a restart of this node. In that case
+    /// the command stays pending until the primary has reported it.
     pub(super) fn once_introduced(
         &mut self,
         bus: &mut Bus,
@@ -193,8 +195,9 @@ impl ClusterCtl {
     }
 }
 
-/// Makes this node a replica of `node`, or returns why it cannot be. Returns `None` if the request
-/// must go through the shard.
+/// Handles `REPLICATE` with the target `node`. On a non-durable node, makes this node a replica of
+/// the target and returns the result. On a durable node, only validates the command: returns an
+/// error if it is refused, or `None` if the caller should submit a shard request next.
 fn replicated(
     bus: &mut Bus,
     shard: &dyn ShardControl,
@@ -216,8 +219,8 @@ fn replicated(
     if !me.witness && bus.has_no_log(&node.id) {
         return None;
     }
-    // Slots and keys on a node marked as failed do not count, even if it was the leader: its shard
-    // has moved on, so they are stale.
+    // A primary must have no slots or keys, unless it is marked as failed. In that case its shard
+    // has continued without it, so its slots and keys are stale, even if it was the leader.
     let counts = !me.replica && !me.witness && !me.failed;
     if counts && (!me.slots.is_empty() || !keyspace_empty) {
         return refused("To set a master the node must be empty and without assigned slots.");
@@ -254,8 +257,8 @@ fn introduced(
                 let request = ShardRequest::SetMigrating { slot, to };
                 Ok((request, Then::Migrating(slot, to)))
             }
-            // A non-durable target's claim would not override this shard's log, and the target
-            // would then delete the keys that it had received.
+            // A non-durable target could never take over the slot, because this shard's Raft log
+            // would still own it. The target would then delete the keys that it had received.
             false => Err(format!(
                 "Node {to} {NO_LOG}. If the slot is open there, run CLUSTER SETSLOT {slot} STABLE \
                  on that node"
@@ -264,8 +267,8 @@ fn introduced(
     }
 }
 
-/// Builds the request for `REPLICATE` of a non-durable primary. Only a whole durable shard can
-/// follow one, not a single member.
+/// Builds the request that makes this durable shard replicate the non-durable primary `to`. A
+/// single member cannot do this on its own, so the command is only accepted on the shard's leader.
 fn follow_plainly(bus: &Bus, leads: bool, to: NodeId) -> Result<(ShardRequest, Then), String> {
     if !leads {
         return Err(format!(

@@ -13,8 +13,8 @@ pub struct Token(pub u64);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ShardRequest {
     /// `ADDSLOTS`, `ADDSLOTSRANGE`: claims slots that have no owner, or whose owner cannot commit a
-    /// hand-off. Completes when committed. Fails if this node is not the leader, or if a slot is
-    /// already owned or staged.
+    /// hand-off. Completes when committed. Fails if this node is not the leader, or if this shard
+    /// already owns a slot or is receiving it in a migration.
     OwnSlots {
         slots: SlotSet,
         /// A cluster epoch higher than any known one, which tells a previous owner that it has lost
@@ -43,12 +43,12 @@ pub enum ShardRequest {
     },
     /// `SETSLOT <slot> STABLE`: clears the migrating or importing state. Completes when committed.
     SetStable(u16),
-    /// `SETSLOT <slot> NODE <node>` naming this node, for a slot that another shard owns. Asks the
-    /// source shard to commit the hand-off, which it refuses while it has keys in the slot, and
-    /// then adopts the slot.
+    /// `SETSLOT <slot> NODE <node>` naming this node, for a slot that another shard owns. First
+    /// asks that shard to commit the release of the slot, which it refuses while it has keys in the
+    /// slot. Then commits this shard's ownership, which completes the request.
     ///
-    /// Completes when the adoption is committed. On failure the error becomes the reply, and either
-    /// nothing has changed or the tool retries.
+    /// On failure the client gets the error. Either nothing has changed, or the cluster tool
+    /// finishes the move by retrying the command.
     TakeSlot {
         slot: u16,
         /// The owner according to the bus.
@@ -71,8 +71,8 @@ pub enum ShardRequest {
     /// following it. Completes when recorded in the shard's log. Fails if this node is not the
     /// leader.
     Follow(NodeId),
-    /// `FAILOVER` on a shard that follows a non-durable primary: the shard replaces that primary.
-    /// Completes when the shard's log owns the primary's slots.
+    /// `FAILOVER` on a shard that replicates a non-durable primary: the shard takes over from that
+    /// primary. Completes when the shard has committed its ownership of the primary's slots.
     Succeed,
     /// `FORGET <node>`: removes the node from the group's membership. Completes when committed, or
     /// immediately if the node is not a member. A follower forwards the request to the leader.
@@ -124,7 +124,8 @@ pub trait ShardControl: Send {
     /// Returns whether this node leads the shard. Always true under `durability async`.
     fn is_leader(&self) -> bool;
 
-    /// Returns whether this node leads a durable shard that follows a non-durable primary.
+    /// Returns whether this node leads a durable shard that replicates its data from a non-durable
+    /// primary.
     fn follows(&self) -> bool {
         false
     }

@@ -17,10 +17,10 @@ pub fn next_routing(bus: &Bus, options: &ClusterOptions, before: Option<&Routing
 }
 
 /// Builds the routing table from the state in `nodes.conf`, for use while a durable node replays
-/// its log.
+/// its log and has not received any bus messages yet.
 ///
-/// The bus has not received any messages yet. If the leader of this node's shard was marked as
-/// failed, it is omitted, since it has a successor.
+/// If the file marks the leader of this node's own shard as failed, its slots are left unassigned,
+/// because another member will have replaced it.
 pub fn last_known_routing(bus: &Bus, options: &ClusterOptions) -> Routing {
     let shard = bus.my_shard();
     let named = |owner: &NodeId| {
@@ -50,8 +50,9 @@ fn table(
         tls_port: node.tls_port,
     };
     let nodes = bus.nodes();
-    // Clients are never redirected to a witness, or to a node whose ID is not known yet. A witness
-    // owns no slots and lists itself as its primary.
+    // Leave out the nodes to which clients are never redirected: other witnesses, and nodes whose
+    // ID is not known yet. If this node is a witness, it stays in the list, because its table names
+    // the node itself as its primary.
     let shown: Vec<Endpoint> = nodes
         .iter()
         .filter(|node| (!node.witness || node.myself) && !node.handshake)
@@ -65,7 +66,8 @@ fn table(
     (routing.role, routing.primary) = match bus.truth().map(|truth| (truth.role, truth.primary)) {
         _ if me.witness => (ShardRole::Witness, Some(me.id)),
         Some((ShardRole::Witness, _)) => (ShardRole::Witness, Some(me.id)),
-        // The journal of a removed node refuses clients' data commands.
+        // A node that was removed from its shard is listed as a replica without a primary. The
+        // executor refuses data commands on such a node by a separate check.
         Some((ShardRole::Removed, _)) => (ShardRole::Replica, None),
         Some(of_log) => of_log,
         // A durable node serves nothing until its log has determined its role.

@@ -48,20 +48,22 @@ pub enum PendingApply {
     /// All entries that were handed over have been applied.
     #[default]
     Nothing,
-    /// A batch is in flight, and its result arrives on this channel. It nearly always succeeds, so
-    /// the control thread does not wait for it, which saves one wakeup per entry.
+    /// A batch is in flight, and its result arrives on this channel. A batch nearly always
+    /// succeeds, so the control thread does not wait for the result, which saves one wakeup per
+    /// entry.
     Batch(oneshot::Receiver<Outcome>),
     /// An entry failed to apply for this reason. No later entry may be applied.
     Failed(Cow<'static, str>),
 }
 
-/// A batch of another leader's entries that is in flight to the executor. Entries committed before
-/// the executor takes the batch are appended to it.
+/// A batch of committed entries that has been sent to the executor but not yet picked up. Until it
+/// is, newly committed entries are appended to it. Only used for entries that another node
+/// proposed.
 ///
-/// The executor handles its messages once per turn (one iteration of its event loop), and the
-/// leader produces one entry per turn. A busy follower's turns can be much longer than the
-/// leader's, so applying one commit per turn would let it fall behind without bound. If it were
-/// then elected, the shard would be unavailable until it had caught up.
+/// The executor reads its messages once per iteration of its event loop, and the leader produces
+/// one entry per iteration of its own loop. A busy follower's iterations can take much longer than
+/// the leader's. If it applied only one commit per iteration, it would fall behind without bound.
+/// If it were then elected, the shard would be unavailable until it had caught up.
 #[derive(Clone, Default)]
 pub struct Coming(Arc<Mutex<Option<Batch>>>);
 
@@ -116,12 +118,14 @@ pub struct Shard {
     pub knows: Level,
     /// Notifies the control loop of state changes, without blocking.
     pub news: News,
-    /// Held for the entire duration of applying entries or replacing the state. See
-    /// [`Shard::take_turn`].
+    /// A lock that is held while entries are applied or the state is replaced, so that these
+    /// operations never overlap. It guards the status of the last batch sent to the executor.
     pub turn: Arc<tokio::sync::Mutex<PendingApply>>,
-    /// Signalled when the result of an unawaited batch needs handling by [`Shard::settle`].
+    /// Batches of entries are normally sent to the executor without waiting for the result. This is
+    /// signalled when such a result needs handling after all, which [`Shard::settle`] does.
     pub surprise: Arc<Notify>,
-    /// The unawaited batch, until the executor takes it.
+    /// The batch of entries that was sent to the executor but not yet picked up. More entries can
+    /// be appended to it until then.
     pub coming: Coming,
 }
 
@@ -183,7 +187,8 @@ impl Shard {
     /// earlier batches have been applied.
     async fn take_turn(&self) -> io::Result<MutexGuard<'_, PendingApply>> {
         let mut turn = self.turn.lock().await;
-        // This value remains if the task is cancelled while it handles the batch.
+        // Store a failure until the pending batch is handled. If this task is cancelled before
+        // then, the failure remains and prevents later entries from being applied.
         let unknown = PendingApply::Failed("the outcome of a log entry is unknown".into());
         let before = std::mem::replace(&mut *turn, unknown);
         let why = match before {
@@ -205,7 +210,8 @@ impl Shard {
         Ok(turn)
     }
 
-    /// Waits for the unawaited batch, if any, and handles its result.
+    /// If a batch of entries was sent to the executor without waiting for its result, waits for
+    /// that result and handles it.
     ///
     /// # Errors
     /// Fails if applying an entry failed. The node must then stop.
@@ -220,8 +226,9 @@ impl Shard {
         alone: bool,
     ) -> io::Result<oneshot::Receiver<Outcome>> {
         let coming = self.coming.clone();
-        // Only an unawaited batch may be extended. Otherwise new entries could overtake those still
-        // queued after it.
+        // Later entries may be appended to this batch only if the caller has no further batches to
+        // send (`alone`). Otherwise the appended entries would be applied before those batches, out
+        // of log order.
         let batch = match alone && self.are_of_others(&batch) {
             true => {
                 coming.begin(batch);
@@ -235,8 +242,9 @@ impl Shard {
         self.executor.begin_now(apply).await.map_err(gone)
     }
 
-    /// Returns whether all entries are proposals from another leader. This node's own entries are
-    /// batched separately, because they do not have to wait for a running script.
+    /// Returns whether all entries carry a payload and were proposed by another node. Only such
+    /// entries are merged into a pending batch. This node's own entries are kept apart because,
+    /// unlike the others, they can be applied while a script is running.
     fn are_of_others<'a>(&self, entries: impl IntoIterator<Item = &'a Committed>) -> bool {
         let mut entries = entries.into_iter();
         entries.all(|entry| entry.leader != self.me && entry.payload.is_some())
@@ -287,11 +295,13 @@ impl Shard {
         Ok(())
     }
 
-    /// Rebuilds the state from the latest snapshot and all entries below `end`, which must have
-    /// been delivered as committed. The caller holds `turn`.
+    /// Rebuilds the in-memory state by loading the latest snapshot and replaying the log entries
+    /// below index `end`. Raft must already have reported those entries as committed. The caller
+    /// must hold the `turn` lock.
     ///
-    /// Returns the index of the next entry to apply. It exceeds `end` if a newer snapshot has
-    /// arrived from the leader, which the log can accept while an unawaited batch is in flight.
+    /// Returns the index of the next entry to apply. This is greater than `end` if the snapshot
+    /// covers later entries, which happens if the leader sent a new snapshot while the executor was
+    /// still applying a batch.
     async fn rebuild_before(&self, end: u64) -> io::Result<u64> {
         info!(
             "rebuilding the keyspace: this node lost its leadership with writes that were never committed"
@@ -326,7 +336,8 @@ impl Shard {
                     let mut state = ApplyState::default();
                     let now_ms = (self.now_ms)();
                     match apply::apply(&mut engine, &mut replica, entry, now_ms, &mut state) {
-                        // Replayed records were already reported when they were first applied.
+                        // These effects need no action. Changes to slot ownership were already
+                        // reported to the control loop when the entries were first applied.
                         Ok(Effect::Nothing | Effect::Record(_)) => {}
                         Ok(effect) => {
                             return Err(io::Error::other(format!("{effect:?} while rebuilding")));
@@ -349,8 +360,9 @@ impl Shard {
         }
     }
 
-    /// Rebuilds the state up to the last applied entry. Used when this node becomes leader while
-    /// its in-memory state is untrusted.
+    /// Rebuilds the in-memory state from the snapshot and the log, up to the last applied entry.
+    /// Used when this node becomes leader while its memory may still contain uncommitted writes
+    /// from an earlier term.
     ///
     /// # Errors
     /// Returns any disk or log error.
@@ -362,7 +374,8 @@ impl Shard {
         };
         let (is_trusted, last) = self.read(look).await?;
         if is_trusted {
-            // A later leader's entry has already triggered the rebuild.
+            // The state has been rebuilt in the meantime, while an entry from a later term was
+            // applied.
             return Ok(());
         }
         self.rebuild_before(last.map_or(0, |last: EntryId| last.index + 1))
@@ -452,7 +465,8 @@ impl ShardApp {
         };
         let secret = loop {
             match holdfast_raft_log::hash_secret(&*self.shard.disk, &dir, self.shard.shard).await {
-                // Retry, as when a snapshot cannot be opened.
+                // The process may be out of file descriptors. Retry, because an error would stop
+                // the node.
                 Err(StartError::Disk(error)) if is_full(&error) => {
                     warn!("Cannot read the shard's secret yet: {error}");
                     tokio::time::sleep(OPEN_RETRY).await;
@@ -478,8 +492,8 @@ impl App for ShardApp {
             };
         }
         let mut turn = self.shard.take_turn().await?;
-        // A Raft-internal entry may start a new term of leadership, which requires all earlier
-        // entries to be applied, so only batches of proposals go unawaited.
+        // Skip waiting for the result only if all entries are proposals. A Raft-internal entry may
+        // start a new term of leadership, which requires all earlier entries to be applied first.
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();
         if bytes <= APPLY_BYTES && entries.iter().all(is_proposal) {
@@ -536,9 +550,10 @@ mod tests {
         }
     }
 
-    /// Entries that commit while a follower's executor is busy must be delivered as one batch. A
-    /// follower's turns may be longer than the leader's, and the leader produces one entry per
-    /// turn.
+    /// Entries that commit while a follower's executor is busy must be delivered as one batch. The
+    /// leader produces one entry per iteration of its event loop, and the follower's iterations may
+    /// take longer. With one entry per iteration, the follower would fall further and further
+    /// behind.
     #[tokio::test]
     async fn commits_during_a_busy_turn_are_delivered_as_one_batch() {
         let (executor, mut inbox) = executor_queue(Wake::Channel);
@@ -574,8 +589,9 @@ mod tests {
         assert!(app.shard.coming.join(vec![entry(3, other, 9)]).is_err());
     }
 
-    /// After an apply fault, every caller must get an error that names the log entry. Several tasks
-    /// may hit the fault, and the first to report it ends the process.
+    /// After an entry fails to apply, every caller must get an error that names that entry. Several
+    /// tasks may run into the failure, and the process exits with the error of whichever reports it
+    /// first.
     #[tokio::test]
     async fn every_caller_after_a_fault_gets_its_cause() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

@@ -31,7 +31,7 @@ struct Inner {
 #[derive(Clone, Default)]
 pub struct News {
     inner: Arc<Inner>,
-    /// Tasks waiting for the outcome of a slot record.
+    /// Tasks that have proposed a change of slot ownership and are waiting for it to be applied.
     pub waiters: Waiters,
 }
 
@@ -43,7 +43,7 @@ impl News {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports that a slot record was applied.
+    /// Reports that a slot record, a log entry that changes the shard's slots, was applied.
     pub fn record(&self, applied: &AppliedRecord) {
         {
             let mut changes = self.lock();
@@ -60,8 +60,8 @@ impl News {
             }
             debug_assert!(changes.given.len() <= usize::from(SLOTS));
         }
-        // Notify the control loop first: the bus must learn of an outcome before a waiter replies
-        // with it.
+        // Notify the control loop before the waiting task. That task replies to a client, and the
+        // cluster bus must know of the change by then.
         self.inner.told.notify_one();
         self.waiters.on_applied(applied);
     }

@@ -188,9 +188,11 @@ fn required_level(
     Ok(needs)
 }
 
-/// Drops the keys of all slots that the shard does not own. Used for snapshots from older versions,
-/// which do not record the emptied slots. Such a snapshot contains keys of slots that were given up
-/// while it was being written, and these cannot be distinguished from keys of other unowned slots.
+/// Drops the keys of all slots that the shard does not own.
+///
+/// A snapshot can contain leftover keys of slots that the shard gave up while the snapshot was
+/// being written. Current snapshots list those slots. This function is the fallback for snapshots
+/// from older versions, which have no such list.
 fn drop_foreign(engine: &mut Engine, replica: &Replica) {
     if !engine.config().cluster {
         return;
@@ -208,8 +210,9 @@ mod tests {
     use holdfast_raft_log::disk::MemDisk;
     use std::task::{Context, Waker};
 
-    /// Opening a snapshot must be retried until a file descriptor is available. Otherwise a node
-    /// that has lost leadership would exit if unauthenticated peers hold all descriptors.
+    /// Opening a snapshot must be retried until a file descriptor is available. A node that loses
+    /// leadership may have to reload its snapshot, and a failure would make it exit.
+    /// Unauthenticated peers could cause that failure by using up all descriptors.
     #[tokio::test]
     async fn a_snapshot_waits_for_a_file_descriptor() {
         let (disk, path) = (MemDisk::new(), Path::new("/snapshot"));

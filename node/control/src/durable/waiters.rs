@@ -1,4 +1,5 @@
-//! Lets tasks wait for the outcome of the slot records that they proposed.
+//! Lets tasks wait for the outcome of the slot records that they proposed. A slot record is a log
+//! entry that changes the shard's slots.
 
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::replica::RecordId;

@@ -17,15 +17,18 @@ pub struct ShardReport {
     pub shard: Option<ShardId>,
     /// Whether the shard has keys or functions.
     pub has_data: bool,
-    /// Whether the shard owns slots, has quarantined slots, or is receiving slots.
+    /// Whether the shard owns slots, is receiving slots, or keeps hidden keys of slots that it has
+    /// lost.
     pub has_slots: bool,
     pub owned: SlotSet,
-    /// Slots that were handed off but not yet confirmed, with their target shards. Until
-    /// confirmation, the bus must not treat them as unassigned.
+    /// Slots that this shard has handed off, each set with its target shard, for which the target
+    /// has not yet confirmed that it owns them. Until it does, the bus must not treat these slots
+    /// as unassigned.
     pub leaving: Vec<(SlotSet, ShardId)>,
-    /// The epochs of the shard's slots, except for the lowest one.
+    /// The shard's slots with their epochs, omitting slots that have the lowest epoch.
     pub claims: Vec<SlotClaim>,
-    /// The quarantined slots (held keys), by ID.
+    /// Slots that the shard has lost but whose keys it keeps hidden, because they may be the only
+    /// copy. Indexed by the ID of each set of slots.
     pub aside: BTreeMap<JobId, Aside>,
     /// Slots opened by `SETSLOT … MIGRATING`.
     pub migrating: Vec<(u16, NodeId)>,
@@ -132,20 +135,23 @@ impl Truth {
     }
 }
 
-/// The control loop's queries of the committed state, and what depends on their answers.
+/// Tracks the control loop's requests for the shard's committed state, and the client replies that
+/// wait for the resulting reports.
 pub(crate) struct CommittedSlots {
     pub truth: Truth,
     /// Sequence number of the first state report that reflects the current leadership.
     first_of_leadership: u64,
-    /// Sequence number of the executor's last state report that was valid for the leadership at the
-    /// time.
+    /// Sequence number of the last accepted state report. A report is accepted only if leadership
+    /// has not changed since it was requested.
     last_heard: u64,
     /// Whether this node's shard has keys or functions, as last reported by the executor.
     has_data: bool,
-    /// IDs of the shard's quarantined key sets (held keys) that this node has already warned about.
+    /// The sets of held keys that this node has already warned about, by ID. Held keys belong to
+    /// slots that the shard has lost, and are hidden instead of deleted.
     pub aside: BTreeSet<JobId>,
-    /// Outcomes whose replies are deferred until the bus reflects them, each with the sequence
-    /// number of the state report that it waits for.
+    /// Outcomes of completed shard requests that have not been replied to yet. Each waits for the
+    /// state report with the given sequence number, so that the bus knows of the change before the
+    /// client does.
     unanswered: Vec<(u64, Outcome)>,
 }
 
@@ -161,33 +167,34 @@ impl CommittedSlots {
         }
     }
 
-    /// Queries the executor after a change of leadership. Earlier answers are stale from now on.
+    /// Requests a report after a change of leadership and returns its sequence number. Earlier
+    /// reports are stale from now on.
     pub fn ask_for_new_leadership(&mut self) -> u64 {
         self.first_of_leadership = self.truth.ask();
         self.first_of_leadership
     }
 
-    /// Whether answer `number` describes the current leadership.
+    /// Returns whether the report with sequence number `number` reflects the current leadership.
     pub fn is_current(&self, number: u64) -> bool {
         number >= self.first_of_leadership
     }
 
-    /// Records a current answer.
+    /// Records a report that reflects the current leadership.
     pub fn accept(&mut self, number: u64, has_data: bool) {
         (self.last_heard, self.has_data) = (number, has_data);
     }
 
-    /// Whether no answer has been accepted since the leadership last changed.
+    /// Returns whether no report has been accepted since the leadership last changed.
     pub fn is_stale(&self) -> bool {
         !self.is_current(self.last_heard)
     }
 
-    /// Whether the shard had keys or functions in the last accepted answer.
+    /// Returns whether the shard had keys or functions in the last accepted report.
     pub fn has_data(&self) -> bool {
         self.has_data
     }
 
-    /// Holds an outcome back until a new answer shows its effect.
+    /// Defers a request's outcome until a new report reflects its effect.
     pub fn defer(&mut self, outcome: Outcome) {
         let number = match outcome.exchanged {
             true => self.ask_for_new_leadership(),
@@ -196,12 +203,13 @@ impl CommittedSlots {
         self.unanswered.push((number, outcome));
     }
 
-    /// Whether the outcome of a change of shard is being held back.
+    /// Returns whether any deferred outcome belongs to a request that moved this node to another
+    /// shard.
     pub fn defers_shard_change(&self) -> bool {
         self.unanswered.iter().any(|(_, outcome)| outcome.exchanged)
     }
 
-    /// Removes and returns the outcomes that waited for answer `number` or an earlier one.
+    /// Removes and returns the outcomes that were waiting for report `number` or an earlier one.
     pub fn take_due(&mut self, number: u64) -> Vec<Outcome> {
         let due = self
             .unanswered

@@ -66,8 +66,9 @@ impl Inbox {
         self.keep(None).await;
     }
 
-    /// Like `end`, for use during startup. Commands are answered with `-LOADING`, so that clients
-    /// discovering slots try another node.
+    /// Waits for a shutdown request during startup. After [`LOADING_REPLY_DELAY`], commands that
+    /// arrive are answered with `-LOADING`, so that clients asking for the slot map try another
+    /// node. Other messages are buffered.
     pub async fn end_of_start(&mut self, executor: &ExecutorHandle) {
         tokio::time::sleep(LOADING_REPLY_DELAY).await;
         self.keep(Some(executor)).await;

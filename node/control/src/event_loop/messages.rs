@@ -78,7 +78,8 @@ impl Control {
         };
         if let ToControl::Command { .. } = message {
             self.shard.groups = self.groups();
-            // A client that was just told that a node has joined may list the nodes immediately.
+            // Refresh the member list before the command runs. A client that was just told that a
+            // node has joined expects to see that node listed.
             self.show_members();
         }
         if let ToControl::Config(changed) = &message {

@@ -156,11 +156,14 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
 /// Flags that keep a second task of the same kind from starting.
 #[derive(Default)]
 pub(crate) struct RunningTasks {
-    /// Whether a task is querying another node for its shard's lineage.
+    /// Whether a task is verifying another node's report that this shard was rebuilt after a loss
+    /// of quorum.
     pub asks_for_line: Arc<AtomicBool>,
-    /// Whether a task is reconciling the log with slot claims received on the bus.
+    /// Whether a task is updating the slot ownership in the Raft log to match what the cluster bus
+    /// reports.
     pub settling: Arc<AtomicBool>,
-    /// Whether a task is making the shard replace the primary that it follows.
+    /// Whether a task is making this shard take over from the non-durable primary that it
+    /// replicates.
     pub succeeding: Arc<AtomicBool>,
 }
 
@@ -175,7 +178,8 @@ pub(crate) struct Control {
     pub context: Option<Context>,
     pub shard: QuorumShard,
     pub member: Option<Member>,
-    /// The group of `member`, while `member` is held by a task that changes this node's shard.
+    /// The Raft group of `member`. Set only while a task that moves this node to another shard has
+    /// taken `member`, so that the loop can still reach the group.
     pub changing: Option<Group>,
     pub role: OwnRole,
     pub witness: BTreeMap<ShardId, Group>,
@@ -204,7 +208,8 @@ pub(crate) struct Control {
 impl Control {
     async fn serve(mut self, mut inbox: Inbox) -> Result<(), ControlError> {
         self.show_members();
-        // A message that is deferred until the bus has published its pending changes.
+        // A message from the executor that is postponed by one iteration, so that the bus can first
+        // publish its pending changes and the message is handled with an up-to-date view.
         let mut held: Option<ToControl> = None;
         loop {
             let without_log = self.host.as_ref().filter(|_| !self.settings.quorum);
@@ -282,14 +287,16 @@ impl Control {
         for outcome in &due {
             self.answer(outcome);
         }
-        // A report from before the current leadership may show an earlier leader's slots.
+        // Ignore a report that was requested before the last leadership change, since it may list
+        // the slots as they were under an earlier leader.
         let shard = self.own_group().map(Group::shard);
         let ours = shard.is_some() && spoken.shard == shard;
         if ours && self.committed.is_current(number) {
             let owned = spoken.owned.len();
             if self.server.forming.is_some() && owned != 0 && owned != usize::from(SLOTS) {
-                // A node of a durable server would serve all keys if elected, not just its shard's
-                // slots.
+                // The shard owns only some of the slots, so it has become part of a cluster. This
+                // node is not in cluster mode, so if elected it would serve all keys instead of
+                // only those slots.
                 return Err(ControlError::Config(
                     "This node's shard is now one of several in a cluster: start it with \
                      'cluster-enabled yes'"
@@ -314,7 +321,8 @@ impl Control {
     async fn settle(&mut self) -> Result<(), ControlError> {
         if std::mem::take(&mut self.watchdog.serves_nobody) {
             watchdog::serves(&self.executor).await?;
-            // Discard any stale watchdog report from the stall.
+            // The executor is responsive again. Discard any watchdog report that was queued during
+            // the stall.
             let _ = self.watchdog.silence.try_recv();
             if let Some(host) = &mut self.host {
                 host.node.end_wait();
@@ -378,8 +386,8 @@ impl Control {
         if self.role.renamed
             && let Some(context) = &self.context
         {
-            // Write this after `nodes.conf`, so that the node can still start after a crash in
-            // between.
+            // Record the new node ID next to the logs only now that it is in `nodes.conf`. In this
+            // order, the node can still start after a crash between the two writes.
             id_files::write(&*self.disk, &self.settings.name_file, context.name).await?;
             self.role.renamed = false;
             if !self.settings.witness {
@@ -389,7 +397,8 @@ impl Control {
         Ok(())
     }
 
-    /// Makes the shard follow the node that has replaced the primary that it was following.
+    /// If this shard replicates an external primary that has been failed over, switches replication
+    /// to the new primary.
     fn follow_successor(&mut self) {
         let followed = self.shard.followed.clone();
         let (Some(host), Some(from)) = (&self.host, followed.filter(|_| self.shard.leads)) else {
@@ -435,8 +444,8 @@ impl Control {
                 Err(_) => warn!("Timed out handing the shard over"),
             }
         }
-        // `member` is `None` while a task that changes this node's shard is closing its group and
-        // starting another.
+        // `member` may be `None` here. That is the case while a task is moving this node to another
+        // shard, which closes the old Raft group and starts a new one.
         if let Some(member) = self.member.take() {
             close_in_time(member.stop()).await;
         }

@@ -13,17 +13,18 @@ use std::time::Duration;
 pub struct Settings {
     /// `cluster-enabled`: slots can migrate and are visible to clients.
     pub cluster: bool,
-    /// See [`Config::has_bus`].
+    /// Whether this node runs the cluster bus, because `cluster-enabled` or `durable-nodes` is set.
     pub has_bus: bool,
     /// `durability quorum`.
     pub quorum: bool,
     /// `witness`.
     pub witness: bool,
-    /// See [`nodes_conf`].
+    /// Path of the file in which the cluster bus stores its state. See [`nodes_conf`].
     pub nodes_conf: PathBuf,
     /// Path of `cluster-config-file`. The file only exists if this node is in a cluster.
     pub cluster_file: PathBuf,
-    /// The equivalent of `cluster_file` for a node of a durable server, stored next to its logs.
+    /// Path of the bus state file of a durable server (a single shard outside a cluster). It is
+    /// stored next to the Raft logs and used instead of `cluster_file`.
     pub server_file: PathBuf,
     /// The parent directory of the groups' directories.
     pub raft_dir: PathBuf,
@@ -39,11 +40,13 @@ pub struct Settings {
     pub migration_log_max: usize,
 }
 
-/// Derives the limits of slot migrations from the configuration.
+/// Derives the limits of slot migrations from the configuration. Two values are adjusted:
 ///
-/// `slot-migration-max-failover-repl-bytes` is raised to a built-in minimum, because with no lag
-/// allowed, constant writes would postpone completion forever. A target may lag as much as a
-/// replica (`client-output-buffer-limit`), but always by at least the snapshot data in flight.
+/// - The lag at which the source may pause writes (`slot-migration-max-failover-repl-bytes`) is
+///   raised to a built-in minimum. If no lag were allowed, constant writes would postpone
+///   completion forever.
+/// - The data buffered for a target is limited by the `client-output-buffer-limit` for replicas.
+///   That limit is raised if necessary, so that the snapshot data in flight always fits.
 pub fn migration_limits(config: &Config) -> Limits {
     let default = Limits::default();
     let backlog = holdfast_executor::config::Settings::of(config)
@@ -77,8 +80,9 @@ fn server_file(config: &Config) -> PathBuf {
 
 /// Returns the path of the bus state file, normally `cluster-config-file`.
 ///
-/// A durable server stores it next to its logs instead. A `nodes.conf` in the usual location
-/// therefore always means that the node is in a cluster and must not start standalone.
+/// A durable server (a single shard outside a cluster) stores the file next to its Raft logs
+/// instead. A `nodes.conf` in the usual location therefore always means that the node is in a
+/// cluster and must not start standalone.
 pub fn nodes_conf(config: &Config) -> PathBuf {
     match config.has_bus() && !config.yes("cluster-enabled") {
         true => server_file(config),
@@ -100,18 +104,18 @@ fn milliseconds(config: &Config, name: &str) -> u64 {
     u64::try_from(config.int(name)).unwrap_or(0)
 }
 
-/// Maximum heartbeat interval. In an idle shard, heartbeats are the only traffic, and a member that
-/// is silent for two seconds counts as unreachable.
+/// Maximum heartbeat interval. It must stay below the two seconds of silence after which a member
+/// counts as unreachable, because an idle shard has no other traffic.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(1);
 
 /// Derives a group's timeouts from `raft-election-timeout`.
 fn set_time_outs(group: &mut GroupConfig, election: Duration) {
     group.election_max = election;
-    // A follower waits for `election_max` plus a random time between the two bounds, so less than
-    // twice `election_max` in total.
+    // A follower starts an election after `election_max` plus a random time between `election_min`
+    // and `election_max`. The total is therefore less than twice `election_max`.
     group.election_min = election / 3;
-    // Just frequent enough that a lease survives one lost heartbeat, since heartbeats wake up idle
-    // nodes.
+    // Heartbeats wake up idle nodes, so send them as rarely as possible while still letting the
+    // leader's lease survive one lost heartbeat.
     group.heartbeat = ticks::whole((election * 2 / 7).min(HEARTBEAT_MAX));
     group.lease_margin = election / 6;
 }

@@ -1,5 +1,6 @@
-//! Reconciles slot ownership. Changes made by the log and by migrations are reported to the bus,
-//! and the log releases slots that other nodes have claimed on the bus.
+//! Keeps slot ownership consistent between the cluster bus and this node's shard. Changes made by
+//! the Raft log or by a migration are reported to the bus. In the other direction, the shard gives
+//! up slots when another node announces a newer claim to them.
 
 use super::Control;
 use crate::durable::changes::Changes;
@@ -16,19 +17,20 @@ use tokio::sync::mpsc;
 /// Delay between attempts to reconcile the log with the slot claims seen on the bus.
 const CLAIMS_PAUSE: Duration = Duration::from_millis(200);
 
-/// Slot migrations without a log, and their steps that wait for the control loop.
+/// The slot migrations of a non-durable node, and the migration steps that the control loop has yet
+/// to perform for them.
 pub(crate) struct PlainMoves {
-    /// Slot migrations, on a node of a cluster without a log.
+    /// The handle to the migration task. Set only on a non-durable cluster node.
     pub migration: Option<PlainMigration>,
-    /// Requests from `plain` for actions on the bus.
+    /// Requests from `migration` for actions on the bus.
     wishes: Option<mpsc::UnboundedReceiver<BusRequest>>,
-    /// Slots imported by `plain` that are waiting to be claimed on the bus.
+    /// Slots imported by `migration` that are waiting to be claimed on the bus.
     claims: Vec<Claim>,
     /// Incoming migrations whose sources have not yet been asked to pause writes.
     unpaused: Vec<JobId>,
     /// Outgoing migrations whose targets have asked this node to pause writes.
     leaving: BTreeSet<JobId>,
-    /// Whether `plain` has yet to be given the bus's latest view.
+    /// Whether `migration` has yet to be given the bus's latest view.
     pub view_is_news: bool,
 }
 
@@ -68,7 +70,9 @@ impl PlainMoves {
 impl Control {
     /// Called after the log has applied slot records or its entire state was replaced.
     pub(crate) fn on_changes(&mut self, changes: Changes) {
-        // Only the leader reports hand-offs. This skips the old ones that are replayed at startup.
+        // Only the leader tells the bus about slots that were handed to another shard. A node that
+        // is replaying its log at startup is not the leader, so old hand-offs are not reported
+        // again.
         if let (true, Some(host)) = (self.shard.leads, &mut self.host) {
             let mut given: BTreeMap<_, SlotSet> = BTreeMap::new();
             for (slot, node) in changes.given {
@@ -83,7 +87,8 @@ impl Control {
         }
     }
 
-    /// Logs a warning for each newly quarantined set of slots (held keys).
+    /// Logs a warning for each new set of slots that the shard has lost but whose keys it keeps
+    /// hidden (held keys).
     ///
     /// Only the leader does this. A follower, or a node that has just replayed its log, may not
     /// know yet that the keys have since been dropped.
@@ -113,8 +118,8 @@ impl Control {
                 host.node.bus.grant(&slots.to_set(), &to);
             }
             BusRequest::EndGrant(slots) => {
-                // Handle queued messages first: the claim may have arrived, and the paused writes
-                // are about to resume.
+                // The paused writes are about to resume. Handle queued bus messages first, because
+                // one of them may announce that the target now owns the slots.
                 host.node.hear_all();
                 host.node.bus.end_grant(&slots.to_set());
             }
@@ -134,14 +139,18 @@ impl Control {
         }
     }
 
-    /// Pauses writes for incoming and outgoing migrations, once this node is sure that it leads its
-    /// shard.
+    /// Starts the write pause that precedes the hand-off of slots, for both incoming and outgoing
+    /// migrations.
     ///
-    /// A node that has just started must first receive the other nodes' state. As a target it would
-    /// refuse to take the slots (see
-    /// [`Bus::take_granted`](holdfast_cluster_bus::Bus::take_granted)), so writes would wait for a
-    /// claim that never comes. As a source it would keep the keys after the claim, and the slots
-    /// may already belong to a successor.
+    /// This is postponed until the node is sure that it is still its shard's primary. After a
+    /// restart, for example, it must first receive the other nodes' state. Pausing earlier would go
+    /// wrong on either side:
+    ///
+    /// - As the target, this node would refuse to take the slots (see
+    ///   [`Bus::take_granted`](holdfast_cluster_bus::Bus::take_granted)), so the source's writes
+    ///   would be paused in vain.
+    /// - As the source, it would not delete its keys after the hand-off. The slots might also
+    ///   belong to a replica that has already replaced it.
     pub(crate) fn begin_pauses(&mut self) {
         let Some(host) = &mut self.host else { return };
         let is_idle = self.plain.unpaused.is_empty() && self.plain.leaving.is_empty();
@@ -158,8 +167,10 @@ impl Control {
         }
     }
 
-    /// Reconciles the shard's log with the bus by releasing slots for which other nodes have newer
-    /// claims.
+    /// Updates the slot ownership in the shard's Raft log from what the bus reports. Gives up slots
+    /// for which another node has a newer claim. If there are none, raises the epochs of the slots
+    /// that the shard owned before it joined the cluster, so that a node joining later cannot take
+    /// them.
     pub(crate) fn settle_claims(&mut self) {
         let Some(host) = self.host.as_ref().filter(|_| self.shard.leads) else {
             return;
@@ -177,8 +188,8 @@ impl Control {
         let busy = self.running.settling.clone();
         tokio::spawn(async move {
             if settling {
-                // The result can be ignored, since this repeats for as long as the bus reports such
-                // slots.
+                // The result can be ignored, since this is retried for as long as any slot's epoch
+                // still needs raising.
                 let _ = executor.run(SettleSlots()).await;
             } else {
                 held::give_up(&executor, &waiters, claims).await;

@@ -19,7 +19,8 @@ use holdfast_raft_log::{Carried, Group, RaftServer};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The Raft group through which the other nodes of a durable server are reached.
+/// The Raft group through which this node connects to the other nodes of a durable server (a single
+/// shard outside a cluster).
 #[derive(Clone, Default)]
 struct SharedGroup(Arc<Mutex<Option<Group>>>);
 
@@ -77,9 +78,11 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
-    /// Configures which incoming links are accepted. A durable server always accepts forwarding
-    /// links, and a cluster node only with `cluster-pass-on`. A cluster node always accepts links
-    /// for fanned-out commands.
+    /// Configures which incoming links are accepted:
+    ///
+    /// - Links that forward client commands to a primary are always accepted outside a cluster. In
+    ///   a cluster they require `cluster-pass-on`.
+    /// - Links for commands that query several nodes at once are always accepted in a cluster.
     pub fn on_config(&self, config: &Config) {
         let takes = !config.yes("cluster-enabled") || config.forwards_commands();
         self.nodes.server.take_clients(takes);

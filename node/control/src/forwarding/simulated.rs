@@ -250,8 +250,8 @@ async fn read(
     }
 }
 
-/// Reads all available input that fits in `buffer`, since encrypted connections yield one record
-/// per read. Returns 0 at EOF.
+/// Fills `buffer` with all input that is available now, and returns its length, or 0 at EOF. Reads
+/// in a loop, because an encrypted connection returns only one TLS record per read.
 fn fill(
     from: &mut (impl AsyncRead + Unpin),
     buffer: &mut [u8],

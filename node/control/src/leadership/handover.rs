@@ -15,13 +15,13 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-/// How long to wait for the new leader to claim its slots on the bus. It does so as soon as it
-/// serves, so a longer delay suggests that it has failed.
+/// After a leadership transfer, how long to wait for the new leader to announce its slots on the
+/// cluster bus. It does so as soon as it serves, so a longer delay suggests that it has failed.
 const CLAIM_LIMIT: Duration = Duration::from_secs(1);
-/// Poll interval while waiting for the new leader's claim.
+/// Poll interval while waiting for the new leader to announce its slots.
 const CLAIM_POLL: Duration = Duration::from_millis(10);
-/// Time allowed for other nodes to update their routing after the claim, which reaches all nodes at
-/// about the same time.
+/// Time allowed for other nodes to update their routing after the new leader has announced its
+/// slots. The announcement reaches them at about the same time as it reaches this node.
 const GRACE: Duration = Duration::from_millis(300);
 
 /// Timeout and poll interval of `FAILOVER`'s wait for a replica that is ready to serve.
@@ -55,7 +55,8 @@ async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition
 pub(crate) struct Handover {
     /// Held by the task that is transferring leadership to a replica.
     pub handing_over: Arc<Mutex<()>>,
-    /// Whether the bus has seen another node claim the shard that this node used to lead.
+    /// Whether another node has announced on the cluster bus that it leads the shard that this node
+    /// used to lead.
     pub is_claimed_by_successor: Arc<AtomicBool>,
 }
 
@@ -108,7 +109,8 @@ impl Control {
                             sleep(CLAIM_POLL).await;
                         }
                     };
-                    // Stop waiting if the claim does not arrive in time.
+                    // Continue the shutdown even if the new leader's announcement does not arrive
+                    // in time.
                     let _ = timeout(CLAIM_LIMIT, claimed).await;
                     sleep(GRACE).await;
                 }

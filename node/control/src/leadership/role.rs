@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tracing::{info, warn};
 
-/// Delay before asking again when a node announces a different lineage of the shard but does not
-/// prove it.
+/// Delay before retrying the verification of another node's report that this shard was rebuilt,
+/// after that node failed to prove it.
 const LINEAGE_RETRY: Duration = Duration::from_millis(500);
 
 /// This node's role in its shard, as its Raft group last reported it.
@@ -23,8 +23,8 @@ pub(crate) struct OwnRole {
     /// Whether the node ID may have changed. The new ID is recorded next to the logs after it is
     /// written to `nodes.conf`.
     pub renamed: bool,
-    /// Whether this process is about to exit because another node serves the shard with a different
-    /// history.
+    /// Whether this process is about to exit because the shard was rebuilt twice, on different
+    /// nodes, and the other node's copy takes precedence.
     gives_way: bool,
 }
 
@@ -177,8 +177,11 @@ impl Control {
         });
     }
 
-    /// If the bus reports that the shard was rebuilt without this node, asks the announcing node to
-    /// prove its lineage.
+    /// Verifies a report that this shard was rebuilt, after a loss of quorum, without this node.
+    ///
+    /// Each rebuild starts a new history of the shard, identified by a lineage ID. Bus messages are
+    /// not authenticated, so a node that announces a different lineage ID is asked to prove it over
+    /// a direct connection.
     pub(crate) fn ask_for_line(&mut self) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let other = bus.and_then(|bus| bus.other_line_at().zip(bus.own_line()));
@@ -204,18 +207,21 @@ impl Control {
         });
     }
 
-    /// Withdraws this node if the shard was rebuilt from another node and that lineage wins.
+    /// Stops this node from serving if the shard was rebuilt on another node, after a loss of
+    /// quorum, and that node's copy takes precedence over the local one.
     pub(crate) fn give_way(&mut self) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
-        // Compare lineages, since the node may have rejoined with a log that the bus does not know
-        // about yet.
+        // The bus's finding applies only to the history of the shard that it knows, identified by a
+        // lineage ID. Check that the log still has that ID, since this node may have rejoined with
+        // a new log in the meantime.
         if let Some(bus) = bus.filter(|bus| bus.is_outlived())
             && let Some(member) = &self.member
             && !member.group.removed().get()
             && member.group.lines().first().copied() == bus.own_line()
         {
             member.group.note_removal();
-            // Transfer leadership, so that the next member of the abandoned lineage also finds out.
+            // Only the leader detects that the shard was rebuilt elsewhere. Transfer leadership, so
+            // that the next of the old members detects it too.
             let group = member.group.clone();
             spawn(async move {
                 if let Some(next) = group.next_leader().await
@@ -242,7 +248,8 @@ impl Control {
              REPLICATE. To continue with this node, stop the other one permanently and run \
              'holdfast-server rebuild-shard' here again"
         );
-        // The control loop sees this as an ordinary group failure.
+        // Stop the group. The control loop then handles this like any other failure of a Raft
+        // group.
         spawn(async move { group.give_way(&why).await });
     }
 
@@ -273,8 +280,8 @@ impl Control {
         }
     }
 
-    /// Reports the members of this node's shards to the bus, which keeps them even if other nodes
-    /// gossip that they are forgotten.
+    /// Tells the bus which nodes are members of this node's shards. The bus keeps these nodes in
+    /// its table even if gossip says that they have been forgotten.
     pub(crate) fn show_members(&mut self) {
         let mut groups = self.groups();
         groups.retain(|group| !group.removed().get());

@@ -16,13 +16,15 @@
 //! No write is lost: the old primary acknowledges none after the pause begins, and the shard has
 //! all earlier ones. Failures are handled as follows:
 //!
-//! - **Before the entry is proposed**: the pause is lifted or expires, and the shard keeps
-//!   following. If the clients may already have been paused, this node leaves the pause in place,
-//!   since an operator may be about to switch over manually.
-//! - **The entry is lost with this node**: the same, under the next leader.
+//! - **The takeover fails before the log entry is proposed**: the pause is lifted or expires, and
+//!   the shard keeps following. If the clients may have been paused before the takeover began, this
+//!   node leaves the pause in place, since an operator may be about to switch over manually.
+//! - **This node fails and the entry is lost**: the pause expires, and the shard keeps following
+//!   under its next leader.
 //! - **The entry's outcome is unknown**: the pause is renewed until the outcome is known.
-//! - **This node then also fails, and the shard has no majority for longer than the pause**: the
-//!   old primary accepts writes again. They are lost if the entry turns out to be committed.
+//! - **This node fails while the outcome is unknown, and the shard has no majority for longer than
+//!   the pause**: the old primary accepts writes again. They are lost if the entry turns out to be
+//!   committed.
 //! - **The old primary hangs or is partitioned before it learns the new owner**: once the entry is
 //!   known to be committed, the pause is extended, because any write that the old primary accepted
 //!   would be lost.
@@ -61,8 +63,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// Poll interval while waiting for the old primary or the shard's quorum.
 const HANDOFF_POLL: Duration = Duration::from_millis(20);
-/// Error hint: the ACL permissions that the `primaryauth` user needs in addition to those for
-/// replication.
+/// Error hint: the ACL permissions that the `primaryauth` user needs on the old primary for a
+/// takeover, in addition to those for replication.
 const RIGHTS: &str = "The 'primaryauth' user needs +client|pause, +client|unpause, +info and \
      +cluster|nodes on that node";
 /// Error text: a durable shard cannot replace another durable shard.
@@ -126,7 +128,8 @@ pub async fn succeed(
                     "This shard is not connected to its primary, or does not have its data yet",
                 ));
             }
-            // Without a quorum, the old primary's clients would stay paused until it returns.
+            // Give up before pausing anything. Without a quorum the takeover could not commit, and
+            // the old primary's clients would stay paused until the quorum returns.
             (Some(_), false) if began.elapsed() > ANSWER_LIMIT => {
                 return Err(refused("The quorum of this shard does not answer"));
             }
@@ -177,8 +180,8 @@ async fn committed(
                 return Err(refused(error));
             }
             Err(_) if is_awaited => {}
-            // The executor no longer awaits the record, and any outcome from before that check
-            // would have been delivered by now.
+            // The previous iteration found that the executor had stopped waiting for the record.
+            // Any outcome would have been delivered by now, so none will arrive.
             Err(_) => {
                 return Err(ShardError::Uncertain(
                     "this shard's leader has changed since, and the takeover may or may not have \
@@ -190,8 +193,9 @@ async fn committed(
         let look = executor.read_now(move |ex| ex.awaits_outcome(record));
         is_awaited = match timeout(RENEWAL, look).await {
             Ok(awaited) => awaited.map_err(refused)?,
-            // The executor may be busy for longer than the pause lasts, so keep renewing it.
-            // Eventually another node takes over and either claims the slots or does not.
+            // The executor may be busy for longer than the pause lasts, so keep renewing the pause,
+            // up to `HANDOFF_TIMEOUT`. If it stays busy, another member becomes the leader and
+            // claims the slots if the record was committed.
             Err(_) => began.elapsed() < HANDOFF_TIMEOUT,
         };
         if is_awaited && let Err(why) = old.pause().await {
@@ -209,7 +213,8 @@ async fn propose(
 ) -> Result<(RecordId, SlotRanges), String> {
     let (standing, slots) = old.offer(directory).await?;
     let end = old.end().await?;
-    // The bus may learn of newer claims in the meantime.
+    // Refresh the cluster view, because a higher slot epoch may appear while the shard catches up,
+    // and the takeover must use an epoch above it.
     directory.request_refresh();
     let began = Instant::now();
     while began.elapsed() < CATCH_UP_LIMIT {
@@ -220,8 +225,9 @@ async fn propose(
         };
         let ready = executor.run(MaySucceedPrimary(paused.clone()));
         if ready.await.map_err(|gone| gone.to_string())?? {
-            // Slot migrations continue while clients are paused. One may have added keys after the
-            // final offset, or moved slots to a third node.
+            // Check that the old primary still has the same slots, because slot migrations continue
+            // while clients are paused. A migration may have added keys after the final offset, or
+            // moved slots to a third node.
             if old.offer(directory).await?.0 != standing {
                 return Err("The primary's slots have just changed. Try again".into());
             }
@@ -243,8 +249,8 @@ struct OldPrimary {
     credentials: Credentials,
     stream: PeerStream,
     buf: Vec<u8>,
-    /// The time just before the latest pause request. The pause can expire while this machine is
-    /// suspended.
+    /// The time just before the latest pause request. This clock includes system suspend, during
+    /// which the pause can expire.
     paused_at: Moment,
     /// The duration of each pause request.
     pause: Duration,
@@ -338,16 +344,18 @@ impl OldPrimary {
         Ok((standing, slots))
     }
 
-    /// Returns whether the primary leads a durable shard. Such a shard could elect a new leader
-    /// whose clients are not paused, and writes acknowledged there as durable would be quarantined.
+    /// Returns whether the primary leads a durable shard, in which case it must not be replaced.
+    /// Its shard could elect a new leader whose clients are not paused. Writes that this leader
+    /// acknowledged as durable would become inaccessible after the takeover.
     async fn is_durable(&mut self) -> Result<bool, String> {
         // Other servers do not have this section and return an empty reply.
         let info = self.ask(&["INFO", "durability"]).await?;
         Ok(field(&info, "durability_mode") == Some("quorum"))
     }
 
-    /// Calls [`OldPrimary::pause`] for the first time, noting whether the clients may already be
-    /// paused. Redis, and Valkey before 8.1, do not report that.
+    /// Pauses the primary's client writes for the first time, and records whether they may have
+    /// been paused already. Redis, and Valkey before 8.1, do not report their pause state, so an
+    /// earlier pause is assumed for them.
     async fn begin_pause(&mut self) -> Result<(), String> {
         let info = self.ask(&["INFO", "clients"]).await?;
         self.may_be_paused = field(&info, "paused_actions") != Some("none");
@@ -421,8 +429,9 @@ impl OldPrimary {
     /// Waits until the old primary knows that this shard owns its slots, then unpauses its clients
     /// so that they are redirected here.
     ///
-    /// The pause is extended to a minute and only this task lifts it, so failed requests are
-    /// retried. The old primary's disk may be slow to persist the change.
+    /// That can take a while, for example if the old primary's disk is slow to persist the change,
+    /// so the pause is first extended to a minute. No other task lifts this long pause, so failed
+    /// requests are retried.
     async fn give_way(mut self, slots: SlotRanges) {
         // The old primary may hang or be partitioned for longer than the current pause before it
         // learns the new owner.
@@ -440,8 +449,8 @@ impl OldPrimary {
                     warn!("The old primary did not confirm that it stepped down, retrying: {why}");
                 }
                 sleep(RENEWAL).await;
-                // The old primary may be blocked on its disk, unable to answer yet still accepting
-                // writes.
+                // Renew the pause although the old primary did not answer. It may be blocked on its
+                // disk and still accept writes.
                 paused = self.pause_again().await;
             }
         };

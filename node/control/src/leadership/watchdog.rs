@@ -45,8 +45,9 @@ pub(crate) struct Watchdog {
     /// Watchdog reports of how long the executor has been unresponsive.
     pub silence: mpsc::Receiver<Duration>,
     pub limit: Limit,
-    /// Whether the executor of this non-durable node is stalled. The loop then blocks until it
-    /// recovers, so that the node also goes silent on the bus.
+    /// Whether the executor of this non-durable node is stalled. The control loop then blocks until
+    /// the executor recovers. This deliberately silences the node on the cluster bus, so that its
+    /// replica is elected.
     pub serves_nobody: bool,
 }
 
@@ -111,8 +112,8 @@ pub async fn watch(executor: ExecutorHandle, limit: Limit, silent: mpsc::Sender<
 /// While the loop is blocked, this node is silent on the bus and its replica may be elected without
 /// the executor knowing, so writes accepted here would be lost.
 ///
-/// Drop the future when the loop continues. The bus detects the absence itself and triggers a new
-/// routing table.
+/// Drop the future when the loop continues. No cleanup is needed: the bus detects the stall and
+/// triggers a new routing table, which replaces the one sent here.
 pub async fn stand_down(
     executor: ExecutorHandle,
     watched: Option<(Arc<Routing>, Duration)>,

@@ -154,7 +154,8 @@ async fn ask(
             NOT_FAILED if began.elapsed() < FAILURE_GOSSIP_TIMEOUT => {
                 tokio::time::sleep(FAILURE_GOSSIP_POLL).await
             }
-            // Retrying would not help.
+            // The removal would leave the shard with fewer voters than `durability-min-voters`, so
+            // retrying would not help.
             why if why.contains(min_voters::DIRECTIVE) => {
                 return Err(ShardError::Refused(why.to_owned()));
             }

@@ -1,13 +1,13 @@
-//! Forms one durable server from nodes that share a `durable-nodes` list, and keeps its membership
-//! complete.
+//! Forms a durable server, a single shard that owns all slots, from nodes that share a
+//! `durable-nodes` list. Also adds nodes that replace lost members.
 //!
 //! Nodes can start in any order. Each node sends `MEET` to the listed addresses. Once all listed
 //! nodes are known and none belongs to a server yet, one of them bootstraps the server by assigning
-//! all slots to its shard. The others join that shard, as does a node that has lost its disk.
-//! [`replacing`] handles the members that such nodes replace.
+//! all slots to its shard. The others join that shard. A node that has lost its disk joins as a new
+//! member, and [`replacing`] removes its old identity.
 //!
-//! Clients are only served once a majority of the listed nodes are voters. A newly bootstrapped
-//! server that is lost or partitioned therefore holds no client data.
+//! Clients are only served once a majority of the listed nodes are voters. No client data is
+//! therefore lost if the bootstrapping node fails or is partitioned before then.
 
 mod replacing;
 
@@ -30,8 +30,9 @@ use tracing::{info, warn};
 /// Delay between join attempts, and the initial delay between `MEET` attempts to an unresponsive
 /// node.
 const PAUSE_MS: u64 = 1000;
-/// The delay between `MEET` attempts backs off to the elapsed time divided by `PAUSE_PART`, up to
-/// `PAUSE_MAX_MS`. Long delays are harmless, because a starting node sends `MEET` itself.
+/// `MEET` attempts back off: the delay is the time since the number of responsive nodes last
+/// changed, divided by `PAUSE_PART`, up to `PAUSE_MAX_MS`. Long delays are harmless, because a node
+/// that starts later sends its own `MEET`.
 const PAUSE_PART: u64 = 10;
 const PAUSE_MAX_MS: u64 = 30_000;
 /// Initial delay and repeat interval for logging which nodes this node is waiting for.
@@ -50,7 +51,7 @@ enum Standing {
     /// The node has data from running as a single-node server.
     Alone,
     Member,
-    /// The node is waiting for the server to admit it.
+    /// The node has asked to join the server's Raft group, but has not been added yet.
     Outside,
     /// The node has been removed from the server.
     Removed,
@@ -70,8 +71,9 @@ struct View {
     /// A node that has been replaced, and whether it is still a member of the shard.
     replaced: Option<(NodeId, bool)>,
     has_vote: bool,
-    /// Whether this node is the leader and a replacement is waiting to take over its seat as a
-    /// voter.
+    /// Whether this node must hand over leadership so that it can be replaced: it is the leader, it
+    /// is no longer listed in `durable-nodes`, and a new node is waiting to become a voter in its
+    /// place.
     blocks_replacement: bool,
 }
 
@@ -102,8 +104,8 @@ fn next(view: &View) -> Step {
             Some((node, false)) => Step::Forget(node),
             None => Step::Done,
         },
-        // This node has been replaced. Rejoining as an extra voter would only make a majority
-        // harder to reach.
+        // This node was removed, and the server has its configured number of nodes without it. Do
+        // not rejoin: an extra voter would only make a majority harder to reach.
         Standing::Removed if view.known >= view.wanted => Step::Wait,
         Standing::Free | Standing::Outside | Standing::Removed => {
             let leads = |node: &&NodeView| {
@@ -115,7 +117,8 @@ fn next(view: &View) -> Step {
                     primary: leader.id,
                 };
             }
-            // A node that is not free may belong to a server that is only temporarily down.
+            // Bootstrap only if no other node is starting or already belongs to a server. That
+            // server may be just temporarily down and still have the data.
             let are_free = view.others.iter().all(|it| is_free(it.membership));
             let is_complete = view.others.len() + 1 >= view.wanted;
             let data = |node: &&NodeView| !node.witness && !node.undeclared;
@@ -181,7 +184,8 @@ pub(crate) struct Forming {
     awaited: Option<String>,
     request: Option<Token>,
     was_formed: bool,
-    /// A node that is unresponsive although the server is complete, and since when.
+    /// An unresponsive node that has been replaced and is due to be removed, and the time at which
+    /// it was first seen in that state.
     silent: Option<(NodeId, u64)>,
     /// When to log that there are too many members.
     spare_told_at: Option<u64>,
@@ -211,7 +215,8 @@ impl Forming {
 }
 
 impl Forming {
-    /// Returns the flag that tells the journal whether clients may be served.
+    /// Returns the shared flag that tells the executor whether the server has formed and clients
+    /// may be served.
     pub fn is_formed(&self) -> Arc<AtomicBool> {
         self.is_formed.clone()
     }
@@ -225,8 +230,9 @@ impl Forming {
         }
     }
 
-    /// Counts the other nodes that hold or may hold a position in the server. An unresponsive node
-    /// at an unlisted address is excluded, since it has been or will be replaced.
+    /// Counts the other nodes that still have a claim to membership: all responsive nodes
+    /// (`others`), and the unresponsive ones (`silent`) that may return. An unresponsive node whose
+    /// address is not in `durable-nodes` is not counted, since it has been or will be replaced.
     fn count_known(&self, others: &[NodeView], silent: &[NodeView]) -> usize {
         let away = silent.iter().filter(|node| !self.is_elsewhere(node));
         others.len() + away.count()
@@ -318,8 +324,10 @@ impl Control {
         if let Some(links) = &self.links {
             links.set_displaced(displaced);
         }
-        // Peers reject a node that has not declared its membership yet. A `MEET` round also
-        // resolves the list, which identifies a surplus node.
+        // Send `MEET` to the listed nodes if some are missing. Also do so if there are too many
+        // nodes, because each round resolves the listed host names, which reveals the node that is
+        // not listed. Skip this during startup, because peers reject a node that cannot yet say
+        // which server it belongs to.
         if (lacks_some || has_spare) && standing != Standing::Starting {
             self.greet(forming, &others);
         }
@@ -413,11 +421,12 @@ impl Control {
         group.is_some_and(|group| group.status().all_voters().any(|it| it.node == group.me()))
     }
 
-    /// Starts serving clients once it is safe. A server that already had data as a single node
-    /// keeps serving.
+    /// Decides whether this node may serve clients. It must be a voter, and either a majority of
+    /// the listed nodes are voters or the server already has data, for example from running as a
+    /// single node.
     ///
-    /// A new node also waits until it is a voter, because operators replace the next node as soon
-    /// as this one answers `PING`.
+    /// The node must be a voter itself because operators replace the next node as soon as this one
+    /// answers `PING`.
     fn open_server(&self, forming: &Forming, standing: Standing) {
         let is_formed = match standing {
             Standing::Member if !forming.is_formed.load(Ordering::Relaxed) => {
@@ -461,7 +470,8 @@ impl Control {
             _ if has_others => Standing::Member,
             true if !truth.slots.is_empty() => Standing::Member,
             true if !matches!(self.role.leadership, Leadership::Leader(_)) => Standing::Starting,
-            // `has_data` may still predate the log replay.
+            // Wait for a fresh report from the executor. The last one, on which `has_data` relies,
+            // may be from before the log was replayed.
             true if self.committed.is_stale() => Standing::Starting,
             true if self.committed.has_data() => Standing::Alone,
             true => Standing::Free,
@@ -701,8 +711,9 @@ mod tests {
         assert_eq!(names.as_deref(), Some("a:7 c:7"));
     }
 
-    /// Checks that an unresponsive node is not counted unless its host is listed. Otherwise the
-    /// replacement of the unresponsive node would wait forever.
+    /// An unresponsive node must not count towards the server's size unless its address is in
+    /// `durable-nodes`. Otherwise the server would look complete, and the node that should replace
+    /// it would wait forever.
     #[test]
     fn unresponsive_unlisted_node_is_not_awaited() {
         let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");
@@ -732,7 +743,7 @@ mod tests {
         for standing in [Standing::Free, Standing::Outside, Standing::Removed] {
             assert_eq!(next(&view(1, standing, vec![leader.clone()])), join);
         }
-        // The removed node has been replaced.
+        // The server has all three nodes without the removed node, so that node does not rejoin.
         let complete = vec![leader.clone(), witness(2), free(3)];
         assert_eq!(
             next(&view(1, Standing::Removed, complete.clone())),

@@ -40,16 +40,17 @@ const WITNESS_RETRY_MAX: Duration = Duration::from_secs(600);
 /// Delay before a group with a damaged file is started again.
 pub const REPAIR_DELAY: Duration = Duration::from_millis(100);
 
-/// Largest data set that a new leader reloads itself. Up to this size, reloading is faster than
-/// transferring leadership.
+/// Maximum size of a data set that a new leader reloads from disk when it has to discard
+/// uncommitted writes. With more data, it transfers leadership instead, because that is faster than
+/// reloading.
 const REBUILD_BYTES_MAX: u64 = 64 << 20;
 
 /// Interval for checking whether this node has been elected but is not serving yet.
 const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum number of committed entries that may be blocked by a client's script on a replica. At
-/// twice this number (`state_machine_channel_size`), openraft itself blocks and stops responding
-/// and voting.
+/// Maximum number of committed entries that may wait to be applied while a client's script runs on
+/// a replica. Beyond this, the script is aborted. If twice as many piled up
+/// (`state_machine_channel_size`), openraft would block and stop responding and voting.
 const UNAPPLIED_MAX: u64 = 1 << 19;
 
 /// State shared by all Raft groups of this process.
@@ -70,7 +71,8 @@ pub struct Context {
     pub events: mpsc::Sender<MemberEvent>,
     /// Notifies the control loop of changes to the replicated state.
     pub news: News,
-    /// On a node of a durable server, whether the server has formed.
+    /// Whether enough of the nodes in `durable-nodes` have joined for clients to be served. `None`
+    /// if that directive is not set.
     pub is_formed: Option<Arc<AtomicBool>>,
 }
 
@@ -88,12 +90,13 @@ pub enum MemberEvent {
     Damaged(Group, String),
     /// The data group was restarted for a repair.
     Restarted(Box<Member>),
-    /// The result of asking another node for its shard's lineage.
+    /// The result of verifying another node's report that this shard was rebuilt. Each rebuild
+    /// starts a new history of the shard, identified by a lineage ID.
     Line {
-        /// The local lineage at the time of the request.
+        /// This node's lineage ID at the time of the request.
         ours: u64,
         node: NodeId,
-        /// The lineage that the other node proved, if any.
+        /// The other node's lineage ID, or `None` if it did not respond or could not prove the ID.
         proven: Option<u64>,
     },
     /// This witness has reopened its log for a shard, under the given node ID.
@@ -164,15 +167,15 @@ impl Context {
         }
     }
 
-    /// Returns whether the shard has started replicating its log to this node. The log must not be
-    /// open.
+    /// Returns whether `shard` has added this node as a member, judging by the local log. The log
+    /// must not be open.
     ///
-    /// A shard only replicates to members, so any entry proves admission, even if the membership
-    /// entry itself has not arrived yet.
+    /// A leader only sends entries to members, so any entry in the log is proof, even if the
+    /// membership entry itself has not arrived yet.
     ///
     /// # Errors
-    /// Fails if the disk fails or the log is in use. The answer is then unknown, and the shard may
-    /// be counting on this node.
+    /// Fails if the disk fails or the log is in use. The caller must not treat that as `false`,
+    /// because the shard may already need this node's vote.
     pub async fn was_admitted(&self, shard: ShardId) -> Result<bool, StartError> {
         match holdfast_raft_log::inspect(&self.disk, &self.dir(shard)).await {
             Ok(found) => Ok(found.last.is_some()),
@@ -261,7 +264,8 @@ impl Context {
         };
         let app = ShardApp::new(state.clone(), self.dir(shard));
         let group = Group::start(config, self.disk.clone(), app, &self.server).await?;
-        // The executor reports its condition once it has the group, but it may be busy until then.
+        // Report "loading" until the executor reports this node's actual condition. It does that
+        // once it has the group, which can take a while if it is busy.
         group.report(Condition::Loading);
         // This cannot fail, since only this function sets the cell.
         let _ = cell.set(group.clone());
@@ -294,8 +298,8 @@ impl Context {
         })
     }
 
-    /// Starts this node's witness group for `shard`. `must_exist` has the same meaning as for a
-    /// data node.
+    /// Starts this node's witness group for `shard`. Set `must_exist` if the node has been a member
+    /// before, so that a missing log is treated as lost.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -313,8 +317,8 @@ impl Context {
     /// Stops this witness's groups whose logs have failed, and schedules them to be reopened.
     ///
     /// # Errors
-    /// Returns the failure if it is not repairable damage and no other group in this process is
-    /// healthy. The process must then exit.
+    /// Returns the failure if reopening cannot repair it and the witness has no healthy group left.
+    /// The process must then exit.
     pub fn replace_failed(&self, groups: &mut BTreeMap<ShardId, Group>) -> Result<(), String> {
         let failure = |group: &Group| group.failed().get().filter(|_| !group.is_stopping());
         let failed: Vec<(Group, String)> = groups
@@ -472,8 +476,8 @@ impl Member {
 /// Fails if the request is permanently refused or `limit` elapses. After a timeout the join may
 /// still succeed, and the message tells the user what to do.
 pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), ChangeError> {
-    // Being elected only proves admission for a new log. An old log may show this node as the
-    // leader of an abandoned group.
+    // If the log is new, being elected leader proves that the join succeeded. An existing log
+    // proves nothing, because it may show this node as the leader of a group that was abandoned.
     let is_new = !group.is_initialized();
     let asking = async {
         loop {
@@ -489,9 +493,9 @@ pub async fn join(group: &Group, via: &[NodeId], limit: Duration) -> Result<(), 
         tokio::select! {
             biased;
             joined = asking => joined,
-            // The node that admitted us may have failed before replying. Stop asking once elected,
-            // because the bus only learns of our leadership after this returns, and until then
-            // clients are sent to the failed node.
+            // The leader may have added this node and then failed before replying. Stop retrying if
+            // this node is elected. The cluster bus only learns of the new leader after this
+            // function returns, and until then clients are sent to the failed node.
             () = until_elected(group), if is_new => Ok(()),
         }
     };
@@ -549,8 +553,8 @@ async fn report_failure(group: Group, why: String, events: &mpsc::Sender<MemberE
     let _ = events.send(event).await;
 }
 
-/// Follows up on entries that the executor applied asynchronously, when their outcome needs further
-/// handling.
+/// Handles the results of entry batches that were sent to the executor without waiting. The
+/// executor signals only the results that need handling, such as a failure to apply an entry.
 async fn watch_outcomes(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
     loop {
         state.surprise.notified().await;
@@ -579,21 +583,23 @@ async fn watch_removal(state: Shard, group: Group, events: mpsc::Sender<MemberEv
 async fn watch_rounds(group: Group, executor: ExecutorHandle) {
     let mut rounds = group.confirmed();
     while rounds.changed().await.is_ok() {
-        // An empty request is enough: it triggers a turn, and each turn releases the held replies
-        // that are ready.
+        // An empty request is enough. It makes the executor run one iteration of its event loop,
+        // which sends the replies that were waiting for the confirmation.
         if executor.read_now(|_| ()).await.is_err() {
             return;
         }
     }
 }
 
-/// Aborts client scripts on a replica that prevent it from serving after it is elected, since no
+/// Aborts a client's script if it keeps this replica from serving after being elected, since no
 /// other node may be able to lead.
 ///
-/// Also aborts scripts that block a snapshot or too many committed entries. Otherwise the shard
-/// would effectively lose this member, and the log could not be compacted and would fill the disk.
+/// Also aborts a script that blocks a snapshot, or that keeps too many committed entries from being
+/// applied. Otherwise the shard would effectively lose this member, and the log could not be
+/// compacted and would fill the disk.
 async fn watch_scripts(state: Shard, group: Group) {
-    // The leadership in which the executor is known to be serving, so that it is not woken again.
+    // The leadership state in which the executor last confirmed that it is serving. As long as that
+    // state does not change, there is no need to wake the executor for another check.
     let mut serves_in = None;
     let mut was_awaited = false;
     while !group.is_stopping() {
@@ -657,8 +663,9 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
     let mut leaderships = group.leadership();
     let mut leadership = leaderships.get();
     loop {
-        // The executor may be busy for a long time. Notify the control loop before the executor
-        // when leadership is lost, and after it when leadership is gained.
+        // The executor may be busy for a long time, so the order of notifications matters. A loss
+        // of leadership goes to the control loop first, so that it is not delayed. A gain goes to
+        // the executor first, so that clients are not routed here before it is ready.
         let leads = matches!(leadership, Leadership::Leader(_));
         let event = MemberEvent::Leadership(group.shard(), leadership);
         if !leads && events.send(event).await.is_err() {
@@ -671,8 +678,9 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
         let taken = state.run(|group| TakeLeadership(group, leadership));
         match taken.await {
             Ok(false) => {}
-            // Another member with the data in memory took over. Its first entry triggers the
-            // rebuild on this node.
+            // This node would have to reload its data before serving, so it has transferred
+            // leadership to a member that does not. The reload happens later, when the new leader's
+            // first entry is applied.
             Ok(true) if has_handed_over(&state, &group, leadership).await => {}
             Ok(true) => {
                 if let Err(e) = state.rebuild().await {
@@ -747,7 +755,7 @@ mod tests {
 
         other.give_way("this one, too").await;
         assert_eq!(context.replace_failed(&mut groups), Ok(()));
-        // The task has returned the group.
+        // Simulate the task finishing and handing its failed group back to the control loop.
         groups.insert(joining, other.clone());
         let exit = context
             .replace_failed(&mut groups)

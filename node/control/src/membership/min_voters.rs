@@ -1,8 +1,12 @@
-//! `durability-min-voters`: refuses commands that would leave slots in a shard with fewer voters.
+//! `durability-min-voters`: refuses commands that would leave slots in a shard with fewer voters
+//! than this setting.
 //!
-//! Both ends of a slot move check the target shard, each against its own setting. A member's
-//! removal is checked by the node that is asked, before any of its shards changes, and again by the
-//! shard's leader, which orders concurrent removals (`Links::min_voters`).
+//! When slots move, both the source and the target check the target shard's voter count, each
+//! against its own setting.
+//!
+//! When a member is removed, the node that receives the command checks before it changes any shard.
+//! The shard's leader checks again (`Links::min_voters`), because only the leader sees concurrent
+//! removals in order.
 
 use crate::cluster::ShardRequest;
 use crate::event_loop::Control;
@@ -93,8 +97,9 @@ fn targets_of(bus: &Bus, argv: &[Bytes]) -> Vec<NodeId> {
             migrate_target(bus, argv).into_iter().collect()
         }
         [_, name, ..] if name.eq_ignore_ascii_case(b"migrateslots") => commands::other_sides(&args),
-        // Sent by the target on `SETSLOT … NODE`. Finishing an open migration is always allowed,
-        // because its keys have already moved.
+        // The target of a slot move sends this request when it gets `SETSLOT … NODE`. No check is
+        // needed if the slots are already in the migrating state: their keys have moved, so
+        // finishing must be allowed.
         [_, name, rest @ ..] if name.eq_ignore_ascii_case(b"syncslots") => {
             let is_open = |slot: u16| bus.migrating().contains_key(&slot);
             match commands::request(rest) {
@@ -189,8 +194,8 @@ impl Control {
             let status = group.status();
             let votes = status.all_voters().any(|it| it.member.name == node);
             let left = status.all_voters().count().saturating_sub(1);
-            // Removing the only voter dissolves the shard, which is only possible if it has no
-            // keys.
+            // The case of no voters left is exempt. Removing the only voter dissolves the shard,
+            // which is refused elsewhere unless the shard has no keys.
             if votes && (1..min).contains(&left) {
                 return Err(format!(
                     "'{DIRECTIVE}' is {min}, and the voters of shard {} would be {left}. Add a \

@@ -28,7 +28,7 @@ struct Known {
     /// The shard of each data node, excluding nodes known to be non-durable.
     logged: BTreeMap<NodeId, ShardId>,
     credentials: Credentials,
-    /// The users that may log in. No peer is admitted until the executor has published them.
+    /// The users that may log in. No peer is accepted until the executor has published this table.
     logins: SharedLogins,
     protected_mode: bool,
     /// `durability-min-voters`.
@@ -98,8 +98,9 @@ impl NodeLinks {
     pub fn on_view(&self, bus: &Bus) {
         let nodes = bus.nodes();
         let mut shards: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
-        // Sort responsive nodes first, but keep the rest: a forgotten node gets no replies at all.
-        // After a restart, it also does not know which nodes are durable.
+        // Sort responsive nodes first, but keep the unresponsive ones too: if the cluster has
+        // forgotten this node, all other nodes look unresponsive to it. Also keep nodes regardless
+        // of whether they are durable, because that is unknown after a restart.
         let others = nodes.iter().filter(|node| !node.myself && !node.failed);
         let mut others: Vec<&NodeView> = others.filter(|node| !node.witness).collect();
         others.sort_by_key(|node| node.suspect);

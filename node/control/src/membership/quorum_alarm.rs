@@ -15,8 +15,8 @@ const LEADERLESS_CHECKS: u32 = 5;
 enum Reserve {
     /// The shard can tolerate another voter failure.
     Some,
-    /// No failure can be tolerated, although not because of unreachable voters: a voter is still
-    /// catching up, or there are too few.
+    /// One more failure could stop writes, because a voter is still catching up or the shard has
+    /// too few voters. If the cause is an unreachable voter, the state is `None` instead.
     Thin,
     /// Some voters are unreachable, and one more failure would stop writes.
     None,
@@ -43,7 +43,8 @@ impl Reserve {
     /// Returns whether this state should be logged, given the last logged state `told`.
     fn should_log(self, told: Reserve) -> bool {
         match self {
-            // This state is normal for a small shard or a slow disk, so log it only as a recovery.
+            // Having no spare voter is normal for a small shard or with a slow disk. Log it only
+            // when it means that a lost quorum has been regained.
             Reserve::Thin => told == Reserve::Lost,
             Reserve::Some | Reserve::None | Reserve::Lost => self != told,
         }

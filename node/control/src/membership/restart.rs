@@ -50,8 +50,8 @@ impl Control {
         self.on_leadership(group.shard(), group.leadership().get());
     }
 
-    /// Applies the directives that can change at run time. A new group starts with their startup
-    /// values.
+    /// Applies the current values of the directives that can change at run time to all Raft groups.
+    /// Also needed after a group starts, because it begins with the values from process startup.
     pub(crate) fn tune_groups(&self) {
         for group in self.groups() {
             group.set_log_bytes_max(self.config.size("raft-log-max-bytes") as u64);

@@ -1,7 +1,8 @@
-//! Records which shards count on a witness, in one empty file `raft/<shard>.joined` per shard.
+//! Records which shards this witness has joined, in one empty file `raft/<shard>.joined` per shard.
 //!
-//! The record is outside the shard's directory, so that a witness whose directory was deleted
-//! reports that it is missing from the shard instead of reporting that it is ready.
+//! The file is outside the shard's directory, so it survives if that directory is deleted. The
+//! witness can then report that it is missing from the shard, instead of reporting that it is
+//! ready.
 
 use super::id_files;
 use super::member::Context;

@@ -47,7 +47,8 @@ pub async fn run(
                 let collect = CollectKeys(token, db, command.keys.clone());
                 let dumped = executor.run(collect).await;
                 match dumped {
-                    // The pause is temporary, so retry without a limit.
+                    // Writes to the slot are paused by another operation. That is temporary, so
+                    // retry without a limit.
                     Ok(Err(MigrateFailure::Paused)) => {}
                     Ok(Err(MigrateFailure::NotLeading)) if tries < LEASE_TRIES => tries += 1,
                     dumped => break dumped,
@@ -102,8 +103,9 @@ type Sent = (Vec<Vec<u8>>, Option<String>, Option<u64>);
 
 /// Runs `sending`, but aborts it once another node may have become the shard's leader.
 ///
-/// During a partition, the keys could sit in the send buffer and arrive after the network heals. By
-/// then, clients may have deleted them or modified them on the target.
+/// Otherwise, during a partition, the keys could sit in the send buffer and reach the target after
+/// the network heals. That stale copy could restore keys that clients have since deleted, or
+/// overwrite newer values.
 async fn while_leading(
     executor: &ExecutorHandle,
     token: DeferredToken,

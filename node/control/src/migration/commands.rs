@@ -62,8 +62,8 @@ pub fn owner_of(slots: &SlotRanges, directory: &Directory) -> Result<NodeId, Com
     owner.ok_or_else(|| "ERR No slot ranges specified".into())
 }
 
-/// Truncates an argument at its first NUL byte, as Valkey's comparison does.
-/// `valkey-cli --cluster rebalance` 9.1.2 sends such a keyword.
+/// Truncates an argument at its first NUL byte, as Valkey does when it compares keywords. This is
+/// needed because `valkey-cli --cluster rebalance` 9.1.2 sends a keyword that contains a NUL byte.
 fn keyword(word: &[u8]) -> &[u8] {
     word.split(|byte| *byte == 0).next().unwrap_or_default()
 }
@@ -189,7 +189,8 @@ pub fn establish(
                 return Err("ERR Source node is target node itself".into());
             }
             if peer.shard_is_guessed {
-                // The target must know which shard to ask for the job's outcome later.
+                // Refuse for now: if the link fails, this node will have to ask the source's shard
+                // how the job ended, so it must know which shard that is.
                 return Err(
                     "ERR Target node does not know the shard of the source node yet".into(),
                 );
@@ -225,8 +226,8 @@ pub fn establish(
 }
 
 /// Parses a `CLUSTER SYNCSLOTS` request from another shard's primary, starting at the third
-/// argument. These requests are a Holdfast extension. Each names the shard that it is addressed to,
-/// because the sender would otherwise trust a reply from the wrong shard.
+/// argument. These requests are a Holdfast extension. Each names the shard that it is meant for
+/// (`<asked>`), so that a node of any other shard refuses it instead of giving a wrong answer.
 ///
 /// ```text
 /// OUTCOME NAME <job> SHARD <asked>                          +HANDED-OFF, +ABORTED or +UNSURE

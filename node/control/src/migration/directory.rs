@@ -17,8 +17,8 @@ pub struct Peer {
     pub tls_port: u16,
     /// Whether the bus considers the node a primary.
     pub primary: bool,
-    /// Whether the node's slots are governed by a log and therefore have epochs. `None` while
-    /// unknown: see [`Bus::has_log`].
+    /// Whether the node is durable, so that its slot ownership is recorded in a Raft log and
+    /// versioned with slot epochs. `None` until the node has reported this.
     pub has_log: Option<bool>,
     /// Whether the node was only just met and has not reported its shard yet.
     pub shard_is_guessed: bool,
@@ -36,7 +36,8 @@ pub struct Directory {
     heard: bus::ClaimsOfLeaders,
     /// A slot epoch greater than any known to the bus.
     pub next_epoch: u64,
-    /// The current lineage id of this shard's log: see [`Bus::set_lines`].
+    /// The lineage ID of this shard's log. It identifies the shard's history, and changes whenever
+    /// the shard is rebuilt after a loss of quorum.
     pub line: Option<u64>,
     /// Whether any slot on this node is marked by `SETSLOT … MIGRATING`.
     pub migrates_by_hand: bool,
@@ -130,7 +131,8 @@ impl Directory {
         self.peers.iter().find(|p| p.node == node)
     }
 
-    /// Returns whether the node's slots are governed by a log, or `None` if unknown.
+    /// Returns whether the node is durable (records its slot ownership in a Raft log), or `None` if
+    /// that is unknown.
     pub fn has_log(&self, node: NodeId) -> Option<bool> {
         self.peer(node)?.has_log
     }
@@ -145,11 +147,12 @@ impl Directory {
         self.heard.get(slot)
     }
 
-    /// Returns whether another shard's claim to `slot` is certain to outrank a claim with the
-    /// lowest epoch.
+    /// Returns whether another shard claims `slot` with an epoch above the lowest one. Such a claim
+    /// is certain to win if this shard claims the slot with the lowest epoch.
     ///
-    /// Older versions also assigned slots with the lowest epoch, and such ties are broken by shard
-    /// id. A shard raises its claim once it has settled in the cluster.
+    /// A claim that itself has the lowest epoch does not count, because ties are broken by shard ID
+    /// and could go either way. Slots assigned by an older version have the lowest epoch until
+    /// their shard raises it.
     pub fn outranks_least(&self, slot: u16) -> bool {
         let claim = self.heard_elsewhere(slot);
         claim.is_some_and(|claim| claim.epoch.taken > 0)
@@ -188,8 +191,8 @@ impl SharedDirectory {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(directory);
     }
 
-    /// Requests a refresh. The directory is not refreshed automatically on first contact with a
-    /// slot owner.
+    /// Asks the control loop to rebuild the directory. This is needed when waiting for the first
+    /// message from a slot's owner, because that message does not trigger a rebuild.
     pub fn request_refresh(&self) {
         self.wanted.store(true, Ordering::Relaxed);
     }
@@ -213,8 +216,9 @@ mod tests {
     use super::*;
     use holdfast_ids::{SETTLED, SlotEpoch};
 
-    /// A claim under the lowest epoch must not outrank another such claim. In a tie, the slot's
-    /// actual owner might quarantine its keys instead of the shard that intends to.
+    /// If another shard claims a slot with the lowest epoch, that must not count as outranking a
+    /// lowest-epoch claim by this shard. This shard makes such a claim in order to lose it, which
+    /// hides its copy of the keys. In a tie, the slot's real owner might lose instead.
     #[test]
     fn lowest_epoch_claims_do_not_outrank_each_other() {
         for (taken, expected) in [(0, false), (SETTLED, true)] {

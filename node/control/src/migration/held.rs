@@ -1,9 +1,12 @@
-//! Operator commands for held keys: keys that a shard stores but hides from clients.
-//!
-//! Keys are held if they were quarantined (`put-aside`) because another shard turned out to own
-//! their slots, if their migration is in doubt because the deciding shard does not respond, or if
-//! the shard does not own the slots for another reason, such as a restore. They are kept until an
+//! Operator commands for held keys: keys that a shard stores but hides from clients until an
 //! operator decides what to do with them.
+//!
+//! Keys are held in three cases:
+//!
+//! - Another shard turned out to own their slots (`put-aside`).
+//! - They were imported by a migration whose outcome is unknown, because the source shard does not
+//!   respond (`in-doubt`).
+//! - The shard does not own their slots for another reason, such as a restore.
 //!
 //! ```text
 //! CLUSTER GETHELDSLOTS                  lists the held slots
@@ -94,7 +97,7 @@ pub struct HeldContext {
     pub dir: PathBuf,
     /// Reachable nodes of other shards, including forgotten ones.
     pub others: Vec<bus::OtherNode>,
-    /// A node that may own slots but has not reported them yet: see [`bus::Bus::awaited`].
+    /// A node that has not reported its slots yet, and so might own slots that look unassigned.
     pub awaited: Option<NodeId>,
     /// A slot epoch greater than any known in the cluster.
     pub taken: u64,
@@ -177,8 +180,8 @@ async fn execute(
         .executor
         .read(|ex| ex.core.shard.journal.serving().is_some());
     if command != "exportheldslots" && !leads.await.map_err(refused)? {
-        // Replicas list held slots too. Reject early, since the advice in later errors applies only
-        // to the leader.
+        // A replica lists held slots too, so an operator may well send the command there. Reject it
+        // now, because the later checks give advice that only applies to the leader.
         return Err(ShardError::NotLeader);
     }
     match command {
@@ -186,7 +189,8 @@ async fn execute(
             may_adopt(it, cx)?;
             let slots = it.slots.clone();
             let record = match it.reason {
-                // The log has no job id for these slots.
+                // The log has no migration job for these slots, so assign them directly instead of
+                // referring to a job.
                 Reason::Foreign => SlotRecord::Assign { slots, taken },
                 Reason::PutAside | Reason::InDoubt | Reason::Rebuilt => {
                     SlotRecord::Take { job, taken }
@@ -225,11 +229,12 @@ async fn execute(
     Ok(())
 }
 
-/// Deletes the keys that a job imported. For most jobs, the `Abort` record deletes them.
+/// Aborts an import job and deletes its keys.
 ///
-/// A claim (`SETSLOT … NODE`) is different: its keys arrived individually beforehand, and survive
-/// its abort. Once the slot is no longer importing either, they are deleted as keys of an unowned
-/// slot.
+/// Normally, committing the `Abort` record deletes the keys. The exception is a job started by
+/// `SETSLOT … NODE`: its keys arrived beforehand through `MIGRATE`, and `Abort` keeps them. For
+/// such a job, this function also clears the slots' importing state and deletes the keys in a
+/// separate step.
 async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
     let job = held.name;
     let is_claim = cx.executor.read(move |ex| {
@@ -237,8 +242,8 @@ async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
         log.is_some_and(|log| log.claims().contains_key(&job))
     });
     let is_claim = is_claim.await.map_err(refused)?;
-    // Clear the importing state before aborting the claim, which prevents the slots from being
-    // reopened in between.
+    // Clear the importing state before the abort. As long as the job exists, no command can put the
+    // slots back into that state.
     for slot in held.slots.iter().filter(|_| is_claim) {
         commit(&cx.executor, &cx.waiters, SlotRecord::SetStable { slot }).await?;
     }
@@ -303,21 +308,23 @@ fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     }
 }
 
-/// Checks that the keys may be dropped. In-doubt keys may be the only copy, so they are dropped
-/// only if no known node can resolve the doubt.
+/// Checks that held keys may be dropped. If they come from a migration whose outcome is unknown,
+/// they may be the only copy. They are then kept as long as any known node might belong to the
+/// source shard, which could still report the outcome.
 fn may_drop(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     let directory = &cx.directory;
     let in_doubt = match held.reason {
         Reason::PutAside | Reason::Foreign => false,
-        // Even a reachable source may not know the job's outcome. The doubt is resolved if all of
-        // the slots now belong to a third party.
+        // The migration's outcome is unknown, and even a reachable source may be unable to report
+        // it. The outcome stops mattering once all of the slots belong to a shard other than the
+        // source and this one.
         Reason::InDoubt | Reason::Rebuilt => !held
             .slots
             .iter()
             .all(|slot| is_given_away(slot, held, directory)),
     };
-    // Also check which shard the node leads: the source has no claims left if these were its last
-    // slots.
+    // Matches nodes of the source shard. Its slot claims are not enough to recognize it, because it
+    // has none if it handed off its last slots. So also check which shard the node leads.
     let decides = |other: &&bus::OtherNode| {
         let owners = other.claims.iter().map(|it| it.owner);
         let mut shards = owners.chain(other.leads);
@@ -355,8 +362,8 @@ fn may_drop(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
     }
 }
 
-/// Returns whether `slot` is known to belong to a third shard (neither this one nor the deciding
-/// one), or to a node without a log.
+/// Returns whether `slot` is known to belong to a non-durable node, or to a shard that is neither
+/// this one nor the source of the migration (`held.shard`).
 fn is_given_away(slot: u16, held: &Held, directory: &Directory) -> bool {
     let claim = directory.heard_elsewhere(slot);
     let is_third = claim.is_some_and(|claim| claim.owner != held.shard);
@@ -472,7 +479,8 @@ mod tests {
     use holdfast_executor::mailbox::{Wake, executor_queue};
     use holdfast_raft_log::disk::MemDisk;
 
-    /// Returns in-doubt keys and a context with an empty directory.
+    /// Returns held keys from a migration whose outcome is unknown, and a context that knows no
+    /// other nodes.
     fn in_doubt() -> (Held, HeldContext) {
         let held = Held {
             name: JobId([1; 20]),
@@ -495,8 +503,9 @@ mod tests {
         (held, cx)
     }
 
-    /// Keys in doubt must not be dropped while their forgotten source still answers, even without
-    /// claims, because it may have handed off its last slots.
+    /// Keys from a migration with an unknown outcome must not be dropped while the source shard
+    /// still responds, even if its nodes were removed with `CLUSTER FORGET`. This also holds if the
+    /// source claims no slots, because it may have handed off its last ones.
     #[test]
     fn keys_in_doubt_are_kept_while_a_forgotten_source_answers() {
         let (held, mut cx) = in_doubt();
@@ -509,8 +518,9 @@ mod tests {
         assert!(may_drop(&held, &cx).is_err());
     }
 
-    /// Keys in doubt may be dropped once their slots have moved on to a third node, here one
-    /// without a log. A rebuilt source can never report the job's outcome.
+    /// Keys from a migration with an unknown outcome may be dropped once a third node, here a
+    /// non-durable one, owns their slots. Otherwise they could be stuck forever, because a source
+    /// that was rebuilt can never report the outcome.
     #[test]
     fn in_doubt_keys_can_be_dropped_once_a_third_party_owns_the_slots() {
         let (held, mut cx) = in_doubt();
@@ -531,8 +541,8 @@ mod tests {
         }
     }
 
-    /// Held keys must not be adopted while a possible owner is awaited, because the new epoch would
-    /// outrank that node's claim.
+    /// Held keys must not be adopted while some node has not reported its slots yet. That node may
+    /// own the slots, and the adoption's newer epoch would take them from it.
     #[test]
     fn adoption_is_refused_while_a_possible_owner_is_awaited() {
         let (held, mut cx) = in_doubt();

@@ -72,7 +72,8 @@ pub enum Input {
     /// The source shard does not know the job's outcome, because it was rebuilt after the job
     /// began.
     Unsure(JobId),
-    /// The source shard's reply to a request made for a claim.
+    /// The source shard's reply to a request that this node sent to claim a slot
+    /// (`SETSLOT … NODE`).
     Claimed(ClaimId, ClaimAnswer),
     /// `SETSLOT … NODE <this node>`.
     Take {
@@ -90,7 +91,7 @@ pub enum Input {
     Configure(Limits, usize, Credentials),
 }
 
-/// The reply to a request made for a claim.
+/// The source shard's reply to a request that this node sent to claim a slot (`SETSLOT … NODE`).
 #[derive(Debug)]
 pub enum ClaimAnswer {
     /// The reply to `Request::Export`.
@@ -147,13 +148,13 @@ struct Task {
     cx: MigrationContext,
     tx: Outcomes,
     jobs: Migrations,
-    /// The number of the leadership under which this node serves its shard, as last reported to
-    /// `jobs`.
+    /// Identifies the current period in which this node leads its shard, as last reported to
+    /// `jobs`. `None` if this node is not the leader.
     leadership: Option<u64>,
     started: Instant,
     running: BTreeMap<JobId, Running>,
-    /// Deferred commands that name a node not yet known to be durable or plain. At most one per
-    /// client.
+    /// Commands that are deferred because they name a node that has not yet reported whether it is
+    /// durable. At most one per client.
     unheard: Vec<PendingCommand>,
     /// Clients whose `ESTABLISH` is waiting for its job to start.
     establishing: BTreeMap<JobId, DeferredToken>,
@@ -161,7 +162,7 @@ struct Task {
     asking: BTreeMap<RequestId, (DeferredToken, Option<JobId>)>,
     taking: BTreeMap<ClaimId, oneshot::Sender<Result<(), String>>>,
     claim_sources: BTreeMap<ClaimId, NodeId>,
-    /// Jobs whose imports were already staged when this node became leader.
+    /// Import jobs that were already recorded in the log when this node became leader.
     inherited: BTreeSet<JobId>,
     next_request: u64,
 }
@@ -398,8 +399,8 @@ impl Task {
         self.leading(ProposeSlots(self.leadership, record)).await;
     }
 
-    /// Runs an executor request that is tied to the leadership known to `jobs`. Returns `None` if
-    /// that leadership has ended.
+    /// Runs an executor request that is only valid while this node is still the leader that `jobs`
+    /// takes it to be. Returns `None` if that period of leadership has ended.
     async fn leading<T>(&self, ask: impl Ask<Answer = Option<T>>) -> Option<T> {
         // If the executor has exited, this node is no longer the leader.
         self.cx.executor.run(ask).await.ok().flatten()
@@ -435,13 +436,14 @@ impl Task {
 
     /// Returns whether `node` is known to be a durable member of `shard`.
     ///
-    /// This is checked again once all of a job's data has been transferred, because the node may
-    /// have moved to another shard just before the job began. Source and target later ask each
-    /// other's shard for the job's outcome. The wrong shard would not know the job, which is
-    /// interpreted as an abort.
+    /// A job checks this for its peer once all data has been transferred, because the peer may have
+    /// moved to another shard just before the job began. The job would then have recorded the wrong
+    /// shard. If that shard were later asked for the job's outcome, it would not know the job, and
+    /// its answer would be taken as an abort.
     ///
-    /// The bus may not have reported the move yet, so source and target also exchange their shard
-    /// ids on the link, unless one of them runs an older version. See [`LinkMessage`].
+    /// The check can miss a move that the bus has not reported yet. Source and target therefore
+    /// also exchange their shard IDs on the link, unless one of them runs an older version. See
+    /// [`LinkMessage`].
     fn is_member(&self, node: NodeId, shard: ShardId) -> bool {
         let directory = self.cx.directory.get();
         let peer = directory.peer(node);

@@ -110,8 +110,8 @@ async fn shake_hands(
     // Disable Nagle's algorithm. A failure only costs latency.
     let _ = stream.set_nodelay(true);
     // Reset the connection on close, discarding unsent data. Otherwise the kernel would keep
-    // retransmitting for minutes after a network failure. That could deliver a key that clients
-    // have since deleted, or end a pause on which the next attempt relies.
+    // retransmitting for minutes after a network failure. A late command could then deliver a key
+    // that clients have since deleted, or lift a write pause that a later attempt relies on.
     #[cfg(not(madsim))]
     let _ = socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO));
     let handshake = tls.connect(link, stream);

@@ -1,16 +1,16 @@
-//! Slot migration without a log (`durability async`), using Valkey's commands and wire protocol.
-//! The peer may be Valkey 9.1 or Holdfast.
+//! Slot migration without a Raft log (`durability async`), using Valkey's commands and wire
+//! protocol. The peer may be Valkey 9.1 or Holdfast.
 //!
 //! # Responsibilities
 //!
-//! - [`PlainMigrations`] is the jobs' state machine. It decides when to pause, grant, claim and
-//!   abort.
+//! - [`PlainMigrations`] is the jobs' state machine. It decides when to pause writes, hand over or
+//!   take slots, and abort.
 //! - This module performs those actions in a control thread task, and owns the links to targets.
-//! - The executor handles the data (`executor/src/migrate`). It sends a snapshot followed by
-//!   effects, executes incoming data, hides keys of slots that are not owned yet, and informs
+//! - The executor handles the data (`executor/src/migrate`). It sends a snapshot followed by later
+//!   writes, executes incoming data, hides keys of slots that are not owned yet, and informs
 //!   replicas through notices in the replication stream.
-//! - The control loop owns the bus. It claims slots ([`Claim`]) and reports changes of the cluster
-//!   view.
+//! - The control loop owns the cluster bus. It announces ownership of imported slots ([`Claim`])
+//!   and reports changes of the cluster view.
 //!
 //! # The hand-over
 //!
@@ -26,10 +26,10 @@
 //!   updates the routing table, resumes and redirects the writes, deletes the keys
 //! ```
 //!
-//! A write is lost only if the claim reaches the source after the source has timed out waiting for
-//! it. To rule out any other loss, the source's executor must have the new routing table before
-//! writes resume. [`PlainMigration::on_view`] is therefore called only after the table has been
-//! sent, and the resume request goes through the control loop ([`BusRequest::Resume`]).
+//! A write is lost only if the target's announcement reaches the source after the source has timed
+//! out waiting for it. To rule out any other loss, the source's executor must have the new routing
+//! table before writes resume. [`PlainMigration::on_view`] is therefore called only after the table
+//! has been sent, and the resume request goes through the control loop ([`BusRequest::Resume`]).
 
 use super::commands;
 use super::directory::Directory;
@@ -60,8 +60,8 @@ use tokio::sync::mpsc;
 
 /// Interval at which a running job's progress counters are polled, in addition to its events.
 const POLL_INTERVAL_MS: u64 = 20;
-/// A claim that cannot be made within this time is abandoned. See [`PlainMigrations`] for how long
-/// the source waits.
+/// Time within which the target must take ownership of slots after the source has granted them.
+/// Later it gives up, because the source may have stopped waiting and resumed writes.
 const CLAIM_WITHIN: Duration = Duration::from_millis(750);
 /// Number of deletion steps for a failed job's keys that run inline before the rest moves to a
 /// background task.
@@ -101,17 +101,21 @@ impl Claim {
 #[derive(Debug)]
 pub enum BusRequest {
     Claim(Claim),
-    /// Ask this job's source to pause writes, once this node may take slots.
+    /// This node is the job's target. Ask the source to pause writes, as soon as this node is sure
+    /// that it is still a primary.
     AskForPause(JobId),
-    /// Call [`PlainMigration::on_pause_asked`] once this node may give slots away.
+    /// This node is the job's source, and the target has requested a write pause. Call
+    /// [`PlainMigration::on_pause_asked`] as soon as this node is sure that it is still a primary.
     PauseRequested(JobId),
-    /// Accept a node's claim to these slots regardless of its config epoch. The node is sent the
-    /// grant only after this request has been queued.
+    /// Make the bus accept the given node as the new owner of these slots, regardless of its config
+    /// epoch. This request is queued before `FAILOVER-GRANTED` is sent to that node, so it precedes
+    /// the node's announcement of ownership.
     Grant(SlotRanges, NodeId),
     /// Revoke a grant.
     EndGrant(SlotRanges),
-    /// Resume the writes paused for this job. Routed through the loop, which may already know that
-    /// the slots have moved but be waiting for the disk before it informs the executor.
+    /// Resume the writes paused for this job. This goes through the control loop so that it cannot
+    /// overtake a routing update: the loop may already know that the slots have moved, but be
+    /// waiting for the disk before it informs the executor.
     Resume(JobId),
 }
 
@@ -851,9 +855,10 @@ mod tests {
             .collect()
     }
 
-    /// A migration must pause and resume writes through the control loop, which alone knows whether
-    /// slots can be taken. The loop may also have received the target's claim while waiting for
-    /// disk space to write `nodes.conf`.
+    /// A migration must pause and resume writes through the control loop instead of asking the
+    /// executor directly. Before a pause, only the loop knows whether this node may take or give up
+    /// slots. Before a resume, the loop may have learned of the slots' new owner without telling
+    /// the executor yet, because it is waiting to write `nodes.conf`.
     #[tokio::test]
     async fn pause_and_resume_go_through_the_control_loop() {
         let (executor, _inbox) = executor_queue(Wake::Channel);

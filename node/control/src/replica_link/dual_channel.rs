@@ -140,9 +140,9 @@ impl Session {
                     answer = &mut asked => break answer?,
                     loaded = &mut file, if !is_loaded => {
                         if matches!(loaded, Err(End::Broken(_) | End::Unloadable)) {
-                            // Let `PSYNC` finish anyway, so that the primary logs why it cannot
-                            // continue the stream. This costs no time, since the next attempt would
-                            // not start sooner.
+                            // The load failed, but wait briefly for the `PSYNC` reply before
+                            // closing the connection. That gives the primary the chance to log why
+                            // it cannot continue the stream.
                             let _ = timeout(RETRY, &mut asked).await;
                         }
                         loaded?;
@@ -252,8 +252,9 @@ impl Session {
         self.send(main, &out).await?;
         let answer = self.line(main).await?;
         let mut words = answer.split(' ');
-        // With a different replication id, the history may have diverged after the file. The next
-        // attempt finds out whether it can continue.
+        // Accept only a continuation with the same replication ID as the RDB file. With another ID,
+        // the primary's history may have diverged from the file. This attempt is then aborted, and
+        // the next one finds out with a new `PSYNC` whether it can continue.
         let goes_on =
             words.next() == Some("+CONTINUE") && words.next().is_none_or(|name| name == id);
         if !goes_on {

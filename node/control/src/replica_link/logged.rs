@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-/// The stream buffer may always grow to the RDB file's size divided by this value. A larger file
+/// The stream buffer's limit is at least the RDB file's size divided by this value. A larger file
 /// takes longer to log, so more writes arrive in the meantime.
 const BUFFER_DIVISOR: u64 = 8;
 

@@ -29,8 +29,9 @@ const UNDER_WAY: &str = "A change of shard is in progress";
 
 /// A witness's membership changes in progress.
 ///
-/// Several joins may run concurrently, but leaving is exclusive. A shard joined during a reset
-/// would keep counting on the witness under an ID that may no longer exist.
+/// Several joins may run concurrently, but nothing may overlap with leaving all shards
+/// (`CLUSTER RESET`). A reset can change the node's ID, so a shard joined at the same time could be
+/// left with a voter that no longer exists.
 #[derive(Default)]
 pub(crate) struct WitnessChanges {
     joining: BTreeSet<Token>,
@@ -50,8 +51,8 @@ impl WitnessChanges {
                 }
                 may_leave
             }
-            // While the witness is leaving, its groups are held by that task, so the removal would
-            // have no effect.
+            // Refuse while the witness is leaving its shards. The task that does so has taken over
+            // the Raft groups, so the removal would find no group and silently do nothing.
             ShardRequest::RemoveMember(_) => stays,
             _ => true,
         }
@@ -124,9 +125,12 @@ impl Control {
         bus.is_some_and(|bus| bus.is_elsewhere(member, &group.shard()))
     }
 
-    /// Returns whether this witness is the only remaining member of a shard, so that no leader
-    /// could remove a member. Nodes of such a shard are only forgotten on the bus. If the shard
-    /// comes back, its membership is unchanged.
+    /// Returns whether this node is a witness and all data nodes of the shard have failed, left or
+    /// been forgotten.
+    ///
+    /// Such a shard has no leader that could commit the removal of a member. `CLUSTER FORGET`
+    /// therefore only removes its nodes from the cluster bus, and the shard's membership is
+    /// unchanged if they come back.
     fn is_deserted(&self, group: &Group) -> bool {
         let (Some(host), true) = (&self.host, self.settings.witness) else {
             return false;
@@ -195,7 +199,9 @@ impl Control {
             // no effect.
             return Err(ShardError::Refused(UNDER_WAY.into()));
         }
-        // A log without a membership entry yet cannot tell which members remain.
+        // Skip shards that cannot commit the removal because their data nodes are gone, or that
+        // dissolve when `node` leaves. A group that is still joining is always kept, because its
+        // log does not list the members yet.
         let has_others = |group: &Group| {
             let is_last = self.is_deserted(group) || self.ends_with(group, node);
             group.is_being_admitted() || !is_last
@@ -203,8 +209,9 @@ impl Control {
         // This node cannot change a group from which it was removed.
         let mut groups = self.groups();
         groups.retain(|group| !group.removed().get() && has_others(group));
-        // The bus refuses to forget a replica's primary, but a witness may have several primaries,
-        // so check here. A primary without slots may be removed, and its replica takes over.
+        // Refuse to remove a leader that serves slots. For a replica, the bus already checks this,
+        // but not for a witness, which may have several primaries. A leader without slots may be
+        // removed, and its replica takes over.
         let host = self.host.as_ref();
         let view = host.and_then(|host| host.node.bus.node(node));
         let serves = view.is_some_and(|view| !view.slots.is_empty());
@@ -314,13 +321,16 @@ impl Control {
             self.requests.refuse(token, &why);
             return;
         }
-        // Leave degraded shards first, since they may need this witness and refuse. Otherwise the
-        // other shards would already have lost their witness unnoticed.
+        // Start with the shards that have an unresponsive data node, since they are the ones that
+        // may refuse to release this witness. If such a refusal came last, the command would fail
+        // after the other shards had already lost their witness.
         left.sort_by_cached_key(|group| !self.lacks_a_node(group));
-        // The groups keep running until their shards have removed this witness.
+        // This only hands the Raft groups over to the task below. They keep running until their
+        // shards have removed this witness.
         self.witness.clear();
-        // Delete abandoned logs first, even if a shard then refuses. That shard may be waiting for
-        // space on this witness's disk.
+        // Put first the shards that this witness may leave without asking (`given_up`), so that
+        // their logs are deleted even if another shard then refuses. That other shard may be
+        // waiting for space on this witness's disk.
         let groups = given_up.into_iter().map(|group| (group, false));
         let groups = groups
             .chain(left.into_iter().map(|group| (group, true)))
@@ -331,8 +341,9 @@ impl Control {
 
     /// Moves this data node to another shard, or to a new one of its own.
     fn change_shard(&mut self, context: Context, token: Token, request: ShardRequest) {
-        // A change's files are finalized when it is answered, so the next change must not start
-        // before then.
+        // Refuse until the previous change of shard has been replied to. The files that record that
+        // change are only finalized along with the reply, and a new change would interfere with
+        // them.
         let is_over = !self.committed.defers_shard_change();
         let Some(old) = self.member.take_if(|_| is_over) else {
             self.requests.refuse(token, UNDER_WAY);
@@ -355,13 +366,14 @@ impl Control {
         });
     }
 
-    /// Makes the shard replace the primary that it follows.
+    /// Makes this durable shard take over from the non-durable primary that it replicates.
     fn succeed_primary(&self, token: Token) {
         let (executor, waiters) = (self.executor.clone(), self.news.waiters.clone());
         let succeeding = self.running.succeeding.clone();
         if succeeding.swap(true, Ordering::Relaxed) {
-            // A second attempt would fail as soon as the first succeeds, and would unpause the old
-            // primary's clients before that node knows the slots' new owner.
+            // Allow only one takeover at a time. A second attempt would fail as soon as the first
+            // succeeds. Its cleanup would then unpause the old primary's clients before that node
+            // knows the slots' new owner.
             self.requests
                 .refuse(token, "This shard is already taking over from its primary");
             return;

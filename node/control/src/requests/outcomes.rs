@@ -91,8 +91,9 @@ impl Control {
         }
     }
 
-    /// Persists the changes that an outcome made to this process. This needs no free disk space,
-    /// since the old log may be what fills the disk.
+    /// Updates the files on disk after a request has completed: deletes the logs of shards that
+    /// this node has left, and records its new shard. This must work without free disk space, since
+    /// an old log may be what fills the disk.
     pub(crate) async fn conclude(&mut self, outcome: Outcome) -> Result<(), ControlError> {
         let Outcome {
             renamed,
@@ -104,7 +105,8 @@ impl Control {
         let Some(context) = &self.context else {
             return Ok(());
         };
-        // Remove the old logs before recording the arrival. See `startup::home_of`.
+        // Delete the old shard's log before recording the new shard as this node's home. After a
+        // crash, `startup::home_of` relies on this order to determine the node's shard.
         for shard in left {
             quorum::remove(context, shard).await;
         }

@@ -77,7 +77,8 @@ impl ShardControl for QuorumShard {
 pub struct Completion {
     pub token: Token,
     pub result: Result<(), ShardError>,
-    /// The data group that this node now belongs to, if the request took over the previous one.
+    /// This node's membership after the request, if the request took ownership of the previous one
+    /// in order to change shards. It is the old membership again if the change did not happen.
     pub member: Option<Member>,
     /// Groups that this witness now serves.
     pub witness: Vec<Group>,
@@ -208,8 +209,9 @@ pub async fn drop_slots(
 
 /// Returns the `named` slots that the shard owns, or `None` if it owns none of them.
 ///
-/// Only the leader may return `None`. Another member may not have applied the slots' assignment
-/// yet, and an operator who got OK would assign them to another shard.
+/// On a follower, the latter case is an error instead. A follower may not have applied the slots'
+/// assignment yet. If it replied OK, the operator would assign the slots to another shard while
+/// this one still owns them.
 fn to_drop(
     leads: bool,
     owned: &SlotRanges,
@@ -254,13 +256,14 @@ pub async fn join_shard(
     if before == target || status.removed {
         // No shard depends on this node's data, so it can simply start over.
     } else {
-        // Check admission first, so that a wrong password does not cost the old shard a member.
+        // Before leaving the old shard, check that the target would accept this node. Otherwise a
+        // wrong password, for example, would leave the old shard a member short for nothing.
         if had_others && let Err(error) = admitted(&context, target, &via).await {
             warn!("Shard {target} did not admit this node: {error}");
             return ended(Err(change_error(error)), Some(old));
         }
-        // Any data on this node is also on other members. Leave properly, so that they stop
-        // counting on this node.
+        // Have the old shard commit this node's removal, so that the node no longer counts towards
+        // its quorum. No data is lost, because any keys here are also on other members.
         if let Err(error) = part(&context, &old.group, false).await {
             return ended(Err(error), Some(old));
         }
@@ -270,8 +273,9 @@ pub async fn join_shard(
         return ended(Err(refused(error)), Some(old));
     }
     if !close_in_time(old.stop()).await && before == target {
-        // The new log would share a directory with the one that is still open. A restart finds the
-        // node unchanged.
+        // The old log could not be closed, and rejoining the same shard would put the new log in
+        // the same directory. Give up, which makes the process exit. Nothing has been deleted yet,
+        // so the node restarts with its old log.
         return ended(Err(refused("the log cannot be closed")), None);
     }
     if before == target {
@@ -295,8 +299,8 @@ pub async fn join_shard(
     };
     match joined {
         Ok(()) => entered(Ok(()), member),
-        // The node may have been admitted anyway and have acknowledged entries, so it must keep the
-        // new log.
+        // The join timed out, but the shard may have added this node anyway. The node may even have
+        // acknowledged entries, so it must keep the new log.
         Err(error @ ChangeError::Busy(_)) => entered(Err(join_error(target, error)), member),
         Err(error) if had_others || before == target => entered(Err(change_error(error)), member),
         Err(error) => {
@@ -349,13 +353,14 @@ async fn enter(
 /// Deletes the files of a shard that this node is not a member of. They are kept if the log could
 /// not be closed. See [`raft::remove_log`].
 pub async fn remove(context: &Context, shard: ShardId) {
-    // Remove the record first, so that a crash between the two steps does not look like a lost
-    // directory.
+    // On a witness, first remove the marker file that says that it has joined the shard. If a crash
+    // left the marker without the log, the log would appear to have been lost.
     witness_records::remove(context, shard).await;
     remove_log(context, shard).await;
 }
 
-/// Deletes the directory of `shard`, but keeps a witness's record that the shard counts on it.
+/// Deletes the directory of `shard`. On a witness, keeps the marker file that says that it has
+/// joined the shard.
 async fn remove_log(context: &Context, shard: ShardId) {
     let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
     if let Err(error) = removed {
@@ -380,8 +385,8 @@ async fn back(
 }
 
 /// Starts this witness's group for `shard`. If creating a new log fails, for example on a full
-/// disk, its directory is deleted, because a directory implies that the shard may be counting on
-/// this witness.
+/// disk, its directory is deleted. A leftover directory would later be taken to mean that the
+/// witness is a member of the shard.
 async fn enter_as_witness(context: &Context, shard: ShardId) -> Result<Group, ShardError> {
     let before = context.disk.stat(&context.dir(shard)).await;
     let is_new = before.map_err(refused)?.is_none();
@@ -504,11 +509,12 @@ async fn resume_writes(context: &Context) {
     let _ = context.executor.run(ResumeSlots(PauseId::End)).await;
 }
 
-/// If this is the shard's last data node, checks that the shard can be dissolved and prepares for
-/// that. See [`EndShard`].
+/// If this is the shard's last data node, checks that the shard can be dissolved, and pauses writes
+/// so that this stays true. See [`EndShard`].
 ///
-/// The bus's checks are not enough: it may still consider this node a replica whose keys also exist
-/// elsewhere, and migrating slots may be about to arrive.
+/// The earlier checks against the cluster bus's view are not enough. The bus may still consider
+/// this node a replica whose keys also exist elsewhere, and it does not know of slots that a
+/// migration is about to deliver.
 async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(), ShardError> {
     let status = group.status();
     // A joining node may not be in the member list yet.
@@ -595,8 +601,9 @@ pub async fn leave_and_reset(
     }
 }
 
-/// Checks that this witness has a running group for each of its logs. A shard whose log has failed
-/// cannot be asked to remove the witness, and would keep counting on it.
+/// Before a witness leaves its shards, checks that it has a running Raft group for each of its
+/// logs. Without one, it cannot ask that shard to remove it, and the shard would keep it as a
+/// voter.
 async fn takes_part(context: &Context, groups: &[(Group, bool)]) -> Result<(), ShardError> {
     let mut known = context.known_shards().await.map_err(refused)?.into_iter();
     match known.find(|shard| !groups.iter().any(|(group, _)| group.shard() == *shard)) {
@@ -716,8 +723,9 @@ async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
 /// Runs a leadership transfer with writes paused. A write that was executed but not logged would
 /// have an uncertain outcome, and would force this node to rebuild its keyspace.
 ///
-/// The transfer is refused unless `turn` was acquired. There is only one pause, so the first of two
-/// concurrent transfers to fail would end it for both.
+/// `turn` is the result of trying to take the lock that allows only one transfer at a time.
+/// Concurrent transfers would share the same write pause, and the first to fail would end it for
+/// both.
 ///
 /// # Errors
 /// Fails if another transfer is in progress, or if this one fails.
@@ -732,7 +740,8 @@ async fn with_writes_paused(
         ));
     };
     let pause = PauseSlots(PauseId::HandOver, SlotRanges::all());
-    // A busy executor may handle the pause after the timeout, but always before the resume below.
+    // Continue if a busy executor does not confirm the pause in time. Writes cannot stay paused as
+    // a result, because the executor handles this request before the resume request below.
     let _ = tokio::time::timeout(PAUSE_LIMIT, executor.run(pause)).await;
     // Let earlier writes commit, so that their clients get a reply from this node.
     let all_committed = async {
@@ -768,7 +777,8 @@ pub async fn until_leading(group: &Group) -> Result<(), ShardError> {
 /// # Errors
 /// Fails like [`until_leading`], or if this node is not eligible to lead.
 pub async fn campaign(group: &Group) -> Result<(), ShardError> {
-    // Voters bound by the old leader's lease are free to vote after an election timeout.
+    // Voters do not vote while they honor the old leader's lease, which can last for an election
+    // timeout. Allow time for that in addition to the election itself.
     let limit = group.election_timeout() * 2 + COMMIT_LIMIT;
     group.campaign(limit).await.map_err(refused)
 }
@@ -916,9 +926,9 @@ mod tests {
         }
     }
 
-    /// A witness that fails to join a shard on a full disk must leave no directory behind. A
-    /// leftover directory would make the witness count as missing from that shard, and prevent a
-    /// reset.
+    /// A witness that fails to join a shard on a full disk must leave no directory behind. With a
+    /// leftover directory, the witness would consider itself a member whose log has failed, and
+    /// would refuse `CLUSTER RESET`.
     #[tokio::test]
     async fn witness_join_on_a_full_disk_leaves_no_directory() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -931,8 +941,9 @@ mod tests {
         assert!(left.is_empty(), "{left:?}");
     }
 
-    /// Checks that a witness is not reset while it has a shard's log but no running group for it.
-    /// Otherwise the shard would keep counting on the witness, which would later reopen that log.
+    /// A witness must refuse a reset while it has a shard's log but no running Raft group for it.
+    /// It could not ask that shard to remove it, so the shard would keep it as a voter, and the
+    /// witness would later reopen that log.
     #[tokio::test]
     async fn a_witness_is_not_reset_while_it_is_missing_from_a_shard() {
         let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
@@ -946,8 +957,9 @@ mod tests {
             assert_eq!(reset.result.is_err(), is_missing, "{:?}", reset.result);
             assert_eq!(reset.renamed.is_none(), is_missing);
             if let Err(refused) = reset.result {
-                // The order of the steps matters: a shard that is missing another node needs this
-                // witness's vote and will not remove it.
+                // The error must tell the operator to run `CLUSTER FORGET` before stopping the
+                // witness and emptying its directory. If another member is down, the shard needs
+                // this witness's vote and refuses the removal.
                 let text = refused.to_string();
                 let steps = ["CLUSTER FORGET", "stop it", "empty"].map(|step| text.find(step));
                 assert!(steps.is_sorted() && steps[0].is_some(), "{text}");

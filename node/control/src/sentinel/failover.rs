@@ -91,7 +91,8 @@ async fn connect(primary: &Node, way: &ClientRoute, tls: &Tls) -> io::Result<Pee
         }));
     }
     let stream = tls.reach(host, port).await?;
-    // Protected mode trusts loopback connections.
+    // Do not connect over loopback on behalf of a remote client. The primary's protected mode
+    // trusts loopback connections, so the client would bypass it.
     if stream.local_addr()?.ip().to_canonical().is_loopback() && !way.is_loopback {
         return Err(io::Error::other("the primary has a loopback address"));
     }

@@ -235,7 +235,8 @@ impl Shared {
         tokio::select! {
             biased;
             result = failover::request(&primary, client.way(), client.login(), &self.tls) => result?,
-            // A primary that does not answer is replaced by an election.
+            // Another node has become the primary in the meantime, for example by an election
+            // because the old one did not answer. That counts as success.
             () = &mut replaced => return Ok(()),
         }
         // Wait for the new primary, because the client will ask for its address next.

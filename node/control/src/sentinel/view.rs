@@ -37,7 +37,8 @@ pub struct ClientRoute {
 fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
     let is_silent = status.is_some_and(|status| {
         let member = status.members.iter().find(|it| it.member.name == node.id);
-        // A new leader has received no replies yet, so `Condition::Down` alone is not enough.
+        // Also require a long silence. A newly elected leader has received no replies yet, so
+        // `Condition::Down` alone would mark healthy members as down.
         member.is_some_and(|it| {
             let has_left = it.greeted.is_some_and(|it| it.silent >= SILENCE_MAX);
             has_left && status.condition_of(it) == Condition::Down
@@ -126,8 +127,10 @@ impl View {
             let node = nodes.iter().find(|node| is_node(voter, node));
             node.is_some_and(is_up)
         });
-        // The primary must both lead and own the slots. A new leader gets the slots only once it
-        // serves, and a restarted node may remember an earlier owner, such as itself.
+        // Report a node as the primary only if it is the Raft leader and also owns the slots on the
+        // bus. Leadership alone is not enough, because a new leader gets the slots only once it
+        // serves. The slots alone are not enough, because after a restart the bus may still list an
+        // earlier owner.
         let has_slots = |node: &NodeView| node.slots.contains(0);
         let leader = status.as_ref().and_then(|status| status.leader);
         let leader = voters.iter().find(|voter| Some(voter.node) == leader);

@@ -56,13 +56,16 @@ fn raft_server(config: &Config, links: NodeLinks) -> RaftServer {
     RaftServer::simulated((ip, port).into(), Arc::new(links))
 }
 
-/// Determines a data node's shard from the markers written by [`Context::set_out`]. Returns `None`
-/// if there are none.
+/// Determines a data node's shard at startup from the marker files that are written when it changes
+/// shards. Returns `None` if there are none.
 ///
-/// `home` is the shard that the node was in, `entering` is the one that it was moving to, if any,
-/// and `known` lists the shards whose logs exist. A change ends by deleting `home`'s log and then
-/// atomically renaming the `entering` marker to `home`. After an interrupted change one of the two
-/// logs therefore exists, unless the node was rejoining its own shard with an empty log.
+/// `home` is the shard that the node was in, and `entering` is the one that it was moving to, if
+/// any. `is_taken_in` is whether `entering` has already added this node. `known` lists the shards
+/// whose logs exist.
+///
+/// A change ends by deleting `home`'s log and then atomically renaming the `entering` marker to
+/// `home`. So if `home`'s log is gone, the change was nearly complete and the node belongs to
+/// `entering`.
 fn home_of(
     known: &[ShardId],
     home: Option<ShardId>,
@@ -77,13 +80,13 @@ fn home_of(
     }
 }
 
-/// Returns whether the ID in `nodes.conf` is valid although the ID file next to the logs differs.
-/// This happens when a hard reset is interrupted after writing `nodes.conf` and the log under the
-/// new ID.
+/// Called when the node ID in `nodes.conf` differs from the one in the ID file next to the logs.
+/// Returns whether the cause is an interrupted `CLUSTER RESET HARD`, in which case the ID in
+/// `nodes.conf` is valid.
 ///
-/// The log must confirm the ID, because an operator may have restored another member's
-/// `nodes.conf`. Two nodes with the same ID could reach neither each other nor the rest of the
-/// shard.
+/// A data node must have a log written under that ID, and a witness must have no logs left.
+/// Otherwise an operator may have restored another member's `nodes.conf`. Two nodes with the same
+/// ID could reach neither each other nor the rest of the shard.
 async fn was_renamed(context: &Context, known: &[ShardId], is_witness: bool) -> bool {
     match is_witness {
         true => known.is_empty(),
@@ -103,7 +106,8 @@ async fn check_roles(
         let what = match (raft::role_of(&*context.disk, &dir).await, is_witness) {
             (Ok(Some(raft::Role::Witness)), false) => "a witness: start it with 'witness yes'",
             (Ok(Some(raft::Role::Data)), true) => "a data node: start it without 'witness yes'",
-            // Damage is reported when the log is opened. A witness continues without a damaged log.
+            // The role matches, or the log is unreadable. Damage is not handled here: it is
+            // reported when the log is opened, and a witness can keep running without that log.
             _ => continue,
         };
         return Err(ControlError::Files(format!(
@@ -144,7 +148,8 @@ fn start_afresh(settings: &Settings) -> &'static str {
 
 /// Refuses to start if the node's files contradict each other or its configuration.
 ///
-/// `named` is the id recorded beside the logs. `had_conf`: `nodes.conf` existed before this start.
+/// `named` is the node ID recorded next to the logs, if any. `had_conf` is whether `nodes.conf`
+/// existed before this start.
 async fn check_files(
     context: &Context,
     settings: &Settings,
@@ -358,9 +363,9 @@ impl Control {
             None => None,
         };
         let home = home_of(&known, home, entering, entered);
-        // An interrupted first start leaves the log of an unused shard. If the second start is also
-        // interrupted before `nodes.conf` is written, only the logs show which shard this node
-        // belongs to.
+        // If there are several logs and no `nodes.conf`, choose the shard whose log was written
+        // under this node's ID. This can happen after two interrupted starts: the first left an
+        // unused log behind, and the second stopped before it wrote `nodes.conf`.
         let shard = match named.is_some() && !had_conf && known.len() > 1 {
             true => context.shard_of_name(&known).await.or(shard),
             false => shard,
@@ -415,7 +420,8 @@ impl Control {
             }
         }
         if entered {
-            // This node has left the other shards, or had no data in them.
+            // The interrupted move to another shard has succeeded, so delete the logs of all other
+            // shards. This node has left them, or had no data in them.
             for other in known.into_iter().filter(|other| *other != shard) {
                 quorum::remove(&context, other).await;
             }

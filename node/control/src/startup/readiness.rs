@@ -10,8 +10,9 @@ use holdfast_raft_log::{Group, Leadership};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// A node that receives no commit index for this long is declared ready anyway. Its shard is
-/// waiting for other nodes, which may only be started once this one is ready.
+/// If no leader reports a commit index for this long, the node is declared ready anyway. Its shard
+/// then lacks a quorum, and waiting could deadlock: the missing nodes may only be started once this
+/// one is ready.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for polling the logs' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,8 +53,9 @@ fn has_caught_up(group: &Group) -> bool {
     let status = group.status();
     let applied = status.applied.map_or(0, |last| last + 1);
     let has_all = |(_, commits)| applied >= commits && !status.snapshot_waits;
-    // A leader had all committed entries when it was elected. A removed node receives no more
-    // entries.
+    // Besides a node that has applied all commits, two others count as caught up: a leader, which
+    // had all committed entries when it was elected, and a removed or stopping node, which receives
+    // no more entries.
     matches!(group.leadership().get(), Leadership::Leader(_))
         || status.removed
         || group.is_stopping()

@@ -269,9 +269,9 @@ fn a_node_alone() {
     assert_eq!(s.bus.node_count(), 1);
 }
 
-/// `SETSLOT … NODE` must be refused until the node is in contact with the cluster. Its replica may
-/// have been elected, even while it was down, and bumping the epoch would undo that failover and
-/// lose all later writes.
+/// `SETSLOT … NODE` must be refused until the node is in contact with the cluster, because the
+/// command bumps the config epoch. The node's replica may have been promoted while the node was
+/// down. A higher epoch would undo that failover and lose all writes made since.
 #[test]
 fn setslot_node_requires_contact_with_the_cluster() {
     let [me, source, other] = [1, 2, 3].map(name);
@@ -301,8 +301,9 @@ fn setslot_node_requires_contact_with_the_cluster() {
     }
 }
 
-/// `SETSLOT … IMPORTING` must be refused while the node has stale keys of a slot that moved away,
-/// as after a restart from an older data file before it learns the slot's owner.
+/// `SETSLOT … IMPORTING` must be refused while the node still has old keys in a slot that it no
+/// longer owns. Those keys are about to be deleted, and imported keys would be deleted with them.
+/// This can happen after a restart from an older data file.
 #[test]
 fn importing_is_refused_while_stale_keys_remain() {
     let [me, source] = [1, 2].map(name);
@@ -338,7 +339,8 @@ fn uninvolved_primary_does_not_delay_a_move() {
     s.bus = Bus::restore(s.bus.config().clone(), &conf, 7, NOW);
     s.replicated = false;
     s.check(&format!("SETSLOT 1 NODE {owner}"), "+OK");
-    // Slot 2 used to belong to this shard, and the new owner has not announced slot 3 yet.
+    // In two cases the command must still be replicated first: slot 2 used to belong to this shard,
+    // and the new owner of slot 3 has not announced its ownership yet.
     for slot in [2, 3] {
         let (outcome, _) = s.run(&format!("SETSLOT {slot} NODE {owner}"));
         assert_eq!(outcome, Outcome::ReplicasFirst(Some(2000)), "{slot}");
@@ -544,7 +546,7 @@ fn delslots_on_a_replica_fails() {
     assert_eq!(s.bus.slot_owner(5), Some(other));
 }
 
-/// A mock shard that follows a primary without a log and accepts all requests.
+/// A mock durable shard that replicates a non-durable primary and accepts all requests.
 struct Following;
 
 impl ShardControl for Following {
@@ -626,8 +628,9 @@ fn talk(buses: [&mut Bus; 2]) {
     }
 }
 
-/// Returns a durable and a plain node that have not communicated yet. The plain node owns all
-/// slots. If `is_told` is set, the durable node's `nodes.conf` records that.
+/// Returns the buses of a durable and a non-durable node that have not communicated yet. The
+/// non-durable node owns all slots. If `is_told` is set, the durable node already knows this from
+/// its `nodes.conf`.
 fn durable_and_plain(is_told: bool) -> [Bus; 2] {
     let ids = [1, 2].map(name);
     [0, 1].map(|n| {
@@ -650,8 +653,8 @@ fn durable_and_plain(is_told: bool) -> [Bus; 2] {
     })
 }
 
-/// `CLUSTER ADDSLOTS` must wait until the node has heard from the other nodes. A node that has just
-/// joined or started may not know the owner yet, and its claim would win as the newest.
+/// `CLUSTER ADDSLOTS` must wait until the other nodes have reported their slots. A node that has
+/// just joined or started may not know the owner yet, and its claim would win as the newest.
 #[test]
 fn addslots_waits_for_other_nodes() {
     let mut s = setup();
@@ -743,8 +746,9 @@ fn replicate_waits_for_a_pending_meet() {
     }
 }
 
-/// A durable shard must follow a primary only once it knows that the primary has no log, which is
-/// still unknown right after a `MEET`.
+/// Right after a `MEET`, it is unknown whether a primary is durable. `CLUSTER REPLICATE` on a
+/// durable shard must wait until the primary reports that it is not, and only then make the shard
+/// replicate it.
 #[test]
 fn shard_follows_a_primary_once_known_to_be_plain() {
     let mut s = setup();
@@ -767,8 +771,8 @@ fn shard_follows_a_primary_once_known_to_be_plain() {
     assert_eq!(shard.asked, [(token, ShardRequest::Follow(primary))]);
 }
 
-/// Checks that a primary of unknown kind is pinged immediately. Otherwise the command would wait
-/// until the next regular ping between the two nodes.
+/// If `CLUSTER REPLICATE` names a primary that has not yet reported whether it is durable, that
+/// primary must be pinged immediately. Otherwise the command would wait for the next regular ping.
 #[test]
 fn primary_of_unknown_kind_is_pinged() {
     let mut s = setup();
@@ -789,8 +793,8 @@ fn primary_of_unknown_kind_is_pinged() {
     assert!(actions.any(|action| matches!(action, Action::Send { .. })));
 }
 
-/// A durable shard must refuse `SETSLOT … MIGRATING` until it has heard from the target. The target
-/// may be a node without a log, which would delete the keys sent to it.
+/// A durable shard must refuse `SETSLOT … MIGRATING` until it has received a message from the
+/// target. The target may be a node without a log, which would delete the keys sent to it.
 #[test]
 fn migrating_requires_contact_with_the_target() {
     let mut s = setup();

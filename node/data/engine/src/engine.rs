@@ -277,11 +277,11 @@ pub struct Engine {
     no_touch: bool,
     /// Whether commands are being executed by a script; see [`set_in_script`](Self::set_in_script).
     pub(crate) in_script: bool,
-    /// Filter on the unnamed keys that the current command may access; see
-    /// [`show_only`](Self::show_only).
+    /// Filter on the keys that the current command may access without naming them in its arguments;
+    /// see [`show_only`](Self::show_only).
     pub(crate) shown: Option<KeyFilter>,
-    /// Context for commands that access unnamed keys. Like `shown`, it is set before each such
-    /// command.
+    /// Context for commands that access keys not named in their arguments. Like `shown`, it is set
+    /// before each such command.
     pub finding: crate::derived::Finding,
     /// Argument buffers that can become values without a copy; see [`offer`](Self::offer).
     offered: Vec<Arc<Vec<u8>>>,

@@ -23,11 +23,12 @@ pub struct Spread {
     /// Returns, for each database with definitions, a fan-out that distributes them to all shards.
     /// These run without a client when shards are added or removed, and are retried after an error.
     pub share: fn(&Engine) -> Vec<InDatabase>,
-    /// Called before a shard is flushed. Returns [definitions](crate::catalog::Kind::Search) to
-    /// load after the flush if their names no longer exist. They notify other shards of the flush.
+    /// Called before a shard is flushed. Returns [definitions](crate::catalog::Kind::Search) that
+    /// record the flush, so that other shards learn of it. Each is loaded after the flush, unless a
+    /// definition with its name still exists.
     pub after_flush: fn(&Engine) -> Vec<Vec<u8>>,
-    /// Returns each database's definitions, to be sent along with migrating slots. The target may
-    /// become the only shard that owns slots.
+    /// Returns each database's definitions, to be sent along with migrating slots. The target needs
+    /// them because it may become the only shard that owns slots.
     pub offer: fn(&Engine) -> Vec<Offer>,
     /// Returns the command that the target shard executes with an offer as its argument. The
     /// parameter is whether the target already owns slots.

@@ -195,8 +195,8 @@ impl Value {
         self.as_ref().ty()
     }
 
-    /// Removes the expired fields of a hash, for values loaded on a node that will receive no
-    /// deletions for them. Returns `false` if this leaves the hash empty.
+    /// Removes the expired fields of a hash. Returns `false` if this leaves the hash empty. Used
+    /// when a value is loaded on a node to which no primary will send deletions for those fields.
     pub fn drop_expired_fields(&mut self, now_ms: u64) -> bool {
         match self {
             Value::Hash(hash) => hash.drop_expired(now_ms) == 0 || !hash.is_empty(),

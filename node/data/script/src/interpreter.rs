@@ -18,8 +18,9 @@ use std::ptr::NonNull;
 
 /// The number of Lua instructions between checks of whether the script may continue.
 const STEP_INSTRUCTIONS: c_int = 1000;
-/// A native function that processes this many bytes counts as a full step, because scripts may call
-/// it in a loop.
+/// A native function that processes at least this many bytes triggers an immediate check of whether
+/// the script may continue. Counting instructions would not be enough, because a script may call
+/// such a function in a loop.
 const HEAVY_BYTES: usize = 64 << 10;
 /// The size of the script's native stack. Lua allows 200 nested C calls, and some have 8 KiB
 /// buffers.

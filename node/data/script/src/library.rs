@@ -9,8 +9,8 @@ use std::ptr::NonNull;
 /// The number of instructions between timeout checks while a library loads. It is small because
 /// single instructions can be slow, for example when they build large strings.
 pub(crate) const LOADING_STEP: i32 = 1000;
-/// The maximum number of steps for loading a library. The limit is a count instead of a time so
-/// that all replicas reach the same result.
+/// The maximum number of steps, of `LOADING_STEP` instructions each, for loading a library. The
+/// limit is a count instead of a time so that all replicas reach the same result.
 pub(crate) const LOADING_STEPS_MAX: u32 = 100_000;
 
 /// The names of the flags for functions and scripts.

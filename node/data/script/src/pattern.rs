@@ -154,8 +154,8 @@ fn set_has(set: &[u8], byte: u8) -> bool {
     while let [first, rest @ ..] = set {
         let (has, rest) = match (first, rest) {
             (b'%', [class, rest @ ..]) => (class_has(*class, byte), rest),
-            // After a range that ends in `%`, stock Lua reads on and treats the closing bracket as
-            // escaped.
+            // A set can end in a lone `%` here if a range ending in `%` shifted the parsing. Stock
+            // Lua then reads past the set and treats the closing bracket as escaped.
             (b'%', []) => (byte == b']', rest),
             (from, [b'-', to, rest @ ..]) => ((*from..=*to).contains(&byte), rest),
             (own, rest) => (*own == byte, rest),

@@ -187,7 +187,8 @@ fn genpass(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let digits = (bits as usize).div_ceil(4);
     let mut password = String::with_capacity(digits + 16);
     while password.len() < digits {
-        // Use the host's entropy. The executor's own RNG is predictable from its other outputs.
+        // Use random numbers from the operating system. The executor's own RNG is not safe for
+        // passwords, because a client could predict it from other random results.
         password.push_str(&format!("{:016x}", ex.core.host.seed()));
     }
     password.truncate(digits);

@@ -184,7 +184,8 @@ fn wait_or_answer(
     timeout: u64,
 ) {
     let (is_there, answer) = ex.copies_there(wanted);
-    // A lost write will never be replicated, so do not wait for it.
+    // Position `u64::MAX` marks a write that was lost. It will never be replicated, so do not wait
+    // for it.
     let is_lost = wanted.upto.0 == u64::MAX;
     if is_there
         || is_lost

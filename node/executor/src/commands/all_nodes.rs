@@ -1,5 +1,6 @@
-//! Requests that a node of a durable server executes on behalf of its peers. See
-//! [`crate::forwarding::peers`].
+//! Executes the requests that other nodes send to this one. In a durable server (a Raft group that
+//! clients see as one standalone server), commands such as `CLIENT LIST` cover all nodes, so the
+//! node that receives one queries its peers. See [`crate::forwarding::peers`].
 
 use super::client::{kill_clients, list_clients, unblock_client};
 use crate::connection::ConnId;

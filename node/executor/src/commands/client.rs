@@ -1,8 +1,9 @@
 //! The `CLIENT` command and its subcommands.
 //!
-//! On a durable server, `LIST`, `KILL` and `UNBLOCK` include the results
-//! [gathered](crate::forwarding::gather) from the other nodes. Each node reports its own clients,
-//! so forwarded clients are excluded here.
+//! In a durable server (a Raft group that clients see as one standalone server), `LIST`, `KILL` and
+//! `UNBLOCK` cover all nodes and include the results [gathered](crate::forwarding::gather) from the
+//! peers. Each node reports the clients that are connected to it. To avoid duplicates, this node
+//! then leaves out the clients whose commands a peer forwards to it.
 
 use super::client_filter::Filter;
 use super::client_tracking;
@@ -154,8 +155,12 @@ fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let gathered = ex.forwarding.take_gathered(id);
     let killed = kill_clients(ex, id, argv, gathered.is_none());
     if gathered.is_some() {
-        // Close the forwarded clients of nodes that did not respond. The results can be ignored:
-        // the responding nodes have counted their clients, and `killed` already holds any error.
+        // Each peer that responded has closed the matching clients that are connected to it. A peer
+        // that did not respond may still be forwarding the commands of matching clients to this
+        // node, so close those forwarded sessions here.
+        //
+        // The result is ignored. Its count could repeat clients that the peers have counted, and
+        // any error is already in `killed`.
         let _ = kill_clients(ex, id, argv, true);
     }
     match (killed.map(|n| n + gathered.unwrap_or_default().count), argv) {

@@ -53,8 +53,9 @@ fn parse<'a>(
     Ok((wanted, prefixes))
 }
 
-/// Returns whether this node is a witness of a durable server. A witness forwards reads and never
-/// sees key changes, so it cannot send invalidations.
+/// Returns whether this node is a witness of a durable server: a Raft voter that stores the log but
+/// no keys. A witness forwards reads to the primary and never sees key changes, so it cannot send
+/// invalidations.
 fn cannot_track_keys(ex: &Executor) -> bool {
     let routing = ex
         .core

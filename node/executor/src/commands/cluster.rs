@@ -73,7 +73,10 @@ fn cluster_keyslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 /// Returns whether `slot` is being imported manually (`SETSLOT IMPORTING`) while another shard owns
-/// it. Once the source node has been forgotten, only the log records the import.
+/// it.
+///
+/// The routing table alone is not enough, because it forgets the import once the source node has
+/// been removed from the cluster. The slot state recorded in the Raft log is therefore checked too.
 fn is_manual_import(ex: &Executor, slot: u16) -> bool {
     let routing = ex.core.shard.routing.as_deref();
     let by_log = ex.core.shard.served.open(slot) == Some(Open::In);
@@ -95,11 +98,13 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let db = ex.core.conns[id].db;
-    // As in Valkey, a plain shard also counts the keys of slots that are being imported.
+    // Without Raft (`durability async`), the count includes keys that are still being imported, as
+    // in Valkey.
     let count = match ex.core.settings.mode.is_durable() {
-        // `valkey-cli --cluster fix` assigns a half-migrated slot to the node that reports the most
-        // keys. If that is this node, it adds the slot here and ignores the keys that have not
-        // moved yet. Reporting zero makes it continue the migration instead.
+        // Report zero keys for a slot that is being imported manually. `valkey-cli --cluster fix`
+        // assigns a half-migrated slot to the node that reports the most keys. If it chose this
+        // node, it would ignore the keys that have not moved yet. With zero, it continues the
+        // migration instead.
         true if is_manual_import(ex, slot) && !injected("coming_keys_counted") => 0,
         true => ex.core.engine.slot_count_in(db, slot),
         false => ex.core.engine.slot_len_in(db, slot),
@@ -159,8 +164,8 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if gone > 0 {
         ex.core.note_written();
     } else if !ex.core.may_show_keys(id) {
-        // Finding the slot empty is a read, so it needs the read checks: another node may have
-        // become the leader and have keys in the slot.
+        // Nothing was deleted, so `OK` would tell the client that the slot is empty. That needs the
+        // same checks as a read, because a newer leader may have keys in the slot.
         return;
     }
     write::ok(ex.core.out(id));

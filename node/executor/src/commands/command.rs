@@ -119,8 +119,8 @@ fn asked<'t>(ex: &Executor, argv: &[&[u8]]) -> Result<&'t Entry, &'static str> {
     Ok(e)
 }
 
-/// Returns whether `rule` applies to `argv`. A rule with a `numkeys` argument must also find at
-/// least one key.
+/// Returns whether `argv` is valid for the key spec `rule`. A spec with a `numkeys` argument must
+/// also find at least one key.
 fn counts_some(rule: &KeySpec, argv: &[&[u8]]) -> bool {
     let mut some = !matches!(rule.find, Find::KeyNum { .. });
     let found = rule.each_key(argv, &mut |_| some = true);

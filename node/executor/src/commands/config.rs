@@ -129,7 +129,8 @@ fn set_checked(
         None => Ok(names),
     });
     let set = set.and_then(|names| {
-        // Apply the same check as at startup.
+        // As at startup, refuse a directive that is meant to protect data but has no effect under
+        // `durability quorum`.
         let before = ex.core.config.idle_guards();
         let mut idle = new.idle_guards().into_iter();
         match idle.find(|guard| !before.contains(guard)) {

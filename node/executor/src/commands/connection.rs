@@ -208,7 +208,9 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .core
             .reply_error(id, "ERR can only reset normal client connections");
     }
-    // Leaving `CLIENT REPLY OFF` follows the same rule as in `CLIENT REPLY ON`.
+    // `RESET` ends `CLIENT REPLY OFF`. The client may take the reply as confirmation of the writes
+    // that it sent while replies were off, so the reply must wait until those writes are committed.
+    // `CLIENT REPLY ON` does the same.
     let may_answer =
         ex.core.conns[id].reply != ReplyMode::Off || ex.core.gate_on_suppressed_writes(id);
     ex.discard(id);

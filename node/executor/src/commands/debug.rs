@@ -150,8 +150,8 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             }
         },
         [b"replicate", _, ..] => {
-            // Skip this in a durable shard, whose log may only contain commands that all members
-            // can execute.
+            // Do nothing under `durability quorum`. These arguments are arbitrary, and the Raft log
+            // may only contain commands that every member can execute.
             if !ex.core.shard.journal.gates_replies() {
                 ex.append_to_stream(&argv[2..]);
             }
@@ -274,8 +274,8 @@ fn debug_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]])
             };
             let bytes = (count as usize).saturating_mul(size as usize + 64);
             if ex.core.shard.journal.gates_replies() {
-                // A shard that replicates an external primary must contain only that primary's
-                // keys.
+                // Only the primary may create keys. Refuse as well while the shard replicates an
+                // external server, because the shard must then contain only that server's keys.
                 if ex.core.shard.journal.serving().is_none() || ex.following.has_primary() {
                     return ex.core.reply_error(id, NOT_A_PRIMARY);
                 }
@@ -447,8 +447,8 @@ fn debug_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]
                 ),
             }
         }
-        // Accepted and ignored. These control Valkey mechanisms that Holdfast does not have:
-        // whole-table resizing, protected clients and child processes.
+        // Accepted and ignored, because they control Valkey mechanisms that Holdfast does not have:
+        // resizing a whole hash table at once, protected clients, and child processes.
         [
             b"dict-resizing"
             | b"hashtable-can-abort-shrink"
@@ -548,8 +548,8 @@ fn populate(ex: &mut Executor, id: ConnId, prefix: &[u8], count: u64, size: usiz
             value.resize(size, 0);
         }
         if logs {
-            // Replicate the keys to the other members, since later logged commands may refer to
-            // them.
+            // Create the key with `SET`, so that it is logged and reaches the other members. Later
+            // commands in the log may refer to it.
             ex.core.execute_quietly(db, &[b"SET", &key, &value]);
             continue;
         }

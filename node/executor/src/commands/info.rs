@@ -21,8 +21,9 @@ use std::path::PathBuf;
 pub(super) fn primary_endpoint(ex: &Executor) -> Option<(String, u16)> {
     let routing = ex.core.shard.routing.as_ref()?;
     let primary = match routing.primary? {
-        // A witness has no primary of its own. In cluster mode it reports itself, so that clients
-        // do not use it. Otherwise, report the owner of the slots.
+        // This node is listed as its own primary, which marks a witness (a Raft voter without
+        // data). Cluster mode reports that unchanged, so that clients do not read from the witness.
+        // Outside cluster mode, report the real primary, which owns every slot.
         me if me == routing.me && !ex.core.settings.mode.is_cluster() => routing.owner(0)?,
         primary => routing.endpoint(&primary)?,
     };
@@ -178,7 +179,7 @@ fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let wanted: Vec<String> = argv[1..]
         .iter()
         .map(|w| match String::from_utf8_lossy(w).to_ascii_lowercase() {
-            // Valkey's name for this section among the default sections.
+            // Valkey also knows the `modules` section by the name `module_list`.
             w if w == "module_list" => "modules".to_owned(),
             w => w,
         })
@@ -522,8 +523,8 @@ fn persistence(ex: &Executor, out: &mut String) {
     let seconds = |s: Option<u64>| s.map_or(-1, |s| s as i64);
     let word = |ok: bool| if ok { "ok" } else { "err" };
     let log = &ex.aof;
-    // Report log replay on a durable node as loading too. Clients check this field before they send
-    // commands.
+    // A node that is replaying its Raft log also reports `loading:1`, because clients check this
+    // field to decide whether they can send commands.
     let refusal = ex.core.shard.journal.refusal(false);
     let reads_log = refusal.is_some_and(|text| text.starts_with("LOADING "));
     let reads_file = loading.is_some_and(|l| !l.is_beside());
@@ -659,7 +660,8 @@ fn durability(ex: &Executor, out: &mut String) {
     ex.core.shard.journal.info(out);
 }
 
-/// Writes the scrub and repair status of this node's logs.
+/// Writes the progress of background checksum verification (scrubbing) of this node's Raft logs,
+/// and whether a damaged log is being repaired.
 fn damage(ex: &Executor, out: &mut String) {
     let mut logs = ex.witness_logs();
     logs.extend(ex.shard_status());
@@ -677,7 +679,8 @@ fn damage(ex: &Executor, out: &mut String) {
     );
 }
 
-/// Writes the status of the logs that this node stores as a witness. A data node has none.
+/// Writes the status of the Raft logs that this node stores as a witness, that is, as a voter that
+/// keeps no keys. A data node has no such logs.
 fn witness_logs(ex: &Executor, out: &mut String) {
     let (logs, failed) = (ex.witness_logs(), &ex.core.shard.health.failed_logs);
     let reopened = failed
@@ -782,9 +785,12 @@ fn replication(ex: &Executor, out: &mut String) {
             "replica_announced" = 1,
         );
     }
-    // List servers outside a durable shard as `follower`, because Sentinel reconfigures anything
-    // listed as `slave`. It would promote such a server when the shard changes leader, and make it
-    // replicate the shard again after clients have moved back to it.
+    // Replicas that are not members of the Raft group are listed as `follower` instead of `slave`.
+    // This hides them from Sentinel, which would otherwise do harm in two cases:
+    //
+    // - When the group changes its leader, Sentinel would promote such a replica.
+    // - When an operator has made such a replica the primary and moved the clients to it, Sentinel
+    //   would turn it back into a replica of this group.
     let replicas = crate::replica_feed::listing::replicas(&ex.core, &ex.followers);
     let (outside, members): (Vec<&Listed>, Vec<&Listed>) =
         replicas.iter().partition(|replica| replica.is_outside);

@@ -1,6 +1,7 @@
 //! Pub/sub commands: all variants of `SUBSCRIBE`, `UNSUBSCRIBE` and `PUBLISH`, and `PUBSUB`.
 //!
-//! On a durable server, counts and lists include the subscribers on other nodes.
+//! When several nodes act as one standalone server (a durable server), subscriber counts and
+//! channel lists cover all of those nodes.
 
 use super::rows::*;
 use crate::connection::ConnId;

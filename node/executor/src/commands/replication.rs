@@ -32,8 +32,9 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return ex.core.reply_error(id, &text);
     }
     // Any node with data can serve an RDB file, but only the leader can serve the replication
-    // stream after it. `valkey-cli --cluster backup` sends a bare `SYNC` and needs only the file,
-    // but `valkey-cli --replica` sends the same, so stream whenever possible.
+    // stream after it. A bare `SYNC` is ambiguous: `valkey-cli --cluster backup` needs only the
+    // file, while `valkey-cli --replica` needs the stream too. So send the stream if this node can,
+    // and otherwise only the file.
     let has_file = ex.core.shard.journal.slots().is_some();
     let streams = ex.core.leads() && !ex.following.has_primary();
     let f = ex.followers.handshake(id);
@@ -46,8 +47,9 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         );
     }
     if ex.core.settings.mode.is_durable() && ex.following.has_primary() && !has_file {
-        // The requester may be this shard's own primary. Its writes would then loop back to it and
-        // be logged here again on every round.
+        // This shard is itself a replica of an external primary, and the requester may be that very
+        // server. Sending it the stream would create a loop in which each write is replicated back
+        // and logged here again.
         return ex
             .core
             .reply_error(id, "NOMASTERLINK This shard follows a primary itself");
@@ -103,13 +105,14 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
     let refusal = if !ex.core.follows() {
         "ERR PSYNC FAILOVER can't be sent to a master."
     } else if ex.core.settings.mode.is_cluster() {
-        // The cluster state determines this node's primary, and would still list the node as a
-        // replica.
+        // In cluster mode, the cluster state decides which node is the primary. This command does
+        // not change that state, so the node would still be listed as a replica.
         "ERR PSYNC FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead."
     } else if !name.eq_ignore_ascii_case(ex.followers.id()) {
         "ERR PSYNC FAILOVER replid must match my replid."
     } else if ex.following.has_old_file_only(&ex.core, next) {
-        // The primary would replace its data with this replica's stale data.
+        // This replica has restarted from a file that lacks recent writes. If it took over, the old
+        // primary would resynchronize from it and lose those writes.
         "ERR PSYNC FAILOVER can't be sent to a replica that has restarted and lacks writes."
     } else {
         ex.replica_of_nobody();
@@ -146,7 +149,8 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return transfer_leadership(ex, id, argv);
     }
     if ex.core.settings.mode.is_durable() {
-        // The shard would discard its data and replicate from its own replica.
+        // Refuse, because `FAILOVER` swaps roles with a replica outside the Raft group. The whole
+        // shard would then discard its data and replicate that server.
         return ex.core.reply_error(
             id,
             "ERR FAILOVER is not possible under durability quorum: replicas do not vote there",
@@ -382,8 +386,9 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         if ex.replica_of_nobody() {
             tracing::info!("PRIMARY MODE enabled (user request from '{client}')");
         }
-        // In a durable shard, hold the reply until the change is committed, even if an earlier
-        // command made it.
+        // Under `durability quorum`, delay the reply until the change is committed. This is needed
+        // even if this command changed nothing, because an earlier `REPLICAOF NO ONE` may still be
+        // uncommitted.
         ex.core.note_written();
         return write::ok(ex.core.out(id));
     }

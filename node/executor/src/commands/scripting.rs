@@ -13,8 +13,8 @@ use holdfast_resp::write;
 use holdfast_script::{FLAGS, sha1};
 use holdfast_shard::entry::Level;
 
-/// Uses Redis's wording. Valkey omits the second sentence, but some lock libraries compare the
-/// whole message.
+/// The error for an unknown script hash, in Redis's wording. Valkey omits "Please use EVAL.", but
+/// some lock libraries compare the whole message.
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 const FORKED_DEBUG_UNSUPPORTED: &str = "ERR Forked debugging sessions are not supported: use SCRIPT DEBUG \
@@ -187,7 +187,8 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Emits a change to the function libraries as an effect.
+/// Adds a command that changed the function libraries to the write stream, so that it is logged and
+/// replicated.
 fn propagate(ex: &mut Executor, argv: &[&[u8]]) {
     ex.core.fx.begin_unit();
     ex.core.fx.propagate(0, argv);
@@ -195,7 +196,9 @@ fn propagate(ex: &mut Executor, argv: &[&[u8]]) {
     ex.core.fx.add_dirty(1);
 }
 
-/// Returns whether all shard members support function changes. If not, replies with an error.
+/// Returns whether the function libraries may be changed. They may not while a member of the shard
+/// runs an older version that cannot apply such log entries. In that case, also replies with an
+/// error.
 fn may_change(ex: &mut Executor, id: ConnId) -> bool {
     let level = ex.core.shard.journal.level();
     let may = level.is_none_or(|level| level >= Level::FUNCTIONS);
@@ -246,8 +249,9 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return ex.core.reply_error(id, "ERR Invalid library metadata");
     }
     ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
-    // A writable replica may have its own library with this name, and keeps it as in Valkey. The
-    // members of a durable shard never diverge, so `REPLACE` is always safe there.
+    // Without Raft, propagate `REPLACE` only if the client gave it, as Valkey does. A writable
+    // replica then keeps its own library of the same name. Under `durability quorum`, all members
+    // have the same libraries, so `REPLACE` is harmless and is always used.
     match replaces || ex.core.shard.journal.gates_replies() {
         true => propagate(ex, &Library.load(code)),
         false => propagate(ex, &[b"FUNCTION", b"LOAD", code]),

@@ -63,13 +63,15 @@ impl Activity {
         self.commands += count;
     }
 
-    /// Returns the command count and resets it, to charge a script's commands to its caller.
+    /// Returns the command count and resets it. Used to add the commands that a script executed to
+    /// the count of the client that ran the script.
     pub(crate) fn take_commands(&mut self) -> u64 {
         std::mem::take(&mut self.commands)
     }
 
-    /// Updates the timers, given the bytes of partial commands and unsent replies. Any change since
-    /// the previous call counts as activity.
+    /// Updates the activity timestamps at a periodic check. `in_transit` is the current size of the
+    /// client's buffered input plus its unsent output. If it differs from the previous check, the
+    /// client counts as active.
     pub(crate) fn sample(&mut self, in_transit: usize, now_ms: u64) {
         if std::mem::replace(&mut self.in_transit, in_transit) != in_transit {
             self.last_seen_ms = now_ms;

@@ -34,7 +34,8 @@ impl Auth {
         self.authenticated
     }
 
-    /// Whether the client has ever logged in. Until then its output is tightly limited.
+    /// Whether the client has ever logged in. A client that has not is subject to a much smaller
+    /// output buffer limit.
     pub(crate) fn was_authenticated(&self) -> bool {
         self.was_authenticated
     }
@@ -48,8 +49,9 @@ impl Auth {
         (self.user, self.authenticated) = (UserId::DEFAULT, authenticated);
     }
 
-    /// Changes the user of a connection that executes commands on behalf of another client: the
-    /// script connection, or a forwarded client.
+    /// Changes the user without authentication. For connections that execute commands on behalf of
+    /// another client: the pseudo-connection that scripts use, and those that represent clients of
+    /// other nodes.
     pub(crate) fn act_as(&mut self, user: UserId) {
         self.user = user;
     }

@@ -7,7 +7,8 @@ use crate::texts::{Unserved, WRITE_LOST};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The journal position that a reply depends on, and whether its command wrote or read data.
+/// What must be confirmed before a reply can be sent. `needs` is the position in the write stream
+/// that must be committed. `wrote` and `read` say whether the command wrote or read data.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Depends {
     pub(crate) needs: JournalPos,
@@ -34,10 +35,10 @@ impl Depends {
 pub(crate) struct InTurn {
     /// The remaining commands.
     pub(crate) queue: VecDeque<OwnedArgv>,
-    /// Sequence numbers of the commands sent to the control thread in the same batch as the one
-    /// that the client is waiting for. Their replies arrive first.
+    /// Sequence numbers of the earlier commands in the batch last sent to the control thread. Their
+    /// replies arrive before the reply that the client is waiting for.
     pub(crate) earlier: Range<u64>,
-    /// The reply so far. `depends` holds its dependencies.
+    /// The part of the transaction's reply that has been assembled so far.
     pub(crate) begun: Replies,
     pub(crate) depends: Depends,
     /// The error that replaces the reply if this node lost leadership during the transaction.
@@ -56,9 +57,12 @@ impl InTurn {
         self.earlier.contains(&seq)
     }
 
-    /// Handles the loss of leadership by failing the reply if it read or wrote data. Reads can no
-    /// longer be confirmed, and writes may be lost even if a new leader's log reaches the same
-    /// position.
+    /// Called when this node loses leadership. If the transaction has read or written data, its
+    /// reply will be replaced by an error.
+    ///
+    /// A read fails because this node can no longer confirm that it was up to date. A write fails
+    /// because it may be lost: even if the log later commits the same position, that position may
+    /// hold a new leader's entries.
     pub fn lose_leadership(&mut self) {
         self.lost = match self.depends {
             Depends { wrote: true, .. } => Some(WRITE_LOST),

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 pub struct Flow {
     /// Total bytes that the I/O thread has written to the socket.
     written: AtomicU64,
-    /// Armed while the executor waits for the output to drain.
+    /// Set while the executor waits for the I/O thread to write pending output. The next write then
+    /// wakes the executor.
     full: WakeFlag,
     query_len: AtomicUsize,
     query_capacity: AtomicUsize,
@@ -53,8 +54,9 @@ impl Flow {
         self.written.load(Ordering::Acquire)
     }
 
-    /// Requests a wakeup on the next write. The executor must call this before it checks
-    /// [`Flow::written`] and waits.
+    /// Asks the I/O thread to wake the executor after its next write. Call this before checking
+    /// [`Flow::written`] and going to sleep. Otherwise a write just after the check would cause no
+    /// wakeup.
     pub fn wait_for_room(&self) {
         self.full.lie_down();
     }

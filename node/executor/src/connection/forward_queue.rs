@@ -22,12 +22,12 @@ pub(crate) const COMMAND_BYTES_MAX: usize = 256 * 1024;
 /// Maximum capacity of a command buffer that is kept for reuse.
 pub(crate) const KEEP_BYTES: usize = 16 * 1024;
 
-/// Maximum number of stale keys tracked per client. Beyond this, the client's whole cache is
-/// invalidated.
+/// Maximum number of changed keys to remember for a caching client while its forwarded reads are in
+/// flight. If more keys change, the client's whole cache is invalidated.
 pub(crate) const STALE_KEYS_MAX: usize = 100;
 
-/// Sentinel position for a write that was, or may have been, lost. See
-/// `Executor::fail_held_writes`.
+/// Special value for the position of a client's last write, meaning that the write was or may have
+/// been lost. `WAIT` does not wait for such a write. See `Executor::fail_held_writes`.
 pub(crate) const LOST: JournalPos = JournalPos(u64::MAX);
 
 /// A forwarded command that is awaiting its reply.
@@ -59,11 +59,13 @@ pub(crate) struct Command {
     /// The slot of the command's keys. `None` sends the command to the primary of this node's
     /// shard.
     pub(crate) slot: Option<u16>,
-    /// Local output to send to the client after this command's reply.
+    /// Output that this node has produced for the client, such as an error. To preserve the order,
+    /// it is sent after this command's reply.
     pub(crate) behind: Option<Box<Replies>>,
 }
 
-/// A transaction that is split between this node and the primary.
+/// A transaction in which some commands execute on this node and the others are forwarded to the
+/// primary.
 #[derive(Debug, Default)]
 pub(crate) struct Split {
     /// The transaction's commands, in their original order.
@@ -125,22 +127,24 @@ pub(crate) struct ForwardQueue {
     pub(crate) reply: Skip,
     /// The open session, or `None` if no node has one for this client.
     pub(crate) session: Option<Opened>,
-    /// `ASK` redirection target for the first queued command, which is sent there alone. Its keys
-    /// have migrated to that node ahead of their slot.
+    /// The node named by an `ASK` redirection of the first queued command. The command's slot is
+    /// being migrated, and its keys are already on that node. Only this one command is sent there.
     pub(crate) asked: Option<Option<NodeId>>,
     /// A node that has rejected commands, and the earliest time at which to retry it.
     pub(crate) again: Option<(Option<NodeId>, u64)>,
     /// Number of `WATCH` commands forwarded since the last `EXEC`, excluding failed ones.
     pub(crate) watches: usize,
-    /// The watched keys and their databases. If slots matter, all are in `watched_slot`.
+    /// The watched keys and their databases. In a cluster, all of the keys are in `watched_slot`.
     pub(crate) watched: BTreeSet<(u16, Box<[u8]>)>,
     pub(crate) watched_slot: Option<u16>,
-    /// The slot of the last write, if there was one.
+    /// The slot of the client's last forwarded write. `None` if there was no such write, and
+    /// `Some(None)` if it was not routed by slot.
     pub(crate) wrote: Option<Option<u16>>,
     /// The node that executed the last write, if its reply did not wait for the quorum
     /// (`CLIENT DURABILITY async`).
     pub(crate) async_write_at: Option<Option<NodeId>>,
-    /// The next command executes locally and is waiting for all outstanding replies.
+    /// The client's next command executes on this node, but must first wait for the replies to all
+    /// forwarded commands.
     pub(crate) is_waiting: bool,
     /// The client is in the list of clients with commands to send.
     pub(crate) is_listed: bool,
@@ -153,16 +157,17 @@ pub(crate) struct ForwardQueue {
     /// Reply bytes received but not yet acknowledged to the primary.
     pub(crate) unconfirmed: u64,
     pub(crate) is_owing: bool,
-    /// Keys that changed while a read that the client will cache was in flight. An empty set means
-    /// all keys.
+    /// Keys that changed while a forwarded read of this caching client (`CLIENT TRACKING`) was in
+    /// flight. The reply to that read may already be stale. An empty set means all keys.
     pub(crate) stale: Option<BTreeSet<Box<[u8]>>>,
     /// A reply has been relayed since `stale` was set. No commands are accepted until the keys are
     /// invalidated, since a continuous pipeline would postpone that indefinitely.
     pub(crate) is_stale_overdue: bool,
     /// This node has published a message for the client that may not have reached all nodes yet.
     pub(crate) has_published_here: bool,
-    /// The client has forwarded a script, or a transaction that publishes. Its `PUBLISH` commands
-    /// are forwarded too, since messages that leave from two nodes can overtake each other.
+    /// Whether this client's `PUBLISH` commands must be forwarded to the primary. Set once the
+    /// client has forwarded a script, or a transaction that publishes. Their messages are sent by
+    /// the primary, so a later message published on this node could overtake them.
     pub(crate) publishes_at_primary: bool,
     /// The split transaction that the last queued command belongs to, if any.
     pub(crate) split: Option<Box<Split>>,
@@ -186,8 +191,8 @@ impl ForwardQueue {
         self.watches > unanswered.count()
     }
 
-    /// Undoes a failed command if it was a `WATCH`, so that it no longer constrains the routing of
-    /// later commands.
+    /// Called when a forwarded command fails. If it was a `WATCH`, stops counting it, so that it
+    /// does not force later commands to go to the same node.
     pub(crate) fn forget_watch(&mut self, failed: &Command) {
         self.watches = self.watches.saturating_sub(usize::from(failed.is_watch));
         if !self.watches() {
@@ -236,8 +241,9 @@ impl ForwardQueue {
         self.awaits_answers() || self.watches()
     }
 
-    /// Returns whether the queue accepts no more commands. This is also the case while the error
-    /// for a locally rejected command is waiting for earlier replies.
+    /// Returns whether the client's further commands must wait. This is the case if the queue has
+    /// reached its count or size limit. It is also the case if this node has rejected a command and
+    /// the error is still queued behind forwarded replies.
     pub fn is_full(&self) -> bool {
         self.queue.len() >= COMMANDS_MAX
             || self.is_stale_overdue

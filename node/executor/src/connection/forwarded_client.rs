@@ -19,23 +19,30 @@ pub enum LinkId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Session(pub u64);
 
-/// A forwarded client's progress at the point where the executing node ended its session.
+/// Reports how far a forwarded client's commands got. The node that executes them sends this to the
+/// forwarding node when it ends the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct End {
     /// Number of commands that started executing.
     pub begun: u64,
-    /// The next command was rejected.
+    /// The first command that did not start was rejected by the executing node.
     pub is_refused: bool,
-    /// All of the client's writes are committed. Only transmitted if no command was rejected,
-    /// because older versions decode both flags from a single number.
+    /// All of the client's writes are committed.
+    ///
+    /// This is not transmitted if `is_refused` is set. Both flags are encoded in one number, and
+    /// older versions would not understand a value that combines them.
     pub is_committed: bool,
-    /// The node that holds the rejected command's keys while their slot migrates there.
+    /// Set if the command was rejected because its keys have already moved during a slot migration.
+    /// Names the node that now has them, like an `ASK` redirection.
     pub asked: Option<NodeId>,
 }
 
-/// Flow-control window: the maximum unacknowledged reply bytes per forwarded client. This bounds
-/// how long other clients on the link are delayed. The primary also stops executing a client's
-/// commands while this much output is pending.
+/// Maximum reply bytes that may be sent for one forwarded client before the forwarding node
+/// acknowledges them. Clients share the link, so this bounds how long one of them can delay the
+/// others.
+///
+/// The same limit applies to the client's pending output on the primary: when it is reached, the
+/// primary stops executing that client's commands.
 pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -54,7 +61,7 @@ pub(crate) struct ForwardedClient {
     pub(crate) has_unknown_user: bool,
     /// The name of the client's user, and whether it needs no password on the originating node.
     pub(crate) user: (Box<[u8]>, bool),
-    /// Set if the command is this shard's part of a fan-out to all shards.
+    /// Set if this session executes one shard's part of a command that is sent to all shards.
     pub(crate) part: Option<Asked>,
     /// The value of `begun` for the last `XREAD` that blocked at the end of a stream. Unlike other
     /// blocked commands, it counts as started.
@@ -65,7 +72,7 @@ pub(crate) struct ForwardedClient {
     pub(crate) script_reads: Option<Box<ScriptReads>>,
 }
 
-/// Metadata that accompanies the command of a fan-out
+/// Metadata of a request that is sent to every shard so that their results can be merged. See
 /// [`Question`](holdfast_engine::fanout::Question).
 #[derive(Debug)]
 pub(crate) struct Asked {
@@ -80,7 +87,7 @@ pub(crate) enum EndReason {
     Deposed,
     /// This node is not the primary, or cannot be sure that it is, and rejects the current command.
     Refused,
-    /// The current command's keys belong on another node, or have already been migrated there ahead
-    /// of their slot.
+    /// Another node must execute the current command. Either that node owns the slot, or the slot
+    /// is being migrated and the command's keys have already moved there.
     Elsewhere(Option<NodeId>),
 }

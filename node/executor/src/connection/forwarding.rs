@@ -75,8 +75,12 @@ impl Connection {
         }
     }
 
-    /// Updates `last_write` after this node has become the primary, with its journal at `position`.
-    /// An asynchronous write that the previous primary had not replicated may be missing.
+    /// Called when this node becomes the primary. Updates `last_write`, the position that `WAIT`
+    /// uses, to account for writes that this client forwarded to the previous primary. `position`
+    /// is the current end of this node's write stream.
+    ///
+    /// If the last such write was acknowledged without waiting for the quorum, it is marked as
+    /// lost, because the previous primary may not have replicated it.
     pub(crate) fn take_over_writes(&mut self, position: JournalPos) {
         let Some(passed) = self.forward_queue_mut() else {
             return;

@@ -1,4 +1,5 @@
-//! State of a large write that is delayed until its arguments are in the shard's log.
+//! State of a large write command that is not executed until its arguments have been stored in the
+//! shard's Raft log.
 
 use super::choices::OwnedArgv;
 use std::sync::Arc;

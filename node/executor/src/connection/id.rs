@@ -16,8 +16,8 @@ impl ConnId {
         index: u32::MAX,
         serial: 0,
     };
-    /// The pseudo-connection for this server's own links to other servers, used only to list them
-    /// as clients.
+    /// A placeholder ID for this server's outgoing links to other servers. It is used only to show
+    /// those links in `CLIENT LIST`.
     pub(crate) const LINK: ConnId = ConnId {
         index: u32::MAX,
         serial: 1,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 /// A client's name, library and age.
 #[derive(Debug)]
 pub(crate) struct Identity {
-    /// `CLIENT SETNAME`
+    /// Set by `CLIENT SETNAME`.
     name: Box<[u8]>,
-    /// `CLIENT SETINFO`
+    /// The client library's name and version, set by `CLIENT SETINFO`.
     lib: BTreeMap<&'static str, Box<[u8]>>,
     /// Connection time, in Unix milliseconds.
     created_ms: u64,

@@ -31,8 +31,8 @@ fn fits(room: usize, bytes: usize) -> bool {
 pub struct LargeArgument {
     /// Index of the argument within its command.
     pub place: usize,
-    /// Offset in the command's remaining bytes, which exclude all large arguments, where this
-    /// argument belongs.
+    /// Where this argument was cut out of the command: a byte offset into the encoded command with
+    /// all large arguments removed.
     at: usize,
     pub bytes: Arc<Vec<u8>>,
 }
@@ -541,8 +541,9 @@ mod tests {
         assert_eq!(t.read(id), "*2\n$4\nlist\n$1\nx\n+OK\n+OK\n:200000\n");
     }
 
-    /// The large argument of a queued command is copied, because the engine is not offered buffers
-    /// that belong to an earlier command.
+    /// A large argument of a command queued in `MULTI` is copied. The engine can only take over a
+    /// buffer of the command that is currently being received, which is `EXEC` by the time the
+    /// queued command runs.
     #[test]
     fn queued_arguments_are_copied() {
         let mut t = Test::new(false);

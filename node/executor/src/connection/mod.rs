@@ -90,8 +90,8 @@ impl AcceptInfo {
         }
     }
 
-    /// Returns the properties that select which node addresses and ports are announced to this
-    /// client.
+    /// Returns whether the client connected over TLS and over IPv6. This decides which addresses
+    /// and ports of cluster nodes are announced to it.
     pub fn reach(&self) -> Reach {
         Reach {
             tls: self.tls,
@@ -122,13 +122,14 @@ pub enum State {
     Blocked(Box<Blocked>),
     /// Waiting for the control thread's reply with this sequence number.
     Deferred(u64),
-    /// Waiting for this command's slot to be served again, by this node or another.
+    /// This command cannot be executed yet and will be retried, for example once this node or
+    /// another serves its slot again.
     Parked(OwnedArgv),
     /// Waiting for the arguments of this large write to reach the shard's log.
     Logging(Box<crate::connection::held::Held>),
     /// Waiting for the client's script to finish.
     Scripting,
-    /// Waiting for shutdown, which in turn waits for replicas.
+    /// Waiting for a shutdown to complete. The shutdown is waiting for the replicas to catch up.
     Ending,
 }
 
@@ -200,7 +201,8 @@ pub struct Connection {
     /// Original arrival time of a command that is being re-executed after a wait, on the monotonic
     /// clock.
     pub(crate) waits_since_ms: Option<u64>,
-    /// The client's write is throttled because the quorum is lagging.
+    /// The client's write is delayed because the quorum is not committing earlier writes fast
+    /// enough.
     pub(crate) held_back: bool,
     /// The current transaction, if the control thread executes its commands.
     pub(crate) in_turn: Option<Box<InTurn>>,
@@ -223,13 +225,16 @@ pub struct Connection {
     pub subs: Option<Box<Subscriptions>>,
     pub(crate) identity: Identity,
     pub activity: Activity,
-    /// Journal position after the client's last write, for `WAIT`.
+    /// Position in the write stream after the client's last write. `WAIT` waits for replicas to
+    /// reach it.
     pub last_write: crate::journal::JournalPos,
     /// Memory usage last recorded for `maxmemory-clients`.
     pub(crate) noted_bytes: usize,
-    /// The connection is in this turn's dirty list for the driver.
+    /// The connection is already in the list of connections that must be flushed or closed at the
+    /// end of this event loop iteration.
     pub(crate) dirty: bool,
-    /// The connection is in the executor's list of connections with held replies.
+    /// The connection is already in the executor's list of connections whose replies are waiting
+    /// for a commit.
     pub(crate) holding: bool,
 }
 
@@ -467,8 +472,9 @@ impl std::ops::IndexMut<ConnId> for Connections {
 }
 
 impl Connection {
-    /// Returns whether the connection has too many held or outstanding replies. No further commands
-    /// are executed for it until some are sent.
+    /// Returns whether too many of this connection's replies are pending: waiting for a commit, or
+    /// in transit between nodes. No further commands are executed for it until some of them are
+    /// sent.
     pub fn is_full(&self) -> bool {
         let forwarding = self.forwarding.as_deref();
         self.out.held_len() >= HELD_PER_CONNECTION_MAX

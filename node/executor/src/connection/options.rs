@@ -28,8 +28,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// Applies `RESET`. The capabilities of the client's library are kept. `READONLY` is cleared
-    /// separately, by `Core::set_readonly`.
+    /// Restores the default options for `RESET`, except those that describe the client's library.
+    /// `readonly` is also kept here, because `Core::set_readonly` clears it.
     pub(crate) fn reset(&mut self) {
         *self = Options {
             readonly: self.readonly,
@@ -46,8 +46,8 @@ impl Options {
         self.durability = caller.durability;
     }
 
-    /// Sets `READONLY` and returns its previous value. Use `Core::set_readonly`, which also counts
-    /// the node's readers.
+    /// Sets `READONLY` and returns its previous value. Callers should use `Core::set_readonly`
+    /// instead, which also updates the node's count of `READONLY` clients.
     pub(crate) fn replace_readonly(&mut self, readonly: bool) -> bool {
         std::mem::replace(&mut self.readonly, readonly)
     }

@@ -49,18 +49,19 @@ fn shrunk_capacity(room: usize, peak: usize, is_silent: bool) -> Option<usize> {
     }
 }
 
-/// Placeholder for the journal position at which the client's running transaction or script will
-/// end. Output about its writes waits on this until the real position is known. See
-/// [`Output::settle`].
+/// Placeholder for the position in the write stream at which the running transaction or script will
+/// end. That position is not known until it finishes. Meanwhile, output that reveals its writes is
+/// held with this value, and [`Output::settle`] later fills in the real one.
 pub(crate) const UNIT_END: JournalPos = JournalPos(u64::MAX);
 
-/// The kind of a held reply, which determines when it is released.
+/// The kind of a reply that is being withheld from the client. It determines when the reply may be
+/// sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldKind {
     /// The reply to a write. Released once the write is committed, under any leader.
     Write,
-    /// The reply to a read. Released while the lease is valid, or once a quorum has confirmed this
-    /// node's leadership after the read.
+    /// The reply to a read. It may be sent while the leader's lease is valid, or once a quorum has
+    /// confirmed, after the read, that this node is still the leader.
     Read,
     /// A notification about a write. Released once the write is committed, and dropped if the
     /// outcome is unknown.
@@ -78,7 +79,8 @@ struct Held {
     needs: JournalPos,
     kind: HeldKind,
     since_ms: u64,
-    /// For a read, the earliest leadership confirmation round that can release it.
+    /// For a read: the number of the first quorum check that counts for it. A quorum check confirms
+    /// that this node is still the leader, and only counts if it started after the read.
     round: u64,
 }
 
@@ -95,8 +97,8 @@ pub struct Output {
     held: VecDeque<Held>,
     /// Total length in `buf` of the held replies.
     held_bytes: usize,
-    /// Number of trailing entries in `held`, counted from the first one that waits for
-    /// [`UNIT_END`].
+    /// Number of entries in `held` from the first one that waits for [`UNIT_END`] to the end, or 0
+    /// if none waits for it.
     open: usize,
     /// Peak length of `buf` since the last reset.
     peak: usize,
@@ -228,8 +230,9 @@ impl Output {
         }
     }
 
-    /// Frees a drained buffer under memory pressure, since it counts as used memory and would cause
-    /// key evictions. A buffer no larger than Valkey's fixed one is kept.
+    /// Frees the buffer if all of its output has been written. Called under memory pressure,
+    /// because an empty buffer still counts as used memory and would cause key evictions. A buffer
+    /// no larger than Valkey's fixed reply buffer is kept.
     pub fn release_capacity(&mut self) {
         if self.is_empty() && self.buf.capacity() > FIRST_CHUNK_BYTES {
             self.buf = Vec::new();
@@ -356,8 +359,12 @@ impl Output {
         self.sent == self.buf.len()
     }
 
-    /// Holds the output appended since `start` as one reply that depends on journal position
-    /// `needs`. For a read, [`Output::release`] later passes `round` to its callback.
+    /// Withholds the output appended since `start`, as one reply, until the write stream is
+    /// committed up to `needs`.
+    ///
+    /// A read must also wait for confirmation that this node is still the leader. `round` numbers
+    /// the first quorum check that can confirm it. [`Output::release`] passes that number to its
+    /// callback.
     pub fn hold(
         &mut self,
         start: usize,
@@ -435,11 +442,12 @@ impl Output {
         self.free + self.held_bytes
     }
 
-    /// Releases, in order, the replies that depend on no position beyond `durable`. Returns whether
-    /// any were released.
+    /// Makes held replies writable, in order, as long as the position that each depends on is at
+    /// most `durable`. Returns whether any were released.
     ///
-    /// `may_read` is called with the confirmation round of each read. Releasing stops at the first
-    /// read that it rejects.
+    /// A read is also subject to `may_read`, which receives the `round` given to [`Output::hold`]
+    /// and returns whether this node's leadership is confirmed. If it is not, that read and all
+    /// later replies stay held.
     pub fn release(&mut self, durable: JournalPos, mut may_read: impl FnMut(u64) -> bool) -> bool {
         let mut any = false;
         while let Some(first) = self.held.front() {
@@ -463,9 +471,11 @@ impl Output {
         }
     }
 
-    /// Returns when the oldest held reply was produced, in milliseconds. Returns `None` if nothing
-    /// is held, or if that reply waits for a running transaction or script, whose writes have not
-    /// been proposed to the quorum yet.
+    /// Returns when the oldest held reply was produced, in milliseconds, or `None` if nothing is
+    /// held.
+    ///
+    /// Also returns `None` if that reply is waiting for a transaction or script to finish. Those
+    /// writes have not been proposed yet, so the wait says nothing about the quorum.
     pub fn held_since_ms(&self) -> Option<u64> {
         let first = self.held.front().filter(|h| h.needs != UNIT_END);
         first.map(|h| h.since_ms)
@@ -476,8 +486,8 @@ impl Output {
         self.open > 0
     }
 
-    /// Assigns the real position and kind to the output that was waiting for [`UNIT_END`]. Called
-    /// when the transaction or script ends.
+    /// Called when a transaction or script ends. Output about its writes was held with the
+    /// placeholder position [`UNIT_END`], and now gets the real position and kind.
     pub(crate) fn settle(&mut self, (needs, kind): (JournalPos, HeldKind), now_ms: u64) {
         let open = std::mem::take(&mut self.open);
         for held in self.held.iter_mut().rev().take(open) {
@@ -487,8 +497,8 @@ impl Output {
         }
     }
 
-    /// Clears the dependency of each held invalidation for which `which(position, held_since_ms)`
-    /// is true.
+    /// Lets held invalidations be sent without waiting for their writes to commit. Applies to those
+    /// for which `which(position, held_since_ms)` is true.
     pub fn free_invalidations(&mut self, mut which: impl FnMut(JournalPos, u64) -> bool) {
         for held in &mut self.held {
             if held.kind == HeldKind::Invalidation && which(held.needs, held.since_ms) {
@@ -498,8 +508,9 @@ impl Output {
         }
     }
 
-    /// Replaces each held reply for which `replace(kind, position, held_since_ms)` returns an
-    /// error, and clears its dependency. Returns the number of replaced replies.
+    /// Calls `replace(kind, position, held_since_ms)` for each held reply. If it returns an error
+    /// message, that message replaces the reply and no longer waits for a commit. Returns the
+    /// number of replaced replies.
     pub fn replace(
         &mut self,
         mut replace: impl FnMut(HeldKind, JournalPos, u64) -> Option<&'static [u8]>,

@@ -4,8 +4,8 @@
 /// it is closed.
 #[derive(Debug, Default)]
 pub(crate) struct Role {
-    /// This is a slot migration's link to the source. Its commands are applied as effects, not as
-    /// client requests.
+    /// This connection receives the data of a slot migration from the source node. Its commands are
+    /// applied like a replication stream, not executed as client requests.
     is_import_link: bool,
     /// This entry represents a slot migration's link to the target in client listings.
     is_export_link: bool,

@@ -16,8 +16,8 @@ pub(crate) enum Text<'a> {
 }
 
 impl<'a> Text<'a> {
-    /// Creates a payload from a command argument. A large argument already has its own buffer,
-    /// which is reused through the engine.
+    /// Creates a payload from a command argument. If the argument was large enough to be read into
+    /// its own buffer, that buffer is obtained from the engine and shared instead of copied.
     pub fn of_argument(bytes: &'a [u8], engine: &Engine) -> Text<'a> {
         if bytes.len() < SHARED_BYTES_MIN {
             return Text::Short(bytes.into());

@@ -30,8 +30,10 @@ pub enum Watched {
 
 /// The state of `MULTI` and `WATCH`.
 ///
-/// A broken watch stays broken until [`Transaction::unwatch`]. The reverse index from keys to
-/// connections is in `listeners/watchers.rs`, the only module that adds and removes watched keys.
+/// Once a watched key has changed, `watch_broken` stays set until [`Transaction::unwatch`].
+///
+/// Only `listeners/watchers.rs` adds and removes watched keys. It also maintains the reverse index
+/// from keys to connections.
 #[derive(Debug, Default)]
 pub struct Transaction {
     /// The open transaction, if any.

@@ -15,11 +15,11 @@ impl Executor {
         self.encode_effects();
     }
 
-    /// Enables effect encoding only while there is a consumer: the append-only file, replicas or a
-    /// slot migration.
+    /// Turns the encoding of effects (the commands that replicate a write) on or off. They are only
+    /// encoded if the append-only file, a replica or a slot migration needs them.
     ///
-    /// A replica relays its primary's stream to its own replicas unchanged. Client writes on a
-    /// replica go only to its append-only file.
+    /// On a replica, only the append-only file can need them, and only if clients may write. Its
+    /// own replicas receive the primary's stream unchanged.
     pub(crate) fn encode_effects(&mut self) {
         let is_logged = self.aof.wants_effects();
         let wanted = match self.core.follows() {
@@ -32,8 +32,9 @@ impl Executor {
         }
     }
 
-    /// Relays executed bytes from the primary's stream to this node's sinks. Does nothing in a
-    /// durable shard, whose followers read its log.
+    /// Passes bytes of the primary's replication stream, once executed, to this node's append-only
+    /// file, replicas and other consumers. Does nothing under `durability quorum`, where other
+    /// nodes get the writes from the Raft log.
     pub(crate) fn feed_on(&mut self, bytes: &[u8]) {
         self.feed_on_as(bytes, bytes);
     }
@@ -57,8 +58,11 @@ impl Executor {
         self.flush_effects();
     }
 
-    /// Writes the pending effects of client writes on this replica to the append-only file. Returns
-    /// `false` if the effects are of another kind, or if a transaction or script is still open.
+    /// On a writable replica, appends the local clients' pending writes to the append-only file.
+    /// They are not sent to other replicas.
+    ///
+    /// Returns `false` and does nothing if the pending writes are not of that kind, or if a
+    /// transaction or script is still running.
     pub(crate) fn log_own_effects(&mut self) -> bool {
         let Some(effects) = self.following.take_own_effects(&mut self.core) else {
             return false;
@@ -69,12 +73,15 @@ impl Executor {
         true
     }
 
-    /// Delivers a chunk of the stream to all sinks.
+    /// Delivers a chunk of the write stream to all of its consumers: the journal, slot migrations,
+    /// the append-only file and replicas.
     pub(crate) fn write_to_sinks(&mut self, mut piece: Piece<'_>) {
         self.each_sink(|sink, around| sink.take(&mut piece, around));
     }
 
-    /// Calls [`Sink::on_break`] on all sinks. Only applies under `durability quorum`.
+    /// Notifies all consumers of the write stream that it has been interrupted, because leadership
+    /// was lost or slots have moved. Uncommitted writes may then never commit. Only applies under
+    /// `durability quorum`.
     pub(crate) fn break_stream(&mut self) {
         if self.core.settings.mode.is_durable() {
             self.each_sink(|sink, around| sink.on_break(around));
@@ -85,8 +92,7 @@ impl Executor {
         let mut around = SinkContext {
             now: self.core.now,
             settings: &self.core.settings,
-            // A durable shard's log always uses the original command names, ignoring
-            // `rename-command`.
+            // The Raft log always uses the original command names and ignores `rename-command`.
             table: match self.core.shard.gated {
                 true => self.core.own_table,
                 false => self.core.table,
@@ -113,8 +119,11 @@ impl Executor {
         }
     }
 
-    /// Like [`Executor::flush_effects`], where `unit` may be a log unit that already contains part
-    /// of the effects.
+    /// Appends the pending effects (the commands that replicate recent writes) to the journal as
+    /// one entry.
+    ///
+    /// `unit` is set for a large write whose arguments were logged in advance. It holds the ID
+    /// under which they were logged, and the byte spans from which the effects are assembled.
     pub(crate) fn append_effects(&mut self, unit: Option<(u64, &[Span])>) {
         // The effects of a transaction or script are appended only as a whole.
         if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
@@ -143,24 +152,27 @@ impl Executor {
         let waiting = self.core.holding.len();
         self.gathering.on_entry(waiting, self.core.now.mono_ms());
         if self.core.shard.gated {
-            // Each entry of a shard's log must be self-contained.
+            // Each Raft log entry must be applicable on its own, so make the next one begin with
+            // its own `SELECT`.
             self.core.fx.reset_stream();
         }
     }
 
-    /// Flushes this turn's effects into a log entry, so that later entries are ordered after them.
+    /// Puts the writes executed so far in this event loop iteration into a log entry, so that any
+    /// entry proposed afterwards is ordered after them.
     pub fn flush_turn(&mut self) {
         self.flush_effects();
     }
 
-    /// Releases the held replies that are now safe to send. The lease is checked at most once,
-    /// after all commands of the turn have executed.
+    /// Releases the replies that were waiting for a commit or a leadership check and are now safe
+    /// to send.
     ///
-    /// If the quorum's round trip takes longer than the lease duration, the lease is never valid,
-    /// but the quorum still follows this node and elects no other leader. Reads are then confirmed
-    /// by the quorum's next acknowledgement instead.
+    /// Reads need a valid leader lease. The lease is checked at most once, after all commands of
+    /// this event loop iteration have executed. If a round trip to the quorum takes longer than a
+    /// lease lasts, this node remains the leader but never has a valid lease. Reads are then
+    /// released by the quorum's next acknowledgement instead.
     ///
-    /// Returns the clients that the caller must resume, or `None` if no reply was held.
+    /// Returns the clients that the caller must resume, or `None` if no reply was waiting.
     pub(crate) fn release_replies(&mut self) -> Option<Vec<ConnId>> {
         self.listeners
             .channels

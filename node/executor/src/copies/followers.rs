@@ -1,5 +1,5 @@
-//! Replica feeding that involves other parts of the executor: flushing the turn's effects and
-//! taking snapshots.
+//! Serves replicas that connect with `SYNC` or `PSYNC`. This module has the steps that also need
+//! other parts of the executor, such as flushing pending writes or taking a snapshot.
 
 use crate::connection::{Close, ConnId};
 use crate::executor::Executor;
@@ -25,7 +25,8 @@ impl Executor {
         self.encode_effects();
     }
 
-    /// Performs the end-of-turn work for replicas.
+    /// Does the work for replicas at the end of each event loop iteration: requests
+    /// acknowledgements, and starts or advances an RDB transfer.
     pub(crate) fn followers_turn(&mut self) {
         if self.followers.take_ack_request(&self.core, &self.following) {
             self.append_to_stream(&[b"REPLCONF", b"GETACK", b"*"]);

@@ -1,4 +1,5 @@
-//! Append-only file operations that need the turn's effects or a snapshot.
+//! Operations on the append-only file that also need other parts of the executor, to flush pending
+//! writes or to take a snapshot.
 
 use crate::core::files::LogOut;
 use crate::executor::Executor;
@@ -43,8 +44,9 @@ impl Executor {
         self.select_in_log();
     }
 
-    /// Writes a `SELECT` for the database that the primary's stream has selected, if any. The file
-    /// may have a different database selected, or none yet.
+    /// On a replica, writes a `SELECT` to the append-only file for the database that the primary's
+    /// stream is using. The primary will not repeat its `SELECT`, and the file may have another
+    /// database selected, or none yet.
     pub(crate) fn select_in_log(&mut self) {
         self.core.fx.reset_stream();
         if let Some(db) = self.following.streamed_db() {
@@ -102,8 +104,8 @@ impl Executor {
         self.run_save(saving).map(drop)
     }
 
-    /// Writes a postponed first base file at shutdown. Without it, the next start would have no
-    /// data.
+    /// Writes the first base file of the append-only file at shutdown, if that was postponed until
+    /// now. Without a base file, the next start would have no data.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -143,13 +145,14 @@ impl Executor {
         }
     }
 
-    /// Resumes the append-only file after a suspension, if it is enabled. In the meantime, the
-    /// dataset may have been replaced by a primary's.
+    /// Restarts the append-only file after it was suspended, if it is enabled. A full
+    /// synchronization may have replaced the dataset in the meantime, so a new base file is needed.
     ///
-    /// Until a new base file exists, a restart would load the old data. With `appendfsync always`,
-    /// writes therefore wait for the base (`AppendOnly::awaits_base`) and are rejected if writing
-    /// it fails. They do not wait for the first base after `CONFIG SET` enables the file, because
-    /// no durability was promised before that.
+    /// Until that file exists, a restart would load the old data. With `appendfsync always`, writes
+    /// therefore wait for it (`AppendOnly::awaits_base`), and are rejected if it cannot be written.
+    ///
+    /// This differs from enabling the file with `CONFIG SET`. Writes do not wait for the base file
+    /// then, because no durability was promised before.
     pub(crate) fn resume_log(&mut self) {
         if self.aof.note_rest(&self.core) {
             self.start_log();
@@ -205,18 +208,21 @@ impl Executor {
     /// Returns the counts for `WAITAOF`: whether this node has synced the stream up to `upto` (0 or
     /// 1), and how many replicas report that they have.
     pub(crate) fn logged_copies(&self, upto: JournalPos) -> (i64, i64) {
-        // Nothing is durable without a base file, even if the client's writes were made while the
-        // offset was not advancing.
+        // Count this node only if the append-only file has a base file, since nothing is durable
+        // without one. Comparing offsets would not detect that case: the offset does not advance
+        // while writes are neither logged nor replicated, so such a write would appear to be
+        // synced.
         let is_on = self.aof.state() == LogState::On;
         let own = is_on && self.aof.synced().is_some_and(|synced| synced >= upto);
 
         (i64::from(own), self.followers.count_synced(upto) as i64)
     }
 
-    /// Whether clients must wait for a disk that lags far behind.
+    /// Whether clients must pause because writing to disk has fallen far behind.
     ///
-    /// Never true while a script is suspended. Snapshots make no progress then, so the disk would
-    /// lag for as long as the script runs, and no client could send `SCRIPT KILL`.
+    /// Always false while a long-running script is suspended between time slices. Snapshots make no
+    /// progress during a script, so the pause would last as long as the script does, and no client
+    /// could send `SCRIPT KILL`.
     pub(crate) fn waits_for_disk(&self) -> bool {
         self.upkeep.is_disk_behind() && !self.scripts.is_paused()
     }

@@ -17,8 +17,8 @@ impl Executor {
         self.core.shard.journal.quorum()
     }
 
-    /// Returns whether the executor holds the state of the shard whose log is `group`. The node may
-    /// have moved to another shard.
+    /// Returns whether this executor's data belongs to the Raft group `group`. It may not, because
+    /// the node may have moved to another shard.
     pub fn is_of_group(&self, group: &GroupCell) -> bool {
         let is_it = |journal: &QuorumJournal| Arc::ptr_eq(&journal.group_cell(), group);
         self.core.shard.journal.quorum().is_some_and(is_it)
@@ -30,15 +30,16 @@ impl Executor {
         self.following.followed(&self.core)
     }
 
-    /// Returns whether a log entry at or before `upto` makes the shard replicate this server.
-    /// Checking the position alone is not enough, since another leader's entries may have reached
-    /// it.
+    /// Returns whether the log is committed up to `upto` and records that this shard replicates the
+    /// external primary `host:port`. Checking the position alone is not enough, because a new
+    /// leader may have committed different entries up to that position.
     pub fn is_logged_to_follow(&self, host: &str, port: u16, upto: JournalPos) -> bool {
         is_logged_to_follow(&self.core, host, port, upto)
     }
 
-    /// Returns whether this node will still learn the outcome of a slot record that it proposed. It
-    /// will not if another node has led the shard since, even if this node leads again.
+    /// Returns whether this node will still be notified of whether `record` committed. `record` is
+    /// a log entry about slot ownership that this node proposed. No notification comes if another
+    /// node has been the leader since then, even if this node is the leader again.
     pub fn awaits_outcome(&self, record: RecordId) -> bool {
         awaits_outcome(&self.core, record)
     }
@@ -54,20 +55,23 @@ impl Executor {
         self.followers.pause_before_stream(&self.core)
     }
 
-    /// Returns whether this node is certain that it leads, so that collected keys may still be
-    /// sent. Returns `None` if it has lost leadership since collecting them.
+    /// Tells `MIGRATE` whether it may still send the keys that it has read. Returns `Some(true)` if
+    /// this node's leader lease is valid, and `Some(false)` if it is currently not. Returns `None`
+    /// if this node has lost leadership since the keys were read.
     pub fn sends_keys(&self, token: DeferredToken) -> Option<bool> {
         self.migrate.sends_keys(&self.core, &self.following, token)
     }
 
-    /// Returns whether the control thread's view of the shard's slots includes every decision.
-    /// `leadership` is the number of the last leadership that the control thread was notified of.
+    /// Returns whether the control thread's view of the shard's slots is up to date. Each period in
+    /// which this node leads has a number, and `leadership` is the latest one that the control
+    /// thread knows of. It must be the current one, and the leader lease must be valid.
     pub fn speaks_for(&self, leadership: Option<u64>) -> bool {
         self.migrate.speaks_for(&self.core, leadership)
     }
 
-    /// Returns all held keys, which are hidden from clients. Returns `None` while the dataset is
-    /// being loaded or rebuilt, when an empty result would be misleading.
+    /// Returns the groups of quarantined keys. The shard hides such keys from clients instead of
+    /// deleting them, because they may be the only copy. Returns `None` while the dataset is being
+    /// loaded or rebuilt, when an empty result would be misleading.
     pub fn held_slots(&self) -> Option<Vec<Held>> {
         held_slots(&self.core, &self.following)
     }

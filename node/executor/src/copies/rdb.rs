@@ -1,5 +1,5 @@
-//! RDB snapshots: starting them, writing the file header, and aborting slow snapshots in favor of
-//! others.
+//! Starts RDB snapshots and writes their file headers. Also aborts a slow snapshot when it holds up
+//! a more important one.
 
 use crate::durable::snapshot::{LOG_TOO_LONG, SnapshotStep};
 use crate::executor::Executor;
@@ -26,7 +26,9 @@ impl Executor {
 
     /// Advances the running shard snapshot by one step, once the previous step's output is on disk.
     pub fn step_shard_snapshot(&mut self) -> SnapshotStep {
-        // Do not abort other snapshots if this snapshot's own disk is the bottleneck.
+        // Slower snapshots are aborted only if they are what holds this one up. If `may_step` is
+        // false, this snapshot is waiting for its own disk writes, so aborting the others would not
+        // help.
         let may_step = self.snapshot.may_step(&mut self.core);
         if may_step
             && is_full(&self.core.engine)
@@ -90,8 +92,8 @@ impl Executor {
             return Err(text);
         }
         if self.following.primary().is_some_and(|up| up.is_partial()) {
-            // A primary's RDB file is being imported into the log, which the journal may not
-            // reflect yet.
+            // Refuse while an external primary's RDB file is being imported, because the dataset is
+            // incomplete. The journal check above may not detect the import yet.
             return Err(crate::texts::LOADING.into());
         }
         self.flush_effects();
@@ -197,9 +199,10 @@ impl Executor {
                 rewriting.catch_up(&mut self.core.engine);
             }
             if is_full(&self.core.engine) {
-                // Each step also hands keys to every other snapshot that lacks them. Nothing is
-                // sent while the executor is blocked, so those snapshots would buffer a second copy
-                // of the dataset.
+                // Abort the snapshots that are being sent to other servers. All running snapshots
+                // share one scan of the keyspace, so each step of this save also queues keys for
+                // them. Nothing is sent while this save blocks the executor, so they would buffer a
+                // second copy of the dataset.
                 self.abort_outgoing_snapshots("all data had to be saved synchronously");
             }
             if delay != 0 {
@@ -221,8 +224,9 @@ impl Executor {
         self.abort_unfinished_exports(why);
     }
 
-    /// Aborts the snapshots that are stalling the shard snapshot. If it went ahead, it would hand
-    /// them keys faster than they can drain them.
+    /// Aborts the slower snapshots that hold up the shard's Raft snapshot. All running snapshots
+    /// share one scan of the keyspace. If the Raft snapshot simply ran ahead, the keys that the
+    /// slower ones have yet to write would pile up in memory.
     fn give_up_slower_snapshots(&mut self, why: &'static str) {
         self.persist
             .abort_unfinished_save(&mut self.core, &mut self.aof, why);

@@ -79,13 +79,14 @@ pub enum ToControl {
     Config(Vec<(&'static str, String)>),
     /// The shared credentials with which joining nodes may authenticate. Sent once, at startup.
     Logins(SharedLogins),
-    /// This node now replicates a primary over the link with this number, or has no primary if
-    /// `None`.
+    /// This node has started to replicate a primary with the Valkey protocol. The number identifies
+    /// the new link. `None` means that it has stopped replicating.
     Follow(Option<u64>),
     /// Resets the cluster bus counters (`CONFIG RESETSTAT`).
     ResetStats,
-    /// A `CLUSTER` command that this replica received from its primary. For the command that names
-    /// the primary's successor, the primary's host and port are appended.
+    /// A `CLUSTER` command that this replica received in its primary's replication stream. If the
+    /// command names the node that takes over from the primary, the old primary's host and port are
+    /// appended as extra arguments.
     OfPrimary(Vec<Bytes>),
     /// The complete set of open (migrating or importing) slots of this cluster replica's primary,
     /// sent after loading the primary's RDB file.
@@ -249,7 +250,8 @@ impl ControlOut {
         if let ToControl::Shutdown = message {
             self.runs = None;
         }
-        // `Follow` may overtake held messages, since their handlers do not depend on the primary.
+        // `Follow` may overtake the messages held back by `hold`, because their handling does not
+        // depend on which primary this node follows.
         let follows = |it: &ToControl| matches!(it, ToControl::Follow(_));
         let overtakes = self.is_held && follows(&message) && !self.waiting.iter().any(follows);
         if !overtakes && (self.is_held || !self.waiting.is_empty()) {
@@ -280,8 +282,8 @@ impl ControlOut {
         }
     }
 
-    /// Starts holding back all messages except `Follow`, because an abandoned link to a primary
-    /// must be closed immediately.
+    /// Starts holding back messages until [`ControlOut::release`]. `Follow` is still sent, because
+    /// an abandoned link to a primary must be closed immediately.
     pub fn hold(&mut self) {
         self.is_held = true;
     }

@@ -96,7 +96,8 @@ impl Current {
         std::mem::take(&mut self.depends)
     }
 
-    /// Records that the command wrote. `end` is the position after all effects so far.
+    /// Records that the command wrote data. Its reply must wait until the write stream is committed
+    /// up to `end`, the position after all writes so far.
     #[inline]
     pub(crate) fn note_write(&mut self, end: JournalPos) {
         self.depends.wrote = true;
@@ -135,8 +136,8 @@ impl Current {
         std::mem::take(&mut self.pushes)
     }
 
-    /// Assigns the final position and kind to the messages that were waiting for the transaction or
-    /// script to end.
+    /// Called when a transaction or script ends. Push messages about its writes were stored with a
+    /// placeholder position, and now get the real position and kind.
     pub(crate) fn settle_pushes(&mut self, behind: (JournalPos, HeldKind)) {
         for (_, needs, kind) in &mut self.pushes {
             if *needs == UNIT_END {

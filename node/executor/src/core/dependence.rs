@@ -32,8 +32,12 @@ impl Core {
         self.hold_reply(id, start, needs, kind);
     }
 
-    /// Adds the dependencies of the command just executed to the current reply. `before` is the
-    /// length of the effects before the command.
+    /// Records which writes must commit before the current reply can be sent. If the command just
+    /// executed wrote data, these are its own writes. Otherwise they are the uncommitted writes to
+    /// the keys that it read.
+    ///
+    /// `before` is the length of the effects buffer before the command. The command wrote if the
+    /// buffer has grown.
     pub(crate) fn note_dependence(
         &mut self,
         id: ConnId,
@@ -63,8 +67,9 @@ impl Core {
             }
         });
         if !any || found.is_err() || spec.has_unknown_keys() || spec.databases.is_some() {
-            // The command reads the whole keyspace, indirectly named keys, another database, or no
-            // key at all. Waiting for the latest position is correct in all of these cases.
+            // The arguments do not tell which keys were read. The command may have read the whole
+            // keyspace, keys named indirectly, another database, or no key at all. Waiting for all
+            // uncommitted writes is correct in each case.
             needs = needs.max(if gate.is_empty() { JournalPos(0) } else { last });
         }
         if injected("query_before_commit") && spec.module_category == Some("search") {
@@ -118,7 +123,9 @@ impl Core {
         true
     }
 
-    /// Like `may_show_keys`, for function libraries.
+    /// Must be called before a command reveals function libraries. Makes the reply wait until the
+    /// latest change to them is committed. Replies with an error and returns `false` if the dataset
+    /// may not be read.
     pub(crate) fn may_show_functions(&mut self, id: ConnId) -> bool {
         let may_read = self.may_read(id);
         if may_read {
@@ -134,19 +141,19 @@ impl Core {
         }
     }
 
-    /// Calls [`Core::gate_touched`] after a client's write, unless it is inside a transaction or
-    /// script.
+    /// After a client's write, makes later reads of the written keys wait for its commit.
     ///
-    /// Those are gated once at their end, since they commit atomically and no other client sees the
-    /// data earlier. Gating after each command would revisit the keys of all previous ones.
+    /// Does nothing inside a transaction or script, where this is done once at the end. That is
+    /// safe because no other client sees the writes earlier. Doing it after each command would
+    /// revisit the keys of all previous commands.
     fn gate_written(&mut self) {
         if !self.fx.is_in_unit() {
             self.gate_touched();
         }
     }
 
-    /// Makes reads of the keys touched since the last call wait for the position after all effects
-    /// so far.
+    /// Records the keys written since the last call as uncommitted. A read of one of them then
+    /// waits until all writes executed so far are committed.
     pub(crate) fn gate_touched(&mut self) {
         let last = JournalPos(self.shard.journal.position().0 + self.fx.len() as u64);
         let within = self.fx.touched_within().iter();
@@ -158,31 +165,36 @@ impl Core {
         }
     }
 
-    /// Gates the expired keys that a command deleted before blocking its client, so that no client
-    /// sees the deletions before they are committed.
+    /// Called when a command blocks its client. The command may first have deleted expired keys. If
+    /// so, reads of those keys must wait until the deletions are committed. `before` is the length
+    /// of the effects buffer before the command.
     pub(crate) fn gate_expired(&mut self, before: usize) {
         if self.shard.gated && self.fx.len() > before {
             self.gate_touched();
         }
     }
 
-    /// Updates the reply's dependency after a transaction or script is closed, which moves the end
-    /// position of its effects.
+    /// Called when a transaction or script has ended. Ending it can add bytes to the write stream,
+    /// so update the position whose commit the reply waits for.
     pub(crate) fn settle_unit(&mut self) {
         if self.shard.gated && self.current.depends().wrote {
             self.note_end_of_effects();
         }
     }
 
-    /// Records that the current command's write ends at the end of all effects so far.
+    /// Marks the current command as a write whose reply waits until all writes executed so far are
+    /// committed.
     fn note_end_of_effects(&mut self) {
         let end = JournalPos(self.shard.journal.position().0 + self.fx.len() as u64);
         self.current.note_write(end);
         self.gate_written();
     }
 
-    /// Resets each client's last write position when positions restart, as on joining another
-    /// shard's log. Earlier commits need no waiting, but lost writes stay marked as lost.
+    /// Resets each client's `last_write` to zero. Called when stream positions start over, for
+    /// example when this node joins another shard.
+    ///
+    /// Writes that committed under the old numbering need no further waiting. A write that is
+    /// marked as lost keeps that mark.
     pub fn restart_positions(&mut self) {
         let lost = JournalPos(u64::MAX);
         let written = self.conns.iter_mut().filter(|c| c.last_write != lost);
@@ -201,7 +213,8 @@ impl Core {
         else {
             return true;
         };
-        // See `Executor::fail_held_writes`.
+        // Position `u64::MAX` marks a write whose outcome is unknown. See
+        // `Executor::fail_held_writes`.
         let is_known = last != JournalPos(u64::MAX);
         match is_known {
             true => {

@@ -80,8 +80,8 @@ impl Core {
         self.engine.set_codec(Box::new(codec));
     }
 
-    /// Executes an internally generated data command and returns whether it succeeded. Its effects
-    /// are added to the current turn.
+    /// Executes a data command that the server generated itself, and returns whether it succeeded.
+    /// The reply is discarded, but its writes are logged and replicated as usual.
     pub(crate) fn execute_quietly(&mut self, db: u16, argv: &[&[u8]]) -> bool {
         let Some(command) = argv.first().and_then(|name| Engine::command(name)) else {
             return false;
@@ -128,8 +128,9 @@ impl Core {
         self.engine.key_info(&call, key)
     }
 
-    /// Returns whether all databases are known to be empty. Hidden keys count, since they may be
-    /// the only copies. Returns `false` while the dataset is being loaded or rebuilt.
+    /// Returns whether all databases are known to be empty. Keys that are hidden from clients count
+    /// too, since they may be the only copies. Returns `false` while the dataset is being loaded or
+    /// rebuilt.
     pub fn is_known_empty(&self) -> bool {
         self.shard.journal.is_whole() && self.engine.is_empty()
     }
@@ -139,8 +140,8 @@ impl Core {
         !self.is_known_empty() || !self.engine.catalog.is_empty()
     }
 
-    /// Returns the number of keys in a slot, or 1 while the dataset is incomplete and the count is
-    /// unknown.
+    /// Returns the number of keys in a slot. While the dataset is incomplete, the count is unknown,
+    /// so this returns 1 to keep callers from treating the slot as empty.
     pub fn keys_in_slot(&self, slot: u16) -> u64 {
         match self.shard.journal.is_whole() {
             true => self.engine.slot_count(slot) as u64,

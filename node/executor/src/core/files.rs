@@ -121,8 +121,8 @@ pub trait LogOut: Send {
     /// Sets a delay before each write (for tests).
     fn delay(&mut self, _time: Duration) {}
 
-    /// Returns whether [`LogOut::settle`] would finish quickly. If not, much of the backlog is
-    /// synced before the next call.
+    /// Returns whether [`LogOut::settle`] would finish quickly. If not, starts syncing the backlog
+    /// in the background, and the caller should ask again later.
     fn settles_soon(&mut self) -> bool {
         true
     }
@@ -161,17 +161,19 @@ pub struct LoadRequest {
     pub relaxed: bool,
     /// Delay after each key, for tests. A negative value `-n` means one microsecond every `n` keys.
     pub key_delay_us: i64,
-    /// The allowed databases. A file that uses any other yields only an error, which requires
-    /// reading it twice. If `None`, checking is left to the consumer of the keys.
+    /// The databases that the file may use. If set, the file is scanned once before any key is
+    /// returned, and loading fails if it uses another database. If `None`, the caller must check
+    /// each key's database itself.
     pub databases: Option<Databases>,
 }
 
-/// The databases that clients of a durable shard can select.
+/// The number of databases that clients can select, for checking a primary's data against it.
 ///
-/// A durable shard refuses to replicate a primary that uses other databases, because their keys
-/// would be unreachable for clients and for the shard's own replicas. A replica under
-/// `durability async` instead keeps such keys, whether they come from the RDB file or the stream,
-/// logs a warning, and includes them in its own files.
+/// Under `durability quorum`, a shard refuses to replicate a primary that uses further databases.
+/// Their keys would be unreachable for clients and for the shard's own replicas.
+///
+/// Under `durability async`, a replica accepts such keys, from the RDB file or the stream. It logs
+/// a warning and includes them in its own files.
 #[derive(Debug, Clone, Copy)]
 pub struct Databases {
     pub count: u16,

@@ -42,8 +42,8 @@ impl Holding {
         }
     }
 
-    /// Calls `f` on each client's output to replace held replies with errors. `f` returns how many
-    /// it replaced.
+    /// Calls `f` on the output of each client whose replies are being withheld. `f` replaces some
+    /// of those replies with errors and returns how many.
     pub fn fail(&mut self, conns: &mut Connections, mut f: impl FnMut(&mut Output) -> usize) {
         for id in &self.clients {
             if let Some(c) = conns.get_mut(*id) {
@@ -52,8 +52,11 @@ impl Holding {
         }
     }
 
-    /// Returns the confirmation round that can release a reply produced now. If `asks` is set, the
-    /// reply must wait for that round even with a valid lease.
+    /// Returns the number of the next confirmation round. A round asks a quorum whether this node
+    /// is still the leader, so only one that starts after a read can confirm that read.
+    ///
+    /// If `asks` is set, the round is also requested now, because the caller does not rely on the
+    /// lease.
     #[inline]
     pub fn round(&mut self, asks: bool) -> u64 {
         match asks {
@@ -62,23 +65,28 @@ impl Holding {
         }
     }
 
-    /// Abandons the confirmation round in progress, which can no longer complete.
+    /// Abandons the running check with the quorum that this node is still the leader, because it
+    /// can no longer complete.
     pub fn abandon_round(&mut self) {
         self.rounds.abandon();
     }
 
-    /// Starts a confirmation round if a read is waiting for one.
+    /// Starts asking the quorum to confirm this node's leadership, if a read is waiting for that.
     fn begin_round(&mut self, journal: &mut dyn Journal) {
         if self.rounds.begin() {
             journal.begin_round();
         }
     }
 
-    /// Releases the replies that depend on no position after `durable`.
+    /// Makes withheld replies sendable if the writes that they depend on are committed, that is,
+    /// are at or before position `durable`.
     ///
-    /// Reads also need a completed confirmation round or, if `by_lease` is set, a valid lease. The
-    /// lease is checked at most once. Clients with newly writable output are added to `dirty`.
-    /// Returns the clients that were at their held-reply limit and can now resume.
+    /// A read also needs proof that this node is still the leader. That is either a confirmation by
+    /// the quorum after the read or, if `by_lease` is set, a valid lease. The lease is checked at
+    /// most once.
+    ///
+    /// Clients with newly sendable output are added to `dirty`. Returns the clients that had been
+    /// stopped for having too many withheld replies and can now resume.
     pub fn release(
         &mut self,
         conns: &mut Connections,
@@ -128,8 +136,8 @@ impl Holding {
         self.open.push(id);
     }
 
-    /// Assigns the final position and kind to the messages of a transaction or script that has
-    /// ended.
+    /// Called when a transaction or script ends. Messages about its writes were withheld with a
+    /// placeholder position, and now get the real position and kind.
     pub fn settle_open(
         &mut self,
         conns: &mut Connections,

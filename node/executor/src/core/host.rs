@@ -91,8 +91,8 @@ pub trait Host: Send {
         clients
     }
 
-    /// Returns whether enough file descriptors remain for the node's own files if a new client gets
-    /// this descriptor.
+    /// Returns whether a new client may be accepted on this file descriptor. It may not if too few
+    /// descriptors would remain for the node's own files.
     fn has_spare_fds(&self, _fd: i32) -> bool {
         true
     }
@@ -105,7 +105,7 @@ pub trait Host: Send {
         Ok(())
     }
 
-    /// Returns the reaper that frees large values off the executor thread, if any.
+    /// Returns the helper that frees large values on a background thread, if there is one.
     fn reaper(&self) -> Option<Box<dyn Reaper>> {
         None
     }

@@ -8,7 +8,8 @@ use holdfast_raft_log::{Clock, Moment};
 /// How long clients wait for a new leader, measured from the loss of the old one. Longer than an
 /// election takes.
 const ELECTION_MS: u64 = 1500;
-/// Time after this node steps down by which all nodes know the next leader, if there is one.
+/// Upper bound on the time from this node stepping down until all nodes know the new leader, if one
+/// is elected.
 const LEADER_KNOWN_MS: u64 = 2000;
 /// Minimum time that the quorum must be unresponsive before commands are rejected, even with a
 /// shorter `durability-timeout`. Long enough to ride out pauses and elections.
@@ -30,14 +31,16 @@ pub struct Leadership {
     since_ms: u64,
     /// When this node last lost leadership, if ever.
     lost_ms: Option<u64>,
-    /// The latest [`Journal::followed_since`] seen in this term.
+    /// The latest time at which a quorum is known to have accepted this node as its leader in the
+    /// current term. Taken from [`Journal::followed_since`].
     followed_since: Option<Moment>,
     /// When this primary first noticed that its quorum was unresponsive, if it still is.
     silent_since_ms: Option<u64>,
     /// Seconds for which this replica of a durable shard has had no contact with a leader. `None`
     /// if it is in contact and has caught up.
     leaderless_s: Option<u64>,
-    /// The entry count that this replica must reach to have caught up.
+    /// After an outage, the number of log entries that this replica must have in order to count as
+    /// caught up.
     missed: Option<u64>,
 }
 
@@ -141,17 +144,22 @@ impl Leadership {
         now_ms.saturating_sub(self.since_ms) < ELECTION_MS
     }
 
-    /// Returns whether the leader information from startup may still be accurate. After
-    /// `node_timeout_ms`, the cluster considers an unresponsive node failed.
+    /// Returns whether the known leader is recent enough to be trusted: less than `node_timeout_ms`
+    /// has passed since the leader last changed, or since startup.
+    ///
+    /// This bounds how long a leader remembered from before a restart is trusted. After that time,
+    /// the cluster would consider an unresponsive node failed.
     pub(crate) fn is_leader_fresh(&self, now_ms: u64, node_timeout_ms: u64) -> bool {
         now_ms.saturating_sub(self.since_ms) < node_timeout_ms
     }
 
-    /// Records that the shard's log has been loaded. This node cannot learn of a leader any
-    /// earlier, so the election wait for clients starts now.
+    /// Records that the shard's Raft log has been loaded. Clients wait a limited time for a leader
+    /// to be elected. That time starts now, because this node could not have learned of a leader
+    /// earlier.
     pub(crate) fn on_log_read(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
-        // This node may have been down for a long time.
+        // This node may have been down for a long time, so treat its data as stale until it has
+        // caught up with a leader.
         (self.leaderless_s, self.missed) = (Some(u64::MAX), None);
     }
 
@@ -160,9 +168,11 @@ impl Leadership {
         self.leaderless_s = None;
     }
 
-    /// Records that this node has lost leadership. If it was partitioned or suspended for a long
-    /// time, a successor was elected long ago, so the data counts as stale since the last contact
-    /// with the quorum.
+    /// Records that this node has lost leadership, and how stale its data may be.
+    ///
+    /// Staleness is measured from the last contact with the quorum, not from now. If the node was
+    /// partitioned or suspended, another leader may have been accepting writes for a long time
+    /// already.
     pub(crate) fn on_lead_lost(&mut self) {
         let followed = self.followed_since.take();
         let silent_s = followed.map(|since| Clock::here().now().since(since).as_secs());
@@ -182,8 +192,8 @@ impl Leadership {
         self.leaderless_s.is_some_and(is_long)
     }
 
-    /// Refreshes a replica's cached leader contact state. Querying the journal on every read would
-    /// be too slow.
+    /// On a replica, updates `leaderless_s`, the time without contact with a leader. The value is
+    /// cached because querying the journal on every read would be too slow.
     pub(crate) fn watch_leader(
         &mut self,
         journal: &dyn Journal,
@@ -195,8 +205,8 @@ impl Leadership {
             true => journal.leaderless_s(),
             false => None,
         };
-        // A node that has seen no leader since startup may have been down for a long time, unless
-        // it was the leader itself.
+        // The time without a leader cannot exceed the time since this node was itself the leader.
+        // If it has not been the leader since startup, there is no such bound.
         let led_s = match self.leads_log {
             true => Some(0),
             false => (self.lost_ms).map(|at| now_ms.saturating_sub(at) / 1000),
@@ -228,12 +238,13 @@ impl Leadership {
 
     /// Checks whether this primary's quorum is responding. Returns `true` if it is unresponsive.
     pub(crate) fn watch_quorum(&mut self, journal: &dyn Journal, now_ms: u64) -> bool {
-        // If round trips take longer than a lease, the lease is never valid although writes still
-        // commit. So also check for responses.
+        // An invalid lease does not prove that the quorum is unresponsive. If round trips take
+        // longer than a lease lasts, the lease is never valid although writes still commit. So also
+        // check whether the quorum has responded since the last call.
         let followed = journal.followed_since();
         let has_answered = self.followed_since < followed;
-        // Keep the maximum, because the log clears this value just before this node learns that it
-        // has lost leadership.
+        // Keep the latest value seen. The journal clears its value just before this node learns
+        // that it has lost leadership, and `on_lead_lost` still needs it.
         self.followed_since = self.followed_since.max(followed);
         if !self.leads() || has_answered || journal.lease_valid() {
             self.hear_quorum();

@@ -1,5 +1,5 @@
-//! Enables the engine's tracking of changes, ready keys and keyspace events only while a listener
-//! needs it.
+//! Turns the engine's tracking of changed keys, ready keys and keyspace events on only while it is
+//! needed, for example by `WATCH`, a blocked client or a subscriber.
 
 use super::Core;
 use holdfast_engine::{EventClass, Listening};
@@ -21,8 +21,9 @@ impl Core {
         self.fx.set_track_ready(ready);
 
         let heard = match self.settings.mode.is_durable_server() {
-            // The primary generates events for the subscribers on all nodes, because replicas have
-            // less information: they see a deletion, for example, but not that the key expired.
+            // In a durable server, only the primary generates keyspace events, on behalf of the
+            // subscribers on all nodes. Replicas lack the information: for example, they see a
+            // deletion but not that the key expired.
             true => self.leads() && (here || interest.remote_subscribers),
             false => here,
         };

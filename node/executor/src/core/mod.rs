@@ -53,8 +53,8 @@ pub struct Pause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
     Running,
-    /// The control thread is finishing its work. Only a replica of a durable shard still executes
-    /// commands.
+    /// Shutdown has started, and the control thread is finishing its work. Commands are no longer
+    /// executed, except on a Raft follower.
     Stopping,
     /// The driver must exit its loop.
     Done,
@@ -69,9 +69,9 @@ fn random_id(rng: &mut Rng) -> String {
 
 /// Returns the first client ID for this process.
 ///
-/// Each process of a durable server uses its own random range, so that an ID identifies the same
-/// client on every node. With only 20 random bits, IDs stay exactly representable as JavaScript
-/// numbers.
+/// The nodes of a durable server appear to clients as one server, so client IDs should not collide
+/// between them. Each process therefore picks a random range of 2^32 IDs. The range number has only
+/// 20 bits, so that IDs stay exactly representable as JavaScript numbers.
 fn first_client_id(run_id: &str) -> u64 {
     let range = u64::from_str_radix(&run_id[..5], 16).unwrap_or(0);
     (range << 32) + 1
@@ -102,7 +102,7 @@ pub struct Core {
     pub(crate) dirty: Dirty,
     /// The command being executed.
     pub(crate) current: Current,
-    /// Clients with held replies.
+    /// Clients whose replies are withheld until a commit, a leadership check or a disk sync.
     pub(crate) holding: Holding,
     pub(crate) postponed: Postponed,
     /// The active `CLIENT PAUSE`, if any.
@@ -208,9 +208,12 @@ impl Core {
 
     /// Returns whether client commands are being executed.
     ///
-    /// During shutdown the files are closed, so further writes would be lost. A replica of a
-    /// durable shard does not write, and keeps answering and redirecting clients until the last
-    /// turn, because closing a connection with unread input resets it.
+    /// Execution stops during shutdown, because the files are closed and further writes would be
+    /// lost.
+    ///
+    /// A Raft follower executes no client writes, so it keeps answering and redirecting clients
+    /// until the very end. If it stopped earlier, its sockets would have unread input when they are
+    /// closed, and clients would see a connection reset.
     pub(crate) fn executes(&self) -> bool {
         self.ending == Ending::Running || self.follows_log()
     }
@@ -261,10 +264,12 @@ impl Core {
         client
     }
 
-    /// Returns whether waiting commands, and commands from a primary, may be executed now.
+    /// Returns whether commands that were waiting, and commands from a primary's stream, may be
+    /// executed now.
     ///
-    /// Once shutdown starts, the files are closed and further writes would be acknowledged but
-    /// lost. Durable shards are exempt because their log is closed later.
+    /// They may not once shutdown has started, because the files are closed and a write would be
+    /// acknowledged but lost. This does not apply under `durability quorum`, where the Raft log is
+    /// closed later.
     pub(crate) fn may_go_on(&self) -> bool {
         self.shard.gated || self.ending == Ending::Running
     }
@@ -335,8 +340,8 @@ impl std::fmt::Debug for Core {
     }
 }
 
-/// The events that listeners need. Each listener sets its own flags and then calls
-/// [`Core::update_tracking`].
+/// What the engine must track for `WATCH`, client-side caching, blocked clients and pub/sub. Each
+/// of these features sets its own flags and then calls [`Core::update_tracking`].
 #[derive(Debug, Default)]
 pub(crate) struct Interest {
     /// Some client has watched keys.

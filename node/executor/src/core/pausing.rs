@@ -9,12 +9,12 @@ impl Core {
         self.pause.filter(|p| p.until_ms > self.now.mono_ms())
     }
 
-    /// Ends a pause that the server started itself, restoring the client-requested pause `asked` if
-    /// that is still active.
+    /// Ends a pause that the server started itself. `asked` is the pause that a client requested
+    /// with `CLIENT PAUSE`. It is restored if it has not expired.
     ///
-    /// In that case, parked commands stay parked: this node may have become a replica, and a
-    /// retried write would be rejected. Sentinel relies on this. It pauses writes, triggers the
-    /// failover, and closes the connections before it ends the pause.
+    /// In that case, waiting writes keep waiting. This node may have become a replica in the
+    /// meantime, and would reject them. Sentinel relies on this: it pauses writes, triggers the
+    /// failover, and closes the clients' connections before it ends the pause.
     pub(crate) fn end_own_pause(&mut self, asked: Option<Pause>) {
         let now_ms = self.now.mono_ms();
         let reads_wait = self.pause.is_some_and(|own| own.all);
@@ -43,8 +43,9 @@ impl Core {
         }
     }
 
-    /// Returns whether a write to any of `keys` must wait because its slot is being handed to
-    /// another node, which has already been sent all data.
+    /// Returns whether a write to any of `keys` must wait because the key's slot is in the last
+    /// phase of a migration. The target node has already been sent all data, so it would miss the
+    /// write.
     pub(crate) fn are_leaving(&self, keys: &[Box<[u8]>]) -> bool {
         let Some(slots) = self.shard.served.paused() else {
             return false;

@@ -39,7 +39,7 @@ impl Postponed {
         !self.awaiting_load.is_empty()
     }
 
-    /// Queues the commands that were waiting for a load for a retry.
+    /// Ends the wait for data to load. The commands that were waiting are queued to run again.
     pub fn end_load(&mut self) {
         self.retrying.extend(self.awaiting_load.drain(..));
     }

@@ -104,12 +104,14 @@ impl Core {
         });
     }
 
-    /// Appends output that has no journal dependency.
+    /// Appends output that does not have to wait for a commit. It still follows any earlier output
+    /// that does.
     pub(crate) fn append_free(&mut self, id: ConnId, bytes: &[u8]) {
         self.append_held(id, bytes, JournalPos(0), HeldKind::Free);
     }
 
-    /// Appends output that is held until the journal is durable up to `needs`.
+    /// Appends output that may only be sent once the write stream is committed up to position
+    /// `needs`.
     pub(crate) fn append_held(
         &mut self,
         id: ConnId,
@@ -127,8 +129,8 @@ impl Core {
         self.mark_dirty(id);
     }
 
-    /// Like [`Core::append_held`], for a reply that the client has been waiting for. Honors
-    /// `CLIENT REPLY`.
+    /// Appends the reply to a command that the client has been waiting for, unless `CLIENT REPLY`
+    /// suppresses it. The reply is sent once the write stream is committed up to position `needs`.
     pub(crate) fn append_answer(
         &mut self,
         id: ConnId,
@@ -149,10 +151,12 @@ impl Core {
         }
     }
 
-    /// Holds the reply or message appended since `start`, if it has a dependency.
+    /// Under `durability quorum`, withholds the output appended since `start` until the write
+    /// stream is committed up to `needs`.
     ///
-    /// If the journal does not gate replies, this does nothing. [`Core::hold_replies`] then holds
-    /// the whole turn's output at once, and holding a message earlier would split that output.
+    /// Does nothing in other modes. There, if replies must wait for the disk,
+    /// [`Core::hold_replies`] withholds all output at once at the end of the event loop iteration.
+    /// Withholding one message earlier would split that output.
     pub(crate) fn hold_reply(
         &mut self,
         id: ConnId,
@@ -175,7 +179,8 @@ impl Core {
         }
     }
 
-    /// Holds all client output of this turn until position `needs` is durable.
+    /// Withholds all client output of this event loop iteration until the write stream is on disk
+    /// up to position `needs`.
     pub(crate) fn hold_replies(&mut self, needs: JournalPos) {
         let now_ms = self.now.mono_ms();
         for id in self.dirty.iter() {
@@ -230,8 +235,8 @@ impl Core {
         }
     }
 
-    /// Appends a push message to a connection's output, held until its dependency is met. Returns
-    /// whether the connection still exists.
+    /// Appends a push message to a connection's output. The message is not sent until the write
+    /// stream is committed up to `needs`. Returns whether the connection still exists.
     pub(crate) fn push_with(
         &mut self,
         id: ConnId,
@@ -242,7 +247,8 @@ impl Core {
             return false;
         };
         if c.is_forwarded_client() {
-            // A forwarded client receives push messages from its own node.
+            // This connection represents a client of another node. That node sends the client its
+            // push messages, so drop this one.
             return true;
         }
         if self.current.client() == Some(id) {
@@ -325,7 +331,8 @@ impl Core {
         write::simple(&mut c.out.buf, "QUEUED");
     }
 
-    /// Parks a command until a load that has just started finishes or takes unusually long.
+    /// Delays a command because a file has just started loading. The command is retried when the
+    /// load finishes, or once the load has taken unusually long.
     pub(crate) fn wait_for_load(&mut self, id: ConnId, argv: &[&[u8]]) {
         if let Some(c) = self.conns.get_mut(id) {
             c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());

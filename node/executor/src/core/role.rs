@@ -26,8 +26,9 @@ impl Core {
     /// this node, since a replica with readers should expose committed writes immediately.
     pub(crate) fn set_readonly(&mut self, id: ConnId, readonly: bool) {
         if id == ConnId::SCRIPT {
-            // As in Valkey, a script inherits its client's mode. Counting it as a reader would leak
-            // the count.
+            // As in Valkey, a script inherits its client's mode and cannot change it. This also
+            // keeps `readers` correct: the script connection is never closed, so it would be
+            // counted forever.
             return;
         }
         let Some(c) = self.conns.get_mut(id) else {
@@ -59,14 +60,16 @@ impl Core {
         !self.fx.is_empty() || self.shard.journal.durable() < self.shard.journal.position()
     }
 
-    /// Abandons the current confirmation round. A round started under an earlier leadership never
-    /// completes, even within the same term.
+    /// Abandons the running check with the quorum that this node is still the leader. A check never
+    /// completes if this node has stopped leading since it began, even if the node leads again in
+    /// the same term.
     pub(crate) fn abandon_round(&mut self) {
         self.holding.abandon_round();
     }
 
-    /// Returns this node's relation to a slot, which alone determines whether it may serve the
-    /// slot. Returns `None` if the shard has no log.
+    /// Returns whether the shard owns `slot`, whether this node leads, and whether the slot is
+    /// migrating. These alone determine whether this node may serve the slot. Returns `None` if the
+    /// shard has no log.
     pub(crate) fn standing_to(&self, slot: u16) -> Option<Standing> {
         let owned = self.shard.served.owned()?;
         Some(Standing {
@@ -87,12 +90,12 @@ impl Core {
             .silence_ms(&*self.shard.journal, self.now.mono_ms())
     }
 
-    /// Returns whether a client's command must be rejected before execution because this primary
-    /// has lost its quorum. A read would wait in vain, and so would a write, whose outcome would
-    /// also be unknown.
+    /// Returns whether a client's command must be rejected without being executed, because this
+    /// primary has lost its quorum. If it were executed, its reply could never be confirmed, and a
+    /// write would be left with an unknown outcome.
     ///
-    /// Rejection starts once the quorum has been unresponsive for `durability-timeout`, when the
-    /// first writes time out. Until then, it may still respond in time.
+    /// Rejection starts once the quorum has been unresponsive for `durability-timeout`, which is
+    /// when the first writes time out. Until then, the quorum may still respond in time.
     pub(crate) fn would_wait_in_vain(&self, id: ConnId, may_write: bool) -> bool {
         // A client with `CLIENT DURABILITY async` does not wait for the quorum.
         let waits = |c: &Connection| c.options.durability() != DurabilityChoice::Async;
@@ -130,8 +133,8 @@ impl Core {
             && !self.shard.served.is_paused()
     }
 
-    /// Returns whether this replica of a durable shard rejects all key reads because it has had no
-    /// leader for a node timeout, like a Valkey node whose cluster is down.
+    /// Returns whether this Raft follower rejects all reads of keys because it has had no leader
+    /// for the cluster node timeout. A Valkey node does the same when its cluster is down.
     pub(crate) fn is_cut_off(&self) -> bool {
         let routing = self.shard.routing.as_ref();
         let is_long_unled = self
@@ -141,8 +144,8 @@ impl Core {
         is_long_unled && routing.is_some_and(|it| !it.reads_when_down)
     }
 
-    /// Returns the error messages for unserved commands that suit this deployment's clients:
-    /// cluster or standalone.
+    /// Returns the error messages for commands that this node cannot serve. Cluster clients and
+    /// standalone clients get different sets.
     pub(crate) fn unserved(&self) -> &'static Unserved {
         match self.settings.mode.is_durable_server() {
             true => &Unserved::IN_SERVER,

@@ -22,7 +22,8 @@ impl Rounds {
 
     /// Records that a read is waiting for `round`.
     pub fn want(&mut self, round: u64) {
-        // Keep the maximum: after an abandoned round, older reads may be waiting for a later one.
+        // Keep the maximum. After a round is abandoned, its number is reused, so a new read can get
+        // a lower number than an older read that is still waiting.
         self.wanted = self.wanted.max(round);
     }
 

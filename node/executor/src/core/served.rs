@@ -9,23 +9,25 @@ use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{Claimed, ShardSlots};
 use std::collections::BTreeMap;
 
-/// The owned, open and paused slots of this node's shard.
+/// The slots that this node's shard owns, those that are migrating or importing, and those whose
+/// writes are paused.
 #[derive(Debug, Default)]
 pub struct Served {
-    /// The slots that the log assigns to this shard, except those with a newer claim from another
-    /// shard. `None` if the shard has no log.
+    /// The slots that this shard serves, or `None` if it has no Raft log. These are the slots that
+    /// the log assigns to it, minus any that another shard has announced with a higher epoch.
     owned: Option<SlotSet>,
-    /// Some slots have a newer claim from another shard. They are no longer served, although the
-    /// log still assigns them to this shard.
+    /// Another shard has announced, with a higher epoch, that it owns some slots that this shard's
+    /// log still assigns to this shard. Those slots are no longer served.
     outranked: bool,
     /// The slots that the log marks as open (migrating or importing).
     open: BTreeMap<u16, Open>,
-    /// The slots whose writes are paused for an imminent handover.
+    /// The slots whose writes are paused because they are about to be handed to another node.
     paused: Option<SlotSet>,
 }
 
 impl Served {
-    /// Recomputes the served slots after the log's slot state or other shards' claims have changed.
+    /// Recomputes the served slots. Called when the slot state in the log changes, or when other
+    /// shards announce new slot ownership (`claims`) on the cluster bus.
     pub(crate) fn follow(&mut self, log: Option<&ShardSlots>, claims: Option<&SlotClaims>) {
         let before = self.owned.take();
         self.outranked = false;
@@ -64,12 +66,12 @@ impl Served {
         self.owned.as_ref()
     }
 
-    /// Returns the migration direction of a slot, if the log marks it as open.
+    /// Returns whether the log marks `slot` as migrating or importing, or `None` if it is neither.
     pub(crate) fn open(&self, slot: u16) -> Option<Open> {
         self.open.get(&slot).copied()
     }
 
-    /// Returns the slots that the log marks as open.
+    /// Returns the slots that the log marks as migrating or importing.
     pub(crate) fn all_open(&self) -> impl Iterator<Item = (u16, Open)> {
         self.open.iter().map(|(slot, way)| (*slot, *way))
     }
@@ -82,13 +84,14 @@ impl Served {
         Some(served)
     }
 
-    /// Returns whether the log still assigns slots to this shard for which another shard has a
-    /// newer claim.
+    /// Returns whether another shard has announced, with a higher epoch, that it owns slots that
+    /// the log still assigns to this shard.
     pub(crate) fn is_outranked(&self) -> bool {
         self.outranked
     }
 
-    /// Returns whether `slot` may be one that was lost to a newer claim.
+    /// Returns whether `slot` may be one that the log assigns to this shard but that another shard
+    /// has since announced with a higher epoch.
     pub(crate) fn may_be_outranked(&self, slot: u16) -> bool {
         let is_lost = |owned: &SlotSet| !owned.contains(slot);
         self.outranked && self.owned.as_ref().is_some_and(is_lost)
@@ -125,7 +128,8 @@ impl Served {
     }
 }
 
-/// Expands a claim received on the cluster bus into its individual slots.
+/// Expands a slot range that a shard announces on the cluster bus into one item per slot, each with
+/// the owner and epoch.
 pub fn claimed(claim: &bus::SlotClaim) -> impl Iterator<Item = Claimed> + use<> {
     let (epoch, owner) = (claim.epoch, claim.owner);
     (claim.first..=claim.last).map(move |slot| Claimed { slot, epoch, owner })

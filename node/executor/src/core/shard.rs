@@ -14,12 +14,15 @@ use std::sync::Arc;
 /// This node's shard and cluster state.
 pub struct Shard {
     pub journal: Box<dyn Journal>,
-    /// The uncommitted writes that replies can depend on, while replies are gated.
+    /// Tracks the uncommitted writes that a reply may have to wait for. Used only if `gated` is
+    /// set.
     pub gate: Gate,
-    /// Replies wait for the shard's log: on every data node of a durable shard, and nowhere else.
+    /// Whether replies must wait for the Raft log to commit. True exactly on the data nodes of a
+    /// shard with `durability quorum`.
     ///
-    /// This caches [`Journal::gates_replies`] to keep a virtual call off the command path. It is a
-    /// property of the installed journal, not of the node's mode: a witness has no such journal.
+    /// This caches [`Journal::gates_replies`], to avoid a virtual call for each command. It cannot
+    /// be derived from the configured mode, because it is false on a witness (a voter that stores
+    /// no keys).
     pub(crate) gated: bool,
     /// This node's role and the shard's current leader.
     pub leadership: Leadership,

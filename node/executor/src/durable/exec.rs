@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 /// The result of applying a batch of committed entries.
 #[derive(Debug, Default)]
 pub struct AppliedBatch {
-    /// The slot records in the batch, in log order.
+    /// The entries of the batch that change slot ownership or migration state, in log order.
     pub records: Vec<AppliedRecord>,
     /// Entries left unapplied because the in-memory state must be rebuilt first.
     pub rest: VecDeque<Committed>,
@@ -26,7 +26,7 @@ impl AppliedBatch {
     }
 }
 
-/// The result of proposing a slot record for an operator.
+/// The result of proposing a change of slot state to the Raft log, at an operator's request.
 #[derive(Debug)]
 pub enum Proposed {
     As(RecordId),
@@ -36,8 +36,8 @@ pub enum Proposed {
     NotLeading,
 }
 
-/// Recomputes the served slots from the log. Slots for which another shard has a newer claim are no
-/// longer served, even though the log still assigns them to this shard.
+/// Recomputes the served slots from the log. A slot that another shard has announced with a higher
+/// epoch is no longer served, even though the log still assigns it to this shard.
 pub(crate) fn own_slots(core: &mut Core) {
     let replica = core.shard.journal.quorum().map(|journal| journal.replica());
     let claims = core.shard.routing.as_deref().map(|routing| &routing.claims);

@@ -28,23 +28,26 @@ use tracing::warn;
 
 /// Uncommitted bytes above which writes are rejected.
 ///
-/// This is far below the backlog that ends leadership (`GroupConfig::backlog_bytes_max`), to leave
-/// capacity for one command whose effect size is only known after execution.
+/// A leader steps down if its backlog reaches `GroupConfig::backlog_bytes_max`. This limit is far
+/// lower, because the last accepted command can add a large amount, and its size is only known
+/// after execution.
 pub const BACKLOG_BYTES_MAX: u64 = 256 << 20;
 
-/// Maximum size of one entry's effects. Larger effects are logged as a unit of several parts.
+/// Maximum size of one entry's effects. Larger effects are logged as a *unit*: several parts,
+/// followed by a final entry with which they take effect. See [`holdfast_shard::unit`].
 const ENTRY_BYTES_MAX: usize = 3 * MIB;
-/// Size of one part of a unit. Heartbeats and other clients' entries can be interleaved between
-/// parts.
+/// Size of each part of a write that is too large for one log entry. Heartbeats and other clients'
+/// entries can be sent between the parts.
 pub const PART_BYTES: usize = MIB / 2;
-/// Maximum effect size of one command or transaction while a member does not support units, so that
-/// the effects must fit in a single entry.
+/// Maximum logged size of one command or transaction while some member runs an older version. That
+/// member cannot apply a write that is split over several entries, so each write must fit in one.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
 
 /// A replica that has been unresponsive for this long is omitted from the replica list.
 const REPLICA_GONE: Duration = Duration::from_secs(5);
 
-/// Maximum encoding overhead of one `Piece` of a unit's effects.
+/// Maximum encoding overhead of one `Piece` in the final entry of a write that spans several log
+/// entries.
 const PIECE_BYTES: usize = 32;
 
 /// Error while the in-memory state is being rebuilt or may contain writes that never commit.
@@ -70,9 +73,11 @@ pub struct QuorumJournal {
     banished: bool,
     /// The log is being replayed after startup.
     loading: bool,
-    /// See [`QuorumJournal::forming`].
+    /// Whether the nodes of the durable server have found each other and formed one Raft group. If
+    /// this is present and false, clients are rejected. See [`QuorumJournal::forming`].
     is_formed: Option<Arc<AtomicBool>>,
-    /// The leadership and start time of the latest confirmation round.
+    /// The latest check with the quorum that this node still leads: the leadership being checked,
+    /// and when the check started.
     round: Option<(LeadershipId, Moment)>,
     /// The executor health last reported to the group.
     reported: Option<Condition>,
@@ -117,12 +122,12 @@ impl QuorumJournal {
         &mut self.replica
     }
 
-    /// Handles a leadership change. See [`Replica::on_leadership`].
+    /// Handles a notification that the Raft leadership has changed. See [`Replica::on_leadership`].
     ///
-    /// The notification may be stale: the executor may have been busy or rebuilding for longer than
-    /// the leadership lasted, and writes executed now would be lost. This node therefore only acts
-    /// as leader if the group still confirms it. Otherwise a newer notification is already in
-    /// flight.
+    /// A notification that this node leads may be out of date, because the executor may have been
+    /// busy or rebuilding for longer than the leadership lasted. Writes executed then would be
+    /// lost. So this node only acts as leader if the Raft group still reports the same leadership.
+    /// Otherwise it acts as a follower until the next notification, which is already in flight.
     #[must_use]
     pub fn on_leadership(&mut self, leadership: Leadership) -> bool {
         let now = self.group.get().map(|group| group.leadership().get());
@@ -162,16 +167,16 @@ impl QuorumJournal {
         self.banished
     }
 
-    /// Makes the journal reject clients until this node's durable server has formed, as signaled by
-    /// `is_formed`. Until then, the node is alone in a shard that it may leave, so client writes
-    /// would have no other copy.
+    /// Makes the journal reject clients until `is_formed` is set, which happens once the nodes of
+    /// the durable server have formed one Raft group. Before that, this node is alone in a
+    /// temporary group that it may leave, so client writes would have no other copy.
     pub fn forming(mut self, is_formed: Option<Arc<AtomicBool>>) -> QuorumJournal {
         self.is_formed = is_formed;
         self
     }
 
-    /// Returns whether this node has replayed its log and is waiting for its durable server to
-    /// form.
+    /// Returns whether this node has replayed its log but is still waiting for the configured nodes
+    /// to form one Raft group.
     pub fn awaits_server(&self) -> bool {
         let is_formed = self.is_formed.as_ref();
         !self.loading && is_formed.is_some_and(|it| !it.load(Ordering::Relaxed))
@@ -204,15 +209,16 @@ impl QuorumJournal {
         !self.distrusted && (self.replica.pending_len() == 0 || self.replica.serving().is_some())
     }
 
-    /// Proposes a slot record, ordered after everything executed so far.
+    /// Proposes a log entry that changes the shard's slot state. It is ordered after everything
+    /// executed so far.
     pub fn propose_record(&mut self, record: SlotRecord) -> Option<RecordId> {
         let (id, proposal) = self.replica.propose_record(record).ok()?;
         self.send(proposal);
         Some(id)
     }
 
-    /// Returns the highest log format level that all members support, and at least the current
-    /// level.
+    /// Returns the newest log format version that all members support. The result is never lower
+    /// than the version in use.
     fn members_know(&self) -> Level {
         if injected("level_raised_too_early") {
             return self.replica.knows();
@@ -222,8 +228,9 @@ impl QuorumJournal {
         group.map_or(in_force, |group| Level(group.level(in_force.0, newest.0)))
     }
 
-    /// Logs the literal spans as parts of the unit. Returns the locations of all spans within the
-    /// unit.
+    /// For a large write that spans several log entries (`unit`), proposes the bytes of `effects`
+    /// that are not in the log yet, which are the `Span::Literal` ranges. Returns where each span
+    /// is now stored within the unit.
     fn log_literals(&mut self, unit: u64, effects: &[u8], spans: Vec<Span>) -> Option<Vec<Piece>> {
         let mut parts = Parts {
             journal: self,
@@ -260,8 +267,9 @@ impl QuorumJournal {
     }
 
     fn send(&self, proposal: Proposal) {
-        // A rejection ends the leadership, for this entry and all later ones. The entries stay
-        // pending until a later leadership shows that they were lost.
+        // Only warn. If the log rejects an entry, this node is no longer the leader and all later
+        // entries are rejected too. The entries stay pending here until a later leader's entry
+        // commits, which shows that they were lost.
         if let Err(error) = propose(&self.group, proposal.leadership, proposal.payload) {
             warn!("the log refused an entry: {error}");
         }
@@ -279,11 +287,11 @@ fn propose(
         .propose(leadership, payload)
 }
 
-/// Buffers a unit's content and proposes it in parts of `PART_BYTES`.
+/// Splits the content of a large write into log entries of `PART_BYTES` each, and proposes them.
 struct Parts<'a> {
     journal: &'a mut QuorumJournal,
     unit: u64,
-    /// Offset in the unit of the first part proposed.
+    /// Offset of the first part proposed here, within all content logged for this write.
     begin: Option<u64>,
     buffer: Vec<u8>,
 }
@@ -315,8 +323,8 @@ impl Parts<'_> {
     }
 }
 
-/// Panic message for a broken invariant: only the leader produces effects, and leadership only
-/// changes between turns.
+/// Panic message for a write on a node that is not the leader. This cannot happen, because only the
+/// leader executes writes, and the executor only changes its role between event loop iterations.
 const NOT_SERVING: &str = "effects were executed on a node that does not serve its shard";
 
 impl Journal for QuorumJournal {
@@ -341,8 +349,9 @@ impl Journal for QuorumJournal {
     }
 
     fn logs_modules(&self) -> bool {
-        // Also accept a level that is about to take effect, since a client may write the first
-        // document as soon as a new shard serves.
+        // Module values need a recent log format version. Also accept a version that has been
+        // proposed but is not yet committed, because a client may write its first JSON document as
+        // soon as a new shard starts serving.
         let replica = &self.replica;
         replica.level() >= Level::MODULES || replica.next_level() >= Level::MODULES
     }
@@ -370,7 +379,8 @@ impl Journal for QuorumJournal {
             Span::Logged { .. } => PIECE_BYTES,
         };
         let pieces = if spans.iter().map(literal).sum::<usize>() > ENTRY_BYTES_MAX {
-            // Too little was logged in advance for the rest to fit in one entry.
+            // The effects that are not yet in the log do not fit in the final entry, so log them as
+            // further parts.
             self.log_literals(unit, effects, spans).expect(NOT_SERVING)
         } else {
             let piece = |span| match span {
@@ -387,7 +397,8 @@ impl Journal for QuorumJournal {
     }
 
     fn abort_unit(&mut self, unit: u64) {
-        // If leadership was lost, the unit is aborted implicitly.
+        // This fails if leadership was lost, which is fine: a change of leader discards all
+        // unfinished multi-part writes.
         if let Ok(proposal) = self.replica.propose_abort(unit) {
             self.send(proposal);
         }
@@ -416,7 +427,8 @@ impl Journal for QuorumJournal {
         // A node that has just joined is not loading, but has none of the shard's data yet.
         let has_begun = self.replica.last_applied().is_some();
         match has_begun && self.refusal(false).is_none() {
-            // Report at least 1, even if the shard has no writes yet.
+            // Report at least 1, even if the shard has no writes yet, because a replica with offset
+            // 0 is not offered to clients for reads.
             true => self.position().0.max(1),
             false => 0,
         }
@@ -492,8 +504,9 @@ impl Journal for QuorumJournal {
     }
 
     fn serving(&self) -> Option<u64> {
-        // Other removed members may still follow this node. It must not act for the shard, because
-        // it has missed every decision since its removal.
+        // A node that was removed from the shard must not act as its leader, even if other removed
+        // members still follow it. It has missed everything that the shard has committed since its
+        // removal.
         let leadership = self.replica.serving().filter(|_| !self.banished);
         leadership.map(|leadership| leadership.term)
     }
@@ -588,8 +601,9 @@ impl Journal for QuorumJournal {
             return Some(LOADING);
         }
         let (_, parts) = self.replica.pending_bytes();
-        // One large command does not cause other writes to be rejected, but two would overflow the
-        // log's queue.
+        // Very large writes are logged in parts, and those bytes have a separate, higher limit.
+        // That way, a single large write does not cause other writes to be rejected. They still
+        // need a limit, because two such writes would overflow the log's queue.
         let too_much = self.in_flight_bytes() > BACKLOG_BYTES_MAX || parts > 2 * BACKLOG_BYTES_MAX;
         let behind = write && too_much;
         behind.then_some(BACKLOG_FULL)
@@ -624,10 +638,11 @@ impl QuorumJournal {
         Some(self.group.get()?.status())
     }
 
-    /// Returns the leader if it is known and is another data node.
+    /// Returns the Raft leader if it is known and is another data node.
     ///
-    /// A witness is excluded because it transfers leadership immediately. So does this node if it
-    /// is the Raft leader without an active leadership.
+    /// A witness (a voter without data) is not returned, because it hands leadership to a data node
+    /// immediately. This node is not returned either: if Raft names it as leader while it is not
+    /// acting as one, it is also about to hand leadership over.
     pub fn leader(&self) -> Option<NodeId> {
         let Leadership::Follower { leader, .. } = self.replica.leadership() else {
             return None;

@@ -7,7 +7,8 @@
 //! - [`modules`]: values that members running an older version do not support.
 //! - [`status`]: member health, for `INFO`.
 //!
-//! The journal resets the stream's selected database after every turn.
+//! Each log entry starts with no database selected, so it does not depend on a `SELECT` in an
+//! earlier entry.
 
 /// Unit for the log's size thresholds. It is one KiB in the simulator, so that short runs also
 /// exercise large writes.

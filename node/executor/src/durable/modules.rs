@@ -20,7 +20,8 @@ pub fn brings_any(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
     }
 }
 
-/// Returns whether definitions of this kind require the same format level as module values.
+/// Returns whether definitions of this kind belong to a module, as search indexes do. Like module
+/// values, they may only be logged once all members support modules.
 pub fn is_of_module(kind: Kind) -> bool {
     match kind {
         Kind::Library => false,

@@ -23,26 +23,30 @@ const SNAPSHOT_STEP_KEYS: usize = 256;
 /// A step visits no keys while more output than this is waiting to be written.
 const SNAPSHOT_STEP_BYTES: usize = 1 << 20;
 
-/// Minimum age of a shard snapshot before it aborts slower snapshots.
+/// Minimum time that the shard's Raft snapshot waits for slower snapshots before it aborts them.
 ///
-/// A shard snapshot waits for slower ones, such as a transfer to another server, because each step
-/// also hands keys to them and those would pile up in memory. But the log grows until the snapshot
-/// completes. The slower ones are therefore aborted once this limit, `SNAPSHOT_WAIT_LOGS` and
-/// `SNAPSHOT_WAIT_PART` are all exceeded.
+/// All running snapshots share one scan of the keyspace. The Raft snapshot therefore keeps to the
+/// pace of the slowest, such as a transfer to another server, whose keys would otherwise pile up in
+/// memory. It cannot wait forever, because the log grows until it completes.
+///
+/// The slower snapshots are aborted once this time has passed and the log has grown beyond the
+/// limits set by `SNAPSHOT_WAIT_LOGS` and `SNAPSHOT_WAIT_PART`.
 const SNAPSHOT_WAIT_MS: u64 = 300_000;
 
 /// Log growth during the snapshot, as a multiple of `raft-log-max-bytes`, above which slower
 /// snapshots may be aborted.
 const SNAPSHOT_WAIT_LOGS: u64 = 4;
 
-/// The log growth must also exceed the previous snapshot's size divided by this.
+/// Slower snapshots are aborted only if the log has also grown by more than the previous snapshot's
+/// size divided by this value.
 const SNAPSHOT_WAIT_PART: u64 = 2;
 
 /// The user-facing reason for aborting slower snapshots.
 pub(crate) const LOG_TOO_LONG: &str =
     "the shard's log has grown too large in the meantime (see raft-log-max-bytes)";
 
-/// Maximum time for which clients are stalled at once by a snapshot's slow disk.
+/// Maximum continuous time for which clients are paused because the disk cannot keep up with a
+/// snapshot.
 const CLIENTS_WAIT_MS: u64 = 2000;
 
 /// A shard snapshot in progress.
@@ -51,16 +55,17 @@ struct ShardSnapshot {
     id: SnapshotId,
     /// Start time, on the monotonic clock.
     begun_ms: u64,
-    /// Marks the writes executed before the start. The snapshot is settled once they are all
-    /// committed.
+    /// Identifies the writes executed before the snapshot started. The snapshot includes them, so
+    /// it cannot be completed until they are all committed.
     mark: u64,
     position: JournalPos,
     settled: Option<Settled>,
-    /// Slots emptied between the start and the moment of settling. The file still contains their
-    /// keys.
+    /// Slots whose keys were deleted after the snapshot started but before `settled` was set. The
+    /// file still contains those keys, so it also lists these slots.
     emptied: SlotSet,
     finished: bool,
-    /// The snapshot waits for slower ones at least until the journal passes this position.
+    /// Slower snapshots are not aborted in favor of this one until the log has grown past this
+    /// position.
     waits_upto: JournalPos,
     pressure: Pressure,
     /// When clients started waiting for the snapshot's disk, if they are waiting.
@@ -72,8 +77,11 @@ struct ShardSnapshot {
 /// The log's state at the moment when everything in a snapshot had been committed.
 #[derive(Debug)]
 struct Settled {
-    /// The last entry that the snapshot covers. `contains` is the last entry whose effects it
-    /// includes. See [`holdfast_shard::unit`], point 3.
+    /// The last entry up to which the log can be compacted once this snapshot exists.
+    ///
+    /// The next field, `contains`, is the last entry whose writes the snapshot includes. The two
+    /// differ if a large write is still being logged in parts, because those parts must stay in the
+    /// log. See [`holdfast_shard::unit`], point 3.
     covers: EntryId,
     contains: EntryId,
     slots: Vec<u8>,
@@ -128,8 +136,9 @@ impl Snapshots {
         self.running = None;
     }
 
-    /// Records the slots that an applied slot record emptied, if the running snapshot is not
-    /// settled yet.
+    /// Called when a log entry that changes slot state is applied. If it deleted the keys of some
+    /// slots, records those slots in the running snapshot. This is only needed until all writes in
+    /// the snapshot have committed, when the snapshot captures the slot state.
     pub(crate) fn note_record(&mut self, record: &AppliedRecord) {
         if let (Some(snapshot), Ok(applied)) = (&mut self.running, &record.outcome)
             && snapshot.settled.is_none()
@@ -148,16 +157,16 @@ impl Snapshots {
         let newest = journal.group().and_then(|group| group.latest_snapshot());
         let replica = journal.replica();
         if replica.is_ahead() {
-            // It would be impossible to tell which of the upcoming entries the snapshot already
-            // includes.
+            // Memory already holds the effects of entries after the last applied one. A snapshot
+            // taken now could not record which of those entries it includes.
             return None;
         }
         let (mark, position, level) = (replica.mark(), replica.position(), replica.level());
         let (covers, contains) = replica.covers()?;
         let data_bytes = newest.as_ref().map_or(0, |newest| newest.len);
         if covers != contains && newest.is_some_and(|newest| newest.last.index >= covers.index) {
-            // A large write has been open since the last snapshot, so a new one would not allow any
-            // log compaction.
+            // A large write has been partly logged since before the last snapshot. The log cannot
+            // be compacted past its first part, so a new snapshot would gain nothing.
             return None;
         }
         let mut sink = RdbSink::new(RdbVersion::V80);
@@ -168,8 +177,8 @@ impl Snapshots {
             .aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
         sink.writer
             .aux("repl-offset", position.to_string().as_bytes());
-        // Write the level before the data, so that a version that does not support it stops reading
-        // here.
+        // Write the log format version before the data, so that a Holdfast version that does not
+        // support it stops reading here.
         sink.writer.aux(AUX_LEVEL, level.to_string().as_bytes());
         for (kind, text) in core.engine.catalog.iter() {
             sink.writer.definition(kind, text);
@@ -221,13 +230,17 @@ impl Snapshots {
         }
     }
 
-    /// Returns whether so much snapshot output is waiting for the disk that clients must be
-    /// stalled.
+    /// Returns whether clients must be paused because too much snapshot output is waiting for the
+    /// disk.
     ///
-    /// After `CLIENTS_WAIT_MS`, clients resume until they have added the same amount again. The
-    /// backlog may be a single huge value. Or the disk may hang, which the log tolerates for a
-    /// while before another node takes over. The snapshot is not aborted, because log compaction
-    /// depends on it.
+    /// A pause lasts at most `CLIENTS_WAIT_MS`. Clients then run until they have added the same
+    /// amount of output again.
+    ///
+    /// The pause is bounded because waiting longer may not help. The backlog may be a single huge
+    /// value. Or the disk may hang, and some time passes before another node takes over for that
+    /// reason.
+    ///
+    /// Aborting the snapshot is not an option, because log compaction depends on it.
     pub(crate) fn is_shard_snapshot_behind(
         &mut self,
         core: &mut Core,
@@ -271,9 +284,9 @@ impl Snapshots {
         };
         let id = snapshot.id;
         snapshot.pressure.on_taken();
-        // A step hands keys to every snapshot that lacks them, including those for migration
-        // targets, which drain more slowly than a disk. So do not step while their buffers are
-        // full.
+        // All running snapshots share one scan of the keyspace, so a step also queues keys for the
+        // others. Those for slot migrations drain more slowly than a disk, so do not step while
+        // their buffers are full.
         let steps = may_step && !snapshot.finished && !is_full(&core.engine);
         if steps {
             match core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS) {
@@ -282,7 +295,8 @@ impl Snapshots {
                 SnapshotProgress::Unknown => return SnapshotStep::Aborted,
             }
         }
-        // Concurrent overwrites by clients can produce a lot of output, so take it in parts.
+        // When a client overwrites a key that has not been saved yet, the old value is added to the
+        // output. That can be a lot of data, so take it in parts.
         let writer = shard_writer(&mut core.engine, id).filter(|it| it.ready_bytes() > 0);
         if let Some(writer) = writer {
             return SnapshotStep::Bytes(writer.take_part());

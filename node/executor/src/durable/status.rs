@@ -16,7 +16,8 @@ pub fn line(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
         false => &status.members,
     };
     let has_quorum = status.is_followed && !status.removed;
-    // A witness is never reported as primary: it leads only briefly and accepts no commands.
+    // Only a data node is reported as primary. A witness (a voter without data) leads only briefly
+    // and accepts no commands.
     let is_primary = |node| Some(node) == status.leader;
     let primary = (members.iter())
         .find(|it| has_quorum && is_primary(it.node) && it.member.role == Role::Data);

@@ -1,5 +1,5 @@
-//! The cluster's shard layout as needed for fan-outs, and the slots that this node is responsible
-//! for.
+//! The list of the cluster's shards, for commands that are sent to all of them, and the slots that
+//! this node answers for in such a command.
 
 use crate::core::Core;
 use crate::routing::{Open, Routing};

@@ -1,5 +1,5 @@
 //! Runs [fan-outs](holdfast_engine::fanout) (requests sent to all shards), both for client commands
-//! and to distribute definitions to new shards. [`crate::forwarding::asking`] transports the
+//! and to distribute search definitions to new shards. [`crate::forwarding::asking`] transports the
 //! requests.
 
 pub(crate) mod layout;
@@ -15,7 +15,7 @@ use holdfast_ids::NodeId;
 use layout::{Layout, is_primary};
 use std::collections::BTreeMap;
 
-/// Retry delay for definitions that have not reached all shards.
+/// Retry delay for search definitions that have not reached all shards.
 const SHARE_AGAIN_MS: u64 = 1000;
 
 /// A client waiting for a reply, with the sequence number of its [`State::Deferred`].
@@ -28,7 +28,7 @@ struct Running {
     reads_replicas: bool,
     sessions: Vec<Session>,
     answers: Vec<Answer>,
-    /// Deadline for proceeding without a response, on the monotonic clock.
+    /// When to advance this fan-out even if no further answer has arrived, on the monotonic clock.
     due_ms: u64,
 }
 
@@ -38,9 +38,10 @@ pub(crate) struct FanOuts {
     pub layout: Layout,
     running: BTreeMap<u64, Running>,
     begun: u64,
-    /// The primaries that owned slots when definitions were last distributed.
+    /// The primaries that owned slots when the search index definitions were last sent to all
+    /// shards.
     shared_with: Vec<NodeId>,
-    /// When to check whether that set has changed, on the monotonic clock.
+    /// When to check whether the primaries differ from `shared_with`, on the monotonic clock.
     share_at_ms: Option<u64>,
 }
 
@@ -50,7 +51,7 @@ impl FanOuts {
         !self.running.is_empty() || self.share_at_ms.is_some()
     }
 
-    /// Returns the monotonic time at which the fan-outs next need a turn.
+    /// Returns the monotonic time at which the running all-shard commands next need to be advanced.
     pub fn deadline_ms(&self, forwarding: &Forwarding) -> Option<u64> {
         let due = self.running.values().map(|it| it.due_ms);
         let at_once = forwarding.asking.has_answers().then_some(0);
@@ -99,14 +100,16 @@ impl FanOuts {
         }
     }
 
-    /// Schedules the definitions to be distributed at `at_ms`, even if the shards have not changed.
+    /// Schedules the search definitions to be distributed at `at_ms`, even if the shards have not
+    /// changed.
     pub fn share_again(&mut self, at_ms: u64) {
         self.shared_with.clear();
         self.share_at_ms = Some(at_ms);
     }
 
-    /// On a primary, distributes the definitions to shards that have acquired their first slots.
-    /// This also applies if this node has just lost its last slots.
+    /// On a primary, sends the search index definitions to all shards if the set of primaries that
+    /// own slots has changed, so that new shards get them. This node need not own slots itself: it
+    /// may just have lost its last ones.
     fn share(&mut self, core: &Core) {
         let (Some(routing), Some(spread)) = (&core.shard.routing, SPREAD.first()) else {
             return;

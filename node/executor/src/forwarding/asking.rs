@@ -15,14 +15,16 @@ use holdfast_resp::skip::Skip;
 use holdfast_resp::write;
 use std::collections::BTreeMap;
 
-/// The loopback link over which this node sends questions to itself.
+/// ID of the loopback link over which this node sends its own shard's part of an all-shard command
+/// to itself.
 pub(super) const OWN: u64 = u64::MAX;
 /// Delay before redialling a link that was lost or failed to connect.
 const REDIAL_MS: u64 = 50;
 /// Delay before redialling a node that refused the link.
 const REFUSED_MS: u64 = 1000;
 
-/// Limit on the total size of the answers to all running fan-outs.
+/// Limit on the total size of the shards' replies that this node buffers for all running all-shard
+/// commands.
 const GATHERED_BYTES_MAX: usize = 1 << 30;
 
 const TOO_MUCH: &[u8] = b"-OOM The replies from the shards exceed 1 GiB on this node\r\n";
@@ -84,7 +86,8 @@ impl Gathered {
     }
 }
 
-/// The links, outstanding questions and received answers of all fan-outs.
+/// State of the commands that are sent to all shards: the links to other nodes, the outstanding
+/// per-shard requests, and the replies received.
 #[derive(Debug, Default)]
 pub(crate) struct Asking {
     gathered: Gathered,
@@ -133,8 +136,8 @@ impl Forwarding {
         Ok(link)
     }
 
-    /// Queues a question to be sent at the end of the turn. `choices` are the client's session
-    /// settings.
+    /// Queues one shard's part of an all-shard command, to be sent at the end of this event loop
+    /// iteration. `choices` are the client's session settings.
     pub(crate) fn ask(
         &mut self,
         asker: Asker,
@@ -174,7 +177,8 @@ impl Forwarding {
         Ok(session)
     }
 
-    /// Cancels a fan-out's outstanding questions and releases the memory accounted to its answers.
+    /// Cancels the outstanding per-shard requests of an all-shard command, and stops counting its
+    /// replies against the memory limit.
     pub(crate) fn give_up(&mut self, fan_out: u64, sessions: impl Iterator<Item = Session>) {
         sessions.for_each(|it| drop(self.end_question(it)));
         self.asking.gathered.release(fan_out);
@@ -194,7 +198,8 @@ impl Forwarding {
         Some(asked)
     }
 
-    /// Handles a question link that has opened.
+    /// Called when a link has opened. If it was dialled for per-shard requests, sends the requests
+    /// that were queued while connecting.
     pub(crate) fn open_asking(&mut self, link: LinkId) {
         let node = self.asking.node_of(link);
         let Some(line) = node.and_then(|node| self.asking.lines.get_mut(&node)) else {
@@ -207,7 +212,8 @@ impl Forwarding {
         }
     }
 
-    /// Handles a lost link. If it was a question link, its outstanding questions fail.
+    /// Called when a link is lost. If it carried per-shard requests, fails the outstanding ones and
+    /// delays the next attempt to connect.
     pub(crate) fn lose_asking(&mut self, link: LinkId, has_refused: bool, now_ms: u64) {
         let Some(node) = self.asking.node_of(link) else {
             return;
@@ -233,7 +239,7 @@ impl Forwarding {
         self.asking.lines.retain(|node, _| !is_gone(node));
     }
 
-    /// Handles a frame received in response to a question.
+    /// Handles a frame received in response to one shard's part of an all-shard command.
     pub(crate) fn on_asked_answer(&mut self, link: LinkId, frame: &Frame, rest: &[u8]) {
         let asked = self.asking.asked.get_mut(&frame.session);
         let Some(asked) = asked.filter(|it| LinkId::Dialled(it.link) == link) else {

@@ -30,7 +30,7 @@ impl Event {
     }
 }
 
-/// Whether the other end of a link has requested events.
+/// Whether this is an inbound link whose other end has requested keyspace events.
 fn is_wanted((link, port): (&LinkId, &Port)) -> bool {
     port.has_asked && matches!(link, LinkId::Accepted(_))
 }

@@ -65,7 +65,8 @@ impl Forwarding {
         let id = match known {
             Some(id) => id,
             None if choices.is_new => self.new_forwarded_client(core, link, session, &choices.peer),
-            // This node has ended the session. The commands that follow are ignored too.
+            // The frame refers to a session that this node has already ended. Ignore it, like any
+            // commands that follow for that session.
             None => return Ok(()),
         };
         // The two nodes may have different `databases` settings.
@@ -186,15 +187,17 @@ impl Forwarding {
         forwarded_client.unread += sent;
         c.out.on_written(sent);
         c.activity.on_sent(sent);
-        // Resume based on what is pending now: held replies may have been replaced by short errors
-        // since the client was throttled.
+        // Resume the client if its pending output is now below the flow-control window. Use the
+        // current size instead of inferring it from the bytes sent, because withheld replies may
+        // have been replaced by short errors since the client was stopped.
         let may_go_on = sent > 0 && !c.input.is_empty() && c.out.pending_bytes() < WINDOW_BYTES;
         // End of input alone does not close the session, because the forwarding node may have more
         // commands from the client.
         let is_closed = c.close == Close::Now || c.close == Close::AfterReplies && c.out.is_empty();
         let mut is_over = false;
         if end.is_some() && c.out.held_len() > 0 {
-            // The end is reported once the held replies have been sent.
+            // The session has ended, but some replies are still waiting for a commit. Report the
+            // end only after they have been sent.
         } else if let Some(end) = end {
             frames::put(&mut port.out, Kind::Ended, session, |out| end.encode(out));
             is_over = true;
@@ -211,8 +214,8 @@ impl Forwarding {
     }
 }
 
-/// Retries the user lookup before a forwarded client's commands run, since the user may have
-/// reached this node after the session began.
+/// If a forwarded client's ACL user was unknown on this node, looks it up again before the client's
+/// commands run. The user may have been created here after the session began.
 pub(crate) fn admit_again(core: &mut Core, access: &Access, id: ConnId) {
     let forwarded_client = core
         .conns
@@ -223,8 +226,11 @@ pub(crate) fn admit_again(core: &mut Core, access: &Access, id: ConnId) {
     }
 }
 
-/// Assigns a forwarded client its ACL user. The user must exist and be enabled here, and must not
-/// require a password if it required none on the client's own node.
+/// Assigns the ACL user to a client whose commands another node forwards here. That node has
+/// already authenticated the client.
+///
+/// The user must exist and be enabled here. If it needs no password on the other node, it must need
+/// none here either, because no password has been checked.
 fn admit_forwarded_client(core: &mut Core, access: &Access, id: ConnId) {
     let Some(c) = core.conns.get_mut(id) else {
         return;

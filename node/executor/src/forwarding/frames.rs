@@ -5,8 +5,10 @@
 //! ```
 //!
 //! Numbers are little-endian. Frames of unknown kind and bytes after the known fields are skipped,
-//! so later versions can extend the protocol. "Up" is from the dialling node to the accepting node,
-//! and "down" is the reverse.
+//! so later versions can extend the protocol.
+//!
+//! The node that dials a link forwards commands over it. The node that accepts the link executes
+//! them.
 
 use crate::connection::DurabilityChoice;
 use crate::connection::forwarded_client::{End, Session};
@@ -28,51 +30,58 @@ const REST_BYTES_MAX: u64 = 1 << 40;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// Up: opens a session or changes its settings. The payload is a [`Choices`].
+    /// Sent to the executing node: opens a session or changes its settings. The payload is a
+    /// [`Choices`].
     Open = 1,
-    /// Up: commands in RESP, split at arbitrary points.
+    /// Sent to the executing node: commands in RESP, split at arbitrary points.
     Commands = 2,
-    /// Up: the commands of a transaction, ending with `EXEC`.
+    /// Sent to the executing node: the commands of a transaction, ending with `EXEC`.
     Transaction = 3,
-    /// Up: the client has closed its sending side.
+    /// Sent to the executing node: the client has closed its sending side.
     InputOver = 4,
-    /// Up: unblocks the client. The payload is 1 if it gets an error reply.
+    /// Sent to the executing node: unblocks the client. The payload is 1 if the client gets an
+    /// error reply.
     Unblock = 5,
-    /// Up: closes the session, because the client has disconnected or starts a new one.
+    /// Sent to the executing node: closes the session, because the client has disconnected or
+    /// starts a new one.
     Close = 6,
-    /// Up: flow control. The payload is the number of reply bytes delivered to the client.
+    /// Sent to the executing node for flow control. The payload is the number of reply bytes
+    /// delivered to the client.
     Room = 7,
-    /// Down: reply bytes.
+    /// Sent by the executing node: reply bytes.
     Replies = 8,
-    /// Down: the sender has ended the session. The payload is an [`End`]. Unanswered commands will
-    /// never be answered.
+    /// Sent by the executing node: it has ended the session, and will not answer the remaining
+    /// commands. The payload is an [`End`].
     Ended = 9,
-    /// Down: close the client's connection after the replies sent so far.
+    /// Sent by the executing node: close the client's connection after the replies sent so far.
     Closed = 10,
-    /// Up, no session: 1 if keyspace events are wanted, otherwise 0.
+    /// Sent to the primary, outside any session. The payload is 1 if the sender wants keyspace
+    /// events, otherwise 0.
     WantEvents = 11,
-    /// Down, no session: a keyspace event. The payload is the channel name's length (4 bytes), the
-    /// name, and the message.
+    /// Sent by the primary, outside any session: a keyspace event. The payload is the channel
+    /// name's length (4 bytes), the name, and the message.
     Event = 12,
-    /// Both directions: the sender shares its [scripts](super::scripts). Its whole cache follows.
+    /// Sent in both directions: announces that the sender shares its [script
+    /// cache](super::scripts). A `Script` frame for each cached script follows.
     ShareScripts = 13,
-    /// Both directions: one script.
+    /// Sent in both directions: one cached script.
     Script = 14,
-    /// Down: `SCRIPT FLUSH` was executed.
+    /// Sent by the primary: `SCRIPT FLUSH` was executed.
     FlushScripts = 15,
     /// Up: marks a [peer link](super::peers), with payload 1 if `MONITOR` lines are wanted. Down:
     /// the confirmation, with payload 1 if the sender understands `Published`.
     Watch = 16,
-    /// Down: the number of [subscribers](super::subscribers) of one channel or pattern.
+    /// A status update: the number of [subscribers](super::subscribers) of one channel or pattern
+    /// on the sender.
     Subscribers = 17,
-    /// Down: the primary's `INFO keyspace` lines.
+    /// A status update: the primary's `INFO keyspace` lines.
     Keyspace = 18,
-    /// Down: one line of `MONITOR`.
+    /// A status update: one line of `MONITOR` output.
     Monitored = 19,
-    /// Up: a [request](super::gather) about the node's clients. The session field is the request
-    /// number.
+    /// Sent by the dialling node: a [request](super::gather) about the other node's clients, such
+    /// as `CLIENT LIST`. The session field holds the request number.
     Request = 20,
-    /// Down: the response to a request.
+    /// The response to a `Request`.
     Response = 21,
     /// Up, on a peer link: a [published](super::published) message.
     Published = 22,
@@ -200,8 +209,8 @@ pub struct Choices {
     pub has_written: bool,
     /// Whether the last write was or may have been lost. If so, `WAIT` counts no replicas for it.
     pub has_lost: bool,
-    /// Whether this opens the session. Otherwise the frame is ignored if the session has already
-    /// ended.
+    /// Whether this frame opens a new session. If not, it updates an existing session, and is
+    /// ignored if that session has ended.
     pub is_new: bool,
     /// Whether the user needs no password on the client's own node.
     pub is_free: bool,
@@ -215,9 +224,10 @@ pub struct Choices {
     pub name: Box<[u8]>,
     /// The client's address as text. Empty for a Unix socket.
     pub peer: Box<[u8]>,
-    /// If not empty, the command is a fan-out [part](holdfast_engine::fanout::Part) with this note.
+    /// Extra data for a command that is one shard's [part](holdfast_engine::fanout::Part) of a
+    /// request to all shards. Empty for an ordinary forwarded command.
     pub note: Vec<u8>,
-    /// Whether the fan-out part is exempt from the user's ACL rules.
+    /// Whether this part of an all-shard request is exempt from the user's ACL rules.
     pub is_internal: bool,
     /// Whether the client tracks the keys that it reads.
     pub tracks_reads: bool,

@@ -103,7 +103,8 @@ impl Forwarding {
         true
     }
 
-    /// Resumes the clients whose peers have all responded, or are late.
+    /// Resumes each client whose request to the other nodes has been answered by all of them or has
+    /// timed out. Nodes that did not answer in time are marked as unresponsive.
     pub(crate) fn finish_gathers(&mut self, core: &mut Core) {
         let (gathers, now_ms) = (&mut self.peers.gathers, core.now.mono_ms());
         let is_parked = |id: &ConnId| {

@@ -18,8 +18,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// The loopback link. If this node is elected while a client has forwarded commands outstanding,
-/// the client uses this link until all are answered.
+/// ID of the loopback link, over which this node forwards commands to itself. It is used when this
+/// node becomes the primary while a client still has forwarded commands outstanding. The client
+/// keeps using it until all of them are answered.
 const OWN: u64 = 0;
 /// The two ends of the loopback link.
 pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];
@@ -34,7 +35,8 @@ const REFUSED_MS: u64 = 1000;
 const POLL_MS: u64 = 2;
 /// Poll interval while waiting for clients to read their replies.
 const READ_POLL_MS: u64 = 20;
-/// Grace period in which a replaced primary can report which commands it has started.
+/// After a primary has been replaced, its link stays open this long, so that it can still report
+/// which forwarded commands it has started.
 const REPLACED_GRACE_MS: u64 = 100;
 
 /// Events dropped since the last warning.
@@ -51,11 +53,11 @@ pub(super) struct Line {
     is_open: bool,
     /// Version of the routing table that was last checked for the node's slots.
     table: Option<u64>,
-    /// Whether the node has owned slots since the link was made. `has_slots` says whether it does
-    /// now.
+    /// Whether the other node has owned slots at any time since the link was opened.
     had_slots: bool,
     has_slots: bool,
-    /// When this node learned that the other node has been replaced.
+    /// When this node learned that the other node is no longer the primary for the commands sent
+    /// over this link.
     replaced_since_ms: Option<u64>,
 }
 
@@ -89,14 +91,16 @@ pub(super) struct Port {
     pub out: Vec<u8>,
     /// Whether the dialling end has requested keyspace events.
     pub has_asked: bool,
-    /// Whether the link accepts any command, rather than only fan-out parts.
+    /// Whether the other end may forward any client command over this link. If not, it may only
+    /// send this shard's part of a command that goes to all shards.
     pub takes_clients: bool,
     /// Bytes that the driver has yet to send.
     pub queued: LinkBytes,
     /// Forwarded clients whose replies wait for link capacity.
     pub held_up: Vec<ConnId>,
     pub scripts: Sharing,
-    /// Set if the other end watches this node as a peer.
+    /// Set if the other node has subscribed to this node's status updates, such as subscriber
+    /// counts and `MONITOR` lines.
     pub watcher: Option<Watcher>,
 }
 
@@ -132,8 +136,8 @@ pub(crate) struct Forwarding {
     pub peers: Peers,
     /// Whether the primary has announced on the current link that it shares its scripts.
     pub(super) primary_shares_scripts: bool,
-    /// Access to the shard's status. A witness needs this, because its executor has no journal for
-    /// the shard's log.
+    /// Callback for the Raft status of the shard. A witness (a voter without data) needs it,
+    /// because its executor has no direct access to the Raft log.
     shard: Option<ShardView>,
     dialled: u64,
     /// Forwarding links by destination. `None` is this node.
@@ -148,7 +152,8 @@ pub(crate) struct Forwarding {
     pub(super) sessions: BTreeMap<(Option<NodeId>, Session), ConnId>,
     /// Number of sessions opened so far.
     pub(super) sessions_begun: u64,
-    /// Clients that must read their replies before the primary gets an acknowledgement.
+    /// Clients that have not read their replies yet. For flow control, reply bytes are acknowledged
+    /// to the primary only once the client has read them, so these clients are checked again later.
     pub(super) owing: Vec<ConnId>,
     pub(super) forwarded_clients: BTreeMap<(LinkId, Session), ConnId>,
     pub(super) ports: BTreeMap<LinkId, Port>,
@@ -306,8 +311,8 @@ impl Forwarding {
         std::mem::take(&mut self.listed)
     }
 
-    /// Marks forwarded clients as dirty if their replies waited for link capacity that is now
-    /// available.
+    /// Schedules a flush for each forwarded client whose replies were waiting because its link was
+    /// full, if that link has capacity again.
     pub fn wake_held_up(&mut self, core: &mut Core) {
         for port in self.ports.values_mut() {
             if !port.held_up.is_empty() && port.has_room() {
@@ -404,7 +409,7 @@ impl Forwarding {
         self.awaited = what.map(|what| format!("LOADING {what}").into());
     }
 
-    /// Returns the monotonic time at which forwarding needs the next turn.
+    /// Returns the monotonic time at which the forwarding state next needs to be processed.
     pub(crate) fn deadline_ms(&self, core: &Core) -> Option<u64> {
         let forwarding = self;
         let now_ms = core.now.mono_ms();
@@ -435,8 +440,9 @@ impl Forwarding {
         !self.own.is_empty()
     }
 
-    /// Returns the destinations that have been replaced by another node, each with whether its
-    /// grace period is over.
+    /// Returns the linked nodes that are no longer the right destination, because another node has
+    /// become the primary or they have lost all their slots. The flag says whether this has been so
+    /// for `REPLACED_GRACE_MS`.
     pub(crate) fn replaced_lines(
         &mut self,
         core: &Core,
@@ -537,7 +543,8 @@ pub(crate) fn primary_of(
     let Some(slot) = slot else {
         return known_primary(core);
     };
-    // The shard's log learns of elections and slot moves before the routing table does.
+    // Consult the Raft log first, because it learns of elections and slot moves before the routing
+    // table does.
     if core.standing_to(slot).is_some_and(|it| it.owned) {
         return known_primary(core);
     }

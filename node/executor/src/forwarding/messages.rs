@@ -5,9 +5,11 @@ use crate::core::control::CountedBytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
 
-/// Dialled links from this number up to [`FIRST_ASKING_LINK`] are [peer links](super::peers).
+/// Outgoing links with numbers from this one up to [`FIRST_ASKING_LINK`] carry [status
+/// updates](super::peers) between the nodes of a durable server.
 pub(super) const FIRST_PEER_LINK: u64 = 1 << 47;
-/// Dialled links from this number on carry [questions for shards](super::asking).
+/// Outgoing links with numbers from this one upward carry the [per-shard parts](super::asking) of
+/// commands that go to all shards.
 pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
 
 impl LinkId {
@@ -16,13 +18,14 @@ impl LinkId {
         matches!(self, LinkId::Dialled(..FIRST_PEER_LINK))
     }
 
-    /// Whether this node watches a peer over this link.
+    /// Whether this node receives another node's status updates over this link, such as its
+    /// subscriber counts.
     pub fn is_for_watching(self) -> bool {
         matches!(self, LinkId::Dialled(FIRST_PEER_LINK..FIRST_ASKING_LINK))
     }
 
-    /// Whether this node sends fan-out questions over this link. Every cluster node accepts such
-    /// links.
+    /// Whether this link carries the per-shard parts of commands that this node sends to all
+    /// shards. Every cluster node accepts such links.
     pub fn is_for_asking(self) -> bool {
         matches!(self, LinkId::Dialled(number) if number >= FIRST_ASKING_LINK)
     }

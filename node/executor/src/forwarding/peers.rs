@@ -39,7 +39,8 @@ pub(super) struct Peer {
     has_failed: bool,
     /// Whether the last [`Kind::Watch`] requested `MONITOR` lines. `None` if none was sent yet.
     requested: Option<bool>,
-    /// Whether the peer has confirmed the watch and has not missed a request deadline since.
+    /// Whether the peer is known to respond. Set by any frame from it, and cleared when it fails to
+    /// answer a request in time.
     pub is_responsive: bool,
     /// Whether the peer accepts [published](super::published) messages on the link.
     pub takes_messages: bool,
@@ -47,7 +48,8 @@ pub(super) struct Peer {
     keyspace: Option<String>,
 }
 
-/// Another node that watches this one, seen from the accepting end of a link.
+/// State kept for another node that has subscribed to this node's status updates: subscriber
+/// counts, `INFO keyspace` and `MONITOR` lines.
 #[derive(Debug, Default)]
 pub(super) struct Watcher {
     feed: Feed,
@@ -56,7 +58,8 @@ pub(super) struct Watcher {
     keyspace: Option<String>,
 }
 
-/// The dialling ends of all peer links.
+/// This node's outgoing links to the other nodes of its durable server, and the status data
+/// received over them.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     pub(super) nodes: BTreeMap<NodeId, Peer>,
@@ -74,7 +77,8 @@ impl Peers {
         self.nodes.values().map(|peer| &peer.counts)
     }
 
-    /// On a witness: the primary's `INFO keyspace` lines, if they are known.
+    /// Returns the primary's `INFO keyspace` lines, if they are known and this node is a witness. A
+    /// witness has no keys of its own to report.
     pub fn primary_keyspace(&self, core: &Core) -> Option<&str> {
         let routing = core.shard.routing.as_deref()?;
         let is_witness = routing.role == ShardRole::Witness;
@@ -136,8 +140,8 @@ impl Peers {
     }
 }
 
-/// Returns the other nodes of the server. Witnesses are added explicitly, because the routing table
-/// lists them in a separate shard.
+/// Returns the other nodes of the durable server. Witnesses (voters without data) must be added
+/// separately, because the routing table does not list them as part of this shard.
 fn members(routing: &Routing) -> impl Iterator<Item = NodeId> {
     let all = routing.endpoints().iter().chain(&routing.witnesses);
     all.map(|it| it.node).filter(|node| *node != routing.me)
@@ -190,8 +194,8 @@ impl Forwarding {
         }
     }
 
-    /// Handles a `Watch` frame: another node starts watching this one, or changes its request for
-    /// `MONITOR` lines.
+    /// Handles a `Watch` frame, with which another node subscribes to this node's status updates or
+    /// changes whether it wants `MONITOR` lines.
     pub(crate) fn on_watch(&mut self, link: LinkId, wants_monitor: bool) {
         let Some(port) = self.ports.get_mut(&link) else {
             return;
@@ -203,7 +207,8 @@ impl Forwarding {
         port.watcher.get_or_insert_default().wants_monitor = wants_monitor;
     }
 
-    /// Sends this turn's changes to the watchers. `keyspace` is the current `INFO keyspace` text.
+    /// Sends changed subscriber counts, `INFO keyspace` and `MONITOR` lines to the nodes that have
+    /// subscribed to them. `keyspace` is the current `INFO keyspace` text.
     pub(crate) fn feed_watchers(
         &mut self,
         core: &mut Core,
@@ -226,7 +231,8 @@ impl Forwarding {
                 continue;
             };
             if !has_room {
-                // Disconnect the watcher. It receives all counts again when it reconnects.
+                // The link is full, so the other node would miss updates. Disconnect it: it
+                // receives all subscriber counts again when it reconnects.
                 overrun.push(*link);
                 continue;
             }
@@ -248,7 +254,8 @@ impl Forwarding {
         overrun.into_iter().for_each(|link| self.hang_up(link));
     }
 
-    /// Whether a watcher has yet to receive a part of the initial counts.
+    /// Whether some node has not yet received the full initial copy of this node's subscriber
+    /// counts.
     pub(super) fn has_incomplete_feed(&self) -> bool {
         let mut watchers = self.ports.values().filter_map(|it| it.watcher.as_ref());
         watchers.any(|watcher| !watcher.feed.is_complete())

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 pub(crate) enum Step {
     /// Execute it locally, if this node is allowed to.
     Here,
-    /// Queue it in the open transaction, wherever that will be executed.
+    /// Queue it in the open transaction. Which node executes the transaction is decided later.
     Queue,
     /// Nothing: it was forwarded, parked or refused.
     Done,
@@ -84,8 +84,9 @@ pub(crate) fn may_publish(table: &Table, c: &Connection, entry: &Entry) -> bool 
         })
 }
 
-/// Returns whether a command may be forwarded as part of a transaction. With `is_server` (a durable
-/// server), this includes commands that report on the data or on all nodes.
+/// Returns whether a command may be forwarded to the primary as part of a transaction. If
+/// `is_server` is set (the nodes act as one standalone server), `INFO`, `MEMORY` and `PUBSUB` may
+/// be forwarded too.
 pub(crate) fn may_forward_in_transaction(table: &Table, entry: &Entry, is_server: bool) -> bool {
     let plain = [
         "select", "ping", "echo", "time", "publish", "spublish", "unwatch",
@@ -96,9 +97,9 @@ pub(crate) fn may_forward_in_transaction(table: &Table, entry: &Entry, is_server
         || is_server && ["info", "memory", "pubsub"].contains(&name)
 }
 
-/// Returns whether a queued command has the same effect if the client's own node executes it after
-/// the primary's part of the transaction. `is_last` means that no command for the primary follows
-/// it.
+/// Returns whether a command in a forwarded transaction can be split off and executed on the
+/// client's own node, after the primary has executed the rest, without changing the result.
+/// `is_last` means that no command for the primary comes after it.
 pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bool {
     match &entry.full_name[..] {
         // Messages and invalidations would be missed during the delay.
@@ -113,8 +114,9 @@ pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bo
     }
 }
 
-/// Whether a command ends the client's transaction, and with it the watches. `UNWATCH` can still be
-/// queued or refused at this point, so it ends the watches itself.
+/// Whether a command ends the client's transaction, and with it the watches. `UNWATCH` is not
+/// included, because it may still be queued or refused at this point. Its handler clears the
+/// watches.
 pub(crate) fn ends_watches(c: &Connection, entry: &Entry) -> bool {
     match entry.spec.name {
         "reset" => true,
@@ -128,8 +130,9 @@ pub(crate) fn is_queued(entry: &Entry) -> bool {
     matches!(entry.special, Special::None | Special::Subscriber)
 }
 
-/// Returns whether this cluster node forwards the client's commands instead of redirecting them.
-/// Clients that have shown themselves to be cluster-aware are redirected.
+/// Returns whether this cluster node forwards the client's commands to the right node, instead of
+/// replying with a redirection. A client that has used `READONLY` or `ASKING`, or requested the
+/// slot map, understands clusters and is redirected.
 pub(crate) fn forwards_for(core: &Core, c: &Connection) -> bool {
     core.settings.forwards_commands
         && !c.options.readonly()
@@ -198,11 +201,14 @@ fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> boo
         publishes |= publishes_at_primary(&core.conns[id], entry);
         has_local_command |= !may_forward_in_transaction(core.table, entry, true);
     }
-    // Forwarding is optional here, and a command such as `SUBSCRIBE` would abort the transaction.
+    // No command needs the primary. Forwarding would only serve to keep the client's published
+    // messages in order, which is optional. So do not forward a transaction that has a command such
+    // as `SUBSCRIBE`, which cannot be forwarded and would abort it.
     publishes && !has_local_command
 }
 
-/// Returns whether a message is forwarded to keep it in order with those of the client's scripts.
+/// Returns whether a `PUBLISH` or `SPUBLISH` must be forwarded, to keep it in order with the
+/// messages that the client's forwarded scripts and transactions have published.
 fn publishes_at_primary(c: &Connection, entry: &Entry) -> bool {
     matches!(entry.spec.name, "publish" | "spublish")
         && c.passed().is_some_and(|it| it.publishes_at_primary)

@@ -29,7 +29,8 @@ const RESEND_DELAY_MS: u64 = 20;
 /// Delivered reply bytes are acknowledged to the primary in steps of this size.
 const ROOM_STEP_BYTES: u64 = crate::connection::forwarded_client::WINDOW_BYTES as u64 / 4;
 
-/// A read is not resent after it was in flight on this many lost links.
+/// Maximum number of link failures that a read may be in flight for. At this count it fails instead
+/// of being resent.
 const LOSSES_MAX: u8 = 2;
 /// The reply to a command that no primary accepted in time. Client libraries know `LOADING` and
 /// retry.
@@ -52,9 +53,11 @@ pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Chooses the destination of a client's next command after a node rejected it or ended the
-/// session. `asked` is the node that has the keys. Without one, `again` names the node to back off
-/// from and until when.
+/// Chooses where to send a client's next command after a node rejected it or ended the session.
+///
+/// `asked` is the node that now has the command's keys, as in an `ASK` redirection. If it is given,
+/// the command goes there. Otherwise the command is routed as usual, but is not resent to node
+/// `again.0` before time `again.1`.
 pub(super) fn choose_next(
     core: &mut Core,
     id: ConnId,
@@ -70,8 +73,8 @@ pub(super) fn choose_next(
         let asked = asked.filter(|_| passed.awaits_answers());
         passed.asked = asked.map(|node| (Some(node) != me).then_some(node));
         if asked.is_none() {
-            // Without the backoff, two nodes that each have some of the keys would bounce the
-            // command in a tight loop.
+            // Delay the retry. During a slot migration, two nodes may each have some of the
+            // command's keys, and would otherwise pass it back and forth in a tight loop.
             passed.again = Some(again);
         }
     }
@@ -116,8 +119,9 @@ impl Forwarding {
         }
     }
 
-    /// Closes the client's session with any node other than `to`, the destination of its next
-    /// commands. Watches on that node break, since their keys can no longer be monitored.
+    /// Closes the client's session if it is with a node other than `to`, where its next commands
+    /// go. If the client was watching keys on the old node, its next `EXEC` must fail, because
+    /// changes to those keys are no longer detected.
     pub(crate) fn leave_others(&mut self, core: &mut Core, id: ConnId, to: Option<NodeId>) {
         let Some(c) = core.conns.get_mut(id) else {
             return;
@@ -234,7 +238,7 @@ impl Forwarding {
         }
         c.out.buf.extend_from_slice(&bytes[from..]);
         if passed.sent == 0 && passed.awaits_answers() {
-            // The remaining commands were held back until this reply.
+            // Commands that were kept back until this reply arrived can now be sent.
             passed.unsent_since_ms = now_ms;
             self.list_sender(core, id);
         }
@@ -278,7 +282,9 @@ impl Forwarding {
         }
     }
 
-    /// Acknowledges delivered reply bytes to the primary, once enough have accumulated.
+    /// Flow control: tells the primary how many reply bytes the client has received, so that it can
+    /// send more. Waits until at least `ROOM_STEP_BYTES` have accumulated and the client has read
+    /// most of them.
     fn confirm_replies(&mut self, core: &mut Core, id: ConnId) {
         let Some(c) = core.conns.get_mut(id) else {
             return;
@@ -304,7 +310,8 @@ impl Forwarding {
         }
     }
 
-    /// Retries the acknowledgement for clients that had unread replies.
+    /// Retries the flow-control acknowledgement to the primary for clients that had not yet read
+    /// their replies.
     pub(crate) fn confirm_owed(&mut self, core: &mut Core) {
         for id in std::mem::take(&mut self.owing) {
             if let Some(passed) = core
@@ -318,9 +325,12 @@ impl Forwarding {
         }
     }
 
-    /// Handles the end of a client's session on the primary. After a lost link `end.begun` is
-    /// `u64::MAX`, since any command may have started. A rejected command keeps waiting for a
-    /// primary that accepts it.
+    /// Handles the end of a client's session on the primary, by failing or resending each
+    /// unanswered command.
+    ///
+    /// `end.begun` is the number of commands that the primary started. It is `u64::MAX` if the link
+    /// was lost, because any of them may have started. A command that the primary rejected stays
+    /// queued until a primary accepts it.
     pub(super) fn on_session_over(&mut self, core: &mut Core, id: ConnId, end: End) {
         let now_ms = core.now.mono_ms();
         let Some(c) = core.conns.get_mut(id) else {
@@ -362,15 +372,17 @@ impl Forwarding {
             true => 0,
             false => last.map_or(0, |last| last + 1),
         };
-        // Report an unknown outcome by closing the connection. Client libraries understand that,
-        // whereas an unfamiliar error can terminate a worker. A client that explicitly chose quorum
-        // durability knows the error and gets it, except for blocking commands: these must never
-        // pop an element for a client that sees an error.
+        // If a write's outcome is unknown, close the connection. Client libraries handle that,
+        // whereas an unfamiliar error can terminate a worker process.
+        //
+        // A client that has sent `CLIENT DURABILITY quorum` expects such an error, so it gets the
+        // error instead. This does not apply to blocking commands such as `BRPOP`: an element must
+        // never be popped for a client that receives an error.
         let knows = c.options.durability() == DurabilityChoice::Quorum;
         let closes = |command: &Command| command.is_once && (command.blocks || !knows);
         if is_cut || passed.queue.iter().take(lost).any(closes) {
-            // The connection still exists at the end of the turn, so drop its commands before they
-            // are resent.
+            // The connection is not removed immediately. Drop its commands now, or they would be
+            // resent at the end of this event loop iteration.
             forget_answers(core, id);
             return core.close_client(id, Close::Now);
         }
@@ -388,7 +400,8 @@ impl Forwarding {
                     _ if at >= lost => write::null_array(&mut c.out.buf, c.proto),
                     true => c.out.buf.extend_from_slice(WRITE_LOST),
                     false if command.is_positional => c.out.buf.extend_from_slice(POSITION_LOST),
-                    // Retrying this read would reveal the result of a later write.
+                    // Fail this read instead of resending it. It could otherwise see the result of
+                    // a write that the client sent after it.
                     false => c.out.buf.extend_from_slice(Unserved::IN_SERVER.read_lost),
                 }
             }
@@ -399,7 +412,8 @@ impl Forwarding {
         if !end.is_refused {
             passed.unsent_since_ms = now_ms;
         } else if passed.queue.front().is_some_and(|it| it.blocks) {
-            // Do not count time spent blocked on the other node against the timeout.
+            // Do not count the time spent blocked on the other node against the timeout for finding
+            // a primary.
             let sent_ms = now_ms.saturating_sub(passed.sent_since_ms);
             passed.unsent_since_ms = now_ms.min(passed.unsent_since_ms + sent_ms);
         }
@@ -553,8 +567,9 @@ impl Forwarding {
             Some(Kind::UndeclaredReads) => note_stale(core, id, None),
             Some(Kind::Ended) => {
                 let end = End::decode(rest);
-                // `end.asked` applies only if the rejected command is the next one. Earlier
-                // commands may have started and will be resent.
+                // `end.asked` redirects the rejected command, so use it only if that command is
+                // first in the queue. It is not first if earlier commands started but were not
+                // answered, because those are resent before it.
                 let passed = core.conns.get(id).and_then(Connection::passed);
                 let is_next = passed.is_some_and(|it| it.answered() == end.begun);
                 self.on_session_over(core, id, end);

@@ -88,8 +88,9 @@ impl Forwarding {
         }
     }
 
-    /// Caches the script of a forwarded command if the primary's version does not share scripts.
-    /// The failover that ends a rolling upgrade depends on this.
+    /// Caches the script of a forwarded `EVAL` or `SCRIPT LOAD`, if the primary runs an older
+    /// version that does not share its scripts. At the end of a rolling upgrade this node may
+    /// become the primary, and must then know the script for the client's `EVALSHA`.
     pub(crate) fn keep_forwarded_script(&self, cache: &mut Cache, entry: &Entry, argv: &[&[u8]]) {
         if self.primary_shares_scripts {
             return;

@@ -61,8 +61,8 @@ fn write_commands(
         if command.writes {
             let is_async = durability == DurabilityChoice::Async;
             passed.async_write_at = is_async.then_some(to);
-            // Writes without replies keep the loss pending, so that `CLIENT REPLY ON` can report
-            // it.
+            // A new write clears the marker of an earlier lost write, unless its reply is
+            // suppressed. In that case `CLIENT REPLY ON` must still report the loss.
             if *last_write == LOST && !command.is_silent {
                 *last_write = JournalPos(0);
             }
@@ -98,8 +98,11 @@ impl Chosen {
 }
 
 impl Forwarding {
-    /// Queues a command for the primary of `slot`. It is sent at the end of the turn and kept until
-    /// it is answered. `read` lists keys to invalidate in the client's cache after the reply.
+    /// Queues a command for the primary of `slot`. It is sent at the end of this event loop
+    /// iteration, and kept until it is answered so that it can be resent.
+    ///
+    /// `read` lists keys that must be invalidated in the client's cache (`CLIENT TRACKING`) after
+    /// the reply.
     pub(crate) fn keep_command(
         &mut self,
         core: &mut Core,
@@ -151,8 +154,9 @@ impl Forwarding {
         };
         passed.publishes_at_primary |= says || runs_script;
         let before = passed.bytes.len();
-        // A durable server's primary has all loaded scripts, whereas each cluster node has its own
-        // cache.
+        // In a cluster, the other node may not have the script, so pass the local cache to turn
+        // `EVALSHA` into `EVAL`. The nodes of a durable server share their scripts and do not need
+        // this.
         let scripts = (!core.settings.mode.is_durable_server()).then_some(&scripts.cache);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
@@ -263,7 +267,8 @@ impl Forwarding {
         if passed.sent < upto && known.is_none_or(|it| it.chosen != chosen) {
             let user = access.users.get(chosen.user);
             let is_written_elsewhere = passed.async_write_at.is_some_and(|at| at != to);
-            // A primary's uncommitted writes are lost when it is deposed.
+            // The client's last write may have been executed while this node was the primary. If it
+            // is still uncommitted and this node no longer leads, treat it as lost.
             let is_lost =
                 c.last_write == LOST || !leads && c.last_write > core.shard.journal.durable();
             let first = passed
@@ -327,8 +332,9 @@ fn is_abandoned(c: &Connection, passed: &ForwardQueue, now_ms: u64) -> bool {
     c.input.is_over() && passed.queue.iter().any(is_old_pop)
 }
 
-/// Returns whether a command may change data on the shard that owns `slot`. Each shard has its own
-/// functions, so the flags of a local function say nothing about another shard's.
+/// Returns whether a command may change data on the shard that owns `slot`. For `FCALL` on another
+/// shard, the local function's flags are ignored, because that shard may have a different function
+/// of the same name.
 fn may_write_there(
     core: &Core,
     scripts: &Scripts,

@@ -15,8 +15,8 @@ use std::ops::Bound;
 
 /// The kinds of subscription. The index is the code on the wire.
 const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
-/// The initial transfer pauses when the link's backlog reaches this size, which bounds the work per
-/// turn.
+/// Sending the initial copy of all subscriber counts pauses while the link has this many bytes
+/// queued. This bounds the work per event loop iteration.
 const COPY_BYTES_MAX: u64 = 64 << 10;
 
 fn code_of(kind: Kind) -> usize {
@@ -66,7 +66,7 @@ impl Counts {
     }
 }
 
-/// The sender's cursor in the initial transfer of counts.
+/// How far this node has got in sending the initial copy of its subscriber counts to another node.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
     /// Index into [`KINDS`].

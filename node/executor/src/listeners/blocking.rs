@@ -20,8 +20,8 @@ type Key = (u16, Box<[u8]>);
 
 /// Interval at which acknowledgements are polled while a client waits for them.
 const COPIES_POLL_MS: u64 = 2;
-/// Up to this many waiting clients are checked on every turn. With more, they are checked only at
-/// the poll interval.
+/// With up to this many clients in `WAIT` or `WAITAOF`, they are checked on every event loop
+/// iteration. With more, they are checked only every `COPIES_POLL_MS`.
 const COPIES_EVERY_TURN_MAX: usize = 64;
 /// Maximum number of waiting clients checked per poll, which keeps a poll under a millisecond.
 const COPIES_AT_ONCE: usize = 1024;
@@ -51,20 +51,23 @@ pub(crate) struct Waiting {
     ready: VecDeque<Key>,
     /// The key whose clients are being served, and the range of queue positions left to serve.
     serving: Option<(Key, u64, u64)>,
-    /// Set if one step could not serve all clients. Other commands then wait until
-    /// [`Executor::serve_more`] resumes them, even if the last client is served elsewhere.
+    /// Set if too many blocked clients became ready to serve them all at once. Other commands must
+    /// then wait. The flag stays set until [`Executor::serve_more`] resumes those commands, even if
+    /// the last ready client is served elsewhere.
     holds_others: bool,
     /// Deadlines in monotonic milliseconds.
     deadlines: BTreeSet<(u64, ConnId)>,
     copies: BTreeMap<ConnId, CopiesWanted>,
     next_copies_ms: u64,
-    /// The last client checked by a poll that did not reach all clients.
+    /// Where to continue polling `copies`, if the last poll stopped at its limit: the last client
+    /// that it checked.
     copies_seen: Option<ConnId>,
     clients: usize,
     /// Keys whose clients must be woken if the key is deleted or changes type, with the number of
     /// such clients.
     any_change: BTreeMap<Key, usize>,
-    /// Clients that were blocked on a key at a primary that has since been replaced.
+    /// Clients that were blocked on a key when this node lost leadership, and now wait for the next
+    /// primary to be known.
     displaced: Vec<Displaced>,
 }
 
@@ -153,8 +156,11 @@ impl Waiting {
         some
     }
 
-    /// Returns the current type of the key being served, or `None` if its clients need not be
-    /// woken. The key may have been deleted or changed type since it became ready.
+    /// Looks up the key whose blocked clients are being served, since it may have been deleted or
+    /// changed type after it became ready.
+    ///
+    /// Returns `Some` with the key's current type, which is `None` if the key is gone. If it is
+    /// gone and no client wakes on deletions, stops serving the key and returns `None`.
     pub fn served_type(&mut self, core: &Core) -> Option<Option<Type>> {
         let (key, ..) = self.serving.as_ref()?;
         let found = core.engine.key_type(key.0, &key.1, core.now.unix_ms());
@@ -165,14 +171,15 @@ impl Waiting {
         Some(found)
     }
 
-    /// Makes other commands wait, because one step could not serve all clients.
+    /// Makes other commands wait until all blocked clients that are ready have been served. Called
+    /// when there are too many to serve at once.
     pub fn hold_others(&mut self) {
         self.holds_others = true;
     }
 
     /// If all ready clients have been served, lets other commands resume and returns `true`.
     pub fn end_serving(&mut self, core: &Core) -> bool {
-        // The last client of a step may have made another key ready.
+        // Serving the last client may have made another key ready, as `BLMOVE` does.
         let is_done = !self.has_more() && core.fx.ready().is_empty();
         self.holds_others &= !is_done;
         is_done
@@ -403,8 +410,10 @@ impl Waiting {
         }
     }
 
-    /// Signals keys that may have appeared through a database swap, and keys that were deleted or
-    /// changed type if a client waits for that. Commands signal the keys that they make ready
+    /// Marks keys as ready for their blocked clients in two cases: a key may have appeared through
+    /// a database swap, or a key was deleted or changed type while a client waits for that.
+    ///
+    /// Ordinary writes such as `LPUSH` need no handling here, because they mark their keys as ready
     /// themselves.
     pub(crate) fn on_changes(&self, core: &mut Core, changes: &Changes) {
         if !changes.databases().is_empty() {
@@ -429,7 +438,8 @@ impl Waiting {
         self.end_waiting(core, id, reply, JournalPos(0), HeldKind::Free)
     }
 
-    /// Unblocks a client with a reply that is held according to `needs` and `kind`.
+    /// Unblocks a client with `reply`. The reply is not sent until the write stream is committed up
+    /// to `needs`, as `kind` specifies.
     pub(crate) fn end_waiting(
         &mut self,
         core: &mut Core,
@@ -477,7 +487,8 @@ impl Waiting {
     /// `READONLY` clients blocked in a read stay blocked here.
     pub(crate) fn displace(&mut self, core: &mut Core) {
         let until_ms = core.now.mono_ms() + core.settings.durability_timeout_ms;
-        // Readers that are about to be served could see data that never commits, so they retry too.
+        // A `READONLY` reader normally stays blocked here. But if blocked clients are being served
+        // right now, move it too, because it could be given data that never commits.
         let is_serving = self.is_serving();
         let blocked = core.conns.iter().filter_map(|c| match &c.state {
             State::Blocked(blocked) => {
@@ -551,8 +562,9 @@ impl Waiting {
         }
     }
 
-    /// Parks displaced clients for a retry once their next primary is known or their deadline has
-    /// passed. Returns whether there were any displaced clients.
+    /// Schedules a retry for the clients that were blocked on a key when this node lost leadership,
+    /// once the next primary is known or their deadline has passed. Returns whether there were any
+    /// such clients, ready or not.
     pub(crate) fn park_displaced(&mut self, core: &mut Core) -> bool {
         if self.displaced.is_empty() {
             return false;
@@ -570,8 +582,8 @@ impl Waiting {
         let ready: Vec<ConnId> = ready.map(|d| d.conn).collect();
         for id in ready {
             match core.conns.get(id).is_some_and(|c| c.input.is_over()) {
-                // Close as `on_input_over` does: a retry would pop an element that no client
-                // receives.
+                // The client has closed its sending side, so close the connection. Retrying its
+                // command could pop an element that no client receives.
                 true => core.close_client(id, Close::AfterReplies),
                 false => core.postponed.park(id),
             }

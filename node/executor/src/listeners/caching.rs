@@ -146,7 +146,8 @@ impl Caching {
             let client = conns.get(other).and_then(|c| c.tracking.as_ref());
             client.is_some_and(|t| !t.is_bcast())
         };
-        // The error can be ignored: a command whose arguments match no key spec was refused.
+        // Ignore the error. It means that the arguments do not fit the command's key specs, in
+        // which case the command was rejected and read nothing.
         let _ = spec.each_key(argv, &mut |i, flags| {
             if let Some(key) = argv.get(i)
                 && !flags.has(Key::NOT_KEY)
@@ -172,7 +173,8 @@ impl Caching {
         } else if let Some(slots) = changes.slots() {
             self.invalidate_slots(core, slots.iter());
         }
-        // Loaded keys are skipped: they were absent or hidden before, so no client has read them.
+        // Keys that were loaded in bulk, such as by a slot import, need no invalidation. They were
+        // absent or hidden before, so no client has read them.
         for (_, key) in changes.keys() {
             self.invalidate(core, key, by, behind);
         }
@@ -301,8 +303,8 @@ impl Caching {
         max > 0 && self.table.keys() > max
     }
 
-    /// Evicts tracked keys while the table is over its limit. The effort grows with each call that
-    /// is not enough.
+    /// Evicts a batch of tracked keys if the table is over its limit. Each call that leaves it over
+    /// the limit makes the next batch larger.
     #[cold]
     pub(crate) fn bound(&mut self, core: &mut Core) {
         let effort = EVICTIONS_PER_STEP * (self.still_full + 1);

@@ -10,7 +10,8 @@ use std::ops::Bound;
 
 type Key = Box<[u8]>;
 
-/// From this length on, a key's client list is pruned of disconnected clients at each power of two.
+/// Once a key's client list has at least this length, disconnected clients are removed from it
+/// whenever its length reaches a power of two.
 const PRUNED_FROM: usize = 8;
 
 /// The clients that track one key. Most keys have only one.
@@ -230,8 +231,9 @@ impl PrefixTable {
                     None => return,
                 }
             } else {
-                // Any match that sorts before this entry is also a prefix of the part that the
-                // entry shares with the key.
+                // This entry is not a prefix of the key. Any remaining match sorts before it, and
+                // so can be no longer than the bytes that this entry and the key have in common.
+                // Continue the search from those bytes.
                 let common = prefix.iter().zip(upto).take_while(|(a, b)| a == b).count();
                 upto = &key[..common];
             }

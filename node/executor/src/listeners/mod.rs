@@ -54,8 +54,9 @@ impl Listeners {
         core.engine.reuse_changes(changes);
     }
 
-    /// Called after a client's data command while change tracking is on. Reports the command's
-    /// changes first, so that they do not invalidate its own reads.
+    /// Called after a client's data command while change tracking is on. Notifies the listeners of
+    /// the keys that it changed, then tracks the keys that it read for client-side caching. In the
+    /// opposite order, the command's own changes would invalidate the keys that it has just read.
     #[cold]
     pub(crate) fn after_listened(
         &mut self,

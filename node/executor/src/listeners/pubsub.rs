@@ -16,11 +16,14 @@ use holdfast_resp::write;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-/// Limit on the bytes of messages for other nodes that wait for a commit. Messages beyond it are
-/// not sent to other nodes, unless the queue is empty. The limit is reached only if the quorum does
-/// not respond or one script publishes that much, and pub/sub delivery is best-effort.
+/// Limit on the size of published messages that wait for a commit before they are sent to other
+/// nodes. Further messages are not sent to other nodes at all, which is acceptable because pub/sub
+/// is best-effort. If the queue is empty, a message of any size is accepted.
+///
+/// The limit is only reached if the quorum does not respond, or if one script publishes that much.
 const OUTGOING_BYTES_MAX: usize = 64 << 20;
-/// The lower limit for keyspace events, which reserves the remaining capacity for client messages.
+/// Keyspace events for other nodes are dropped once the queue reaches this size. It is lower than
+/// `OUTGOING_BYTES_MAX`, so that room remains for messages that clients publish.
 const EVENT_BYTES_MAX: usize = OUTGOING_BYTES_MAX / 4;
 
 /// The kind of a subscription.
@@ -145,8 +148,9 @@ impl Channels {
         self.is_open
     }
 
-    /// Drops queued messages for other nodes that match `is_lost`, which gets the required position
-    /// and the enqueue time.
+    /// Drops messages for other nodes whose writes may never commit. `is_lost` receives the
+    /// position that a message waits for and the time at which it was queued, and returns whether
+    /// to drop it.
     pub(crate) fn drop_lost(&mut self, is_lost: impl Fn(JournalPos, u64) -> bool) {
         self.outgoing.drop_lost(is_lost);
     }
@@ -183,21 +187,21 @@ impl Channels {
         receivers
     }
 
-    /// Returns the dependency of a message published by a client's transaction or script, which is
-    /// the end of that transaction or script. Returns `None` for other messages, or if replies are
-    /// not gated.
+    /// If a client's transaction or script is running under `durability quorum`, returns the marker
+    /// with which its messages are withheld until its writes commit. The position is a placeholder
+    /// until the transaction or script ends. Returns `None` otherwise.
     fn behind_unit(&mut self, core: &Core) -> Option<(JournalPos, HeldKind)> {
         let is_open = core.shard.gated
             && core.fx.is_in_unit()
-            // Commands from a primary are already committed there.
+            // Exclude commands replicated from a primary, which has already committed them.
             && core.current.client().is_some_and(|id| id != ConnId::SCRIPT)
             && !core.follows_log();
         self.is_open |= is_open;
         is_open.then_some((UNIT_END, HeldKind::Message))
     }
 
-    /// Called when a client's transaction or script has ended. Gives its messages the same
-    /// dependency as the command's reply.
+    /// Called when a client's transaction or script has ended. The messages that it published now
+    /// wait for the same commit as its reply.
     #[cold]
     pub(crate) fn settle_messages(&mut self, core: &mut Core, forwarding: &mut Forwarding) {
         self.is_open = false;
@@ -253,7 +257,8 @@ impl Channels {
         self.send_behind(core, forwarding, Message::Event(event), bytes, needs);
     }
 
-    /// Sends a message to other nodes, after those already queued and once `needs` is committed.
+    /// Sends a message to other nodes once the write stream is committed up to `needs`. It never
+    /// overtakes messages that are already queued.
     fn send_behind(
         &mut self,
         core: &mut Core,
@@ -352,8 +357,8 @@ impl Channels {
         if let Some(unit) = self.behind_unit(core) {
             behind = unit;
         } else if core.shard.gated && !core.follows_log() {
-            // A transaction is a single entry, so any position within it commits with the whole
-            // transaction.
+            // Wait for all writes so far. This is enough even in the middle of a transaction,
+            // because a transaction is one log entry and commits as a whole.
             let last = JournalPos(core.shard.journal.position().0 + core.fx.len() as u64);
             if last > core.shard.journal.durable() {
                 behind = (last, HeldKind::Message);
@@ -404,7 +409,8 @@ impl Channels {
     /// Ends subscriptions to shard channels whose slots are now unassigned or owned by another
     /// shard, and notifies the subscribers.
     pub(crate) fn drop_moved_channels(&mut self, core: &mut Core) {
-        // The channels of a durable server never move, even while no primary is known.
+        // In a durable server, one shard owns all slots, so no channel can move. Its subscriptions
+        // must also survive periods in which no primary is known.
         let Some(routing) = core
             .shard
             .routing
@@ -413,8 +419,8 @@ impl Channels {
         else {
             return;
         };
-        // During a leader change in a durable shard, the routing table may have no owner for its
-        // slots.
+        // Also consult the Raft log. During a leader change, the routing table may briefly list no
+        // owner for slots that this shard still owns.
         let is_owned = |slot| core.standing_to(slot).is_some_and(|it| it.owned);
         let is_gone = |slot| {
             let is_free = routing.owner(slot).is_none() && !is_owned(slot);
@@ -499,8 +505,9 @@ impl Outgoing {
         self.bytes = self.waiting.iter().map(|it| it.bytes).sum();
     }
 
-    /// Sets the dependency of the messages of the transaction or script that just ended. They are
-    /// at the back of the queue, since no other client can publish while it runs.
+    /// Called when a transaction or script ends. Makes the messages that it published wait for
+    /// position `needs` instead of the placeholder. They are at the back of the queue, since no
+    /// other client can publish while it runs.
     fn settle(&mut self, needs: JournalPos, now_ms: u64) {
         let last = self.waiting.iter_mut().rev();
         for it in last.take_while(|it| it.needs == UNIT_END) {

@@ -56,8 +56,9 @@ impl Watchers {
                 let Some(c) = conns.get_mut(*id) else {
                     continue;
                 };
-                // Even a key that is absent before and after may have existed in between. Only the
-                // deletion of an already expired key is not a change.
+                // Break the watch even if the key is absent both before and after, because it may
+                // have existed in between. The only exception is the deletion of a key that had
+                // already expired.
                 match c.transaction.watched_mut(&key) {
                     Some(was) if absent && *was == Watched::Expired => *was = Watched::Absent,
                     _ => c.transaction.break_watch(),
@@ -75,8 +76,9 @@ impl Watchers {
                     let Some(c) = conns.get_mut(*id) else {
                         continue;
                     };
-                    // A key that was absent and still is counts as unchanged. It is marked expired
-                    // because an expired key may have been swapped in.
+                    // A key that was absent and is still absent counts as unchanged. However,
+                    // `SWAPDB` may have brought in an expired key of that name. Record the state as
+                    // `Expired`, so that the later deletion of that key does not break the watch.
                     match c.transaction.watched_mut(key) {
                         Some(was) if absent && *was != Watched::Present => *was = Watched::Expired,
                         _ => c.transaction.break_watch(),
@@ -92,9 +94,11 @@ impl Watchers {
         }
     }
 
-    /// Breaks the watches of keys in slots that are starting to be imported or have moved away.
-    /// Clients may change these keys on the other node without this node knowing. A redirected
-    /// client would also retry its transaction without the watch.
+    /// Makes `EXEC` fail for clients that watch keys in slots that have moved away or are starting
+    /// to be imported.
+    ///
+    /// Such keys can change on the other node without this node knowing. Also, a client that is
+    /// redirected would retry its transaction there without the watch.
     pub fn break_in(&self, conns: &mut Connections, moves: impl Fn(u16) -> bool) {
         for ((_, key), ids) in &self.0 {
             if !moves(key_slot(key)) {

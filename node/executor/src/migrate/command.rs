@@ -127,8 +127,9 @@ pub enum MigrateFailure {
 }
 
 impl ExecMigrations {
-    /// Returns whether this node's lease is valid, so that the collected keys may still be sent.
-    /// Returns `None` if it has lost its leadership since they were collected.
+    /// Tells `MIGRATE` whether it may still send the keys that it has read. Returns `Some(true)` if
+    /// this node's leader lease is valid, and `Some(false)` if it is currently not. Returns `None`
+    /// if this node has lost leadership since the keys were read.
     pub(crate) fn sends_keys(
         &self,
         core: &Core,

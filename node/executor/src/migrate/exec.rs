@@ -26,12 +26,14 @@ use tokio::sync::mpsc;
 /// A migration event that the executor reports to the control thread.
 #[derive(Debug)]
 pub enum ExecEvent {
-    /// This node has started serving its shard, with this leadership number and these applied
-    /// slots. `None` means that it has stopped.
+    /// This node has become the active leader of its shard. Carries a number that identifies this
+    /// period of leadership, and the slot state from the log. `None` means that it has stopped
+    /// leading.
     Leadership(Option<(u64, Box<ShardSlots>)>),
-    /// A slot record was applied while this node is serving.
+    /// A log entry that changes the shard's slot state was applied while this node is the leader.
     Record(SlotRecord),
-    /// The source sent a message on its link, after the given number of executed data bytes.
+    /// The migration's source sent a control message. The number is how many data bytes from that
+    /// link were executed before it.
     Message(JobId, LinkMessage, u64),
     /// The given number of the link's data bytes are executed and committed. Reported at least once
     /// per second while data arrives.
@@ -44,7 +46,8 @@ pub enum ExecEvent {
     ExportEnded(JobId, &'static str),
     /// A database was flushed.
     Flushed,
-    /// Under `durability async`: this node's primary or a loaded file reported an import.
+    /// Under `durability async`: this node has learned of a slot import, from its primary's
+    /// replication stream or from a loaded file.
     Notice(ImportNotice),
     /// Under `durability async`: a full sync replaces the data, so all known imports are obsolete.
     Resynced,
@@ -83,12 +86,14 @@ struct Export {
     slots: SlotSet,
     stream: Stream,
     form: KeyForm,
-    /// The catalog's change count when definitions were last written to the stream.
+    /// The catalog's change counter when its definitions, such as search indexes, were last written
+    /// to the stream.
     offered: Option<u64>,
     snapshot: Option<SnapshotId>,
     /// Monotonic start time.
     begun_us: u64,
-    /// The number of client commands executed as of the last step.
+    /// The server's command counter at the last snapshot step. If it has changed, clients are
+    /// active and the next step is kept shorter.
     commands_seen: u64,
     out: mpsc::UnboundedSender<Vec<u8>>,
     flow: Arc<Flow>,
@@ -100,7 +105,8 @@ struct Export {
 }
 
 impl Export {
-    /// Writes the definitions to the stream, unless it already has the current ones.
+    /// Writes the catalog's definitions, such as search indexes, to the migration stream if they
+    /// have changed since they were last written.
     fn offer_definitions(&mut self, engine: &Engine) {
         let changes = Some(engine.catalog.changes());
         if self.form == KeyForm::Chunks && !self.ended && self.offered != changes {
@@ -127,7 +133,8 @@ impl Export {
     }
 }
 
-/// Slots that were handed off, but that their new owner is not yet known to serve.
+/// Slots that this shard has given up at the end of a migration, and that the target is not yet
+/// known to serve.
 struct Leaving {
     slots: SlotRanges,
     since_ms: u64,
@@ -142,20 +149,21 @@ pub enum PauseId {
     Job(JobId),
     /// `MIGRATE` is sending keys.
     Command(DeferredToken),
-    /// The shard is being dissolved together with this node.
+    /// This node is the last data node of its shard and is leaving, which dissolves the shard.
     End,
     /// A leadership transfer is in progress.
     HandOver,
 }
 
-/// Why a shard cannot be dissolved together with its last data node.
+/// Why the last data node of a shard cannot leave, which would dissolve the shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardStillNeeded {
     HasKeys,
     HasSlots,
     /// Slots are being migrated to or from the shard.
     Moves,
-    /// The shard has handed off these slots, and their target has not adopted them yet.
+    /// The shard has given up these slots in a migration, but the target has not yet confirmed that
+    /// it has taken them over.
     HandsOff(SlotRanges),
 }
 
@@ -190,26 +198,30 @@ pub struct MigrationStats {
 #[derive(Default)]
 pub struct ExecMigrations {
     events: Option<Events>,
-    /// The term in which this node serves.
+    /// The Raft term in which this node is the active leader, or `None` if it is not.
     pub(super) leadership: Option<u64>,
-    /// Number of leaderships reported to the control thread. A term may have several, because a
-    /// leadership transfer can fail.
+    /// How many times this node has become the active leader. Identifies each such period to the
+    /// control thread. The term is not enough, because after a failed leadership transfer this node
+    /// leads again in the same term.
     leaderships: u64,
-    /// Export jobs that began in this leadership and are still undecided.
+    /// Export jobs that began since this node became the leader, and that have neither given up
+    /// their slots nor been aborted.
     begun: BTreeSet<JobId>,
     exports: BTreeMap<JobId, Export>,
     pub(super) imports: BTreeMap<ConnId, Import>,
     paused: BTreeMap<PauseId, SlotRanges>,
     /// Number of connections that `MIGRATE` has cached.
     sockets: usize,
-    /// Slots that were handed off but are not yet known to be adopted. Commands for them wait for a
-    /// limited time.
+    /// Slots that this shard has given up, and that the target is not yet known to serve. Commands
+    /// for them wait for a limited time.
     leaving: BTreeMap<JobId, Leaving>,
-    /// Adopted hand-offs that the cluster bus may not know of yet, oldest first.
+    /// Recently migrated slots and their new owners, oldest first. Used to route commands until the
+    /// cluster bus has announced the change.
     gone: VecDeque<(SlotRanges, NodeId)>,
-    /// The database selected by the effects of earlier turns. Maintained while there are exports.
+    /// The database that was selected at the end of the writes already passed to the exports. The
+    /// next batch of writes may not begin with a `SELECT`. Only maintained while there are exports.
     tapped_db: u16,
-    /// Number of bytes of the unjournaled effects that are imported data.
+    /// How many bytes of the writes that are not yet in the journal come from slot imports.
     pub(super) moved_bytes: usize,
     /// Imports under `durability async`.
     pub(super) plain: PlainImports,
@@ -218,7 +230,8 @@ pub struct ExecMigrations {
 const STAGING: &str = "TRYAGAIN Slots that are being migrated to this shard would also be emptied";
 const ASIDE: &str = "ERR Quarantined keys would also be deleted. See CLUSTER GETHELDSLOTS";
 
-/// Maximum number of hand-offs remembered until the cluster bus has propagated them.
+/// Maximum number of completed migrations whose new owner is remembered while the cluster bus
+/// spreads the news.
 const GONE_MAX: usize = 64;
 /// Number of keys that the engine visits between checks of the limits below.
 const STEP_KEYS: usize = 64;
@@ -231,9 +244,11 @@ const STEP_US: u64 = 300;
 const STEP_US_BUSY: u64 = 75;
 
 impl ExecMigrations {
-    /// Sets the destination of events. Their number is bounded by their causes: committed records,
-    /// leadership changes, and for each link one progress report per turn plus the messages of its
-    /// source, which waits for replies.
+    /// Sets the callback that delivers events to the control thread.
+    ///
+    /// Events need no backpressure, because their causes are limited: committed slot changes,
+    /// leadership changes, one progress report per import link and event loop iteration, and
+    /// messages from a source, which waits for replies.
     pub fn connect(&mut self, events: Events) {
         self.events = Some(events);
         self.leadership = None;
@@ -266,14 +281,15 @@ impl ExecMigrations {
         }
     }
 
-    /// Whether a command for this handed-off slot must wait until the new owner is ready.
+    /// Whether commands for `slot` must wait, because this shard has given it up and the target is
+    /// not yet known to serve it.
     pub fn is_leaving(&self, slot: u16) -> bool {
         let waits = |it: &Leaving| !it.late && it.slots.contains(slot);
         self.leaving.values().any(waits)
     }
 
-    /// Times out hand-offs that have waited `limit_ms` for their new owner. Returns whether any
-    /// timed out.
+    /// Stops delaying commands for migrated slots whose target has not started serving them within
+    /// `limit_ms`. Returns whether any such wait ended.
     pub(crate) fn expire_leaving(&mut self, now_ms: u64, limit_ms: u64) -> bool {
         let mut any = false;
         for it in self.leaving.values_mut().filter(|it| !it.late) {
@@ -297,7 +313,7 @@ impl ExecMigrations {
         self.events.is_some()
     }
 
-    /// Returns the term in which this node serves.
+    /// Returns the Raft term in which this node is the active leader.
     pub(crate) fn leadership(&self) -> Option<u64> {
         self.leadership
     }
@@ -316,8 +332,9 @@ impl ExecMigrations {
         self.sockets = sockets;
     }
 
-    /// Returns the term and slots if this node serves and may migrate slots. A shard that is being
-    /// dissolved or replicates from a primary may not.
+    /// Returns the Raft term and the shard's slot state if this node is the active leader and may
+    /// migrate slots. It may not while the shard is being dissolved or replicates an external
+    /// primary.
     pub(crate) fn serving_slots(
         &self,
         core: &Core,
@@ -332,7 +349,8 @@ impl ExecMigrations {
         ))
     }
 
-    /// Records the term and slots with which this node now serves, or `None` if it does not.
+    /// Records that this node is now the active leader, with the given term and slot state, and
+    /// notifies the control thread. `None` records that it is not the leader.
     pub(crate) fn begin_leadership(&mut self, core: &Core, now: Option<(u64, ShardSlots)>) {
         self.leadership = now.as_ref().map(|(leadership, _)| *leadership);
         if let Some((_, slots)) = now {
@@ -345,20 +363,24 @@ impl ExecMigrations {
         }
     }
 
-    /// Whether the control thread's view of the shard's slots is complete. `leadership` is the
-    /// latest leadership number that it has seen.
+    /// Whether the control thread's view of the shard's slots is up to date. Each period in which
+    /// this node leads has a number, and `leadership` is the latest one that the control thread
+    /// knows of.
     ///
-    /// If it has yet to see a later leadership, another node may have led the shard in between.
+    /// That period must be the current one, because another node may have led the shard and moved
+    /// slots since. The leader lease must also be valid.
     pub(crate) fn speaks_for(&self, core: &Core, leadership: Option<u64>) -> bool {
         self.serves_in(leadership) && core.shard.journal.lease_valid()
     }
 
-    /// Whether `leadership`, the latest that the control thread has seen, is the current one.
+    /// Whether the control thread knows of the current period of leadership. `leadership` is the
+    /// number of the latest period that it knows of. It may only propose slot changes if this
+    /// returns `true`.
     ///
-    /// The control thread must not propose records in any other. When it learns of a new
-    /// leadership, it drops its jobs and resumes those that were in the log at that point. A job
-    /// begun in between would never be ended, and its slots could not move until the next leader
-    /// change.
+    /// The reason is that the control thread drops its migration jobs when it learns of a new
+    /// period, and resumes only those that were in the log when the period began. A job started
+    /// between those two moments would be in the log with nothing driving it, and its slots could
+    /// not move until the next leader change.
     pub(crate) fn serves_in(&self, leadership: Option<u64>) -> bool {
         self.leadership.is_some() && leadership == Some(self.leaderships)
     }
@@ -374,13 +396,15 @@ impl ExecMigrations {
         for conn in links {
             core.close_client(conn, Close::Now);
         }
-        // The dissolution of a shard continues across leadership changes.
+        // Keep the write pause of a shard that is being dissolved, because that continues across
+        // leadership changes.
         self.paused.retain(|id, _| *id == PauseId::End);
         self.leaving.clear();
         self.begun.clear();
     }
 
-    /// Handles an applied slot record. Returns whether it ended an export.
+    /// Updates the migration state after a log entry that changes slot state was applied. Returns
+    /// whether it ended an export.
     pub(crate) fn note_record(
         &mut self,
         core: &mut Core,
@@ -426,8 +450,8 @@ impl ExecMigrations {
         self.leadership.is_some() || moves_plainly(core)
     }
 
-    /// Starts a job's snapshot and the forwarding of effects to its stream. Returns the number of
-    /// keys to export.
+    /// Starts exporting slots. Begins a snapshot of their keys, and from now on copies writes to
+    /// those slots into the job's stream. Returns the number of keys to export.
     #[allow(clippy::too_many_arguments, reason = "the parts of a job")]
     pub(crate) fn begin_export(
         &mut self,
@@ -469,8 +493,8 @@ impl ExecMigrations {
     pub(crate) fn export_step(&mut self, core: &mut Core, job: JobId) -> Option<ExportStep> {
         let begun_us = self.exports.get(&job)?.begun_us;
         let allowed = keys_allowed_since(core, begun_us);
-        // A step also feeds its keys to all other snapshots that need them, so check all their
-        // buffers.
+        // All running snapshots share one scan of the keyspace, so a step also queues keys for the
+        // others. Wait if any of their buffers is full.
         let is_behind = is_full(&core.engine);
         let export = self.exports.get_mut(&job)?;
         let mut done = export.snapshot.is_none();
@@ -496,7 +520,8 @@ impl ExecMigrations {
                         return None;
                     }
                 }
-                // Steps without keys are cheap but not free, so yield to clients after one.
+                // Stop after a step that found no keys. Such steps are cheap, but looping over many
+                // of them would still delay clients.
                 let has_keys = export.stream.keys() > before;
                 if done || step_keys == 1 || !has_keys {
                     break;
@@ -554,7 +579,7 @@ impl ExecMigrations {
         !self.exports.is_empty()
     }
 
-    /// Whether the unjournaled effects consist only of imported data.
+    /// Whether all writes that are not yet in the journal come from slot imports.
     pub(crate) fn has_only_moved_data(&self, core: &Core) -> bool {
         self.moved_bytes > 0 && self.moved_bytes == core.fx.len()
     }
@@ -568,23 +593,24 @@ impl ExecMigrations {
         let Some(export) = self.exports.get_mut(&job) else {
             return 0;
         };
-        // From now on changes to definitions are paused, like all writes without a slot.
+        // Send the search index definitions one last time. They cannot change after this, because
+        // the pause of the migrating slots also stops all writes that have no slot.
         export.offer_definitions(&core.engine);
         export.ended = true;
         core.stats.slots_out += export.send();
         export.stream.position()
     }
 
-    /// Whether any of the keys is in a slot whose export stream is closed, so that a local change
-    /// would not reach the new owner.
+    /// Whether any of the keys is in a slot whose migration has finished sending data, or that has
+    /// already moved. A local change to such a key would not reach the new owner.
     pub(crate) fn are_sealed(&self, core: &Core, keys: &[Vec<u8>]) -> bool {
         keys.iter().any(|key| {
             let slot = key_slot(key);
             let mut exports = self.exports.values().filter(|export| export.ended);
             exports.any(|export| export.slots.contains(slot))
                 || self.leaving.values().any(|left| left.slots.contains(slot))
-                // The slot may have come back under another leader, or be coming back by manual
-                // migration.
+                // Ignore a remembered migration if the slot has since come back to this shard,
+                // which can happen under another leader, or if it is being imported back manually.
                 || self.gone_to(slot).is_some()
                     && !core.shard.journal.slots().is_some_and(|slots| {
                         slots.owns(slot) || slots.importing(slot).is_some()
@@ -605,7 +631,7 @@ impl ExecMigrations {
         self.paused.contains_key(&id)
     }
 
-    /// Whether writes are paused for the hand-off of a job.
+    /// Whether writes are paused because a slot migration is about to transfer ownership.
     pub(super) fn is_paused_for_jobs(&self) -> bool {
         let mut reasons = self.paused.keys();
         reasons.any(|id| matches!(id, PauseId::Job(_)))
@@ -624,16 +650,17 @@ impl ExecMigrations {
         core.shard.served.pause(all);
     }
 
-    /// Proposes a slot record that concerns only this shard. All earlier effects must already be in
-    /// the journal.
+    /// Proposes a log entry that changes this shard's slot state, and returns whether it did. All
+    /// earlier writes must already be in the journal.
     pub(crate) fn propose_slots(
         &mut self,
         core: &mut Core,
         following: &Following,
         record: SlotRecord,
     ) -> bool {
-        // A shard that replicates from a primary must not import slots, because staging deletes
-        // keys, possibly more than once.
+        // A shard that replicates an external primary must not import slots. Starting an import (a
+        // `Stage` record) deletes the slots' existing keys, here the ones replicated from that
+        // primary, and may do so more than once.
         if self.is_paused_for(PauseId::End) || following.has_primary() {
             return false;
         }
@@ -642,21 +669,26 @@ impl ExecMigrations {
             imports.any(|import| import.job == *job && import.flushed)
         };
         let record = match record {
-            // The control thread has not yet learned of the flush.
+            // `Staged` declares that all imported data is present, but a flush has deleted some of
+            // it. The control thread has not yet learned of the flush, so abort the import instead.
             SlotRecord::Staged { job, .. } if flushed(&job) => SlotRecord::Abort { job },
             record => record,
         };
         match record {
-            // No data from the link may follow these records. See the rules of the `slot-migration`
-            // crate.
+            // These records end the import's data: `Staged` declares it complete, and `Abort`
+            // discards it. Nothing from the link may be executed after them. See the rules of the
+            // `slot-migration` crate.
             SlotRecord::Abort { job } | SlotRecord::Staged { job, .. } => {
                 for import in self.imports.values_mut().filter(|i| i.job == job) {
                     import.closed = true;
                 }
             }
-            // A hand-off requires that writes are paused and that the target's data matches ours. A
-            // job from an earlier leadership is refused: the control thread resumes writes when it
-            // learns that the leadership ended, and writes after the hand-off would be lost.
+            // `HandOff` gives up the slots. It is only safe if writes to them are paused, and if no
+            // flush has made the target's data differ from ours.
+            //
+            // The job must also have begun since this node last became the leader. For an older
+            // job, the control thread lifts the pause when it learns of the leadership change, and
+            // writes after the hand-off would then be lost.
             SlotRecord::HandOff { job } => {
                 let paused = self.is_paused_for(PauseId::Job(job));
                 if !paused
@@ -682,7 +714,7 @@ impl ExecMigrations {
         in_doubt.then_some(STAGING)
     }
 
-    /// Whether an import is fully staged and its outcome is still unknown.
+    /// Whether an import has received all its data and its outcome is still unknown.
     fn has_staging_in_doubt(&self, core: &Core) -> bool {
         let closed = |job: &JobId| self.imports.values().any(|i| i.job == *job && i.closed);
         core.shard.journal.slots().is_some_and(|slots| {
@@ -691,8 +723,8 @@ impl ExecMigrations {
         })
     }
 
-    /// Records that the target of a handed-off job is ready. Returns whether the slots were waiting
-    /// for it.
+    /// Records that `target` now serves the slots that `job` gave up. Returns whether those slots
+    /// were still waiting for this, in which case the caller must retry the delayed commands.
     pub(crate) fn release(&mut self, job: JobId, target: NodeId) -> bool {
         let Some(left) = self.leaving.remove(&job) else {
             return false;
@@ -708,16 +740,19 @@ impl ExecMigrations {
     /// Whether all keys of this node are in these slots.
     pub(crate) fn has_no_other_keys(&self, core: &Core, slots: &[u16]) -> bool {
         let in_slots: u64 = slots.iter().map(|slot| core.keys_in_slot(*slot)).sum();
-        // Include databases that only this node's primary had configured.
+        // Check every database that exists, including those beyond this node's `databases` setting,
+        // which a primary may have filled.
         let databases = (0..=u16::MAX).take(core.engine.databases_len());
         let all = databases.map(|db| core.engine.dbsize(db) as u64);
-        // `keys_in_slot` does not count keys that are being imported.
+        // Answer `false` during any migration, because `keys_in_slot` does not count keys that are
+        // being imported.
         !self.migrates() && self.plain.iter().next().is_none() && in_slots == all.sum::<u64>()
     }
 }
 
 impl Sink for ExecMigrations {
-    /// Does nothing: an export ends only with its job, as decided by the log.
+    /// Does nothing. An interruption of the write stream does not end an export: the Raft log
+    /// decides when its job ends.
     fn on_break(&mut self, _: &mut SinkContext<'_>) {}
 
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>) {
@@ -756,7 +791,7 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), ShardSt
     if !core.is_known_empty() {
         return Err(ShardStillNeeded::HasKeys);
     }
-    // A pending record may be about to give the shard slots.
+    // An uncommitted change of slot state may be about to give the shard slots.
     let records = core
         .shard
         .journal
@@ -769,7 +804,8 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), ShardSt
         if !with_slots && !slots.owned().is_empty() {
             return Err(ShardStillNeeded::HasSlots);
         }
-        // A source deletes its keys as soon as this shard has the slots.
+        // A migration in progress also keeps the shard alive. For example, if an import completes,
+        // its source deletes the keys, and this shard then has the only copy.
         let moves = [
             slots.stagings().is_empty(),
             slots.claims().is_empty(),
@@ -778,7 +814,8 @@ pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), ShardSt
         if moves.contains(&false) {
             return Err(ShardStillNeeded::Moves);
         }
-        // Only this shard's log can confirm the hand-off to the target.
+        // The shard is also needed while a target has not yet taken over slots that this shard gave
+        // up. Only this shard's log can confirm to the target that they were given up.
         let mut given = slots.handed_off().values().map(|job| &job.slots);
         if let Some(slots) = given.find(|slots| !slots.is_empty()) {
             return Err(ShardStillNeeded::HandsOff(slots.clone()));
@@ -808,8 +845,9 @@ pub(crate) fn have_moved(core: &Core, keys: &[Vec<u8>]) -> bool {
     keys.iter().any(|key| has_moved(key_slot(key)))
 }
 
-/// Returns whether this shard must not delete a slot's keys, because they are being imported, are
-/// quarantined, or are about to be quarantined.
+/// Returns whether this shard must not delete a slot's keys. This applies while the slot is being
+/// imported. It also applies if another shard has taken the slot over, in which case the keys are
+/// hidden and kept because they may be the only copy.
 pub(crate) fn keeps_aside(core: &Core, slot: u16) -> bool {
     let is_hidden = |slots: &ShardSlots| slots.hidden().contains(slot);
     core.shard.journal.slots().is_some_and(is_hidden) || core.shard.served.may_be_outranked(slot)

@@ -1,5 +1,6 @@
-//! Held keys: keys that this node stores but hides from clients, because their slots were given to
-//! another shard, are in doubt, or are not owned by this shard for some other reason.
+//! Held keys: keys that this node stores but hides from clients, because this shard does not own
+//! their slots or does not know yet whether it does. They are not deleted, since they may be the
+//! only copy.
 
 use crate::core::Core;
 use crate::upstream::Following;
@@ -17,10 +18,10 @@ const STEP_KEYS: usize = 256;
 pub enum Reason {
     /// The keys are quarantined because their slots were given to another shard.
     PutAside,
-    /// The owner of the slots is not known.
+    /// A slot migration to this shard has delivered the keys, but its outcome is not known yet.
     InDoubt,
-    /// The owner is not known, and the shard was rebuilt after the import began. The keys may be
-    /// the only copies, and some may be missing.
+    /// Like `InDoubt`, but the shard was rebuilt after the import began. The keys may be the only
+    /// copies, and some may be missing.
     Rebuilt,
     /// This shard does not own the slots, and its log has no record that explains the keys. Such
     /// keys are left by a restore, `DELSLOTS`, or an abandoned manual migration.
@@ -29,8 +30,8 @@ pub enum Reason {
 
 #[derive(Debug)]
 pub struct Held {
-    /// The ID of the job or record that caused the keys to be held. With [`Reason::Foreign`] it is
-    /// a hash of the slots, so that it identifies exactly this set.
+    /// Identifies this group of hidden keys: the ID of the migration job or log record that caused
+    /// them to be hidden. With [`Reason::Foreign`] there is neither, so it is a hash of the slots.
     pub name: JobId,
     pub reason: Reason,
     pub slots: SlotRanges,
@@ -45,21 +46,21 @@ pub struct Held {
 pub enum DropStep {
     /// Keys were deleted. The deletions are committed once `record` has an outcome.
     Dropped {
-        /// The record proposed after the deletions.
+        /// A no-op log record that was proposed after the deletions. When it commits, so have they.
         record: RecordId,
         /// The first slot that may still have keys.
         next: u16,
     },
     /// Deletion is not possible at the moment.
     Later,
-    /// No foreign keys remain.
+    /// None of the keys to delete remain.
     Done,
     /// This node does not lead its shard, or the shard follows a primary.
     NotLeading,
 }
 
-/// Returns all groups of held keys. Returns `None` while the keyspace is being loaded or rebuilt,
-/// so that an empty keyspace is not mistaken for having no held keys.
+/// Returns all groups of keys that are stored but hidden from clients. Returns `None` while the
+/// keyspace is being loaded or rebuilt, when an empty list would be misleading.
 pub(crate) fn held_slots(core: &Core, following: &Following) -> Option<Vec<Held>> {
     if !core.shard.journal.is_whole() {
         return None;
@@ -94,10 +95,11 @@ pub(crate) fn held_slots(core: &Core, following: &Following) -> Option<Vec<Held>
     Some(all.map(held).collect())
 }
 
-/// Returns the slots that have keys here although the log has no record that explains them.
+/// Returns the slots that have keys on this node, although the log says that this shard neither
+/// owns them nor has another reason to keep their keys.
 pub(crate) fn foreign_slots(core: &Core, following: &Following) -> SlotSet {
-    // A shard that replicates from a primary has that primary's keys. Without cluster mode, keys
-    // have no slots.
+    // There are no such slots in two cases. A shard that replicates an external primary is expected
+    // to have all of that primary's keys. And without cluster mode, keys have no slots.
     let is_copy = following.has_primary() || core.shard.journal.origin().is_some();
     let slots = core.shard.journal.slots();
     let slots = slots.filter(|_| core.settings.mode.is_cluster() && !is_copy);

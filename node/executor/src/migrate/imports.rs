@@ -18,7 +18,8 @@ const REPLICA_WAIT_MS: u64 = 5000;
 /// Bounds of [`Window`].
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
-/// The window grows if commit latency is below the minimum, and shrinks if it is above the maximum.
+/// Target range for the commit latency of imported data. The window doubles when the latency is
+/// below this range, and halves when it is above.
 const WINDOW_MS_MIN: u64 = 500;
 const WINDOW_MS_MAX: u64 = 1000;
 /// Interval of progress reports to the control thread while a link receives data.
@@ -29,15 +30,16 @@ pub(super) struct Import {
     slots: SlotSet,
     pub(super) executed: u64,
     reported: u64,
-    /// Executed byte counts, each with the journal position at which it is committed.
+    /// Data that is executed but not yet committed. Each item is a journal position and the link's
+    /// total bytes that are committed once that position is.
     unconfirmed: VecDeque<(JournalPos, u64)>,
     /// Whether further data is ignored.
     pub(super) closed: bool,
     /// Whether a database was flushed since the import began, so that some imported data is
     /// missing.
     pub(super) flushed: bool,
-    /// A deferred pause request. It is sent to the source once a replica reaches this position, or
-    /// at this deadline.
+    /// Set while the request that the source pause writes is being delayed. It is sent once a
+    /// replica has reached this position, or at this deadline in milliseconds.
     asks_at: Option<(JournalPos, u64)>,
     /// Monotonic time of the last progress report to the control thread.
     reported_ms: u64,
@@ -46,8 +48,8 @@ pub(super) struct Import {
     waits: bool,
 }
 
-/// Adaptive limit on a link's uncommitted data, sized to what the quorum commits in about a second.
-/// Client writes queue up after this data.
+/// Limit on how much imported data may be uncommitted. It adapts to what the quorum commits in
+/// about a second, because client writes have to wait behind this data.
 #[derive(Debug)]
 struct Window {
     bytes: u64,
@@ -130,11 +132,11 @@ impl ExecMigrations {
         }
     }
 
-    /// Sends a message to a job's source.
+    /// Sends a message to the source of a migration job.
     ///
-    /// The source and its replicas delete the keys as soon as this node claims the slots. Without a
-    /// log, the pause request that leads to the claim is therefore deferred until a replica has the
-    /// keys.
+    /// Without Raft, the request to pause writes is delayed until one of this node's replicas has
+    /// the imported keys. That request starts the transfer of ownership, after which the source and
+    /// its replicas delete their keys. This node would otherwise have the only copy.
     pub(crate) fn send_on_import(
         &mut self,
         core: &mut Core,
@@ -222,8 +224,8 @@ impl ExecMigrations {
         argv: &[&[u8]],
     ) -> Option<JobId> {
         if core.shard.leadership.role() == ShardRole::Replica {
-            // The command was delayed until after the leadership ended. It could not be logged, and
-            // the link is about to be closed.
+            // This node is no longer the leader, so the command could not be logged. Drop it. The
+            // link is about to be closed.
             return None;
         }
         let Some(import) = self.imports.get_mut(&conn) else {
@@ -233,7 +235,8 @@ impl ExecMigrations {
         let job = import.job;
         if let Some(message) = message(argv) {
             let executed = import.executed;
-            // With a log, the proposal of a slot record closes the import instead.
+            // Without a Raft log, the source's `PAUSED` message marks the end of the imported data.
+            // With one, the end is marked later, when the `Staged` or `Abort` record is proposed.
             if matches!(message, LinkMessage::Paused(..)) && core.shard.journal.slots().is_none() {
                 import.closed = true;
                 self.plain.complete(job);
@@ -326,9 +329,9 @@ impl ExecMigrations {
         }
     }
 
-    /// Updates how much of each link's data is committed and reports it to the control thread.
-    /// Called at the end of a turn, whose effects are either journaled or batched with the next
-    /// turn's.
+    /// At the end of each event loop iteration, works out how much of each import link's data has
+    /// been committed, and reports it to the control thread. The writes of this iteration need not
+    /// be in the journal yet.
     pub(crate) fn migrate_end_turn(&mut self, core: &mut Core, followers: &Followers) {
         if self.imports.is_empty() {
             return;
@@ -355,14 +358,17 @@ impl ExecMigrations {
             }
             let (executed, committed) = (import.executed, import.reported);
             import.window.learn(executed, committed, now_ms);
-            // Also report without progress while data arrives, or the job would time out.
+            // The control thread times the job out if it gets no reports. So while the link is
+            // receiving data or waiting for a commit, report periodically even if nothing new has
+            // committed.
             let seen_ms = core
                 .conns
                 .get(*conn)
                 .map_or(0, |c| c.activity.last_seen_ms());
             let is_coming = import.waits || seen_ms > import.reported_ms;
             if import.waits && !import.is_ahead() {
-                // Retry the link once. It may now have to wait for something else.
+                // Enough data has committed for the link to continue. Clear the flag so that it is
+                // retried only once: if it has to wait again, that may be for another reason.
                 import.waits = false;
                 goes_on = true;
             }

@@ -67,13 +67,15 @@ pub enum Dropping {
 }
 
 impl ExecMigrations {
-    /// Whether writes are paused for a hand-off on a node without a log.
+    /// Whether this node runs without Raft and has paused writes because a slot migration is about
+    /// to transfer ownership.
     pub(crate) fn pauses_plainly(&self, core: &Core) -> bool {
         moves_plainly(core) && self.is_paused_for_jobs()
     }
 
-    /// Whether slots may change owner at any moment, from or to this node. A replica that took over
-    /// now would claim the exported slots and delete the keys of the imported ones.
+    /// Whether a slot migration without Raft is about to transfer ownership, to or from this node.
+    /// A replica should not take over now. It would claim slots that are being given away, and
+    /// delete the keys of slots that are being received.
     pub(crate) fn awaits_claim(&self, core: &Core) -> bool {
         self.pauses_plainly(core) || moves_plainly(core) && self.plain.has_complete()
     }
@@ -108,7 +110,8 @@ impl ExecMigrations {
         };
         let import = self.plain.0.get_mut(&job)?;
         let has_keys = |slot: &u16| core.engine.slot_count(*slot) > 0 && !is_ours(*slot);
-        // The slots will never be claimed, so flushing is allowed again.
+        // `is_complete` blocks flushing, because the keys might become the only copy. The job has
+        // failed, so they never will.
         import.is_complete = false;
         let from = import.emptied;
         let next = import

@@ -61,14 +61,17 @@ pub enum KeyForm {
     Chunks,
 }
 
-/// The reply to `ESTABLISH` of a target that accepts [`KeyForm::Chunks`], as this version always
-/// does. Other targets reply `OK`. Sources, including Valkey, treat any status reply as success.
+/// The reply with which a migration's target accepts the source's `ESTABLISH` command and announces
+/// that it supports [`KeyForm::Chunks`]. This version always sends it, whereas other targets reply
+/// `OK`. The extra word is harmless, because sources, including Valkey, treat any status reply as
+/// success.
 pub const TAKES_CHUNKS: &str = "OK LOADKEYS";
 
 const OFFER: [&[u8]; 2] = [b"PING", b"DEFINITIONS"];
 
-/// Extracts the database and the [offer](holdfast_engine::fanout::Spread::offer) from a
-/// `PING DEFINITIONS` command.
+/// Parses a `PING DEFINITIONS` command, with which a migration's source sends its search index
+/// definitions. Returns the database and the [encoded
+/// definitions](holdfast_engine::fanout::Spread::offer).
 pub(crate) fn offer_in(argv: &[&[u8]]) -> Option<Offer> {
     let (db, pieces) = argv.strip_prefix(&OFFER)?.split_first()?;
     let db = u16::try_from(holdfast_resp::parse_i64(db)?).ok()?;
@@ -179,12 +182,13 @@ impl Stream {
         self.lock().put(db, argv);
     }
 
-    /// Writes the engine's definitions to the stream.
+    /// Writes the engine's search index definitions to the stream.
     pub(crate) fn definitions(&self, engine: &Engine) {
         for (db, offer) in SPREAD.iter().flat_map(|it| (it.offer)(engine)) {
             let db = format_i64(db.into());
             let mut argv = vec![OFFER[0], OFFER[1], db.as_bytes()];
-            // Split the offer, because the target limits argument length (`proto-max-bulk-len`).
+            // Split the encoded definitions over several arguments, because the target limits
+            // argument length (`proto-max-bulk-len`).
             argv.extend(offer.chunks(CHUNK_BYTES));
             self.effect(0, &argv);
         }
@@ -248,8 +252,9 @@ impl SnapshotSink for KeySink {
         true
     }
 
-    /// Includes the bytes that the target has not executed yet. This throttles other snapshots,
-    /// whose steps also feed this sink and are faster than a link.
+    /// Counts the buffered bytes, plus those sent but not yet executed by the target. All running
+    /// snapshots share one scan of the keyspace, so this value also slows down the others, which
+    /// would otherwise queue keys here faster than the link can send them.
     fn pending_bytes(&self) -> usize {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let underway = load(&self.flow.streamed).saturating_sub(load(&self.flow.executed));
@@ -265,15 +270,16 @@ impl SnapshotSink for KeySink {
     }
 }
 
-/// Effects seen in a turn that are not specific to a slot.
+/// What a batch of writes contained apart from writes to individual slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
     /// Whether one or all databases were flushed.
     pub flushed: bool,
 }
 
-/// Copies each effect of a turn to the streams that cover its slot. `MULTI` and `EXEC` are omitted,
-/// because the target hides the keys until it adopts all of them at once.
+/// Copies each replicated write in `effects` to the migration streams that cover its slot. `MULTI`
+/// and `EXEC` are left out. They are not needed, because the target hides all imported keys until
+/// the migration completes.
 pub fn tap(effects: &[u8], streams: &[(&SlotSet, &Stream)]) -> Seen {
     tap_from(&mut 0, effects, streams, Table::shared())
 }
@@ -410,8 +416,9 @@ impl Target<'_> {
         let changes = Flags::WRITE.and(Flags::MAY_REPLICATE);
         let mut is_outside = !spec.flags.has_any(changes);
         let mut keys = 0;
-        // The error can be ignored: the command itself refuses arguments that match no key spec,
-        // except for `PFMERGE` without sources, which is valid.
+        // Ignore an error from finding the keys. If the arguments are invalid, the command itself
+        // rejects them. The one valid command that causes an error here is `PFMERGE` without source
+        // keys.
         let _ = spec.each_key(argv, &mut |i, _| {
             keys += 1;
             is_outside |= argv.get(i).is_none_or(|key| !slots.contains(key_slot(key)));
@@ -422,8 +429,9 @@ impl Target<'_> {
         self.run(command, db, argv)
     }
 
-    /// Applies the definitions of a database, unless this shard cannot have any in that database.
-    /// `has_slots` says whether the shard already owns slots.
+    /// Applies the search index definitions that the source sent for one database. They are ignored
+    /// if this shard lacks that database or does not support modules yet. `has_slots` says whether
+    /// the shard already owns slots.
     ///
     /// # Errors
     /// Fails if the definitions are malformed.
@@ -437,7 +445,8 @@ impl Target<'_> {
 
     fn run(&mut self, command: &'static Command, db: u16, argv: &[&[u8]]) -> Result<(), String> {
         let mut reply = Vec::new();
-        // Execute as a foreign command, because the source decides whether a key has expired.
+        // Execute it like a command from a primary, because the source decides whether a key has
+        // expired.
         let foreign = Foreign {
             argv,
             db,
@@ -837,7 +846,8 @@ mod tests {
         assert_eq!(it.engine.dbsize(16), 0);
     }
 
-    /// Without a log, the selected database carries over from one turn to the next.
+    /// Without Raft, a batch of writes need not begin with `SELECT`, so the selected database must
+    /// carry over from the previous batch.
     #[test]
     fn selected_database_carries_over_between_turns() {
         let slots = SlotSet::from_iter([key_slot(b"foo")]);

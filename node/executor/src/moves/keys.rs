@@ -24,11 +24,11 @@ impl Executor {
     /// Serializes those of `keys` that exist for `MIGRATE`, and pauses writes to their slots.
     ///
     /// # Errors
-    /// - This node lost leadership after the command arrived, so the pause would span another
-    ///   leader's writes. Or its lease has expired, so a new leader may have sent newer keys.
-    /// - Writes have been paused in the meantime. Another `MIGRATE` may be sending the same keys,
-    ///   and a second transfer could overwrite changes that clients made on the target.
-    /// - The slots of the keys have moved.
+    /// - `NotLeading`: this node is no longer the primary, or its lease has expired. Another node
+    ///   may have taken over, and may have changed the keys or sent newer values.
+    /// - `Paused`: writes to the keys are already paused. Another `MIGRATE` may be sending them,
+    ///   and a second transfer could overwrite changes that clients have made on the target.
+    /// - `Moved`: the slots of the keys now belong to another shard.
     pub fn collect_keys(
         &mut self,
         token: DeferredToken,
@@ -81,8 +81,9 @@ impl Executor {
             } else if self.following.is_taken_over()
                 || self.migrate.is_paused_for(PauseId::HandOver)
             {
-                // Either the replica that is taking over already knows the final offset, or the
-                // shard's log accepts no more entries from this node.
+                // The deletion cannot be replicated: either the replica that is taking over has
+                // already been given the final offset, or a leadership transfer is in progress and
+                // the log accepts no more entries from this node.
                 answer.clear();
                 write::error(
                     &mut answer,
@@ -120,7 +121,8 @@ impl Executor {
             if wrote > 0 {
                 c.last_write = needs;
             }
-            // A `NOKEY` reply, or success without deleting (`COPY`), counts as a read.
+            // A successful reply without a deletion, such as `NOKEY` or the result of `COPY`, still
+            // reveals whether the keys exist. It must be confirmed like a read.
             let has_read =
                 answer.starts_with(b"+") && self.core.shard.leadership.role() != ShardRole::Replica;
             let kind = match wrote > 0 {
@@ -135,8 +137,9 @@ impl Executor {
         true
     }
 
-    /// Deletes one batch of keys held for [`Reason::Foreign`], from `slots` starting at slot
-    /// `from`. The deletions go through the shard's log like client writes.
+    /// Deletes one batch of keys that are left in slots that this shard does not own
+    /// ([`Reason::Foreign`]). Takes them from `slots`, starting at slot `from`. The deletions go
+    /// through the Raft log like client writes.
     pub fn drop_foreign(&mut self, slots: &SlotRanges, from: u16) -> DropStep {
         self.flush_effects();
         if self.core.shard.journal.serving().is_none() || self.following.is_copy(&self.core) {
@@ -172,8 +175,9 @@ impl Executor {
         self.note_background_writes();
         let has_more = gone == DROP_BATCH_KEYS && self.core.engine.slot_count(slot) > 0;
         let next = if has_more { slot } else { slot + 1 };
-        // The slot is not open, so this record is a no-op. It serves as a barrier: its outcome
-        // shows that the preceding deletions are committed.
+        // `SetStable` changes nothing here, since the slot is neither migrating nor importing. It
+        // is proposed only so that the caller can wait for it: once it commits, so have the
+        // deletions before it.
         match self.propose_record(SlotRecord::SetStable { slot }) {
             Some(record) => DropStep::Dropped { record, next },
             None => DropStep::NotLeading,

@@ -40,10 +40,11 @@ fn may_end_service(applied: &Applied) -> bool {
 }
 
 impl Executor {
-    /// Proposes a slot record, ordered after everything executed so far.
+    /// Proposes a log entry that changes the shard's slot state, ordered after everything executed
+    /// so far.
     ///
-    /// Returns `None` if this node is not serving its shard or is about to dissolve it, in which
-    /// case newly acquired slots would be lost with the log.
+    /// Returns `None` if this node is not the active leader. Also returns `None` if the shard is
+    /// being dissolved, because any slots that it acquired now would be lost together with its log.
     pub fn propose_record(&mut self, record: SlotRecord) -> Option<RecordId> {
         self.flush_turn();
         if self.migrate.is_paused_for(PauseId::End) {
@@ -82,11 +83,12 @@ impl Executor {
         })
     }
 
-    /// Raises the epochs of the slots that the shard already owned when it joined the cluster. Must
-    /// be retried while such slots remain.
+    /// Raises the ownership epoch of the slots that this shard already had when it joined the
+    /// cluster. The greater epoch wins a conflict, so a node that joins later with the same slots
+    /// cannot take them. Must be called repeatedly while such slots remain.
     ///
-    /// A stale record would take back slots that the shard has just given away. The slots are
-    /// therefore read and the record proposed in one step, and only if no other record is pending.
+    /// An outdated slot list would take back slots that the shard has just given away. The list is
+    /// therefore read and proposed in one step, and only if no other slot change is uncommitted.
     pub(crate) fn settle_slots(&mut self) {
         let Some(replica) = self.core.shard.journal.quorum().map(QuorumJournal::replica) else {
             return;
@@ -102,9 +104,9 @@ impl Executor {
     /// Deletes the keys of slots that the cluster bus has reassigned to another node, under
     /// `durability async`.
     ///
-    /// Does nothing if this node has since become a replica, because the primary's stream then
-    /// decides which keys are deleted. A partial resync would continue from the local data and
-    /// never restore the keys.
+    /// Does nothing if this node has since become a replica, because only the primary's stream may
+    /// then delete keys. If the replica deleted keys that its primary has, a partial resync would
+    /// never restore them.
     pub fn lose_slots(&mut self, slots: SlotSet) {
         if self.core.shard.leadership.role() == ShardRole::Replica
             || self.persist.loses_later(&slots)
@@ -134,8 +136,9 @@ impl Executor {
             return;
         }
         self.delete_slots(&slots, &dirty);
-        // Clients may also have cached the absence of a key. The invalidations have no originating
-        // client, so `NOLOOP` clients receive them too.
+        // Invalidate the whole slots in client-side caches, because a client may also have cached
+        // that a key does not exist. No client caused this change, so `NOLOOP` clients are notified
+        // too.
         self.core.engine.note_lost_slots(&slots);
         self.listeners.notify_changes(&mut self.core, None);
     }
@@ -146,7 +149,8 @@ impl Executor {
             return;
         }
         let me = self.core.shard.routing.as_ref().map(|routing| routing.me);
-        // `FLUSHALL` would also drop search indexes.
+        // `FLUSHALL` can replace the individual deletions if these are the node's only keys. But it
+        // must not be used if there are search indexes, which it would drop too.
         let has_indexes = self.core.engine.catalog.has_scoped();
         let is_all = self.migrate.has_no_other_keys(&self.core, dirty) && !has_indexes;
         for slot in dirty {
@@ -201,18 +205,19 @@ impl Executor {
         self.migrate.begin_leadership(&self.core, now);
     }
 
-    /// Drops all migration state of a leadership that has ended. The next leader starts from
-    /// scratch.
+    /// Drops all migration state after this node has stopped being the leader. The next leader does
+    /// not need any of it.
     pub(crate) fn drop_migrations(&mut self) {
         self.migrate.drop_jobs(&mut self.core);
         self.encode_effects();
         self.show_pauses();
     }
 
-    /// Handles applied slot records. [`Executor::served`] must already reflect them.
+    /// Updates migrations and waiting clients after log entries that change slot state have been
+    /// applied. [`Executor::served`] must already reflect those entries.
     ///
-    /// Clients resume only after all records are processed. Otherwise a client waiting for a slot
-    /// of a later record would get an error that the slot is not served.
+    /// Clients are resumed only after all of the entries are processed. Otherwise a client whose
+    /// slot is covered by a later entry would get an error that the slot is not served.
     pub fn migrate_on_records(&mut self, records: &[AppliedRecord]) {
         if records.is_empty() {
             return;
@@ -221,7 +226,8 @@ impl Executor {
             self.note_record(&it.record, &it.outcome);
         }
         let mut applied = records.iter().filter_map(|it| it.outcome.as_ref().ok());
-        // This also applies on replicas, where `READONLY` clients can be blocked.
+        // Replicas must re-execute blocked commands too, because `READONLY` clients can be blocked
+        // there.
         if applied.any(may_end_service) {
             self.rerun_blocked_elsewhere();
         }
@@ -252,8 +258,9 @@ impl Executor {
         }
     }
 
-    /// Starts an export job's snapshot and its capture of subsequent effects at the same instant.
-    /// `form` is the key encoding that the target accepts. Returns the number of keys.
+    /// Starts exporting slots. The snapshot of their keys and the copying of later writes begin at
+    /// the same instant, so that no write is missed. `form` is the key encoding that the target
+    /// accepts. Returns the number of keys.
     pub fn begin_export(
         &mut self,
         job: JobId,
@@ -318,15 +325,16 @@ impl Executor {
         self.retry_parked();
     }
 
-    /// Proposes a record that stages slots for import. Returns an error instead if this node has
-    /// keys in one of the slots, because staging would delete what may be the only copies.
+    /// Proposes the `Stage` record that starts a slot import. Returns an error instead if this node
+    /// has keys in one of the slots, because the record would delete what may be the only copies.
     pub fn propose_stage(&mut self, record: SlotRecord) -> Option<SlotError> {
         let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
         if let SlotRecord::Stage { slots, .. } = &record
             && let Some(slot) = slots.iter().find(has_keys)
         {
-            // Prefer the error from the log's slot state, if there is one. Keys that the log
-            // accounts for are not listed as droppable.
+            // If the log's slot state also rejects the import, report that error. `HoldsKeys` is
+            // only for keys that the log does not account for, because those are the ones that an
+            // operator is offered to drop.
             let known = self
                 .core
                 .shard
@@ -336,7 +344,8 @@ impl Executor {
             let known = known.and_then(Result::err);
             return Some(known.unwrap_or(SlotError::HoldsKeys(slot)));
         }
-        // If this node has lost leadership, the job is notified separately.
+        // Ignore the result. If the proposal fails because this node has lost leadership, the job
+        // learns of that from a separate event.
         self.propose_slots(record);
         None
     }
@@ -348,8 +357,8 @@ impl Executor {
             .propose_slots(&mut self.core, &self.following, record)
     }
 
-    /// Proposes a hand-off for legacy (key-by-key) migration, provided that the slots have no keys
-    /// left.
+    /// Proposes to give up `slots` at the end of a key-by-key migration (`CLUSTER SETSLOT`). Fails
+    /// if they still have keys.
     pub fn propose_hand_off_if_empty(
         &mut self,
         job: JobId,
@@ -380,13 +389,15 @@ impl Executor {
         }
     }
 
-    /// Returns an error text if commands may not change the shard's slots, because it is following
-    /// a primary or being dissolved.
+    /// Returns an error text if commands may not change the shard's slots now, because the shard is
+    /// being dissolved or replicates an external primary.
     ///
-    /// A slot assigned while following a primary may belong to that primary, which deletes the
-    /// slot's keys once it learns of the new owner. The deletions would arrive in its stream, and
-    /// the shard would lose the keys too. If a slot were removed, clients could not find its keys
-    /// once the shard stops following.
+    /// While it replicates a primary, adding a slot is unsafe. If the slot belonged to that
+    /// primary, the primary deletes its keys on learning of the new owner. Those deletions are
+    /// replicated here, so both copies would be lost.
+    ///
+    /// Removing a slot is refused too, because clients could not find its keys once replication
+    /// ends.
     pub fn slot_change_refusal(&self, record: &SlotRecord) -> Option<String> {
         if self.migrate.is_paused_for(PauseId::End) {
             return Some("This node is leaving its shard. Try again later".into());

@@ -62,10 +62,11 @@ impl Executor {
         }
     }
 
-    /// Serves one step's worth of clients whose keys have become ready. Any remaining clients take
-    /// priority over other commands ([`Waiting::is_serving`]).
+    /// Serves up to `SERVED_PER_STEP` blocked clients whose keys have become ready. If more remain,
+    /// other commands wait until they have been served too ([`Waiting::is_serving`]).
     pub(crate) fn serve_ready(&mut self) {
-        // No command may see the data while a script is suspended.
+        // A long script that is suspended between time slices has only partly applied its writes,
+        // so no other command may run.
         if self.scripts.is_paused() || !self.core.may_go_on() {
             return;
         }
@@ -84,7 +85,8 @@ impl Executor {
     pub(crate) fn serve_more(&mut self) {
         self.serve_ready();
         if self.listeners.waiting.end_serving(&self.core) {
-            // Logged large writes go before newer commands. One of those could be a long script,
+            // Some large writes are waiting with their arguments already in the Raft log. Execute
+            // them before resuming other clients. One of those clients could start a long script,
             // after which the arguments would have to be logged again.
             self.execute_logged_writes();
             self.resume_all();
@@ -134,7 +136,8 @@ impl Executor {
             return;
         }
         self.core.settle_group();
-        // A replica does not delete expired keys.
+        // Expired keys must not be deleted on a replica, or by a read that is currently not allowed
+        // to write.
         let keeps = self.following.is_copy(&self.core)
             || !writes && self.read_must_not_write(command, &argv);
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -227,8 +230,9 @@ impl Executor {
             && waits_for_key
             && durability != Some(DurabilityChoice::Async)
         {
-            // A timeout reply is a read of "no element". It may depend on uncommitted writes, or be
-            // stale if there is a new leader.
+            // A timeout reply tells the client that the key had no element, so it must be confirmed
+            // like any read. The element may have been removed by an uncommitted write, or a new
+            // leader may have added one.
             let last = JournalPos(self.core.shard.journal.position().0 + self.core.fx.len() as u64);
             let needs = if self.core.shard.gate.is_empty() {
                 JournalPos(0)
@@ -248,7 +252,8 @@ impl Executor {
             .unblock_with(&mut self.core, id, &reply)
     }
 
-    /// Retries the commands of displaced clients whose next primary is known.
+    /// Retries the commands of clients that were blocked when this node lost leadership, once the
+    /// next primary is known.
     pub(crate) fn redirect_displaced(&mut self) {
         if self.listeners.waiting.park_displaced(&mut self.core) {
             self.retry_parked();

@@ -41,8 +41,9 @@ impl Executor {
             .some_mut(from, at_once.max(CLIENTS_AT_ONCE_MIN));
         self.upkeep.set_next_client(next);
         for c in some {
-            // Count transfer progress as activity. A large command or reply can take minutes on a
-            // slow network, and an I/O thread reports it only when it is complete.
+            // Count a change in buffered input or output as activity. A large command or reply can
+            // take minutes on a slow network, and an I/O thread notifies the executor only when it
+            // is complete.
             let unsent = if c.role.is_replica() {
                 0
             } else {
@@ -82,13 +83,14 @@ impl Executor {
             } else if timeout_ms > 0
                 && !c.is_subscriber()
                 && !c.role.is_replica()
-                // A link from another node, which sends a message every second.
+                // A slot import link is exempt. It comes from another node, which sends a message
+                // every second.
                 && !c.role.is_import_link()
                 && matches!(c.state, State::Ready)
                 // A client that waits for a commit is not idle.
                 && c.out.held_len() == 0
                 && !c.awaits_primary()
-                // A forwarded client's own node applies the timeout.
+                // If another node forwards this client's commands, that node applies the timeout.
                 && !c.is_forwarded_client()
                 // As in Valkey, a reply counts as activity too. It may have been sent long after
                 // the command.

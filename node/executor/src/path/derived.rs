@@ -20,8 +20,9 @@ pub(crate) fn finds_keys(spec: &CommandSpec) -> bool {
 }
 
 impl Executor {
-    /// Restricts the keys that the next such command may find to those permitted for the client's
-    /// user.
+    /// Prepares for a command that finds keys without naming them, such as a search query.
+    /// Restricts the keys that it may return or delete to those that the client's ACL user may
+    /// access.
     #[cold]
     pub(crate) fn prepare_finding(&mut self, id: ConnId, spec: &CommandSpec) {
         let (Some(c), Some(keys)) = (self.core.conns.get(id), spec.keys.first()) else {
@@ -40,8 +41,8 @@ impl Executor {
         name.clone_into(&mut finding.user);
     }
 
-    /// Parks a command if it, or a command in the transaction that it ends, needs derived state
-    /// that lags far behind. Returns whether it was parked.
+    /// Delays a command that needs a search index, if that index is far from up to date. For
+    /// `EXEC`, checks each queued command. Returns whether the command was delayed.
     pub(crate) fn waits_for_derived(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let (unix_ms, mono_ms) = (self.core.now.unix_ms(), self.core.now.mono_ms());
         let Some(c) = self.core.conns.get_mut(id) else {
@@ -65,7 +66,8 @@ impl Executor {
             }),
             None => is_early(entry, argv),
         };
-        // A large write whose arguments are already logged must execute now.
+        // Do not delay a large write whose arguments were already put in the Raft log in advance.
+        // It must execute now.
         if !waits
             || self.large_writes.executing().is_some()
             || mono_ms >= *c.waits_since_ms.get_or_insert(mono_ms) + WAIT_MS

@@ -18,7 +18,8 @@ pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
 /// The engine's error for a reply that exceeds its size limit.
 const REPLY_TOO_LONG: &[u8] = b"-ERR reply exceeds the output buffer limit";
-/// A turn's effects are split into several entries beyond this size.
+/// The writes of one event loop iteration normally form one log entry. A new entry is started once
+/// they exceed this size.
 const TURN_BYTES_MAX: usize = crate::durable::MIB;
 /// Maximum number of hash fields checked for expiry before a command that names no field.
 const EXPIRED_FIELDS_MAX: usize = 1000;
@@ -97,8 +98,8 @@ impl Executor {
         self.bound_turn();
     }
 
-    /// Flushes the effects early if needed, so that a turn with many writes does not become one
-    /// huge entry.
+    /// Puts the pending writes into a log entry now if they exceed `TURN_BYTES_MAX`, so that a busy
+    /// event loop iteration does not produce one huge entry.
     fn bound_turn(&mut self) {
         if self.core.shard.gated
             && self.core.fx.len() > TURN_BYTES_MAX
@@ -154,12 +155,14 @@ impl Executor {
         }
         let is_forwarding = c.forwarding.is_some();
         if let Some(whole) = &mut c.in_turn {
-            // Accumulate this part, since the rest of the reply is still to come.
+            // This command is part of a transaction whose commands run one at a time. Add its reply
+            // to the transaction's reply, which is not complete yet.
             whole.add(c.out.take_since(start), self.core.current.take_depends());
         } else if c.reply != ReplyMode::On {
             match c.reply {
                 ReplyMode::Skip => {
-                    // A deferred command keeps skipping until the control thread's reply arrives.
+                    // If the control thread is still executing the command, stay in `Skip` mode so
+                    // that its reply is suppressed when it arrives.
                     if !matches!(c.state, State::Deferred(_)) {
                         c.reply = ReplyMode::On;
                     }
@@ -190,8 +193,9 @@ impl Executor {
         } else {
             self.note_position(id);
         }
-        // End the command only now, so that pushes to this client are queued after its reply. A
-        // push written before the reply was gated would release the reply early.
+        // Push messages for this client are set aside until `end` is called. Call it only now,
+        // after the reply has been marked as waiting for its commit. A push that was written
+        // earlier would cause the reply to be sent too soon.
         self.core.current.end();
         self.core.wake();
         if self.core.current.keeps_pushes() {
@@ -323,8 +327,10 @@ impl Executor {
         }
     }
 
-    /// Returns the execution mode under `import-mode`. Nothing expires, but only the import source
-    /// sees expired keys. If another client writes to an expired key, the key is deleted first.
+    /// Returns how a command treats expired keys under `import-mode`. In that mode, expired keys
+    /// are normally not deleted. The import source still sees them, whereas they are hidden from
+    /// other clients. As an exception, if another client writes to an expired key, this function
+    /// deletes the key first.
     #[cold]
     fn import_mode_of(&mut self, id: ConnId, command: &'static Command, argv: &[&[u8]]) -> Mode {
         let Some(c) = self.core.conns.get(id) else {
@@ -361,8 +367,8 @@ impl Executor {
         Mode::Import
     }
 
-    /// Executes a data command. `command` is the one in `entry`, or a substitute chosen by its
-    /// module.
+    /// Executes a data command. `command` is normally the one that `entry` names. In a cluster, a
+    /// module may substitute a variant that executes only this shard's part.
     #[inline(never)]
     pub(super) fn run_data(
         &mut self,
@@ -410,11 +416,13 @@ impl Executor {
             && command.spec.group == Group::Hash
             && let Some(key) = argv.get(1)
         {
-            // Delete expired fields explicitly. The next primary's clock may be behind ours, and a
-            // field that a client saw as expired must not reappear there.
+            // Delete the hash's expired fields now, so that the deletion is logged. Otherwise a
+            // field that this client sees as expired could reappear after a failover to a node
+            // whose clock is behind.
             let shows_any = matches!(command.spec.name, "hrandfield" | "hscan");
-            // The arguments include values. A value that happens to name an expired field is
-            // harmless.
+            // Treat all arguments after the key as field names, although some are values. If a
+            // value happens to equal the name of an expired field, that field is deleted too, which
+            // is harmless.
             let named = argv
                 .get(2..)
                 .filter(|words| !words.is_empty() && !shows_any);
@@ -446,8 +454,9 @@ impl Executor {
         match self.core.engine.execute(command, &mut call) {
             Outcome::Done => {
                 if self.persist.is_flushall(command) {
-                    // Defer the save, because a file must not contain part of a transaction that
-                    // replicas receive as a whole.
+                    // `FLUSHALL` normally saves the RDB file at once. Within a transaction, delay
+                    // that until the end. The file would otherwise contain only part of a
+                    // transaction that replicas receive as a whole.
                     match self.core.fx.is_in_unit() && !self.core.fx.is_empty() {
                         true => self.persist.note_flushed(),
                         false => self.persistence_on_flushall(),
@@ -559,8 +568,10 @@ impl Executor {
         );
     }
 
-    /// Updates client-side caching after a command. `CLIENT CACHING` applies only to this command,
-    /// unless a transaction is open or the client is blocked and has not read yet.
+    /// Updates client-side caching after a command, and ends the effect of a preceding
+    /// `CLIENT CACHING`. That effect lasts longer in three cases: the command is a `CLIENT`
+    /// subcommand, a transaction is open, or the client has blocked and so has not read anything
+    /// yet.
     #[cold]
     pub(crate) fn after_tracked_command(&mut self, id: ConnId, entry: Option<&'static Entry>) {
         self.listeners.notify_changes(&mut self.core, Some(id));

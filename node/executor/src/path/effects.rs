@@ -1,4 +1,5 @@
-//! Decides when the effects of a turn are flushed, and releases the replies that waited for them.
+//! Decides when executed writes are put into a log entry, and releases the replies that were
+//! waiting for them to commit.
 
 use crate::core::Ending;
 use crate::executor::Executor;
@@ -11,8 +12,9 @@ const GATHER_MOVED_MS: u64 = 10;
 const GATHERED_BYTES_MAX: usize = 256 * 1024;
 
 impl Executor {
-    /// Releases committed replies, and records how many clients were answered and may write again
-    /// shortly.
+    /// Releases the replies whose writes have committed. Also records how many clients were
+    /// answered: they are likely to write again at once, so the next log entry may wait briefly for
+    /// them.
     pub(crate) fn release_committed(&mut self) {
         let waited = self.core.holding.len();
         let forwarded_clients = self.holding_forwarded_clients();
@@ -27,11 +29,11 @@ impl Executor {
         );
     }
 
-    /// Under `durability async`, releases the replies that the last sync of the append-only file
-    /// covers, and requests the next sync.
+    /// Under `durability async`, releases the replies whose writes are now synced to the
+    /// append-only file, and requests the next sync.
     ///
-    /// Most clients write again as soon as they are answered. So that the clients of one sync share
-    /// the next one too, the sync is delayed as long as each turn brings more of them.
+    /// Most clients write again as soon as they are answered. So while the number of waiting
+    /// clients keeps growing, the next sync is delayed briefly, and they all share it.
     pub(crate) fn sync_log(&mut self) {
         if self.core.shard.gated {
             return;
@@ -56,13 +58,14 @@ impl Executor {
         clients.filter(|c| c.is_forwarded_client()).count()
     }
 
-    /// Whether the pending effects should be batched with those of later turns into one entry.
+    /// Whether to keep collecting writes instead of putting the pending ones into a log entry now.
     ///
-    /// Effects are batched while another entry is in flight. Every entry, however small, costs each
-    /// member a disk write and the leader two messages, and an entry queued after another would
-    /// hardly commit sooner. When the in-flight entry commits, the batch is appended together with
-    /// the next writes of the clients just answered. Any request from the control thread flushes
-    /// the batch.
+    /// Writes are collected while an earlier entry is uncommitted. Every entry, however small,
+    /// costs each member a disk write and the leader two messages. And an entry that is queued
+    /// behind another would hardly commit sooner.
+    ///
+    /// When the earlier entry commits, its clients are answered, and their next writes join the
+    /// batch before it is appended. Any request from the control thread flushes the batch.
     pub(crate) fn gathers_effects(&self) -> bool {
         let (waiting, effects) = (self.core.holding.len(), self.core.fx.len());
         let now_ms = self.core.now.mono_ms();
@@ -83,8 +86,8 @@ impl Executor {
         }
     }
 
-    /// Handles effects that no client command caused. They break watches, and later reads depend on
-    /// them.
+    /// Must be called after writes that no client command caused, such as expiry or eviction. Makes
+    /// reads of those keys wait for the commit, and notifies watchers and other listeners.
     pub(crate) fn note_background_writes(&mut self) {
         if self.core.shard.gated {
             self.core.gate_touched();

@@ -33,9 +33,10 @@ impl Executor {
         (outputs.sum::<usize>() + backlog) as u64
     }
 
-    /// Returns the memory used by data queued for replicas, disks and the quorum. It must not cause
-    /// eviction, which would only queue more: the deletion, and the value if a snapshot has not
-    /// written it yet.
+    /// Returns the memory used by data that is queued for replicas, disks and the quorum.
+    ///
+    /// This memory must not trigger eviction, because evicting a key adds to these queues. It adds
+    /// the deletion, and also the old value if a running snapshot has not written it yet.
     pub(crate) fn bytes_for_others(&self) -> u64 {
         let snapshots = self.core.engine.snapshot_file_bytes() as u64;
         self.bytes_for_replicas()
@@ -88,7 +89,8 @@ impl Executor {
             || self.core.pause().is_some()
             || self.core.shard.served.is_paused()
             || self.scripts.is_paused()
-            // As with expiry, a leader that was removed must not write.
+            // Also do not evict while the journal refuses commands, for example on a leader that
+            // was removed from its shard. Active expiry has the same rule.
             || self.core.shard.journal.refusal(false).is_some()
         {
             return true;
@@ -106,9 +108,12 @@ impl Executor {
         let mut room = false;
         let mut found = true;
         for _ in 0..keys.max(1) {
-            // Check the limit again, because each eviction may add to the exempt memory. Also stop
-            // on bytes freed, because notifications are not accounted for yet: for long tracked
-            // keys they use as much as the eviction freed.
+            // Stop when memory is within the limit. The limit must be recomputed each time, because
+            // data queued for replicas and disks is added to it, and each eviction may queue more.
+            //
+            // Also stop once `excess` bytes have been freed. Memory for client-side cache
+            // invalidations is not yet added to the limit here. With long keys it can equal what
+            // the evictions free, so the first condition might never be met.
             if freed >= excess || self.has_room() {
                 room = true;
                 break;

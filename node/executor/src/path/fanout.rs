@@ -37,12 +37,15 @@ impl Executor {
         let Some(routing) = &self.core.shard.routing else {
             return false;
         };
-        // A witness redirects the client to a shard with slots. If there is none it fans out, since
-        // it knows no definitions itself.
+        // A witness has no data, so it normally redirects the client to a shard with slots. If
+        // there is no such shard, it must ask the other nodes, since it has no search index
+        // definitions of its own.
         if routing.role == ShardRole::Witness {
             return routing.from_witness().is_none();
         }
-        // This shard may have just received all slots from a shard that has the definitions.
+        // If this shard has no search index definitions, always ask the other shards, even if it
+        // owns all slots. It may have just received the slots from a shard that still has the
+        // definitions.
         let is_new = self.core.engine.catalog.of(Kind::Search).is_empty();
         if may_wait && is_new && self.fan_outs.layout.shards(routing).len() > 1 {
             return true;
@@ -54,7 +57,7 @@ impl Executor {
         !is_served || !self.fan_outs.layout.has_all(&self.core)
     }
 
-    /// Starts a fan-out and blocks the client until the shards have answered.
+    /// Sends a command to all shards, and blocks the client until they have answered.
     pub(crate) fn fan_out(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
         let (Run::Data(command), Some(spread)) = (entry.run, SPREAD.first()) else {
             return;
@@ -122,8 +125,11 @@ impl Executor {
         self.run_data(id, entry, executed, argv, may_block);
     }
 
-    /// Executes `FLUSHALL` or `FLUSHDB` on a cluster node. A flush on a shard without slots does
-    /// not affect the cluster's definitions.
+    /// Executes `FLUSHALL` or `FLUSHDB` on a cluster node.
+    ///
+    /// A flush also drops search index definitions, which all shards share. If this shard owns
+    /// slots, the flush is therefore recorded and sent to the other shards. A flush on a shard
+    /// without slots does not affect them.
     #[cold]
     pub(crate) fn flush_in_cluster(
         &mut self,

@@ -145,8 +145,9 @@ impl Executor {
         waits
     }
 
-    /// For a command that is not forwarded, first queries the other nodes of a durable server if it
-    /// also concerns their clients.
+    /// Handles a command that is not forwarded. `CLIENT LIST`, `KILL` and `UNBLOCK` also concern
+    /// the clients of the other nodes of a durable server, so those nodes are asked first. Other
+    /// commands simply execute here.
     #[inline]
     fn here_or_everywhere(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
         let is_for_all = entry.spec.group == Group::Connection
@@ -210,7 +211,8 @@ impl Executor {
             return Step::Here;
         }
         let is_exec = entry.special == Special::Exec;
-        // A failed transaction is ended locally, so that its client gets the right error.
+        // Do not forward an `EXEC` that is bound to fail or has no `MULTI`. Only this node knows
+        // the reason, and so can give the right error.
         let is_over = is_exec && (!c.transaction.is_open() || c.transaction.is_doomed());
         // Subscriptions are not forwarded, because shard messages reach only the shard's own nodes.
         let may_go = passes
@@ -307,8 +309,9 @@ impl Executor {
         }
         let (table, is_server) = (self.core.table, self.core.settings.mode.is_durable_server());
         let c = self.core.conns.get_mut(id)?;
-        // With tracking, an invalidation could overtake the reply while the reply waits for the
-        // local part.
+        // A transaction can be split, so that some of its commands execute on this node after the
+        // primary has replied. Do not allow that with `CLIENT TRACKING`: an invalidation could
+        // overtake the reply while the reply waits for those local commands.
         let may_split = is_server && c.tracking.is_none();
         let multi = c.transaction.take()?;
         let is_forwarded = |argv: &OwnedArgv| {
@@ -343,9 +346,10 @@ impl Executor {
         refusal.map(Cow::from)
     }
 
-    /// Tracks the keys of a forwarded command for `CLIENT TRACKING`. Keys of other shards are added
-    /// to `stale` and invalidated right after the reply, because this node does not see their
-    /// changes.
+    /// Tracks the keys of a forwarded command for `CLIENT TRACKING`.
+    ///
+    /// Keys of other shards cannot be tracked, because this node does not see them change. They are
+    /// added to `stale` instead, and invalidated right after the reply.
     fn note_forwarded_read(
         &mut self,
         id: ConnId,
@@ -422,8 +426,11 @@ impl Executor {
         );
     }
 
-    /// Ends a forwarded client's session. Its held replies are dropped, unless this node remains
-    /// the primary of other slots and can still commit them.
+    /// Ends the session of a client whose commands another node forwards here.
+    ///
+    /// Replies that still wait for a commit are dropped. The exception is `EndReason::Elsewhere`:
+    /// this node is then still the primary of other slots, so it can commit the writes and send
+    /// those replies first.
     pub(crate) fn end_forwarded_client(&mut self, id: ConnId, why: EndReason) {
         let (is_refused, asked) = match why {
             EndReason::Deposed => (false, None),

@@ -26,7 +26,8 @@ impl Executor {
         if !self.has_flags(id, entry, argv, writes)
             // On a replica, even a script flagged as writing cannot write.
             || self.refuses_writes_as_copy()
-            // A large write whose arguments are already logged must execute now.
+            // Do not delay a large write whose arguments were already put in the Raft log in
+            // advance. It must execute now.
             || self.large_writes.executing().is_some()
             || argv.iter().map(|arg| arg.len()).sum::<usize>() > ARGUMENT_BYTES_MAX
         {
@@ -52,7 +53,8 @@ impl Executor {
         waits
     }
 
-    /// Whether the next turn would serialize more of the huge values that commands wait for.
+    /// Whether the next event loop iteration should write more of the huge values that delayed
+    /// commands are waiting for to the running snapshots.
     pub(crate) fn gives_huge_values(&self) -> bool {
         self.huge_values
             .is_due(&self.core, || self.has_room_for_huge_values())
@@ -68,8 +70,9 @@ impl Executor {
         waiting.all(|bytes| bytes <= WAITING_BYTES_MAX)
     }
 
-    /// Serializes more of the huge values that commands wait for. The commands are retried after
-    /// each completed value, so that none waits for values that it does not touch.
+    /// Writes more of the huge values that delayed commands are waiting for to the running
+    /// snapshots. The commands are retried after each completed value, so that a command does not
+    /// wait for values that it does not touch.
     pub(crate) fn give_huge_values(&mut self) {
         if self.gives_huge_values() {
             let has_room = self.has_room_for_huge_values();

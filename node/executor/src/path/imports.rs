@@ -1,4 +1,5 @@
-//! Commands on the link of an incoming slot migration. They are data, and bypass the stages.
+//! Executes the commands on the link of an incoming slot migration. They carry imported data, and
+//! bypass the checks that client commands pass in `stages.rs`.
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
@@ -6,14 +7,14 @@ use crate::migrate::stream::KeyForm;
 use holdfast_shard::entry::Level;
 
 impl Executor {
-    /// Handles a closed connection that may have been a job's link.
+    /// Called when a connection closes. Ends the slot import that it was carrying, if any.
     pub(crate) fn migrate_on_closed(&mut self, conn: ConnId) {
         if self.migrate.forget_link(conn) {
             self.encode_effects();
         }
     }
 
-    /// Executes a command received on a job's link. No reply is sent.
+    /// Executes a command received on the link of an incoming slot migration. No reply is sent.
     pub(crate) fn import_command(&mut self, conn: ConnId, argv: &[&[u8]]) {
         let Some(job) = self.migrate.data_of(&mut self.core, conn, argv) else {
             return;
@@ -21,7 +22,8 @@ impl Executor {
         // Imported keys cannot be evicted, so enforce `maxmemory` here. Otherwise all members would
         // run out of memory together.
         let result = if self.following.is_being_replaced() {
-            // The successor has been given the final offset, so the stream must not grow.
+            // The replica that is taking over has been given the final offset, so the replication
+            // stream must not grow.
             Err("A failover is in progress".into())
         } else if self.aof.awaits_base(&self.core) {
             Err("The append-only file cannot be written".into())
@@ -40,8 +42,8 @@ impl Executor {
     /// Returns the form in which bulk-imported keys are propagated, or `None` if nothing consumes
     /// the effects.
     fn propagation_form(&self) -> Option<KeyForm> {
-        // A replica that is not a member of the shard may be a Valkey server, and the shard may
-        // have older members. Neither understands chunks.
+        // Use the bulk form only if every consumer understands it. A replica outside the Raft group
+        // may be a Valkey server, which does not. Nor does a member that runs an older version.
         let is_followed = self.followers.is_active();
         if self.core.shard.journal.level() >= Some(Level::KEYS) && !is_followed {
             return Some(KeyForm::Chunks);

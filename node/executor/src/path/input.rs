@@ -115,9 +115,9 @@ impl Executor {
     /// its input has ended.
     pub fn is_over(&self, id: ConnId) -> bool {
         self.core.conns.get(id).is_some_and(|c| {
-            // If the client may execute but has input left, that input is an incomplete command.
-            // The exception is a just-unblocked client, whose input is not parsed until the next
-            // turn.
+            // Decide whether the remaining input is only an incomplete command. Complete commands
+            // are executed at once, so this holds if the client is allowed to execute. It does not
+            // hold for a client that was just unblocked, whose input has not been parsed yet.
             let has_only_part = || self.may_execute(id) && !self.core.postponed.is_unblocked(id);
             let done = c.input.is_over() && (c.input.is_empty() && c.is_ready() || has_only_part());
             let is_answered = c.out.is_empty() && !c.awaits_primary();

@@ -14,8 +14,9 @@ impl Executor {
     /// If the command is a large write, starts logging its arguments and returns `true`. Must be
     /// the last check before execution.
     pub(crate) fn logs_first(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-        // Scripts are excluded, because their effects differ from their arguments. A logged write
-        // also cannot be suspended, so an endless script could not be killed.
+        // Do not log a script's arguments in advance. What a script logs is the writes that it
+        // makes, not its arguments. Also, a write that is logged in advance must execute without
+        // being suspended, so an endless script could not be killed.
         let logs = self.large_writes.is_large(&self.core, id, entry, argv)
             && !self.runs_scripts(id, entry)
             && self.has_flags(id, entry, argv, Flags::WRITE);
@@ -37,7 +38,8 @@ impl Executor {
                 && queue.is_some_and(|multi| multi.queue.iter().any(is_script))
     }
 
-    /// Handles committed parts of large writes, given as (unit, bytes).
+    /// Called when parts of large writes have committed. Each item is the ID of a write and the
+    /// size of the part in bytes.
     pub(crate) fn on_parts_logged(&mut self, parts: &[(u64, usize)]) {
         self.large_writes.on_logged(parts, self.core.now.mono_ms());
         self.core.shard.leadership.hear_quorum();
@@ -85,8 +87,8 @@ impl Executor {
             Argument::Own(_) => None,
         };
         self.core.engine.offer(argv.iter().filter_map(shared));
-        // Refer to the logged arguments only if no migration target or replica needs the complete
-        // effects.
+        // Let the effects refer to the already logged arguments instead of copying them, unless a
+        // migration target or external replica needs the complete effects.
         if !self.migrate.migrates() && !self.followers.is_active() {
             let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
             let logged = |(word, from)| LoggedArgument::new(word, from);
@@ -121,8 +123,9 @@ impl Executor {
         self.resume(id);
     }
 
-    /// Parks all pending large writes after the term or the node's state has changed. None has been
-    /// executed, so they start over, here or on another node ([`Executor::retry_parked`]).
+    /// Called when the Raft term or this node's state has changed. Large writes whose arguments
+    /// were still being logged have not been executed yet, so they are queued to start over, here
+    /// or on another node ([`Executor::retry_parked`]).
     pub(crate) fn restart_large_writes(&mut self) {
         for id in self.large_writes.take_all() {
             let Some(c) = self.core.conns.get_mut(id) else {

@@ -20,7 +20,8 @@ const RETRIES_PER_TURN: usize = 256;
 /// Time limit for retrying parked commands in one turn. Messages from the control thread wait in
 /// the meantime, and a node that is unresponsive for long loses its leadership.
 const RETRYING_NS_MAX: u64 = 100_000_000;
-/// Replaces a held message about a write whose outcome is unknown.
+/// The empty replacement for a pub/sub message that was waiting for a write whose outcome is now
+/// unknown. The message is thereby dropped.
 const NO_MESSAGE: &[u8] = b"";
 
 impl Executor {
@@ -36,8 +37,9 @@ impl Executor {
         self.release_committed();
     }
 
-    /// Called when the shard's log has been loaded. Only now can this node learn who leads, so the
-    /// wait for a leader starts as it would for a new election.
+    /// Called when the shard's Raft log has been loaded. Clients wait a limited time for a leader
+    /// to be known. That time starts now, because this node could not have learned of a leader
+    /// earlier.
     pub fn end_log_read(&mut self) {
         if let Some(journal) = self.core.shard.journal.quorum_mut() {
             journal.loaded();
@@ -50,9 +52,11 @@ impl Executor {
         self.retry_parked();
     }
 
-    /// On a replica, caches whether a leader is in contact, which would be too slow to check on
-    /// every read. Once the replica refuses reads, blocked clients are failed too, since no more
-    /// writes may arrive.
+    /// On a replica, refreshes the cached state of its contact with a leader. Checking that on
+    /// every read would be too slow.
+    ///
+    /// Once the replica refuses reads because it has no leader, blocked clients get an error too,
+    /// since the write that they wait for may never arrive.
     pub(crate) fn watch_leader(&mut self) {
         let (now_ms, timeout_ms) = (self.core.now.mono_ms(), self.core.settings.node_timeout_ms);
         self.core
@@ -84,11 +88,12 @@ impl Executor {
         let _refused = self.core.host.set_oom_score(&self.core.config, replica);
     }
 
-    /// Fails every held write that is not durable, because the state that it changed is being
-    /// discarded.
+    /// Replaces the pending reply of every uncommitted write with an error. Called when the
+    /// in-memory state that those writes changed is being discarded.
     pub fn fail_held_writes(&mut self) {
         let durable = self.core.shard.journal.durable();
-        // Keep `WAIT` from mistaking later writes at the same positions for the lost ones.
+        // Mark these writes as lost. A new leader will reuse their positions, and `WAIT` would
+        // otherwise report them as replicated.
         self.core.conns.iter_mut().for_each(|c| {
             if c.last_write > durable {
                 c.last_write = JournalPos(u64::MAX);
@@ -114,9 +119,10 @@ impl Executor {
             return;
         };
         if !self.core.shard.gated || self.core.current.client().is_some() {
-            // Resume these clients in the next turn. This turn is already logged and its replies
-            // are held, so a new write would be answered before it is on disk. Clients also must
-            // not resume within another client's command.
+            // Resume these clients later, for one of two reasons. Without Raft, this event loop
+            // iteration has already written to the append-only file and withheld its replies, so a
+            // write executed now would be answered before it is on disk. And in any mode, a client
+            // must not resume in the middle of another client's command.
             return self.core.postponed.unblock_all(resumable);
         }
         for id in resumable {
@@ -124,8 +130,9 @@ impl Executor {
         }
     }
 
-    /// Fails whatever has waited longer than `durability-timeout`: held replies, large writes, and
-    /// commands for slots whose new owner is not ready.
+    /// Fails everything that has waited longer than `durability-timeout`: replies waiting for the
+    /// quorum, large writes waiting for their arguments to be logged, and commands waiting for a
+    /// migrated slot's new owner.
     pub(crate) fn expire_held(&mut self) {
         let now = self.core.now.mono_ms();
         let limit = self.core.settings.durability_timeout_ms;
@@ -133,8 +140,8 @@ impl Executor {
         if self.migrate.expire_leaving(now, limit) {
             self.retry_parked();
         }
-        // While parts of a large write keep committing, the quorum is responsive and later entries
-        // will commit too.
+        // Restart the timeout whenever a part of a large write commits. That shows that the quorum
+        // is working, and the entries queued behind that write will commit too.
         let progress_ms = self.large_writes.progress_ms();
         let late = |since: u64| now.saturating_sub(since.max(progress_ms)) >= limit;
         let durable = self.core.shard.journal.durable();
@@ -165,9 +172,9 @@ impl Executor {
         }
     }
 
-    /// Checks for a lost quorum. A primary that is cut off keeps its leadership, so after
-    /// `durability-timeout` it fails the clients that wait for a key or a slot. Another node may
-    /// serve the key by then.
+    /// Checks whether this primary has lost contact with its quorum. Such a primary does not step
+    /// down automatically, although another node may have taken over. So after
+    /// `durability-timeout`, it fails the clients that are blocked on a key or waiting for a slot.
     pub(crate) fn watch_quorum(&mut self) {
         self.core.resume_throttled_writes();
         let now_ms = self.core.now.mono_ms();
@@ -179,7 +186,8 @@ impl Executor {
         {
             return;
         }
-        // In-flight entries will commit when the quorum returns.
+        // The stall timer is for a quorum that responds but commits nothing. Reset it while the
+        // quorum is unreachable, because the pending entries will commit once it returns.
         self.core.shard.commits.rest(now_ms);
         if self.core.quorum_is_silent() {
             let error = self.core.unserved().no_quorum_read;
@@ -235,12 +243,15 @@ impl Executor {
         }
     }
 
-    /// Retries the parked commands. Those that still have to wait are parked again.
+    /// Retries the commands that had to wait. Those that still have to wait are queued again.
     ///
-    /// Within another command, the retry is deferred to the end of the turn. Otherwise a
-    /// transaction would see their writes, and pushes that they cause would split its reply. If one
-    /// of them were a script that gets suspended, its client would also receive the rest of that
-    /// reply.
+    /// If this is called during another command, the retry is postponed to the end of the event
+    /// loop iteration. Retrying at once would cause three problems:
+    ///
+    /// - A running transaction would see the writes of the retried commands.
+    /// - Their push messages would split its reply.
+    /// - If a retried script were suspended, the script's client would receive the rest of that
+    ///   reply.
     pub fn retry_parked(&mut self) {
         self.core.retry_parked_later();
         if self.core.current.client().is_none() && !self.core.is_executing_transaction() {
@@ -255,8 +266,9 @@ impl Executor {
         }
         let mut end_ns = None;
         for _ in 0..RETRIES_PER_TURN {
-            // Blocked clients go first. No input is read until they are served, not even
-            // `SCRIPT KILL`.
+            // Stop while blocked clients whose keys are ready are being served. They must go first,
+            // because no input is read until they are done, not even a `SCRIPT KILL` for a script
+            // that was retried here.
             if self.listeners.waiting.is_serving() {
                 return;
             }
@@ -286,7 +298,8 @@ impl Executor {
             }
             self.execute_owned(id, &argv);
             self.continue_sequential_exec(id);
-            // Mark the connection so that an unheld reply is sent, since no read will trigger that.
+            // Schedule a flush of the reply. That normally happens after reading from the client,
+            // but no read preceded this retry.
             self.core.mark_dirty(id);
             self.resume(id);
             // Avoid reading the clock in the common case of a single retry.
@@ -322,8 +335,8 @@ impl Executor {
 /// `master` to write to, so witnesses and non-leaders of a durable shard report `slave`.
 pub fn role_name(ex: &Executor) -> &'static str {
     let is_copy = ex.core.shard.routing.as_ref().is_some_and(|routing| {
-        // Check the log too: the routing table learns of lost leadership late, and has no role at
-        // startup.
+        // Check the Raft state too. The routing table learns late that this node has lost
+        // leadership, and at startup it does not know the role yet.
         routing.role != ShardRole::Primary || ex.core.follows_log()
     });
     match ex.following.has_primary() || is_copy {

@@ -8,7 +8,8 @@ use crate::table::Entry;
 use holdfast_engine::Flags;
 
 impl Executor {
-    /// Records an executed command that may be timed as part of a group.
+    /// Records an executed command that may share one time measurement with neighboring fast
+    /// commands.
     #[inline]
     pub(crate) fn observe_grouped(
         &mut self,

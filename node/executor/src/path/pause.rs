@@ -30,8 +30,8 @@ impl Executor {
         }
     }
 
-    /// While a failover or shutdown pauses writes, returns the slot that stores the pause requested
-    /// by `CLIENT PAUSE`.
+    /// While a failover or shutdown pauses writes, returns the field that stores the pause
+    /// requested by `CLIENT PAUSE` in the meantime.
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         if let Some(asked) = self.shutdown.as_mut().and_then(Pending::pause_of_clients) {
             return Some(asked);
@@ -68,8 +68,8 @@ impl Executor {
             || self.core.shard.commits.holds_back()
     }
 
-    /// Whether a possible write must wait for the append-only file's base, because a restart would
-    /// lose it. See [`Executor::resume_log`].
+    /// Whether a command that may write must wait until the append-only file has a new base file.
+    /// Until then, a restart would lose the write. See [`Executor::resume_log`].
     #[inline]
     pub(crate) fn waits_for_base(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         self.aof.awaits_base(&self.core)
@@ -81,13 +81,17 @@ impl Executor {
             && self.has_flags(id, entry, argv, Flags::WRITE.and(Flags::MAY_REPLICATE))
     }
 
-    /// Whether a pause forbids a read from changing anything, even by lazy expiry or the `PFCOUNT`
-    /// cache.
+    /// Whether a read must leave the data unchanged because of a pause. Reads can otherwise write,
+    /// by deleting an expired key or updating the `PFCOUNT` cache.
     ///
-    /// If only other slots are paused, the read deletes expired keys as usual, because a key
-    /// reported as gone must also be gone in the log. The same holds in a durable shard under
-    /// `CLIENT PAUSE`, since the next leader's clock may be behind. The exception is a shard with
-    /// an external replica: someone may be waiting for that replica to reach the end of the stream.
+    /// This is forbidden under `CLIENT PAUSE`, and for keys in a slot that is paused for migration.
+    /// Reads of other slots delete expired keys as usual, because a key that is reported as gone
+    /// must also be gone in the log.
+    ///
+    /// Under `durability quorum`, such deletions continue during `CLIENT PAUSE`, because the key
+    /// could otherwise reappear on a new leader whose clock is behind. They do stop if the shard
+    /// has an external replica, since an operator may be waiting for that replica to reach the end
+    /// of the stream.
     #[inline(always)]
     pub(crate) fn read_must_not_write(&self, command: &'static Command, argv: &[&[u8]]) -> bool {
         let is_still =

@@ -6,8 +6,9 @@ use holdfast_config::Settings;
 use holdfast_engine::Engine;
 
 impl Executor {
-    /// Installs a journal and configures effects and reply gating for it. Must be called before the
-    /// first command or between turns.
+    /// Installs the journal that receives all writes. The journal also determines whether writes
+    /// are encoded and whether replies wait for commits. Must be called before the first command or
+    /// between event loop iterations.
     pub fn set_journal(&mut self, journal: Box<dyn Journal>) {
         self.core.shard.journal = journal;
         self.core.shard.gated = self.core.shard.journal.gates_replies();

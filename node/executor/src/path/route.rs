@@ -106,7 +106,8 @@ impl Executor {
         let c = self.core.conns.get(id)?;
         if c.options.capa_redirect() && (wanted.write || wanted.data && !c.options.readonly()) {
             return Some(match self.following.hands_over() {
-                // The next primary is still a replica and would redirect the client back.
+                // Wait during a failover, because the next primary is still a replica and would
+                // redirect the client back.
                 true => Elsewhere::Soon,
                 false => Elsewhere::Redirect(up.host.clone(), up.port),
             });
@@ -138,7 +139,8 @@ impl Executor {
     ) -> Result<(), ()> {
         let routing = self.core.shard.routing.clone();
         let placed = self.place(routing.as_deref(), id, entry, argv);
-        // A durable server has already decided on forwarding.
+        // Decide whether to forward the command within a cluster. A durable server skips this,
+        // because it has made that decision earlier.
         if !self.core.settings.mode.is_durable_server()
             && (self.core.settings.forwards_commands || self.forwarding.is_active())
         {
@@ -159,7 +161,10 @@ impl Executor {
         let Err(elsewhere) = placed else {
             return Ok(());
         };
-        // A leader returns its own refusals, for example if it replicates from another server.
+        // If a forwarded command is refused because this node is not the primary, end the session,
+        // so that the client's node tries the real primary. But a refusal by the leader itself is
+        // final and is sent as an error reply. An example is a write while the shard replicates
+        // another server.
         let leads = self.core.leads();
         let is_own = leads && matches!(elsewhere, Elsewhere::Refused(_));
         let is_forwarded_client = self
@@ -219,8 +224,9 @@ impl Executor {
         }
     }
 
-    /// Whether the absence of a command's keys is committed, and the lease rules out that a newer
-    /// leader has them again.
+    /// Whether the keys that a command did not find have certainly left this shard. That requires
+    /// that their deletion is committed, and that this node's lease is valid, since a newer leader
+    /// could have the keys again.
     fn are_gone(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let named = self.named_keys(id, entry, argv);
         let mut keys = named.keys.iter();
@@ -261,8 +267,9 @@ impl Executor {
         let slot = wanted.keys.slot.filter(|_| has_slots);
         let may_change_all = wanted.flushes || wanted.may_write && slot.is_none();
         if may_change_all && self.core.shard.served.is_paused() {
-            // Either keys of the paused slots were sent to another server and would survive a
-            // flush, or leadership is being transferred and the write would not be logged.
+            // Wait for the pause to end. During a migration, keys of the paused slots have been
+            // sent to another server and would survive a flush. During a leadership transfer, the
+            // write would not be logged.
             return Err(Elsewhere::Soon);
         }
         let mut served_as_replica = false;
@@ -270,8 +277,8 @@ impl Executor {
             served_as_replica = self.place_slot(routing, slot, id, entry, argv, &wanted)?;
         }
         if self.core.shard.gated {
-            // A script's earlier writes are in the same unit, so refusing now would commit them
-            // without the rest.
+            // Relax the limits on backlog and size for a script that has already written. Refusing
+            // this command would commit the script's earlier writes without the rest.
             let begun = match id == ConnId::SCRIPT && self.scripts.has_written {
                 true => self.core.fx.len().max(1),
                 false => 0,
@@ -322,8 +329,9 @@ impl Executor {
                     .leadership
                     .expects_leader_soon(self.core.now.mono_ms());
             if wanted.write && !has_slot && is_unled {
-                // Wait, as for writes with keys: this node may be the next leader and already be
-                // advertised as such.
+                // No leader is known yet. Wait instead of refusing, as writes with keys do. This
+                // node may be about to become the leader, and clients may already have been told
+                // so.
                 return Err(Elsewhere::Soon);
             }
             if wanted.write && (!has_slot || served_as_replica) {
@@ -340,8 +348,9 @@ impl Executor {
             let may_write = wanted.may_write;
             return Err(Elsewhere::Route(Route::NoQuorum { may_write }));
         }
-        // Do not throttle a running script, or a large write whose arguments would have to be
-        // logged again. A queued command is throttled later, with its `EXEC`.
+        // Do not throttle a script that is already running. Nor a large write whose arguments are
+        // already in the log, because they would have to be logged again. A command that is only
+        // being queued is throttled later, with its `EXEC`.
         let has_begun = id == ConnId::SCRIPT || self.large_writes.executing().is_some();
         let goes_on = has_begun || self.is_only_queued(id, entry);
         if self.core.shard.gated && wanted.may_write && !goes_on && self.core.throttles_writes() {
@@ -350,8 +359,9 @@ impl Executor {
         Ok(slot)
     }
 
-    /// Returns why a replica of a durable shard refuses a read while it has no leader. The shard
-    /// may have moved on without it, and its clients could not tell that the data is stale.
+    /// Returns the error, if any, with which a Raft follower refuses a read while it has no leader.
+    /// The rest of the shard may have accepted newer writes, and clients could not tell that this
+    /// node's data is stale.
     fn refuses_old_reads(&self, has_slot: bool) -> Option<Elsewhere<'static>> {
         if !self.core.shard.leadership.is_unled() {
             return None;
@@ -402,7 +412,8 @@ impl Executor {
             return Err(Elsewhere::Soon);
         }
         if owned && leads && !routing.introduced {
-            // The slot may have been given to another shard while this node was down.
+            // After a restart, wait until other nodes have reported which slots they own. This slot
+            // may have been given to another shard while this node was down.
             return Err(Elsewhere::Soon);
         }
         let gone_to = match given_away && !asking {
@@ -419,8 +430,8 @@ impl Executor {
             && matches!(entry.spec.name, "move" | "copy")
             && self.named_keys(id, entry, argv).leaves_db
         {
-            // This applies even if the client would be redirected, because it is unknown which
-            // databases have been migrated.
+            // Reply `TRYAGAIN` even if the client would otherwise be redirected, because the
+            // command accesses two databases and it is unknown which of them have been migrated.
             return Err(Elsewhere::Route(Route::TryAgain));
         }
         let presence = || self.presence(id, entry, argv);
@@ -431,8 +442,8 @@ impl Executor {
             route => matches!(route, Route::NotLeading | Route::Unbound),
         };
         if ours && owned {
-            // Wait until the log and the routing table agree on the leader. Before that it may not
-            // be serving, and two nodes could redirect clients in a loop.
+            // Wait until the log and the routing table agree on the leader. Until then the leader
+            // may not be serving, and two nodes could redirect clients in a loop.
             let agreed = self.core.shard.leadership.leader().is_some()
                 && self.core.shard.leadership.leader()
                     == routing.owner(slot).map(|owner| owner.node);
@@ -456,9 +467,9 @@ impl Executor {
         }
         if route != Route::Here {
             if matches!(route, Route::Ask(..) | Route::TryAgain) && self.core.shard.gated && leads {
-                // This reply says that the keys are gone, so gate it like a read. Under a newer
-                // leader the shard may have them again, and the client would be sent to the wrong
-                // node.
+                // `ASK` and `TRYAGAIN` reveal that keys have left this shard, so the reply must
+                // wait for the same leadership check as a read. If there is a newer leader, the
+                // shard may have the keys again, and the client would be sent to the wrong node.
                 self.core
                     .current
                     .note_read(match self.core.shard.gate.is_empty() {
@@ -479,14 +490,16 @@ impl Executor {
         Ok(!leads && routing.role == ShardRole::Replica)
     }
 
-    /// Like [`Executor::place_slot`], while this node is loading its log. It serves nothing and has
-    /// no contact with other nodes, so clients are redirected according to `nodes.conf`.
+    /// Routes a command with keys while this node is still loading its Raft log. The node serves
+    /// nothing yet and has no contact with other nodes, so any redirection is based on
+    /// `nodes.conf`.
     fn place_unread<'r>(&self, routing: &'r Routing, query: &Query) -> Elsewhere<'r> {
         let route = routing.route(query, KeyPresence::default);
         let is_ours = query.standing.is_some_and(|it| it.owned);
         let is_known = match &route {
-            // Trust the recorded leader only briefly. If this node has become the leader since, the
-            // other node would redirect clients back.
+            // The slot belongs to this node's shard, and `nodes.conf` names another member as its
+            // primary. Trust that only briefly. The information may be outdated, and if this node
+            // is the leader, the other node would redirect clients back.
             Route::Moved(_, to) if is_ours || routing.shard.contains(&to.node) => {
                 let timeout_ms = self.core.settings.node_timeout_ms;
                 self.core
@@ -539,9 +552,11 @@ impl Executor {
         wanted
     }
 
-    /// Whether a command names a key or hash with expired data that is not deleted yet. A read may
-    /// report it as gone only once the deletion is logged, because the clock of the next node to
-    /// serve it may be behind.
+    /// Whether a command names an expired key, or a hash with expired fields, that has not been
+    /// deleted yet.
+    ///
+    /// A read may report such data as gone only if it can log the deletion. Otherwise the data
+    /// could reappear on the next node to serve it, if that node's clock is behind.
     fn names_expired_key(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let now_ms = self.core.now.unix_ms();
         let named = self.named_keys(id, entry, argv);
@@ -572,15 +587,17 @@ impl Executor {
         }
         let NamedKeys { keys, leaves_db } = self.named_keys(id, entry, argv);
         if leaves_db {
-            // It is unknown whether the key in the other database has been migrated.
+            // It is unknown whether the key in the other database has been migrated. Report the
+            // keys as partly present, which yields `TRYAGAIN`.
             return KeyPresence {
                 existing: 1,
                 missing: 1,
                 several: true,
             };
         }
-        // The next leader's clock may be behind, so a key counts as missing only once its deletion
-        // is logged. Until then an expired key counts as present, and the command deletes it.
+        // On the leader, count an expired key as present until its deletion is logged, because it
+        // could reappear on a new leader whose clock is behind. The command then executes here and
+        // deletes it.
         let mode = match self.core.leads() {
             true => Mode::Apply,
             false => Mode::Replica,
@@ -662,7 +679,7 @@ struct Wanted {
     may_write: bool,
     /// Whether it accesses keys or functions.
     data: bool,
-    /// Whether it needs a data node rather than a witness.
+    /// Whether it must run on a node that has the data. A witness is a Raft voter without data.
     kept: bool,
     flushes: bool,
     /// Whether it may create a value of a module type.

@@ -83,7 +83,8 @@ impl Executor {
             Progress::Done => {
                 self.scripts.end(&mut self.core, id, interpreter, kind);
                 self.core.fx.end_unit();
-                // The reply also depends on the `MULTI`/`EXEC` that wraps the effects.
+                // Ending the script may have added an `EXEC` after its writes in the log. The reply
+                // must wait until that is committed too.
                 self.core.settle_unit();
             }
             Progress::Suspended => self.pause_script(id, interpreter, run),
@@ -141,7 +142,8 @@ impl Executor {
         run: ServerFn,
         argv: &[&[u8]],
     ) -> Vec<u8> {
-        // The script connection is free, because no client's script is running.
+        // Use the pseudo-connection on which scripts execute commands. It is free, because no
+        // client's script is running.
         let c = self.core.conns.script();
         (c.db, c.proto) = (db, proto);
         let start = c.out.buf.len();
@@ -156,9 +158,9 @@ impl Executor {
     #[cold]
     fn pause_script(&mut self, id: ConnId, interpreter: Interpreter, run: Run) {
         let fx = self.core.fx.set_aside();
-        // Broadcast pending invalidations now, because the writes that caused them are about to be
-        // answered. They may include the script's own changes, which are broadcast again when it
-        // ends.
+        // Send the pending invalidations to `CLIENT TRACKING BCAST` clients now, because earlier
+        // writes will be acknowledged while the script is suspended. The invalidations may include
+        // keys that the script has changed. Those are sent again when it ends.
         self.listeners.caching.broadcast(&mut self.core);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -178,7 +180,7 @@ impl Executor {
         }));
     }
 
-    /// Like `pause_script`, for a script from the primary's stream.
+    /// Suspends a script from the primary's replication stream that has used up its time slice.
     pub(crate) fn pause_replay(&mut self, interpreter: Interpreter, run: Run, replayed: Replayed) {
         self.core.conns.script().state = State::Ready;
         let current = self.core.current.set_aside(run.caller);
@@ -194,7 +196,8 @@ impl Executor {
             transaction: None,
             is_late: false,
         }));
-        // Effects may have been enabled only for the script.
+        // Restore the normal setting for encoding writes. It may have been turned on only for this
+        // script.
         self.core
             .fx
             .set_enabled(self.core.shard.journal.wants_effects());

@@ -26,7 +26,8 @@ impl Access<'_> {
         let id = ConnId::SCRIPT;
         ex.permits(Caller::Script(run), id, entry, argv)?;
         let flags = entry.spec.flags;
-        // Once a script has written, the server's state must not stop it midway.
+        // Check the server's state, such as `OOM`, only before the script's first write. After
+        // that, the script must not be stopped midway.
         if !run.has_written {
             let denied = match run.allows_oom {
                 true => Flags::WRITE,
@@ -105,7 +106,8 @@ impl Server for Access<'_> {
         };
         std::mem::swap(&mut c.out.buf, reply);
         let outer = ex.core.current.set_within(true);
-        // A durable shard ignores `set_repl`, because its log must contain every effect.
+        // Apply the script's `redis.set_repl` choice. Under `durability quorum` it is ignored,
+        // because the Raft log must contain every write.
         if !ex.core.shard.gated {
             ex.core.fx.set_sinks(Sinks {
                 file: call.to_file,

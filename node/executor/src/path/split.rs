@@ -61,7 +61,8 @@ impl Executor {
         }
     }
 
-    /// Continues the parked `EXEC`.
+    /// Completes a transaction that was split between this node and the primary. Once the primary
+    /// has replied, executes the local commands and merges all replies in their original order.
     pub(super) fn finish_split(&mut self, id: ConnId, argv: &[&[u8]]) {
         if self.core.conns[id].awaits_primary() {
             return wait_for_answers(&mut self.core, id, argv);

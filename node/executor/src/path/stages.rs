@@ -85,7 +85,9 @@ impl Executor {
         }
     }
 
-    /// `Continue` carries whether the command may block.
+    /// Runs the checks that precede a command's execution, in the order given in the module
+    /// documentation. Returns `Break` if the command must not execute now. Otherwise returns
+    /// `Continue` with whether it may block.
     #[inline(always)]
     fn run_stages(
         &mut self,
@@ -115,7 +117,8 @@ impl Executor {
         Continue(!client.in_multi)
     }
 
-    /// Stage 1.
+    /// Stage 1: logs the client in by certificate, drops the queue of an `EXEC` that is certain to
+    /// fail, and reads the connection's state for the later stages.
     #[inline(always)]
     fn prepare(&mut self, Attempt { id, entry, .. }: Attempt<'_>) -> ControlFlow<(), Client> {
         if self.core.settings.client_certificates_authenticate_users {
@@ -136,7 +139,8 @@ impl Executor {
         })
     }
 
-    /// Stage 2.
+    /// Stage 2: checks that this client may send the command, including authentication, arity and
+    /// ACL rules.
     #[inline(always)]
     fn check_client(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
@@ -165,7 +169,7 @@ impl Executor {
         }
     }
 
-    /// Stage 3.
+    /// Stage 3: forwards the command if another node must execute it.
     #[inline(always)]
     fn forward(&mut self, attempt: Attempt<'_>, client: Client) -> ControlFlow<(), Step> {
         if !client.is_forwarding {
@@ -177,7 +181,7 @@ impl Executor {
         }
     }
 
-    /// Stage 4.
+    /// Stage 4: delays or rejects the command if a long-running script has not finished yet.
     #[inline(always)]
     fn check_script(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         if !self.scripts.is_paused() || self.scripts.lets_pass(&self.core, attempt.entry) {
@@ -202,7 +206,8 @@ impl Executor {
         }
     }
 
-    /// Stage 5. `Continue` carries whether the command fans out to all shards.
+    /// Stage 5: redirects or delays the command if this node does not serve its keys now.
+    /// `Continue` carries whether the command must be sent to all shards.
     #[inline(always)]
     fn route(&mut self, attempt: Attempt<'_>, client: Client, step: Step) -> ControlFlow<(), bool> {
         let Attempt { id, entry, argv } = attempt;
@@ -217,7 +222,8 @@ impl Executor {
         Continue(fans_out)
     }
 
-    /// Stage 6. Returns `Break` if the client itself is evicted.
+    /// Stage 6: enforces the memory limits by evicting clients, keys and tracked keys. Returns
+    /// `Break` if this client itself is evicted.
     #[inline(always)]
     fn free_memory(&mut self, id: ConnId) -> ControlFlow<()> {
         // Evict clients before keys, because their pending replies may be what fills the memory.
@@ -237,14 +243,15 @@ impl Executor {
         Continue(())
     }
 
-    /// Stage 7.
+    /// Stage 7: delays the command during a short load, or rejects it if the server cannot accept
+    /// it now, for example with `OOM` or `LOADING`.
     #[inline(always)]
     fn check_server(&mut self, attempt: Attempt<'_>, flags: Flags) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
         // `PING` fails while saving fails, so that health checks notice.
         let asks = self.persist.restricts() && entry.spec.name == "ping";
         let has = |flag| asks && flag == Flags::WRITE || self.has_flags(id, entry, argv, flag);
-        // The queued commands of a transaction may need the data.
+        // `EXEC` may run during a load only if all its queued commands may.
         let while_loading = flags.has(Flags::LOADING)
             && (!self.persist.restricts() || self.have_all_flag(id, entry, argv, Flags::LOADING));
         if self.persist.restricts()
@@ -261,7 +268,7 @@ impl Executor {
         }
     }
 
-    /// Stage 8.
+    /// Stage 8: rejects a command that is not allowed in RESP2 subscriber mode.
     #[inline(always)]
     fn check_subscriber(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         match self.core.refuses_subscriber(attempt.id, attempt.entry) {
@@ -270,7 +277,8 @@ impl Executor {
         }
     }
 
-    /// Stage 9.
+    /// Stage 9: delays the command during a pause, or while the append-only file lacks its base
+    /// file. Rejects it if writing that file has failed.
     #[inline(always)]
     fn check_pause(&mut self, attempt: Attempt<'_>) -> ControlFlow<()> {
         let Attempt { id, entry, argv } = attempt;
@@ -284,7 +292,8 @@ impl Executor {
         }
     }
 
-    /// Stage 11.
+    /// Stage 11: delays the command until a snapshot has copied a huge value that it would change,
+    /// a search index that it needs is ready, or its large arguments are in the Raft log.
     #[inline(always)]
     fn wait_for_data(&mut self, Attempt { id, entry, argv }: Attempt<'_>) -> ControlFlow<()> {
         let waits = self.core.engine.has_snapshots() && self.waits_for_snapshot(id, entry, argv)

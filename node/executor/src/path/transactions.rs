@@ -13,8 +13,8 @@ use holdfast_resp::write;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, VecDeque};
 
-/// `CLUSTER` subcommands that change slot ownership, and that the control thread of a node without
-/// a log answers immediately.
+/// `CLUSTER` subcommands that change slot ownership. Without Raft they need no commit, so the
+/// control thread answers them immediately.
 const SLOT_CHANGES: [&str; 5] = [
     "addslots",
     "addslotsrange",
@@ -31,13 +31,14 @@ impl Executor {
             && c.transaction.is_doomed()
             && let Some(multi) = c.transaction.multi_mut()
         {
-            // Drop the references to its logged arguments, which are about to be freed.
+            // The effects buffer may hold references to large arguments of the queued commands.
+            // Clear them, because the queue is about to be freed.
             self.core.fx.set_logged(Vec::new());
             (multi.queue, multi.bytes) = (Vec::new(), 0);
         }
     }
 
-    /// Executes the queued commands as one atomic unit of effects.
+    /// Executes the queued commands. Their writes are logged and replicated atomically.
     pub(crate) fn exec(&mut self, id: ConnId) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -49,7 +50,8 @@ impl Executor {
         let broken = c.transaction.is_watch_broken() || watched_key_expired(&mut self.core, id);
         self.listeners.watchers.unwatch(&mut self.core, id);
         if multi.aborted || broken {
-            // Drop the references to its logged arguments, which are about to be freed.
+            // The effects buffer may hold references to large arguments of the queued commands.
+            // Clear them, because the queue is about to be freed.
             self.core.fx.set_logged(Vec::new());
         }
         if multi.aborted {
@@ -62,7 +64,9 @@ impl Executor {
             return write::null_array(self.core.out(id), proto);
         }
         write::array(self.core.out(id), multi.queue.len());
-        // Commands that do not touch data need no unit of effects.
+        // A transaction with `CLUSTER` commands may have to wait for the control thread between
+        // commands. That is allowed only if none of its commands touches data, so that nothing
+        // needs to be atomic.
         let is_plain = |entry: &Entry| {
             let others = Flags::WRITE.and(Flags::BLOCKING);
             let has_data = entry.runs_scripts || entry.spec.flags.has_any(others);
@@ -89,15 +93,17 @@ impl Executor {
         if self.scripts.is_paused() {
             return;
         }
-        // The reply also depends on the `MULTI`/`EXEC` that wraps the effects.
+        // Ending the transaction may have added an `EXEC` after its writes in the log. The reply
+        // must wait until that is committed too.
         self.core.settle_unit();
         if let Some(logged) = self.large_writes.executing() {
             logged.queue = queue;
         }
     }
 
-    /// Executes a transaction's commands and ends its unit of effects. If a script among them is
-    /// suspended, the remaining commands wait with it. Returns the commands that were executed.
+    /// Executes a transaction's commands, and then closes the group in which their writes are
+    /// logged atomically. If one of them is a script that gets suspended, the remaining commands
+    /// wait for it. Returns the commands that were executed.
     pub(crate) fn continue_transaction(
         &mut self,
         id: ConnId,
@@ -151,13 +157,14 @@ impl Executor {
         }
     }
 
-    /// Executes a transaction that has `CLUSTER` commands and no data commands, as sent by admin
-    /// tools. These commands have no effects and are mostly answered by the control thread, so they
-    /// run one after another. Other clients' commands may run in between.
+    /// Executes a transaction that has `CLUSTER` commands and no data commands, as admin tools
+    /// send. Most of these commands are answered by the control thread, so they run one after
+    /// another, and other clients' commands may run in between.
     ///
-    /// Slot changes at the start are sent together. `valkey-cli --cluster fix` deletes a slot and
-    /// adds it again with the next command. If other nodes saw only the deletion, a node that is
-    /// importing the slot manually would claim it, and the keys here would be deleted.
+    /// Slot changes at the start of the transaction are an exception, and are sent to the control
+    /// thread together. This is for `valkey-cli --cluster fix`, which deletes a slot and adds it
+    /// again with the next command. If other nodes saw only the deletion, a node that is importing
+    /// the slot would claim it, and the keys here would be deleted.
     fn exec_sequentially(&mut self, id: ConnId, mut queue: VecDeque<OwnedArgv>) {
         let first = self.core.next_deferred;
         let changes = self.count_slot_changes(id, &queue);
@@ -186,8 +193,9 @@ impl Executor {
         }
     }
 
-    /// Returns how many commands at the start of a transaction can be sent together. With a log
-    /// this is 0, because each must commit before the next.
+    /// Returns how many slot changes at the start of a transaction can be sent to the control
+    /// thread together. Under `durability quorum` this is 0, because each must commit before the
+    /// next.
     fn count_slot_changes(&mut self, id: ConnId, queue: &VecDeque<OwnedArgv>) -> usize {
         if self.core.settings.mode.is_durable() {
             return 0;
@@ -239,7 +247,8 @@ impl Executor {
 
     /// Discards a client's transaction and watches.
     pub(crate) fn discard(&mut self, id: ConnId) {
-        // Drop the references to its logged arguments, which are about to be freed.
+        // The effects buffer may hold references to large arguments of the queued commands. Clear
+        // them, because the queue is about to be freed.
         self.core.fx.set_logged(Vec::new());
         if let Some(c) = self.core.conns.get_mut(id) {
             c.transaction.take();
@@ -248,8 +257,9 @@ impl Executor {
         self.forwarding.end_watches(&mut self.core, id);
     }
 
-    /// Breaks the watches in slots that are starting to be imported or have moved away. See
-    /// `Watchers::break_in`.
+    /// Makes `EXEC` fail for clients that watch keys in the slots that `moves` selects. Used for
+    /// slots that have moved away or are starting to be imported, whose keys can change on another
+    /// node.
     pub(crate) fn break_watches_in(&mut self, moves: impl Fn(u16) -> bool) {
         self.listeners
             .watchers

@@ -12,9 +12,9 @@ use holdfast_ids::SlotSet;
 use std::fmt;
 use std::path::PathBuf;
 
-/// During a load, commands wait for this long before they are refused with `LOADING`. Valkey reads
-/// 2 MB before it serves any client, however long that takes, so clients do not expect the error
-/// for short loads.
+/// For this long after a load starts, commands wait instead of being refused with `LOADING`.
+/// Clients do not expect that error for a short load, because Valkey reads the first 2 MB before it
+/// serves any client.
 pub(crate) const SHORT_LOAD_MS: u64 = 500;
 
 /// Maximum number of empty keys that are logged by name.
@@ -51,8 +51,8 @@ pub struct SyncLoad {
     pub start: StreamStart,
     /// Whether the file is loaded into a separate engine while the existing data is kept.
     pub beside: bool,
-    /// Whether clients are served during the load, because the existing data is an earlier state of
-    /// the same history.
+    /// Whether clients are served from the existing data during the load. This is allowed if that
+    /// data is an earlier state of the same replication history.
     serves: bool,
     /// The file's path, if this node keeps it as its own RDB file.
     pub kept: Option<PathBuf>,
@@ -416,9 +416,10 @@ impl Persistence {
             }
             Loaded::EmptyKey(key) => self.skip_empty(&key),
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
-                // Only a replica needs the scripts, for the stream after the file. As with Valkey,
-                // clients load theirs again. A cluster node may learn only later that it is a
-                // replica.
+                // Keep the script only if this node may be a replica, because its primary's stream
+                // may call the script by hash. That includes any cluster node, which may learn only
+                // later that it is a replica. On other nodes, clients must load their scripts
+                // again, as with Valkey.
                 if core.follows() || core.settings.mode.is_cluster() {
                     return Step::Script(body);
                 }
@@ -493,8 +494,8 @@ impl Persistence {
         merge: bool,
     ) -> Result<(), String> {
         let loading = self.loading.as_ref();
-        // A replica leaves expiry to its primary, and commands after an append-only file's base may
-        // extend a TTL.
+        // Keep expired keys in two cases. A replica leaves expiry to its primary. And when loading
+        // the append-only file, a later command may extend the key's TTL.
         let keeps_expired =
             following.may_be_copy(core) || loading.is_some_and(|l| l.purpose.is_log());
         let how = LoadMode {
@@ -575,7 +576,8 @@ impl Persistence {
                     }
                     put_definition(core, kind, &text)?;
                 }
-                // This node wrote the file, so it already knows the import.
+                // Ignore the record of a running slot import. This node wrote the file itself, so
+                // it already knows about the import.
                 Loaded::SlotImport(..) => {}
                 Loaded::Aux(name, value) => {
                     log_aux(&name, &value, core.now.unix_us / 1_000_000);

@@ -41,7 +41,8 @@ pub(crate) struct Figures {
     pub saves: u64,
     /// Number of snapshots started for files of any kind, the equivalent of Valkey's fork count.
     pub snapshots: u64,
-    /// Bytes that the last background save had to serialize early because of writes.
+    /// Bytes of keys that the last background save had to serialize ahead of its scan, because
+    /// clients were about to overwrite them.
     pub last_early_bytes: u64,
     pub keys_loaded: u64,
     pub keys_expired: u64,
@@ -68,7 +69,8 @@ pub struct Persistence {
     /// Whether commands need persistence checks, because a file is loading or writes are refused.
     restricts: bool,
     flushall: Option<&'static Command>,
-    /// Whether `FLUSHALL` was executed in a transaction in this turn.
+    /// Whether `FLUSHALL` was executed inside a transaction during this event loop iteration, so
+    /// that the save that follows it is still due.
     was_flushed: bool,
     /// The fatal error for which the process must exit.
     fatal: Option<&'static str>,

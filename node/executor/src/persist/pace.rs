@@ -12,7 +12,7 @@ const SHARE: i64 = 50;
 /// Maximum accumulated credit, which bounds a turn's snapshot work after an idle period.
 const CREDIT_NS_MAX: i64 = 300_000;
 /// Initial, minimum and maximum estimate of a step's cost. The minimum is the cost with a cold CPU
-/// cache, which any next step may hit.
+/// cache. Warm steps are faster, but the cache may be cold again at the next step.
 const STEP_NS: (i64, i64, i64) = (15_000, 10_000, 1_000_000);
 
 /// A token bucket of CPU time for snapshot steps.

@@ -13,12 +13,12 @@ const STUCK_MS: u64 = 2000;
 pub(crate) struct Pressure {
     /// The current limit on buffered bytes.
     pending_max: usize,
-    /// Number of drafts that the disk has accepted. `taken_before` is the value at the last update
-    /// of `pending_max`.
+    /// Number of chunks that the disk writer has accepted. `taken_before` is its value when
+    /// `pending_max` was last updated.
     taken: u64,
     taken_before: u64,
-    /// While clients wait: the value of `taken` and the time, as of the start of the wait or the
-    /// last progress.
+    /// Set while clients are waiting. Holds the value of `taken`, and the time since which it has
+    /// not changed during this wait.
     stuck: Option<(u64, u64)>,
 }
 
@@ -33,25 +33,26 @@ impl Pressure {
         }
     }
 
-    /// Records that the disk has accepted a draft.
+    /// Records that the disk writer has accepted a chunk of the file.
     pub fn on_taken(&mut self) {
         self.taken += 1;
     }
 
-    /// Returns the number of drafts that the disk has accepted.
+    /// Returns the number of chunks of the file that the disk writer has accepted.
     pub fn taken(&self) -> u64 {
         self.taken
     }
 
-    /// Returns whether clients must wait with `pending` bytes buffered. Of those, `aside` bytes are
-    /// queued after a partially written key.
+    /// Returns whether clients must wait because the snapshot has `pending` bytes buffered for the
+    /// disk.
     ///
-    /// Clients of a replica (`is_copy`) never wait. They did not cause the writes, and throttling
-    /// them for the primary's writes would last until the file is complete. After a promotion, only
-    /// the bytes added from then on count.
+    /// `aside` of those bytes are queued behind a huge key that is only partly written. They cannot
+    /// be written until that key is done, however fast the disk is, so they do not count as long as
+    /// the disk makes progress.
     ///
-    /// The `aside` bytes cannot be written until the huge key is done, however fast the disk is.
-    /// They do not count as long as the disk makes progress.
+    /// On a replica (`is_copy`), clients never wait. The writes come from the primary, so pausing
+    /// clients would not reduce the buffer, and the pause would last until the file is complete. If
+    /// the replica is promoted, only the bytes added from then on count.
     pub fn is_high(&mut self, pending: usize, aside: usize, is_copy: bool) -> bool {
         let max = match is_copy {
             true => usize::MAX,

@@ -36,8 +36,8 @@ pub(crate) enum Keys {
     None,
     /// All of this node's keys. In a durable shard of a cluster, only those in the shard's slots.
     Own,
-    /// The keys of `Own`, plus the visible keys in slots that the shard does not own. A server that
-    /// replicates from the shard may be about to take them over.
+    /// Like `Own`, plus any keys left in slots that the shard does not own, unless they are hidden.
+    /// Used for a replica outside the Raft group, which may be about to take over those slots.
     Left,
 }
 
@@ -50,8 +50,9 @@ pub(crate) fn is_full(engine: &Engine) -> bool {
 pub struct Saving {
     id: SnapshotId,
     out: Box<dyn RdbOut>,
-    /// Drafts that the writer has not accepted yet, in order. While there are any, the snapshot
-    /// grows only by keys that writes force into it.
+    /// Chunks of the file that the writer has not accepted yet, in order. While there are any, the
+    /// scan of the keyspace pauses. A key is then only serialized if a client is about to overwrite
+    /// it.
     waiting: VecDeque<Draft>,
     waiting_bytes: usize,
     pressure: Pressure,
@@ -66,7 +67,8 @@ pub struct Saving {
     started_us: u64,
     pub(crate) keys_total: u64,
     pub(crate) keys_done: u64,
-    /// Bytes in the sink after the last step. Any growth before the next step was caused by writes.
+    /// Bytes in the snapshot's buffer after the last step. Growth before the next step comes from
+    /// keys that were serialized early because clients overwrote them.
     seen_bytes: usize,
     pub(crate) early_bytes: u64,
     given_bytes: bool,
@@ -85,18 +87,19 @@ enum Stage {
 }
 
 impl Saving {
-    /// Whether a turn could make progress.
+    /// Whether the save can serialize more keys now.
     pub(crate) fn can_step(&self) -> bool {
         self.stage == Stage::Snapshot && self.waiting.is_empty() && self.refused.is_none()
     }
 
-    /// Whether a turn at `now_us` would run a step.
+    /// Whether the save can serialize more keys, and its pacing allows a step at `now_us`.
     pub(crate) fn is_due(&self, now_us: u64) -> bool {
         self.can_step() && self.pace.is_ready(now_us)
     }
 
-    /// Runs this turn's steps and passes the resulting drafts to the writer. `allowed` limits the
-    /// total number of keys, and `durable` is the committed position.
+    /// Serializes the keys that the pacing allows in this event loop iteration, and passes the
+    /// output to the file writer. `allowed` limits the total number of keys. `durable` is the
+    /// committed position, which must cover the snapshot before the file is finished.
     pub(crate) fn feed(
         &mut self,
         engine: &mut Engine,
@@ -163,14 +166,15 @@ impl Saving {
         self.waiting.push_back(draft);
     }
 
-    /// Passes all ready drafts to the writer, blocking as long as necessary.
+    /// Passes all buffered chunks of the file to the writer, blocking as long as necessary.
     pub(crate) fn catch_up(&mut self, engine: &mut Engine) {
         self.cut_draft(engine);
         for draft in self.waiting.drain(..) {
             self.out.give(draft);
         }
         self.waiting_bytes = 0;
-        // Call again to reset the sink's count of waiting bytes.
+        // The queue is now empty. Call `cut_draft` again so that the sink's copy of `waiting_bytes`
+        // is updated.
         self.cut_draft(engine);
     }
 
@@ -186,8 +190,8 @@ impl Saving {
         }
     }
 
-    /// Splits the serialized data into drafts once there is enough, which avoids reallocating a
-    /// growing buffer.
+    /// Moves the serialized data into the queue for the writer, in chunks, once there is enough for
+    /// one. This avoids reallocating a single growing buffer.
     fn cut_draft(&mut self, engine: &mut Engine) {
         let Some(sink) = engine
             .snapshot_sink(self.id)
@@ -200,7 +204,8 @@ impl Saving {
             self.wait(sink.writer.take_draft());
         }
         self.seen_bytes = sink.writer.pending_bytes();
-        // Steps of other snapshots feed this sink too, so they must see its backlog.
+        // All running snapshots share one scan of the keyspace, so their steps add keys to this
+        // sink too. Tell the sink about the queue, so that they pause when it is long.
         sink.waiting_bytes = self.waiting_bytes;
     }
 
@@ -219,7 +224,7 @@ impl Saving {
         bytes
     }
 
-    /// Returns the size of the drafts that the writer has not accepted yet.
+    /// Returns the size of the chunks that the file writer has not accepted yet.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
@@ -263,7 +268,7 @@ impl Saving {
         self.out.wait().map(|()| self.changes)
     }
 
-    /// Returns the number of drafts that the writer has accepted.
+    /// Returns the number of chunks that the file writer has accepted.
     pub(crate) fn taken(&self) -> u64 {
         self.pressure.taken()
     }
@@ -311,7 +316,8 @@ impl Persistence {
         let seen_bytes = writer.pending_bytes();
         let slots = match core.shard.journal.slots() {
             _ if keys == Keys::None => SlotFilter::Only(Default::default()),
-            // Exclude keys that are being imported or are quarantined.
+            // Leave out hidden slots: those that are still being imported, and those whose keys are
+            // only kept in case they are the last copy.
             Some(slots) if core.settings.mode.is_cluster() && keys == Keys::Left => {
                 let hidden = slots.hidden();
                 let is_shown = |slot: &u16| !hidden.contains(*slot);
@@ -390,8 +396,9 @@ impl Persistence {
         savings.any(|saving| saving.is_behind(engine, is_copy))
     }
 
-    /// Aborts the save if the disk hangs while clients wait, since they may not need the disk
-    /// otherwise. A new save starts when the disk recovers.
+    /// Aborts the save if its disk has stopped making progress while clients are paused for it. The
+    /// clients can then continue, since they may not need that disk for anything else. A new save
+    /// starts when the disk recovers.
     fn abort_stuck_save(&mut self, core: &mut Core, is_copy: bool) {
         let now_ms = core.now.mono_ms();
         let Some(saving) = &mut self.saving else {
@@ -623,8 +630,8 @@ fn refusal(writer: &RdbWriter) -> Option<String> {
     ))
 }
 
-/// Runs one snapshot step and turns its output into drafts once there is enough or the snapshot is
-/// done. Returns the number of bytes serialized.
+/// Runs one snapshot step. Queues its output for the file writer once there is enough or the
+/// snapshot is done. Returns the number of bytes serialized.
 fn save_step(engine: &mut Engine, saving: &mut Saving, keys: usize) -> usize {
     let before = engine
         .snapshot_sink(saving.id)

@@ -83,8 +83,10 @@ impl Followers {
             }
         }
         for (id, behind) in doomed {
-            // A backup client can continue without the stream, but only in a durable shard, which
-            // bounds the memory that a snapshot holds for a slow reader.
+            // A client that sent a bare `SYNC` may only want a backup. Instead of disconnecting it,
+            // drop its stream and let it finish the RDB file. This is only safe under
+            // `durability quorum`, which bounds the memory that a snapshot can hold for a slow
+            // reader.
             if behind && core.settings.mode.is_durable() && self.limit_to_file(id) {
                 continue;
             }

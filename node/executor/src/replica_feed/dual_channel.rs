@@ -80,7 +80,8 @@ impl Followers {
         self.expected.insert(client, expected);
     }
 
-    /// Handles the disconnect of a replica connection, if it was a file channel.
+    /// Called when a replica connection closes. Does nothing unless it was the connection that
+    /// carries the RDB file in a dual-channel sync.
     pub(super) fn end_file_channel(&mut self, core: &mut Core, id: ConnId, follower: &Follower) {
         if !self.expected.values().any(|it| it.conn == id) {
             return;
@@ -115,9 +116,11 @@ impl Followers {
         is_expected
     }
 
-    /// Returns whether the reply to `REPLCONF set-rdb-client-id` is delayed until the file is sent,
-    /// and queues it if so. This emulates `DEBUG PAUSE-AFTER-FORK`, where a forking server would be
-    /// stopped while its child sends the file.
+    /// Returns whether the reply to `REPLCONF set-rdb-client-id` must be delayed until the RDB file
+    /// has been sent, and if so queues it.
+    ///
+    /// This emulates Valkey under `DEBUG PAUSE-AFTER-FORK`. There, the main process is stopped, and
+    /// so cannot reply, while its forked child sends the file.
     pub(crate) fn delays_reply_until_file_sent(&mut self, id: ConnId, client: u64) -> bool {
         let expected = self.expected.get(&client);
         let waits = self.pauses && expected.is_some_and(|it| !it.is_gone);
@@ -142,8 +145,9 @@ impl Followers {
                 true => now_ms - *expected.gone_since_ms.get_or_insert(now_ms),
                 false => 0,
             } / 1000;
-            // Under `DEBUG PAUSE-AFTER-FORK`, a forking server would write nothing during the
-            // transfer, so the limit does not apply yet.
+            // Under `DEBUG PAUSE-AFTER-FORK`, do not apply the limit until the file is sent.
+            // Valkey's main process would be stopped during the transfer, so its stream would not
+            // grow.
             let is_limited = limit > 0 && (expected.is_gone || !self.pauses);
             if is_limited && end.saturating_sub(expected.from) > limit {
                 core.stats.output_limit_disconnections += 1;

@@ -170,26 +170,30 @@ pub struct Followers {
     /// Number of followers that have started replicating so far.
     begun: u64,
     backlog: Option<Backlog>,
-    /// No offset of this stream has been announced to a follower yet.
+    /// The replication stream has just been created, and no replica has been told an offset in it
+    /// yet.
     is_new: bool,
     /// Under `durability quorum`, the uncommitted effects with the end position of each entry.
     uncommitted: VecDeque<(JournalPos, Vec<u8>)>,
     id: String,
     /// The previous replication ID and the offset up to which it is valid.
     before: Option<StreamStart>,
-    /// The stream's selected database at startup. Cleared when the replication history changes.
+    /// The database that the replication stream had selected, as recorded in the file loaded at
+    /// startup. Cleared when the replication ID changes.
     selected_before: Option<u16>,
     transfer: Option<Transfer>,
     /// Dual-channel replicas that have yet to request the stream, keyed by the client ID of their
     /// file channel.
     expected: BTreeMap<u64, Expected>,
-    /// Seconds for which such a replica may delay its request after receiving the file.
+    /// Seconds that a dual-channel replica may take to request the stream after it has received the
+    /// RDB file.
     grace_s: u64,
     /// When to next feed lagging followers from the backlog, on the monotonic clock.
     feeds_at_ms: Option<u64>,
     /// `DEBUG PAUSE-AFTER-FORK`: the process stops itself during each dual-channel synchronization.
     pauses: bool,
-    /// Connections whose replies are delayed until after that stop.
+    /// Connections whose reply to `REPLCONF set-rdb-client-id` is delayed by
+    /// `DEBUG PAUSE-AFTER-FORK` until the RDB file has been sent.
     unanswered: Vec<ConnId>,
     /// Cached number of shard members within the lag limit, for `min-replicas-to-write` under
     /// `durability quorum`.
@@ -411,11 +415,11 @@ impl Followers {
         follower.is_some_and(|f| f.stage == Stage::Online)
     }
 
-    /// Returns whether every replica has acknowledged the whole stream.
+    /// Returns whether every replica has acknowledged the whole stream. A replica that is still
+    /// receiving or loading its RDB file has not, because it lacks the writes since the snapshot.
     ///
-    /// A replica that is still receiving or loading its RDB file has not, and writes since the
-    /// snapshot may exist only on this node. Always `true` in a durable shard, whose followers
-    /// resync with the next leader.
+    /// Always `true` under `durability quorum`. The Raft log keeps the writes there, and these
+    /// replicas resynchronize with the next leader.
     pub(crate) fn followers_are_caught_up(&self, core: &Core) -> bool {
         let end = core.shard.journal.position().0;
         let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
@@ -493,7 +497,8 @@ impl Sink for Followers {
         }
     }
 
-    /// Disconnects replicas, which need a full resync. Backup transfers continue.
+    /// Called when the replication stream is interrupted. Disconnects the replicas, which then need
+    /// a full resync. Clients that only want an RDB file for a backup keep receiving it.
     fn on_break(&mut self, around: &mut SinkContext<'_>) {
         self.uncommitted.clear();
         self.backlog = None;

@@ -120,8 +120,9 @@ impl Followers {
 
     /// Returns the replication ID that this node's data belongs to.
     pub(crate) fn stream_id(&self, core: &Core) -> &str {
-        // A cluster node only learns its primary after loading its RDB file. If nothing was written
-        // since, it resumes with the ID from that file.
+        // At startup, a cluster node loads its RDB file before it learns that it is a replica, and
+        // so has generated a new ID. If nothing was written since, use the ID from the file, which
+        // allows a partial resync.
         let before = self.before.as_ref();
         let is_from_file = self.selected_before.is_some();
         let before =

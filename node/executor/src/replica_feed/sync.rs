@@ -9,8 +9,9 @@ use crate::upstream::{Following, StreamStart};
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_resp::write;
 
-/// By default, a transfer is delayed by one second per this many bytes of data, so that other
-/// replicas can share it. Sending that much takes several seconds.
+/// By default, a full sync is delayed by one second for each this many bytes of data, so that more
+/// replicas can join the same transfer. The delay is small compared with the several seconds that
+/// sending this much takes.
 const BYTES_PER_DELAY_SECOND: u64 = 512 << 20;
 
 impl Followers {
@@ -116,7 +117,8 @@ impl Followers {
             None => (Stage::Online, Some(from)),
         };
         if let Some(client) = file_client {
-            // The main connection now retains the backlog.
+            // From now on the backlog is retained for this connection, so the entry for the
+            // replica's RDB connection is no longer needed.
             self.expected.remove(&client);
         }
         // The `+CONTINUE` line is already in the output buffer.
@@ -133,8 +135,9 @@ impl Followers {
         following: &Following,
     ) -> bool {
         if log.awaits_base(core) && !following.is_copy(core) && !log.base_has_failed() {
-            // Client writes are waiting for the AOF base file. Each of its steps would also hand
-            // keys to this transfer, so the slowest follower would determine how long they wait.
+            // Do not start the transfer while client writes are waiting for the AOF base file. All
+            // running snapshots share one scan of the keyspace, so the slowest replica would slow
+            // down the base file, and with it those writes.
             return false;
         }
         let waiting = self.all.values();
@@ -142,9 +145,12 @@ impl Followers {
         let Some(first_s) = waiting.clone().map(|f| f.acked_at_s).min() else {
             return false;
         };
-        // A replica that arrives just after the start must wait for the whole transfer, and after a
-        // primary's outage all replicas reconnect within a second or two. With a small dataset that
-        // costs little, so the default delay scales with the data size.
+        // Delay the start so that more replicas can share this transfer. One that arrives just
+        // after the start must wait for the whole transfer, and after an outage of the primary, all
+        // replicas reconnect within a second or two.
+        //
+        // With a small dataset that wait is short. So unless the delay is configured explicitly, it
+        // is scaled to the data size.
         let most_s = core.config.size("repl-diskless-sync-delay") as u64;
         let delay_s = match core.config.is_given("repl-diskless-sync-delay") {
             true => most_s,
@@ -174,7 +180,8 @@ impl Followers {
             return false;
         }
         follower.stage = Stage::Online;
-        // Defer sending: the current command may be the follower's own, whose output is discarded.
+        // Do not write the backlog to the connection now, but leave that to `feed_lagging`. This
+        // may be running inside the replica's own `REPLCONF ACK`, whose output is discarded.
         follower.given = Some(from);
         follower.acked_at_s = now_s;
         tracing::info!("Synchronization with replica succeeded");

@@ -65,8 +65,8 @@ impl Followers {
         let kind = |f: &super::Follower| {
             let version = match (f.takes_eof_mark, f.version) {
                 // A backup tool such as `valkey-cli --rdb` stores the file without parsing it. It
-                // gets an older, more widely loadable version only if that version can represent
-                // the data.
+                // normally gets an older RDB version, which more servers can load. That version
+                // cannot represent hash field expiry, so use the newest version here.
                 (true, 0) if has_expiring_fields && !f.is_replica() && !f.without_keys => {
                     RdbVersion::V80
                 }
@@ -77,7 +77,9 @@ impl Followers {
             };
             let keys = match f.without_keys {
                 true => Keys::None,
-                // A bare `SYNC` may be a backup, so it gets `Keys::Own` too.
+                // Only a real replica also gets the keys that are left in slots that this shard
+                // does not own. A client that sent a bare `SYNC` may be a backup tool, so it gets
+                // only the shard's own keys.
                 false if is_durable && !f.rdb_only && !f.silent => Keys::Left,
                 false => Keys::Own,
             };

@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 /// Maximum number of cached scripts from `EVAL`. Scripts from `SCRIPT LOAD` are pinned and do not
 /// count.
 const KEPT_MAX: usize = 500;
-/// A script in use is announced again after this many additions. Other nodes do not see its calls,
-/// and would otherwise evict it.
+/// A script that is in use is sent to the other nodes again once this many scripts have been added
+/// since it was last sent. Those nodes do not see it being called, and would otherwise evict it
+/// from their caches.
 const ANNOUNCE_AFTER: u64 = KEPT_MAX as u64 / 2;
 /// Approximate memory overhead per script, in addition to its text.
 const OVERHEAD_BYTES: usize = 120;

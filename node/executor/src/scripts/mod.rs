@@ -43,7 +43,7 @@ const MEMORY_BYTES_MAX: usize = 1 << 30;
 pub(crate) enum Kind {
     /// `EVAL` and its variants.
     Script,
-    /// `FCALL`
+    /// `FCALL` and `FCALL_RO`.
     Function,
 }
 
@@ -146,7 +146,7 @@ pub(crate) struct Paused {
     /// The context of the script's calling command. During a time slice, this and `fx` are swapped
     /// with the executor's own.
     pub current: Current,
-    /// The script's effects so far, as an open unit.
+    /// The writes that the script has made so far. They are logged together when it ends.
     pub fx: Effects,
     /// The partial reply, which in a transaction includes the replies of earlier commands.
     pub begun: Replies,
@@ -169,7 +169,7 @@ pub(crate) struct Scripts {
     pub loaded: Loaded,
     for_scripts: Option<Interpreter>,
     for_functions: Option<Interpreter>,
-    /// `lua-enable-insecure-api`
+    /// The value of the `lua-enable-insecure-api` directive.
     allows_insecure: bool,
     paused: Option<Box<Paused>>,
 
@@ -278,7 +278,7 @@ impl Scripts {
         [&self.for_scripts, &self.for_functions].map(|i| i.as_ref().map_or(0, Interpreter::memory))
     }
 
-    /// `server.log`
+    /// Writes a message from a script's `server.log` call to the server log.
     pub fn log(level: LogLevel, text: &str) {
         match level {
             LogLevel::Debug => tracing::trace!("<lua> {text}"),

@@ -118,8 +118,8 @@ impl Scripts {
         }
     }
 
-    /// Returns whether the script is waiting for a reply from the control thread or for debugger
-    /// input.
+    /// Returns whether the suspended script is waiting for a reply from the control thread or for
+    /// debugger input.
     pub(crate) fn is_waiting(&self, core: &Core) -> bool {
         let Some(paused) = self.paused.as_ref().filter(|p| !p.run.is_killed) else {
             return false;
@@ -174,7 +174,7 @@ impl Scripts {
         }
     }
 
-    /// `SCRIPT KILL` and `FUNCTION KILL`.
+    /// Implements `SCRIPT KILL` and `FUNCTION KILL`.
     pub(crate) fn kill(&mut self, core: &mut Core, id: ConnId, kind: Kind) {
         let text = match &mut self.paused {
             None => "NOTBUSY No scripts in execution right now.",

@@ -14,7 +14,7 @@ use holdfast_engine::Key;
 #[derive(Debug)]
 pub struct Access {
     pub users: Users,
-    /// `ACL LOG`
+    /// The entries that `ACL LOG` reports.
     pub log: Log,
     /// The credentials that allow a node to join, shared with other threads.
     logins: SharedLogins,
@@ -285,8 +285,9 @@ impl Access {
             return Logins::default();
         };
         let mut requests = vec![request(core, psync, &argv, 0)];
-        // In a plain shard, `+psync` alone grants only read access, but an admitted node can delete
-        // documents. Require a write permission as well.
+        // Without Raft, a joining node also needs permission for `CLUSTER SYNCSLOTS`, which stands
+        // for write access. `+psync` alone is meant to grant only read access, but a node that has
+        // joined the cluster can delete search documents.
         let writing: [&[u8]; 3] = [b"CLUSTER", b"SYNCSLOTS", b"ACK"];
         let syncslots =
             (core.own_table.find(&writing)).filter(|_| !core.settings.mode.is_durable());

@@ -116,7 +116,8 @@ pub(crate) fn describe(
         true => argv.iter().map(|arg| arg.len()).sum(),
         false => c.argv_bytes(),
     };
-    // Split the output into Valkey's static buffer and reply list. Holdfast stores them together.
+    // Valkey reports its fixed reply buffer (`obl`) and its reply list (`omem`) separately.
+    // Holdfast has a single buffer, so split its size the same way.
     let (first, listed) = match c.conn == me {
         true => (0, 0),
         false => {
@@ -124,7 +125,8 @@ pub(crate) fn describe(
             (c.out.pending_bytes().min(FIRST_CHUNK_BYTES), listed)
         }
     };
-    // The total also counts whole blocks.
+    // `listed` is rounded up to whole allocator blocks, as in Valkey. Include that rounding in the
+    // total too.
     let total = c.memory() + (first + listed).saturating_sub(c.out.pending_bytes());
     let events = if first == 0 { "r" } else { "rw" };
     let flags = flags_of(c);

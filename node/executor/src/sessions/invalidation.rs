@@ -42,8 +42,8 @@ pub(crate) fn end_caching_choice(core: &mut Core, id: ConnId) {
     }
 }
 
-/// Returns the journal position that must be durable before a message about the effects so far may
-/// be sent.
+/// Returns what an invalidation must wait for before it is sent: the commit of all writes executed
+/// so far. Returns position 0 if nothing is uncommitted.
 pub(crate) fn behind_effects(core: &Core) -> (JournalPos, HeldKind) {
     if core.shard.gated && !core.follows_log() {
         let last = JournalPos(core.shard.journal.position().0 + core.fx.len() as u64);
@@ -54,8 +54,9 @@ pub(crate) fn behind_effects(core: &Core) -> (JournalPos, HeldKind) {
     (JournalPos(0), HeldKind::Free)
 }
 
-/// Records that `key` has changed, or all keys if `None`. A pending forwarded read of this client
-/// may return a value from before the change.
+/// Records that `key` has changed, or all keys if `None`, for a caching client whose reads are
+/// forwarded to another node. A read that is in flight may still return the old value, so the key
+/// is invalidated again after its reply.
 pub(crate) fn note_stale(core: &mut Core, id: ConnId, key: Option<&[u8]>) {
     if let Some(c) = core.conns.get_mut(id) {
         c.note_stale(key);

@@ -23,8 +23,9 @@ use std::collections::VecDeque;
 
 /// Commands larger than this are logged before they are executed.
 const LARGE_WRITE_BYTES: usize = MIB;
-/// Arguments of at least this length are referenced by the effects instead of copied. The threshold
-/// keeps the number of spans small.
+/// When a large write is executed, its arguments are already in the log. Its final entry refers to
+/// arguments of at least this length instead of copying them. Shorter ones are copied, to keep the
+/// number of references small.
 const REFER_BYTES_MIN: usize = MIB / 32;
 /// Limit on the proposed but uncommitted bytes of all large writes. It roughly bounds how much data
 /// other entries wait behind.
@@ -37,7 +38,7 @@ const OPEN_BYTES_MAX: u64 = 1024 * MIB as u64;
 #[derive(Debug)]
 struct LargeWrite {
     conn: ConnId,
-    /// The id of its unit in the log, once logging has started.
+    /// The ID under which its parts are logged, once logging has started.
     unit: Option<u64>,
     /// Encoded size of its arguments.
     len: u64,
@@ -78,9 +79,11 @@ impl Default for Lengths {
 pub(crate) struct LargeWrites {
     lengths: Lengths,
     writes: VecDeque<LargeWrite>,
-    /// Whether the next part is taken from the oldest unfinished write. This holds for every other
-    /// part. Otherwise a stream of short writes could starve a long one, and the log cannot be
-    /// compacted past the first part of an open unit.
+    /// Whether the next part is taken from the oldest unfinished write. This alternates with taking
+    /// it from the write that has made the least progress.
+    ///
+    /// Without these turns, a steady supply of shorter writes could starve a long one. That would
+    /// block log compaction, which cannot pass the first part of an unfinished write.
     is_turn_of_first: bool,
     /// Monotonic time at which the last part was committed.
     progress_ms: u64,
@@ -144,18 +147,21 @@ impl LargeWrites {
         self.progress_ms
     }
 
-    /// Records committed parts, given as pairs of unit id and length.
+    /// Records that parts have committed. Each item is the ID of a large write and the length of
+    /// the part.
     pub(crate) fn on_logged(&mut self, parts: &[(u64, usize)], now_ms: u64) {
         self.progress_ms = now_ms;
         for (unit, len) in parts {
-            // Parts of a command that was executed before being logged have no entry here.
+            // The ID may be unknown here. A command with small arguments can produce large effects,
+            // which are also logged in parts, but only after it has executed.
             if let Some(write) = self.writes.iter_mut().find(|w| w.unit == Some(*unit)) {
                 write.logged += *len as u64;
             }
         }
     }
 
-    /// Removes the first fully logged write, and returns its client and unit.
+    /// Removes the first write whose arguments are all committed. Returns its client and the ID
+    /// under which the arguments were logged.
     pub(crate) fn take_logged(&mut self) -> Option<(ConnId, Option<u64>)> {
         let i = self.writes.iter().position(|w| w.logged == w.len)?;
         self.writes.remove(i).map(|write| (write.conn, write.unit))

@@ -16,15 +16,16 @@ use holdfast_resp::write;
 use std::sync::Arc;
 
 impl Executor {
-    /// Publishes the replication state to the control thread through `facts` from now on. Each
-    /// change of primary uses a new `facts`, so that the state of the old data is not mistaken for
-    /// that of the new.
+    /// From now on, publishes this node's replication state to the control thread through `facts`.
+    /// A new `facts` is used whenever the primary changes, so that state about the previous
+    /// primary's data is not mistaken for state about the new one's.
     pub fn show_stream_in(&mut self, facts: Arc<StreamFacts>) {
         self.following.set_facts(facts);
         self.show_stream();
     }
 
-    /// Publishes the replication state for the cluster. Called at the end of each turn.
+    /// Publishes this node's replication offset and its readiness to take over, for the cluster
+    /// bus. Called at the end of each event loop iteration.
     pub(crate) fn show_stream(&self) {
         let Some(facts) = self.following.facts() else {
             return;
@@ -32,11 +33,13 @@ impl Executor {
         let has_data = self.followers.is_active();
         let offset = match self.core.follows() {
             true if !has_data => 0,
-            // If the primary is lost, the replica with the highest offset takes over. Report the
-            // in-memory offset, because the other replicas may have less.
+            // While the append-only file has no base, report the in-memory offset. If the primary
+            // is lost, the replica with the highest offset takes over, and the other replicas may
+            // have less data than this one.
             true if self.aof.awaits_base(&self.core) => self.following.stream_offset(&self.core),
             true => self.aof.kept_offset(&self.core, &self.following),
-            // A durable replica that has long been without a leader serves no reads.
+            // A Raft follower that has been without a leader for too long serves no reads. Offset 0
+            // keeps it from being offered to clients.
             false if self.core.is_cut_off() => 0,
             false => self.core.shard.journal.advertised_offset(),
         };
@@ -109,15 +112,16 @@ impl Executor {
         }
     }
 
-    /// Replicates a `CLUSTER SETSLOT` before it is executed here, so that a successor knows of it
-    /// if this primary is lost. Returns the offset that replicas must acknowledge, and the number
-    /// of replicas that can.
+    /// Sends a `CLUSTER SETSLOT` to the replicas before it is executed here, so that a replica that
+    /// takes over knows about it. Returns the offset that replicas must acknowledge, and the number
+    /// of online replicas that support the command.
     ///
-    /// The command enters the stream even if no replica is online. One that returns could resume
-    /// the stream and be elected later, and would otherwise not know which slots are open.
+    /// The command is added to the stream even if no replica is online. A replica could reconnect,
+    /// resync partially and be elected later, and would otherwise not know which slots are
+    /// migrating.
     ///
-    /// Returns `None` if the stream is frozen. A replica that is about to take over has been given
-    /// the final offset, and would wait for it forever if the stream grew.
+    /// Returns `None` during a failover. The replica that is taking over has been told the final
+    /// offset and waits to reach exactly that offset, so the stream must not grow.
     pub fn send_setslot(&mut self, argv: &[Bytes]) -> Option<(u64, usize)> {
         if self.following.is_stream_frozen(&self.core) {
             return None;
@@ -129,7 +133,8 @@ impl Executor {
             self.flush_effects();
             let mut bytes = Vec::new();
             write::command(&mut bytes, argv);
-            // See `Executor::how_logged`.
+            // Send the command to replicas but not to the append-only file. Replayed from the file
+            // later, it could claim a slot that has since moved. See `Executor::how_logged`.
             self.feed_on_as(&bytes, b"");
             // Request acknowledgements in the same turn.
             if count > 0 {
@@ -139,16 +144,19 @@ impl Executor {
         Some((self.core.shard.journal.position().0, count))
     }
 
-    /// Returns the key count of a slot that a `SETSLOT` may be about to assign to another node.
-    /// Writes to the slot are paused until this client's [`PauseId::Command`] ends. A key written
-    /// before clients are redirected would otherwise be stranded here.
+    /// Pauses writes to a slot that a `SETSLOT` may be about to assign to another node, and returns
+    /// the slot's key count.
+    ///
+    /// The pause is identified as this client's [`PauseId::Command`]. Without it, a key written
+    /// between this count and the reassignment would be stranded here.
     pub fn last_look(&mut self, slot: u16, client: DeferredToken) -> u64 {
         self.pause_slots(PauseId::Command(client), &SlotRanges::single(slot));
         self.core.keys_in_slot(slot)
     }
 
-    /// Returns whether `CLUSTER FLUSHSLOT` can be propagated as that command to all consumers of
-    /// the stream, as in Valkey. A shard's log and migration targets accept only per-key commands.
+    /// Returns whether `CLUSTER FLUSHSLOT` can be replicated as a single command, as in Valkey,
+    /// instead of as one deletion per key. All replicas must support it. The Raft log and the
+    /// targets of slot migrations never do.
     pub(crate) fn copies_know_flushslot(&self) -> bool {
         self.followers.know_flushslot()
             && !self.core.settings.mode.is_durable()

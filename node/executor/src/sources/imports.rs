@@ -27,14 +27,15 @@ impl Executor {
         }
     }
 
-    /// Returns whether slots may be granted to another node now. They may not while a replica is
-    /// about to take over, because it might not learn of their new owner in time.
+    /// Returns whether this primary, which runs without Raft, may give slots to another node now.
+    /// It may not while a replica is about to take over, because that replica might not learn of
+    /// the new owner in time.
     pub fn may_grant_slots(&self) -> bool {
         moves_plainly(&self.core) && !self.following.is_being_replaced() && !self.is_stopping()
     }
 
-    /// Makes `conn` the link of a migration job in a plain shard, and hides the job's slots from
-    /// clients.
+    /// Starts importing slots on a node without Raft. Makes `conn` the link of the migration job,
+    /// and hides the job's slots from clients.
     ///
     /// # Errors
     /// Returns an error text for the source if this node is no longer a primary, is in a failover,
@@ -49,7 +50,8 @@ impl Executor {
     ) -> Result<(), String> {
         self.flush_effects();
         if self.following.is_being_replaced() {
-            // The successor has been given the final offset, so the stream must not grow.
+            // The replica that is taking over has been given the final offset, so the replication
+            // stream must not grow.
             return Err("A failover is in progress".into());
         }
         if let Some(slot) = slots
@@ -89,8 +91,8 @@ impl Executor {
     pub fn drop_plain_import(&mut self, job: JobId, message: &str) -> Dropping {
         self.migrate.end_import_data(job);
         if !self.migrate.plain().has(job) && !self.persist.is_loading() {
-            // The job was rejected here or has already ended, so no primary will report its
-            // outcome.
+            // This node never accepted the job, or the job has already ended. There is nothing to
+            // delete, and nothing to wait for even if this node is now a replica.
             return Dropping::Done;
         }
         if self.core.shard.leadership.role() == ShardRole::Replica {
@@ -129,11 +131,12 @@ impl Executor {
         self.flush_effects();
     }
 
-    /// Aborts all migrations when this node becomes a replica. Importing slots stay hidden until
-    /// the primary reports their outcome.
+    /// Aborts all slot migrations when this node becomes a replica. Slots that were being imported
+    /// stay hidden until the primary reports the outcome.
     ///
-    /// A `MIGRATE` in progress no longer deletes its keys. Other clients may now write to them, and
-    /// this node may become primary again before the target replies.
+    /// This also keeps a running `MIGRATE` from deleting its keys later. Its write pause ends here,
+    /// so if this node becomes the primary again before the target replies, the keys may have newer
+    /// values.
     pub(super) fn leave_plain_jobs(&mut self) {
         if self.migrate.migrates() || self.core.shard.served.is_paused() {
             self.drop_migrations();

@@ -78,7 +78,9 @@ impl Executor {
         }
     }
 
-    /// Like [`Executor::load_some`], but also continues through all parts of an append-only file.
+    /// Runs one step of loading an RDB file or an append-only file, which may consist of several
+    /// RDB and command files. Returns `None` while there is more to do, and otherwise whether the
+    /// load succeeded.
     fn load_log_step(&mut self) -> Option<bool> {
         if self.persist.loading()?.reads_rdb() {
             let well = self.load_some()?;

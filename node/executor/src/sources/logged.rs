@@ -28,15 +28,19 @@ impl Executor {
             .follow_refusal(&self.core, host, flush_refusal)
     }
 
-    /// Returns whether `reason` is overridden because writes are paused and `holdfast migrate` has
-    /// verified the keys against the new primary.
+    /// Returns whether `REPLICAOF` may proceed although it was refused for `reason`.
+    ///
+    /// The one exception is for the `holdfast migrate` tool, when the only objection is that the
+    /// shard has keys, which replicating would discard. The tool has verified those keys against
+    /// the new primary, and client writes must be paused.
     pub(crate) fn gives_keys_up(&mut self, id: ConnId, reason: &str) -> bool {
         is_moving_clients(&self.core, id, reason) && self.is_paused_by_clients()
     }
 
-    /// Handles `REPLICAOF host port`, keeping the position reached with an earlier primary for a
-    /// partial resync. `is_unrelated` means that the new primary is not yet known to share that
-    /// history.
+    /// Handles `REPLICAOF host port` under `durability quorum`, by recording the external primary
+    /// in the Raft log. The offset reached with an earlier primary is kept, to allow a partial
+    /// resync. `is_unrelated` means that the new primary is not yet known to share that earlier
+    /// primary's history.
     pub(super) fn follow_by_log(&mut self, host: String, port: u16, is_unrelated: bool) {
         self.following.drop_long_keys(&mut self.core);
         self.flush_effects();
@@ -73,8 +77,9 @@ impl Executor {
         true
     }
 
-    /// Handles `CLUSTER REPLICATE` of a plain primary on the leader of an empty shard. Returns the
-    /// journal position that must be durable for it to take effect.
+    /// Handles `CLUSTER REPLICATE` on the leader of an empty shard, which then replicates a primary
+    /// that runs without Raft. Returns the journal position that must be committed for this to take
+    /// effect.
     ///
     /// # Errors
     /// Returns the error text if the shard cannot follow that primary.
@@ -99,7 +104,8 @@ impl Executor {
         Ok(self.core.shard.journal.position())
     }
 
-    /// Switches to a new primary after a failover within the followed primary's own shard.
+    /// Called when the external primary that this shard replicates, at `from`, has failed over to
+    /// the node at `to`. Switches replication to that node.
     pub fn follow_successor(&mut self, from: &(String, u16), to: (String, u16)) {
         if self.following.followed(&self.core).as_ref() == Some(from) {
             let (host, port) = to;
@@ -111,8 +117,9 @@ impl Executor {
         }
     }
 
-    /// Returns whether the shard can take over from its primary, whose stream ends at `end`. If
-    /// not, this node must first execute the rest of the stream or learn of other slot changes.
+    /// Returns whether this shard is ready to take over from the external primary that it
+    /// replicates. That primary's stream ends at `end`. `false` means that this node must first
+    /// execute the rest of the stream, or wait for pending slot changes.
     ///
     /// # Errors
     /// Returns an error text if the takeover can never succeed.
@@ -121,12 +128,13 @@ impl Executor {
         self.following.has_reached(&self.core, end)
     }
 
-    /// Like [`Executor::may_succeed_primary`], but also requires that the old primary is still
-    /// paused and has not been replaced.
+    /// Returns whether this shard is ready to take over from the external primary `old`. It must
+    /// have executed that primary's whole stream, the primary must still be paused, and this node's
+    /// leader lease must be valid.
     ///
     /// # Errors
-    /// Same as [`Executor::may_succeed_primary`]. Also fails if another node has replaced the
-    /// primary.
+    /// Fails if another node has replaced the primary, or if [`Executor::may_succeed_primary`]
+    /// fails.
     pub(crate) fn may_succeed_paused(&mut self, old: &PausedPrimary) -> Result<bool, String> {
         if self
             .following
@@ -135,6 +143,7 @@ impl Executor {
         {
             return Err("Another node has replaced the primary. Try again".into());
         }
+        // Check that the old primary's pause has not ended and that this node still has a lease.
         // This node may have been stalled for a long time, or partitioned from its shard.
         let is_paused = Clock::here().now() < old.until;
         Ok(is_paused
@@ -198,15 +207,17 @@ impl Executor {
     }
 
     fn link_to(&mut self, origin: Origin) {
-        // Disconnect this shard's external replicas. New ones are refused as well: see `SYNC`.
+        // While this shard replicates an external primary, it serves no replication stream of its
+        // own. Disconnect the replicas that use one. The `SYNC` command refuses new ones.
         self.break_stream();
         self.following.set_origin(&mut self.core, origin);
         self.show_role();
         self.begin_link();
     }
 
-    /// Logs the followed primary and the offset reached, without changing data. Only effects carry
-    /// that information, so this emits a `PING`, which is ignored when applied.
+    /// Writes the external primary's address and the replication offset to the Raft log, without
+    /// changing data. That information is attached to log entries with writes, so this logs a
+    /// `PING`, which does nothing when it is applied.
     fn log_origin(&mut self) {
         self.core.fx.propagate_bare(&[b"PING"]);
         self.note_background_writes();
@@ -288,8 +299,8 @@ impl Executor {
             }
             Loaded::End => {
                 self.following.end_logged_file(start);
-                // The whole keyspace has been replaced, and none of it is known to be committed
-                // yet.
+                // Treat this as a write to every key. The whole keyspace has been replaced, and
+                // reads must wait until that is committed.
                 self.core.engine.note_replaced();
                 self.core.fx.note_flush_all();
                 // Blocked readers may be waiting for stream keys that came with the file.
@@ -301,7 +312,8 @@ impl Executor {
                 tracing::info!("PRIMARY <-> REPLICA sync: Finished with success");
                 return Taken::End(SyncEnd::Loaded);
             }
-            // Slot imports concern only the primary.
+            // Ignore the remaining items. A slot import recorded in the file concerns only the
+            // primary.
             Loaded::Aux(..)
             | Loaded::Expect { .. }
             | Loaded::EmptyKey(_)
@@ -320,13 +332,14 @@ impl Executor {
         self.core.execute_quietly(0, &[b"FLUSHALL"]);
         self.core.engine.catalog.clear_all();
         self.scripts.forget_functions();
-        // `FLUSHALL` has already removed the search definitions. Older members do not support
-        // effects for them.
+        // Propagate a flush only for the function libraries. `FLUSHALL` has already removed the
+        // search definitions, and older members do not support effects for those.
         self.core.fx.propagate(0, &Kind::Library.flush());
         self.note_background_writes();
     }
 
-    /// Logs pending large keys, as far as the log has capacity. Returns whether all were logged.
+    /// Logs the keys from the primary's RDB file that are too large for one log entry, in parts, as
+    /// far as the log has capacity. Returns whether all of them were logged.
     fn log_long_keys(&mut self) -> bool {
         while let Some(mut key) = self.following.pop_long_key() {
             let Some(unit) = log_long_key(&mut self.core, &mut key) else {

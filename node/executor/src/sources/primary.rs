@@ -28,9 +28,11 @@ impl Executor {
             .set_primary(&mut self.core, host, port, selected);
         self.encode_effects();
         match self.core.fx.is_empty() {
-            // The stream may have selected its database before this node started.
+            // Write a `SELECT` to the append-only file, because the primary's stream may have
+            // selected its database before this node started.
             true => self.select_in_log(),
-            // The current transaction has already written, and is logged as a whole.
+            // The current transaction has already written and is logged as a whole, so no `SELECT`
+            // can be inserted now.
             false => self.core.fx.reset_stream(),
         }
         if !self.following.hands_over() {
@@ -79,7 +81,8 @@ impl Executor {
 
     pub(super) fn unblock_for_replica(&mut self) {
         if self.core.settings.mode == NodeMode::Cluster {
-            // Clients blocked on a key are redirected when the next routing table arrives.
+            // Unblock only the clients in `WAIT` or `WAITAOF`. Those blocked on a key are
+            // redirected when the next routing table arrives.
             return self
                 .listeners
                 .waiting
@@ -178,9 +181,11 @@ impl Executor {
         }
     }
 
-    /// Returns whether the local data still matches the position sent in `PSYNC`. An RDB file from
-    /// an earlier connection may have replaced it since, or be about to. That file may come from
-    /// another server that had the same address.
+    /// Returns whether the local data still matches the replication ID and offset that this node
+    /// sent in `PSYNC`.
+    ///
+    /// It may not, because an RDB file from an earlier connection may have been loaded since. That
+    /// file may even come from a different server that had the same address.
     fn has_what_was_asked_for(&mut self, link: u64) -> bool {
         self.give_up_sync();
         let here = (
@@ -198,7 +203,8 @@ impl Executor {
         if is_wanted && !self.core.settings.mode.is_durable() && !self.has_what_was_asked_for(link)
         {
             tracing::info!("The data was replaced after the PSYNC request. Repeating the request");
-            // Outside the `Connected` stage, the link accepts no data and repeats `PSYNC`.
+            // Return the link to the `Connect` stage, in which it accepts no data and repeats
+            // `PSYNC`.
             return self.following.note_link(&self.core, link, Stage::Connect);
         }
         if !self.following.note_link(&self.core, link, Stage::Connected) {
@@ -214,7 +220,8 @@ impl Executor {
             tracing::info!("Primary replication ID changed to {id}");
             self.followers.rename_stream(&mut self.core, id);
         }
-        // The append-only file is still stopped if loading another primary's RDB file has failed.
+        // Restart the append-only file if it is stopped. That is the case if an earlier full sync
+        // stopped it and then failed.
         self.resume_log();
         true
     }
@@ -249,9 +256,11 @@ impl Executor {
         }
     }
 
-    /// Prepares for renaming the primary's RDB file into place. Cancels any background save to that
-    /// name, and blocks further saves until the file is loaded, since their output would be
-    /// mistaken for the primary's. Returns whether the file is still wanted.
+    /// Called before the primary's RDB file is renamed to this node's own RDB file name. Returns
+    /// whether the file is still wanted.
+    ///
+    /// Cancels any background save, and blocks further saves until the file is loaded. A save would
+    /// overwrite the file, and its data would then be mistaken for the primary's.
     pub fn make_way_for_sync(&mut self, link: u64) -> bool {
         let is_own_name = !self.core.settings.mode.is_durable();
         if !self.following.note_named(link, is_own_name) {

@@ -37,8 +37,10 @@ impl Executor {
             return;
         };
         journal.banish();
-        // This node may still lead other removed members. It must stop logging, both the primary's
-        // stream and the `PING`s for external replicas, so that they notice their removal.
+        // This node may still be the leader of other members that were removed with it. Stop
+        // replicating an external primary, and stop the stream to external replicas, whose `PING`s
+        // are logged too. Both would keep adding log entries, which would keep those members from
+        // noticing their removal.
         self.follow_as_logged();
         self.break_stream();
         self.show_role();
@@ -52,8 +54,10 @@ impl Executor {
         }
     }
 
-    /// Applies committed entries in order. While a script is suspended, only entries that leave the
-    /// data unchanged are applied.
+    /// Applies committed entries in order.
+    ///
+    /// While a long script is suspended, the data must not change. Entries can then only be applied
+    /// if they hold this leader's own writes, which are already in memory.
     ///
     /// # Errors
     /// Returns the entries if they must wait for the script to end.
@@ -66,14 +70,15 @@ impl Executor {
             if self.scripts.is_paused() {
                 return Err(entries);
             }
-            // Flush first, because the entries may end the leadership in which this turn's commands
-            // ran.
+            // Put the pending writes into the log first. The entries may come from a new leader,
+            // and applying them would end the leadership under which those writes were executed.
             self.flush_effects();
         }
         Ok(self.apply_committed(entries))
     }
 
-    /// Kills a script that started under a leadership other than `leadership`.
+    /// Kills a suspended script that this node started as the leader, if `leadership` shows that
+    /// this period of leadership has ended.
     pub fn end_script_of_other_leadership(&mut self, leadership: Leadership) {
         let is_other = self
             .replica()
@@ -83,9 +88,12 @@ impl Executor {
         }
     }
 
-    /// Handles this node's election while a script from its time as a replica is running. The
-    /// script blocks applying and therefore serving, so it is killed. It cannot have written
-    /// anything. Returns whether the node is already serving in `leadership`.
+    /// Called when this node has been elected leader. If a script from its time as a replica is
+    /// still running, kills it. The script would keep the node from applying log entries, and so
+    /// from serving. Killing it is safe, because a script on a replica cannot have written
+    /// anything.
+    ///
+    /// Returns whether the node is already serving as the leader under `leadership`.
     pub fn end_script_of_replica(&mut self, leadership: Leadership) -> bool {
         let serves = self.core.leads();
         if !serves {
@@ -107,9 +115,10 @@ impl Executor {
                 .replica()
                 .is_some_and(|replica| replica.is_succeeded_by(entry))
             {
-                // Step down now rather than wait for the notification. Under the old leadership, a
-                // client blocked on a key from this entry would consume it, and that uncommittable
-                // write would force a rebuild of the whole state.
+                // This entry comes from a newer leader, so step down now instead of waiting for the
+                // notification. Otherwise a blocked client could pop an element that this entry
+                // adds. That write could never commit, and the whole in-memory state would have to
+                // be rebuilt.
                 let (leader, term) = (None, entry.term);
                 self.take_leadership(Leadership::Follower { leader, term });
             }
@@ -159,11 +168,13 @@ impl Executor {
         }
         for applied in &batch.records {
             let outcome = applied.outcome.as_ref().ok();
-            // External replicas have only the keys that are not hidden.
+            // Some slot changes make keys appear or disappear without a write command: taking over
+            // imported slots, hiding slots that another shard has taken, and dropping slots.
             let shows_or_hides =
                 matches!(outcome, Some(Applied::Adopted(..) | Applied::PutAside(..)));
             if shows_or_hides || outcome.and_then(apply::emptied).is_some() {
-                // No effect tells external replicas which keys have appeared or disappeared.
+                // Replicas outside the Raft group only see write commands, so they need a full
+                // sync.
                 self.break_stream();
             }
         }
@@ -193,8 +204,8 @@ impl Executor {
         if rebuild {
             journal.distrust();
         }
-        // Pending proposals without effects have been dropped, which may complete a snapshot that
-        // was waiting for them.
+        // The leadership change has dropped this node's uncommitted proposals that held no writes.
+        // A running snapshot may have been waiting only for those, so check it again.
         self.snapshot.settle_snapshot(&self.core);
         if is_new {
             self.restart_large_writes();
@@ -232,15 +243,16 @@ impl Executor {
     /// Makes this node a member of a shard for which it has no data yet. The old engine is dropped
     /// on this thread, since it is empty or the process has just started.
     pub fn enter_shard(&mut self, mut journal: QuorumJournal, engine: Engine) {
-        // The end of the old shard's leadership may not have been reported yet. Clients resume
-        // below when their held replies fail, and must not write under that leadership.
+        // Step down first, since the loss of leadership in the old shard may not have been reported
+        // yet. Failing the pending replies below resumes their clients, which must not write as if
+        // this node still led.
         self.take_leadership(Leadership::Follower {
             leader: None,
             term: 0,
         });
         if let Some(before) = self.replica() {
-            // Outcomes of the old shard's records may still be stored, so their ids must not be
-            // reused.
+            // Continue the numbering of proposed slot changes. Results of proposals to the old
+            // shard may still be stored under their IDs, so those IDs must not be reused.
             journal.replica_mut().continue_ids(before);
         }
         self.fail_held_writes();
@@ -291,9 +303,9 @@ impl Executor {
         old
     }
 
-    /// Discards an untrusted state before its replacement is loaded, since memory may not hold
-    /// both. Nothing is served in the meantime. Returns the old engine, to be dropped on another
-    /// thread.
+    /// Discards the in-memory data, which no longer matches the log, before it is rebuilt. Memory
+    /// might not hold the old and the new data at once. Nothing is served in the meantime. Returns
+    /// the old engine, to be dropped on another thread.
     pub fn drop_state(&mut self, empty: Engine) -> Engine {
         if let Some(journal) = self.core.shard.journal.quorum_mut() {
             journal.distrust();
@@ -343,11 +355,11 @@ impl Executor {
         Some(old)
     }
 
-    /// Handles a new role or term reported by the shard's log.
+    /// Handles a new role or term reported by Raft.
     ///
-    /// A leader that becomes a replica fails held reads immediately, since the state that they saw
-    /// may never be confirmed. Held writes wait for [`Executor::on_durable`],
-    /// [`Executor::fail_held_writes`] or their timeout.
+    /// When a leader steps down, replies to reads that are not yet confirmed fail immediately,
+    /// since the data that they saw may never commit. Replies to writes keep waiting. They are
+    /// resolved by [`Executor::on_durable`], [`Executor::fail_held_writes`] or their timeout.
     pub fn on_role(&mut self, role: ShardRole, term: u64) {
         let has_led = self.core.leads();
         if !self.core.shard.leadership.set(role, term) {
@@ -357,12 +369,13 @@ impl Executor {
         // Reset the quorum timer, since silence under an earlier leader says nothing about this
         // term.
         self.core.shard.leadership.hear_quorum();
-        // Must precede any client command, because the shard may replicate from a primary and
-        // refuse writes.
+        // Start or stop replicating an external primary, as the log says. This must happen before
+        // any client command runs, because a shard that replicates a primary must refuse writes.
         self.follow_as_logged();
         if has_led {
-            // End forwarded clients before their held replies become errors, so that the next
-            // primary can answer instead.
+            // End the sessions that other nodes forward here before their pending replies are
+            // turned into errors below. Those nodes can then resend the commands to the next
+            // primary.
             self.end_forwarded_clients();
             if self.core.settings.mode.is_durable_server() {
                 // End the client pause, because `CLIENT UNPAUSE` is now forwarded to the new
@@ -392,7 +405,8 @@ impl Executor {
             }
         }
         if self.core.leads() {
-            // Replies held in an earlier term must not be released by positions of the new one.
+            // Fail the replies to writes from an earlier term that never committed. New writes will
+            // reuse their positions, and the commit of those would otherwise release them.
             self.fail_held_writes();
             self.core.shard.leadership.on_lead();
             // Update the replica count before clients that waited for a leader resume below.

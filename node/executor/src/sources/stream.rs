@@ -79,7 +79,7 @@ struct Pass<'a> {
     fetched: usize,
     /// Start time of the pass, by the observer's clock.
     since_ns: u64,
-    /// Whether an unknown script triggers a full sync.
+    /// Whether an `EVALSHA` of an unknown script makes this node request a full sync.
     asks_for_file: bool,
     /// Whether the stream is written to the append-only file.
     is_logged: bool,
@@ -149,15 +149,16 @@ impl Executor {
         stream.replaying = 0;
         let mut parser = std::mem::take(&mut stream.parser);
 
-        // Request a full sync only once. A primary that is itself a replica may lack the script
-        // too.
+        // If the stream calls an unknown script, request a full sync, but only once. Repeating it
+        // may not help, because a primary that is itself a replica may lack the script too.
         let up = self.following.primary().filter(|_| !stream.is_file);
         let asks_for_file = up.is_some_and(|up| !up.has_renewed());
         let names_redis = self.core.engine.config().names_redis;
         if let Some(up) = up {
-            // A Redis primary relays its clients' commands, so module commands need Redis
-            // semantics. A Holdfast primary's commands are unambiguous, except those that it relays
-            // from a Redis.
+            // Some module commands behave differently in Redis and Valkey. A Redis primary
+            // replicates its clients' commands verbatim, so use Redis's behavior for them. A
+            // Holdfast primary sends forms that mean the same in both, unless it is itself relaying
+            // a Redis stream.
             self.core.engine.config_mut().names_redis |= up.is_redis();
         }
         let mut pass = Pass {
@@ -196,7 +197,8 @@ impl Executor {
         let data = pass.data;
         while let Some(end) = self.parse_next(stream, parser, pass)? {
             if end >= pass.fetched && end < data.len() {
-                // Prefetch only after this command, whose first part may have arrived long ago.
+                // Start prefetching at the next command. This command's first part may have arrived
+                // long ago.
                 pass.fetched = end + self.fetch_ahead(stream.db, &data[end..], &LIMITS);
             }
             let rest = &data[stream.seen..];
@@ -249,8 +251,9 @@ impl Executor {
                 Ok(Parse::Incomplete { .. }) => return Ok(None),
                 Err(error) => return Err(Stop::Garbled(error.to_string())),
                 Ok(Parse::Empty { consumed }) => {
-                    // An empty line is a keepalive, and is not part of the stream. It is never
-                    // written to a file, but a hole left by a power failure looks like one.
+                    // A primary sends empty lines as keepalives, and they do not count as part of
+                    // the stream. They never occur inside a transaction or in a file. In a file, a
+                    // hole left by a power failure can look like one, so report it as corruption.
                     if stream.in_transaction || stream.is_file {
                         let reason = "an empty line within a transaction or a file";
                         return Err(Stop::Garbled(reason.into()));
@@ -337,11 +340,12 @@ impl Executor {
         true
     }
 
-    /// Returns whether a durable shard's leader should defer the rest of the chunk to a later turn.
+    /// Returns whether the leader of a durable shard should stop here and execute the rest of this
+    /// chunk of the primary's stream later.
     ///
-    /// One chunk may take minutes to execute, or produce more effects than the log allows in
-    /// flight. Leadership would end before they were logged, and the next leader would receive the
-    /// same chunk.
+    /// One chunk may take minutes to execute, or produce more uncommitted writes than the log
+    /// allows. Either would cost this node its leadership before the writes were committed. The
+    /// next leader would then receive the same chunk and fail the same way.
     fn has_to_yield(&self, stream: &mut Incoming, pass: &Pass<'_>) -> bool {
         if !self.core.settings.mode.is_durable() || stream.is_file || pass.done >= pass.data.len() {
             return false;
@@ -351,9 +355,10 @@ impl Executor {
         stream.is_cut_short || !has_room_in_log(&self.core)
     }
 
-    /// Returns the reason if a durable shard cannot execute the next command: it lacks the
-    /// database, or a member does not support the value's type. In that case the link is retried
-    /// until the member is upgraded.
+    /// Returns the reason if this durable shard cannot execute the next command of the primary's
+    /// stream. Either the command uses a database that the shard lacks, or a member runs an older
+    /// version that does not support the value's type. In the second case, replication is retried
+    /// until that member is upgraded.
     fn not_for_shard(&self, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
         if !self.core.settings.mode.is_durable() {
             return None;
@@ -362,7 +367,8 @@ impl Executor {
         if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
             return Some(modules::NOT_YET.into());
         }
-        // A transaction may select another database first.
+        // Inside a transaction, ignore the stream's current database, because the transaction may
+        // select another one before this command.
         let is_selected = matches!(entry.run, Run::Data(_)) && !stream.in_transaction;
         let selected = i64::from(stream.db);
         let mut last = if is_selected { selected } else { 0 };
@@ -382,7 +388,9 @@ impl Executor {
         }
         match self.find_streamed(argv) {
             Ok(entry) if is_message(entry) => Logged::Nothing,
-            // The local effect depends on which implementation of the module the primary uses.
+            // Log the local result of a module command, not the command. Its result depends on
+            // whether the primary is Redis or Valkey, which would not be known when the file is
+            // replayed.
             Ok(entry) if entry.spec.group == Group::Module => Logged::Effects,
             Ok(entry) => match &*entry.full_name {
                 "cluster|setslot" | "cluster|failover" => Logged::Nothing,
@@ -481,8 +489,9 @@ impl Executor {
             }
             Run::Server(_) if is(name, "ping") => {}
             Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
-                // Slot changes in a file are stale, and a durable shard's slots are managed by its
-                // log.
+                // Pass the command to the cluster logic, with two exceptions. When it comes from a
+                // file, it is outdated. And under `durability quorum`, the Raft log manages the
+                // slots.
                 if !stream.is_file && !self.core.settings.mode.is_durable() {
                     hand_to_cluster(&mut self.core, argv);
                 }

@@ -68,8 +68,9 @@ fn a_transaction_is_checked_against_the_databases_that_it_selects() {
     assert_eq!(t.read(user), format!("{queued}{text}+OK\n{text}"));
 }
 
-/// Commands on held slots require access to all databases, because those slots contain the keys of
-/// all databases.
+/// The `CLUSTER ...HELDSLOTS` commands act on keys that a shard hid instead of deleting when it
+/// lost their slots. Those keys can be in any database, so the commands require access to all
+/// databases.
 #[test]
 fn held_slot_commands_require_access_to_all_databases() {
     let mut t = Test::new(false);
@@ -189,7 +190,8 @@ fn nodes_join_as_users_who_may_replicate() {
     assert_eq!(logins.of(b"default"), with(&["y"]));
     for (rules, login) in [
         ("on >a +psync +cluster|syncslots", with(&["a"])),
-        // In a plain shard, this is a replica's login, which must not allow writes.
+        // Outside durable shards, a user with only `+psync` is the login of a read-only replica.
+        // That permission alone must therefore not allow a node to join the shard as a member.
         ("on >a +psync", None),
         ("on >a >b +@all ~* &*", with(&["a", "b"])),
         ("on nopass +@all ~* &*", Some(Login::Free)),

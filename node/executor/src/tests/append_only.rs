@@ -26,7 +26,7 @@ use holdfast_resp::write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Appends `bytes` to the append-only file, with the stream at offset `end` afterwards.
+/// Appends `bytes` to the append-only file, and sets the replication offset to `end`.
 fn append(t: &mut Test, bytes: &[u8], end: u64) {
     let journal = t.ex.core.shard.journal.plain().expect("no log of a shard");
     journal.set_position(JournalPos(end));
@@ -70,8 +70,8 @@ fn truncated_file_is_loaded_if_later_files_are_empty() {
     }
 }
 
-/// Startup must fail if the file has zeros in place of written data, as a power failure can leave.
-/// The bytes after them may start in the last line of a command, and so look valid.
+/// Startup must fail if the file has zeros in place of written data, which a power failure can
+/// cause. The bytes after the zeros may start in the last line of a command, and so look valid.
 #[test]
 fn a_file_with_a_hole_stops_the_start() {
     let mut incr = Vec::new();
@@ -86,8 +86,9 @@ fn a_file_with_a_hole_stops_the_start() {
     assert!(t.ex.fatal().is_some());
 }
 
-/// Startup must fail if the RDB base is empty, as after a copy to a full disk. The incremental file
-/// then holds changes to data that is missing.
+/// Startup must fail if the append-only file's base is an empty RDB file, which copying it to a
+/// full disk can produce. The incremental file would otherwise be applied without the data that it
+/// builds on. An empty base in command format is valid.
 #[test]
 fn an_empty_base_stops_the_start() {
     for incr in ["", "*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"] {
@@ -102,8 +103,8 @@ fn an_empty_base_stops_the_start() {
     }
 }
 
-/// Startup must fail if an old append-only file is unreadable, for example because another user
-/// copied it there. Ignoring it would start the node without data.
+/// Startup must fail if a single append-only file in the pre-manifest format cannot be read, for
+/// example because another user owns it. Ignoring the file would start the node without its data.
 #[test]
 fn an_old_file_that_cannot_be_read_stops_the_start() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -132,8 +133,8 @@ fn node_exits_if_the_append_only_file_cannot_be_opened() {
     assert_eq!(t.ex.core.ending(), Ending::Done);
 }
 
-/// Commands that are loaded at run time are not appended to the file again. Otherwise the next
-/// startup would execute those commands twice.
+/// Reloading the append-only file at run time must not append its commands to the file again.
+/// Otherwise the next startup would execute those commands twice.
 #[test]
 fn what_is_loaded_while_the_server_runs_is_not_logged_again() {
     let incr = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
@@ -218,8 +219,9 @@ fn a_long_script_of_the_file_that_fails_stops_the_start() {
     assert!(was_paused && t.ex.fatal().is_some());
 }
 
-/// Startup must not publish the Pub/Sub messages that earlier versions wrote to the file. It also
-/// accepts timestamp annotations anywhere.
+/// Loading an append-only file skips the `PUBLISH` commands that earlier versions wrote to it, so
+/// subscribers do not receive old messages. The file in this test also has a timestamp annotation
+/// inside a transaction, which must be accepted.
 #[test]
 fn a_start_publishes_no_old_message() {
     let mut incr = Vec::new();
@@ -269,8 +271,8 @@ fn file_missing_from_the_manifest_is_truncated() {
     assert_eq!(files.get(&path).expect("a file"), b"");
 }
 
-/// A node must start on a disk that is already full, and delete obsolete files, which may be the
-/// cause.
+/// A node must be able to start on a full disk. It must also delete the obsolete files listed in
+/// the manifest, because they may be what fills the disk.
 #[test]
 fn a_node_starts_on_a_full_disk() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
@@ -351,7 +353,8 @@ fn base_is_removed_if_the_manifest_cannot_be_written() {
     assert!(has_base(1) && !has_base(2));
 }
 
-/// Cancelling a rewrite removes its base file, which may have been completed just at that moment.
+/// Cancelling a rewrite removes its temporary base file. The file can exist because the rewrite may
+/// have finished writing it just before the cancellation.
 #[test]
 fn base_of_a_cancelled_rewrite_is_removed() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
@@ -403,8 +406,8 @@ fn a_rewrite_is_not_followed_by_another_one_at_once() {
     assert_eq!(t.ex.aof.rewrites(), 1);
 }
 
-/// A shutdown must write a first base that was postponed, because the next startup looks for the
-/// data only in the append-only file.
+/// If `appendonly` is enabled during a `BGSAVE`, writing the initial base file is postponed. A
+/// shutdown must then write that file, because the next startup loads only the append-only files.
 #[test]
 fn postponed_first_base_is_written_at_shutdown() {
     let (mut t, files, dir) = node(&[]);
@@ -444,8 +447,8 @@ fn a_scheduled_save_waits_for_a_rewrite() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// A failed first base is retried only after a delay. Immediate retries would keep a nearly full
-/// disk full and the executor busy.
+/// If writing the initial base file fails after `appendonly` is enabled, it is retried only after a
+/// delay. Immediate retries would keep a nearly full disk full and the executor busy.
 #[test]
 fn failed_first_base_is_retried_after_a_delay() {
     let (mut t, files, _) = node(&[]);
@@ -463,8 +466,8 @@ fn failed_first_base_is_retried_after_a_delay() {
     assert!(t.ex.aof.rewriting().is_some());
 }
 
-/// Rewrites that repeatedly fail to start must leave only a few files. Each attempt adds a file to
-/// the manifest, and may fail again right away.
+/// Each attempt to start a rewrite adds an incremental file to the manifest. If the attempts keep
+/// failing, the number of these files must stay small.
 #[test]
 fn rewrites_that_cannot_begin_leave_few_files() {
     for is_asked_for in [false, true] {
@@ -589,9 +592,10 @@ fn primarys_file_is_not_made_a_base_if_appending_fails() {
     assert!(files.get(&dir.join("appendonly.aof.manifest")).is_err());
 }
 
-/// Only the RDB file that was loaded may become the base, because new writes follow it. Neither a
-/// second file that arrived after the link was lost during the load, nor the one that `dbfilename`
-/// now names, may take its place.
+/// After a full sync, the RDB file received from the primary can become the base of the append-only
+/// file. It must be exactly the file that was loaded, because later writes are logged on top of it.
+/// The test checks that two other files are not used: one from a second sync that starts during the
+/// load, and one that a changed `dbfilename` points to.
 #[test]
 fn only_the_file_that_was_loaded_becomes_a_base() {
     for has_next in [false, true] {
@@ -622,9 +626,9 @@ fn only_the_file_that_was_loaded_becomes_a_base() {
     }
 }
 
-/// With `appendfsync always`, a replica reports only offsets that it has synced. It may take over
-/// and then crash, and its former primary, which has acknowledged every write, then replicates from
-/// it.
+/// With `appendfsync always`, a replica reports only offsets that it has synced to disk. Otherwise
+/// it could be promoted with unsynced writes and lose them in a crash. The former primary would
+/// then replicate from it and lose those acknowledged writes too.
 #[test]
 fn replica_reports_only_synced_offsets_with_appendfsync_always() {
     let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
@@ -691,7 +695,8 @@ fn a_replicas_file_has_what_clients_write_there() {
         t.send(client, &format!("{written}\n"));
         assert_eq!(t.ex.core.shard.journal.position().0, end, "{written}");
     }
-    // Pending effects must not become part of the new replication history.
+    // Queue a local write just before the promotion. It must not advance the replication offset,
+    // because it is not part of the stream that this node sends as a primary.
     t.ex.core.fx.propagate(0, &[b"INCR", b"n"]);
     t.ex.replica_of_nobody();
     assert_eq!(t.ex.core.shard.journal.position().0, end);

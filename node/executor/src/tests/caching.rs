@@ -36,7 +36,8 @@ fn an_invalidation_leaves_with_its_writes_reply() {
     assert_eq!(t.read(a), "_\n");
     t.send(writer, "SET k 1\n");
     assert_eq!(t.read(writer) + &t.read(a) + &t.read(b), "");
-    // Later replies wait for the held invalidation.
+    // The invalidation message is withheld until the write commits, so later replies queue behind
+    // it.
     t.send(a, "PING\n");
     assert_eq!(t.read(a), "");
     t.commit_all();
@@ -128,8 +129,8 @@ fn a_replica_that_is_cut_off_invalidates_everything() {
     }
 }
 
-/// A member that is removed from its shard invalidates all client caches. It serves nothing until
-/// it rejoins, which may never happen.
+/// A member that is removed from its shard invalidates all client caches, because it serves nothing
+/// until it rejoins, which may never happen.
 #[test]
 fn a_member_that_was_removed_invalidates_everything() {
     let mut t = Test::new(false);
@@ -197,8 +198,9 @@ fn expiry_invalidates() {
     assert_eq!(t.read(a), invalidated(KEY));
 }
 
-/// A `NOLOOP` client is notified of an expiry even if its own command detects it. A command that
-/// recreates the key does count as the client's change.
+/// A `NOLOOP` client is notified that a key has expired even if its own command triggered the lazy
+/// expiry. The exception is a command that also recreates the key: that is the client's own change,
+/// so `NOLOOP` suppresses the notification.
 #[test]
 fn lazy_expiry_is_reported_despite_noloop() {
     let mut t = Test::new(false);
@@ -213,8 +215,8 @@ fn lazy_expiry_is_reported_despite_noloop() {
     }
 }
 
-/// Unread broadcast invalidations count towards `maxmemory-clients`, although they are queued at
-/// the very end of a turn.
+/// Broadcast invalidations that a client does not read must count towards `maxmemory-clients`. They
+/// are easy to miss because they are queued at the very end of an event loop iteration.
 #[test]
 fn messages_that_nobody_reads_count_for_the_clients_memory() {
     let mut t = Test::with(false, &[("maxmemory-clients", "1mb")]);
@@ -223,7 +225,7 @@ fn messages_that_nobody_reads_count_for_the_clients_memory() {
     for _ in 0..100 {
         t.send(writer, &format!("SET {key} 1\n"));
         assert_eq!(t.read(writer), "+OK\n");
-        // Do what the driver would do.
+        // Drain the list of connections with pending output, as the server's event loop would.
         t.ex.take_dirty(&mut Vec::new());
     }
     assert_eq!(t.ex.core.conns[silent].close, Close::Now);

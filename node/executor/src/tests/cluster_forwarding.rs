@@ -1,4 +1,5 @@
-//! Tests of command forwarding between cluster nodes, which works as in a durable server.
+//! Tests of cluster nodes that forward a client's command to the slot's owner and relay the reply,
+//! instead of answering `-MOVED`.
 //!
 //! The slots of the keys `b`, `k` and `a` are in the first, second and last third of the slot
 //! range.
@@ -57,7 +58,8 @@ fn open_slot(cluster: &mut Server) {
     });
 }
 
-/// Withholds all confirmations on `node`, so that its replies are held.
+/// Stops all commits and revokes the leader lease of `node`, so that it can reply to neither writes
+/// nor reads.
 fn hold_answers(cluster: &mut Server, node: usize) {
     cluster.commits = false;
     cluster.nodes[node].t.lease.store(false, Ordering::Relaxed);
@@ -178,8 +180,9 @@ fn a_message_about_a_moved_channel_does_not_part_a_reply() {
     assert_eq!(message, ">3\n$12\nsunsubscribe\n$1\nb\n:0\n");
 }
 
-/// A forwarded client stays blocked on its key when the slot moves. Time spent blocked on the other
-/// node does not count towards the timeout for finding a primary.
+/// A client whose `BLPOP` was forwarded to another node stays blocked when the slot moves. The
+/// command is then forwarded again, and the time already spent blocked must not count towards the
+/// timeout for finding a primary.
 #[test]
 fn a_client_that_waits_for_a_key_goes_on_when_its_slot_moves() {
     let mut cluster = cluster();
@@ -214,7 +217,7 @@ fn clients_that_know_clusters_are_sent_to_the_right_node() {
             format!("+OK\n{moved}")
         );
     }
-    // An older version does not accept forwarded commands.
+    // Simulate a node of an older version, which does not accept forwarded commands.
     cluster.nodes[1].refuses = true;
     let client = cluster.connect(0);
     let told = cluster.ask(client, "GET k\nPING\n");
@@ -346,8 +349,8 @@ fn what_may_have_been_done_is_not_done_again() {
     }
 }
 
-/// A read is not retried again after a second primary has died on it, because the read may be what
-/// crashed those primaries.
+/// A forwarded read is retried on the next primary if the first one dies. It is not retried if the
+/// second primary dies too, because the read itself may be crashing them.
 #[test]
 fn a_read_is_not_sent_to_one_primary_after_the_other() {
     let mut cluster = cluster();

@@ -53,8 +53,9 @@ fn a_member_that_applies_the_log_has_the_same_data() {
         world.compare();
         served += world.served;
     }
-    // This case is the only one in which an entry with separately logged arguments holds two units
-    // of effects.
+    // At least one run must include a large write (one that is logged in several parts) that
+    // unblocks a client. This is the only case in which a log entry both refers to separately
+    // logged arguments and contains the effects of two commands.
     assert!(served > 0, "nobody was served behind a large write");
 }
 
@@ -123,8 +124,8 @@ impl World {
         self.receive();
     }
 
-    /// Commits all entries, and some parts of large writes. As in a real shard, parts wait while a
-    /// script is running.
+    /// Commits all log entries, and a random number of the pending parts of writes that are too
+    /// large for one entry. As in a real shard, no parts are committed while a script is running.
     fn commit(&mut self) {
         self.t.commit_all();
         if self.t.ex.scripts.is_paused() {
@@ -146,7 +147,7 @@ impl World {
         let c = &self.t.ex.core.conns[id];
         let (is_ready, in_multi) = (c.is_ready(), c.transaction.is_open());
         if !is_ready {
-            // Some clients would block forever.
+            // Occasionally disconnect a blocked client, because some would otherwise block forever.
             if self.words.rng.below(10) == 0 {
                 self.note(format!("client {i} hangs up"));
                 self.t.ex.on_closed(id);
@@ -218,8 +219,8 @@ impl Words {
         }
     }
 
-    /// Returns a hand-written command. Random arguments rarely make clients block on each other or
-    /// change much data.
+    /// Returns a command from a fixed list of templates. These are needed because fully random
+    /// commands rarely block or unblock a client, or change much data.
     fn sensible_command(&mut self) -> Vec<Vec<u8>> {
         let rng = &mut self.rng;
         let mut key = |group: Group| format!("{{t}}{}{}", group as u8, rng.below(2));
@@ -266,8 +267,10 @@ impl Words {
         words.collect()
     }
 
-    /// Returns an argument that may be too long to be copied into effects, or to fit in one entry.
-    /// The longest ones get their own buffer, which may be stored as the value without a copy.
+    /// Returns an argument of random length. The lengths cover the thresholds above which an
+    /// argument is logged by reference instead of copied, and above which it is split across log
+    /// entries. The longest arguments are also received into a dedicated buffer, which can become
+    /// the stored value without a copy.
     pub fn word(&mut self) -> Vec<u8> {
         const LENGTHS: [usize; 8] = [1, 31, 32, 100, 600, 1100, 1500, 3000];
         let len = match self.rng.below(40) {
@@ -317,7 +320,10 @@ impl World {
             let mut state = ApplyState::default();
             let applied = self.copy.apply(&effects, &mut state, now_ms);
             assert_eq!(applied, Ok(()), "{}", told());
-            // A unit of several effects would begin with `MULTI`.
+            // Count large writes that unblocked a client. An entry that starts with `SELECT`
+            // instead of `MULTI` comes from a single command, not a transaction. If it also
+            // contains an `XCLAIM`, that is the effect of a blocked `XREADGROUP` which the command
+            // unblocked.
             let begins_alone = effects.starts_with(b"*2\r\n$6\r\nSELECT\r\n");
             if begins_alone && repeated < effects.len() {
                 let mut words = effects.windows(6);

@@ -68,8 +68,9 @@ impl RdbOut for Word {
     }
 }
 
-/// Starts a dual-channel sync with the given `rdb-key-save-delay`. Returns the primary, the
-/// replica's main connection, its RDB channel, the replication id and the RDB channel's client id.
+/// Starts a dual-channel sync with the given `rdb-key-save-delay`. Returns, in order: the primary,
+/// the replica's main connection, the replica's connection for the RDB file, the replication id,
+/// and the client id of that RDB connection.
 fn file_is_begun(delay: &str) -> (Test, ConnId, ConnId, String, String) {
     let directives = [
         ("dual-channel-replication-enabled", "yes"),
@@ -243,8 +244,9 @@ fn flushall_aborts_a_full_sync() {
     assert!(t.ex.core.conns[follower].close == Close::Now);
 }
 
-/// A backup's RDB transfer continues even if the replication stream ends or grows too long. A
-/// backup client sends `SYNC`, just like a replica that also wants the stream.
+/// A backup client sends `SYNC` like a replica does, but needs only the RDB file. Its transfer must
+/// therefore continue even if the replication stream that would follow the file ends or exceeds the
+/// output buffer limit.
 #[test]
 fn a_backup_goes_on_although_the_stream_ends_or_grows_too_long() {
     for stream_ends in [true, false] {
@@ -301,8 +303,8 @@ fn rdb_chunks_are_exempt_from_the_replica_output_limit() {
     for _ in 0..100 {
         t.pass(10);
     }
-    // Leftover RDB data does not count towards the limit after the replica's acknowledgement
-    // either.
+    // RDB data that is still in the output buffer stays exempt from the limit after the replica has
+    // sent `REPLCONF ACK`.
     t.send(follower, "REPLCONF ACK 0\n");
     assert!(!t.ex.check_output_limit(follower));
     t.read(follower);

@@ -73,8 +73,9 @@ fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
     assert_ne!(t.read(client), "");
 }
 
-/// A node that replays its log gets no updates from its shard, so it redirects to the last known
-/// owner. A redirection is better than `-CLUSTERDOWN`, which clients report to the application.
+/// While a node replays its log at startup, it cannot learn who leads its shard, so it redirects
+/// clients to the slot's last known owner. It avoids replying `-CLUSTERDOWN` because client
+/// libraries pass that error on to the application.
 #[test]
 fn replaying_node_redirects_to_the_last_known_owner() {
     let directives = [
@@ -118,8 +119,9 @@ fn replaying_node_redirects_to_the_last_known_owner() {
     assert_eq!(get(&mut t), moved);
 }
 
-/// The time that clients wait for a leader starts only after the log replay, however long that
-/// took, because no leader could be discovered earlier.
+/// Clients wait a limited time for a leader to be found. At startup that time must be measured from
+/// the end of the log replay, however long the replay took, because the node cannot discover a
+/// leader before then.
 #[test]
 fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     let mut t = Test::with(false, &[("durability", "quorum")]);
@@ -142,8 +144,8 @@ fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
     assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// An election must not extend the timeout of a blocking command, because a client may drop its
-/// connection shortly after the command's timeout.
+/// An election must not extend the timeout of a blocking command. A client library may drop the
+/// connection if no reply arrives shortly after that timeout.
 #[test]
 fn election_does_not_extend_a_blocking_timeout() {
     let mut t = Test::new(true);
@@ -167,7 +169,8 @@ fn election_does_not_extend_a_blocking_timeout() {
     t.pass(1);
     assert_eq!(t.read(worker), "*-1\n");
 
-    // A served command's deadline does not carry over to the next command.
+    // Once a blocking command has been served, its deadline must not carry over to the next
+    // command.
     t.send(worker, "BLPOP x 1\n");
     lose_leadership(&mut t);
     t.send(producer, "RPUSH x job\n");
@@ -183,8 +186,9 @@ fn election_does_not_extend_a_blocking_timeout() {
     assert_eq!(t.read(worker), "*-1\n");
 }
 
-/// A write without keys waits for the election to end. Other nodes may list this node as the new
-/// leader before it has assumed leadership.
+/// During an election, a write without keys waits instead of failing with `-READONLY`. The client
+/// may have been sent here because other nodes already list this node as the new leader, before it
+/// has taken up that role.
 #[test]
 fn a_write_without_keys_waits_for_the_new_leader() {
     let mut t = Test::new(true);
@@ -228,7 +232,9 @@ fn client_that_disconnects_during_an_election_is_unblocked() {
     assert!(t.ex.is_over(worker));
 }
 
-/// Remote subscribers must not see a message about an uncommitted write before local ones do.
+/// A Pub/Sub message that follows an uncommitted write is sent to other nodes only after the write
+/// commits. Local subscribers wait for that commit, and remote ones must not learn of the write any
+/// earlier.
 #[test]
 fn messages_reach_other_nodes_only_after_preceding_writes_commit() {
     let mut t = Test::new(true);
@@ -264,8 +270,9 @@ fn messages_reach_other_nodes_only_after_preceding_writes_commit() {
     assert_eq!(t.ex.listeners.channels.link_bytes(), 0);
 }
 
-/// A script's Pub/Sub messages wait for its commit, however long the script runs. Replication
-/// starts only when the script ends, so the quorum timeout must also start then.
+/// Pub/Sub messages from a script are delivered once the script's writes commit, however long the
+/// script runs. The writes are replicated only after the script ends, so the commit timeout, which
+/// would drop the messages, must be measured from then.
 #[test]
 fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
     let mut t = Test::new(true);
@@ -319,8 +326,9 @@ fn blocked_reader_is_redirected_when_the_slot_moves() {
     assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
 }
 
-/// A blocked reader on a replica is redirected when an installed snapshot lacks its slot. A replica
-/// that is far behind gets a snapshot, and no later entry records the slot's removal.
+/// A reader that is blocked on a replica must be redirected if the replica installs a snapshot in
+/// which the shard no longer owns the key's slot. The snapshot replaces the log entry that removed
+/// the slot, so nothing else would unblock the reader.
 #[test]
 fn blocked_reader_is_redirected_when_a_snapshot_lacks_the_slot() {
     let mut t = Test::new(false);
@@ -367,8 +375,9 @@ fn only_the_leader_of_a_durable_shard_reports_master() {
     assert_eq!(role(&mut t).as_deref(), Some("slave"));
 }
 
-/// Checks that a witness reports itself as its own replica, as in `CLUSTER NODES`. Some clients
-/// write to every node that reports the role `master`.
+/// A witness (a voter that serves no keys) reports itself as a replica of itself in `INFO` and
+/// `HELLO`, as it does in `CLUSTER NODES`. It must not report `master`, because some clients write
+/// to every node that does.
 #[test]
 fn a_witness_is_a_replica_of_itself() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -390,8 +399,8 @@ fn a_witness_is_a_replica_of_itself() {
     }
 }
 
-/// A witness redirects data commands that have no keys. Some clients send keyless commands to an
-/// arbitrary cluster node, and follow redirections for them too.
+/// A witness stores no keys, so it redirects even data commands without key arguments, such as
+/// `DBSIZE`. Some clients send these to an arbitrary cluster node and follow the redirection.
 #[test]
 fn witness_redirects_keyless_data_commands() {
     let mut t = Test::new(false);
@@ -418,7 +427,8 @@ fn witness_redirects_keyless_data_commands() {
     }
     t.send(client, "MULTI\nDBSIZE\nEXEC\n");
     assert!(t.read(client).contains("-EXECABORT"));
-    // Clients load scripts on every node, and fail if any node refuses.
+    // These commands need no data and are not redirected. That includes `SCRIPT LOAD`, because
+    // clients send it to every node and fail if any node refuses it.
     for command in [
         "PING",
         "SCRIPT LOAD return",
@@ -440,8 +450,8 @@ fn witness_redirects_keyless_data_commands() {
             "{command}: {told}"
         );
     }
-    // The witness has not joined a cluster yet. `valkey-cli --cluster add-node` requires it to be
-    // empty.
+    // A witness that has not joined a cluster answers `DBSIZE` itself, because
+    // `valkey-cli --cluster add-node` checks that a new node is empty.
     let mut alone = Routing::empty(id(1));
     alone.role = ShardRole::Witness;
     t.ex.core.shard.routing = Some(Arc::new(alone));
@@ -548,13 +558,13 @@ fn a_replica_that_is_back_answers_once_it_has_caught_up() {
     assert_eq!(get(&mut t, None, (90, 7)), down);
     assert_eq!(get(&mut t, Some(1), (90, 8)), down);
     assert_eq!(get(&mut t, None, (95, 9)), down);
-    // The replica has reached the commit count it saw on return, although more has been written
-    // since.
+    // The replica serves reads again once it has applied the 90 entries that were committed when it
+    // returned, although more have been written since.
     assert_eq!(get(&mut t, None, (200, 95)), "$-1\n");
 }
 
-/// A former primary that returns from an hour's partition serves reads only once it has caught up,
-/// because it was replaced right away.
+/// A former primary that was partitioned for an hour serves reads only once it has caught up.
+/// Another node was elected soon after the partition began, so its data is an hour out of date.
 #[test]
 fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -582,8 +592,9 @@ fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
     assert_eq!(get(&mut t, (95, 90)), "$-1\n");
 }
 
-/// A blocked `READONLY` client stays blocked for a while when the primary is demoted, even if that
-/// node has had no contact with another leader since startup.
+/// A blocked `READONLY` client is not failed immediately when its node is demoted from primary to
+/// replica. A replica fails such clients once it has been without a leader for too long. That time
+/// must count from the demotion, even if the node has never received a message from another leader.
 #[test]
 fn readonly_client_stays_blocked_when_the_primary_is_demoted() {
     let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
@@ -606,8 +617,9 @@ fn readonly_client_stays_blocked_when_the_primary_is_demoted() {
     assert!(t.read(waiting).starts_with("-CLUSTERDOWN"));
 }
 
-/// A read of an expired key waits while the key's slot is paused. The key's deletion would have to
-/// be logged first, because the slot's next owner may have a slower clock.
+/// While writes to a slot are paused for a migration, a read of an expired key in that slot waits.
+/// The read may report the key as missing only after its deletion is logged, which the pause
+/// prevents. Otherwise the key could reappear on the slot's next owner, whose clock may be behind.
 #[test]
 fn a_read_in_a_paused_slot_does_not_say_that_a_key_has_expired() {
     let mut t = Test::new(true);
@@ -667,8 +679,9 @@ fn read_outside_paused_slots_deletes_expired_keys() {
     assert_eq!(t.read(a), "$-1\n");
 }
 
-/// A read deletes an expired key even during `CLIENT PAUSE WRITE`. Another node, whose clock may be
-/// behind, may become leader before the pause ends.
+/// A read deletes an expired key and waits for that deletion to commit, even during
+/// `CLIENT PAUSE WRITE`. Otherwise a node whose clock is behind could become leader before the
+/// pause ends, and the key would reappear.
 #[test]
 fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
     let mut t = Test::new(true);
@@ -702,7 +715,7 @@ fn keys_of_a_slot_are_shown_once_they_are_committed() {
 }
 
 /// A leader without a lease holds the reply to `CLUSTER FLUSHSLOT` even for an empty slot, because
-/// the slot may have keys on the next leader.
+/// another node may be leader by now and have keys in that slot.
 #[test]
 fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
     let mut t = Test::new(true);

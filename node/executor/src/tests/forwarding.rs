@@ -1,5 +1,6 @@
-//! Tests of command forwarding between the nodes of a durable server. The nodes run in one process,
-//! and the test delivers their messages in chunks of any size.
+//! Tests of command forwarding in a durable server: a single Raft-replicated shard whose replicas
+//! forward their clients' commands to the primary. The nodes run in one process, and the test
+//! delivers their messages in chunks of any size.
 
 use super::Test;
 use crate::connection::ConnId;
@@ -297,8 +298,9 @@ fn a_transaction_is_kept_until_it_is_whole() {
     assert_eq!(server.ask(a, "SELECT 0\nGET k\n"), "+OK\n$1\n2\n");
 }
 
-/// Forwarded clients that were answered together are batched into the next log entry too. Otherwise
-/// the clients would split into two alternating groups, each needing its own log entry.
+/// After the primary has replied to several forwarded clients at once, it briefly waits for their
+/// next writes so that these share one log entry too. Otherwise the clients would split into two
+/// alternating groups, each needing its own log entry.
 #[test]
 fn the_primary_waits_for_clients_of_other_nodes_that_it_has_answered_together() {
     let mut server = Server::new();
@@ -445,7 +447,8 @@ fn primary_death_retries_only_commands_that_are_safe() {
         ("INCR k\nPING\nINCR k\n", format!("{uncertain}+PONG\n:1\n")),
     ] {
         let mut server = Server::new();
-        // Neither writes nor reads are confirmed.
+        // Stop commits and revoke the primary's lease, so that it can reply to neither writes nor
+        // reads.
         server.commits = false;
         server.nodes[0].t.lease.store(false, Ordering::Relaxed);
         let (a, b) = (server.connect(1), server.connect(1));
@@ -458,14 +461,15 @@ fn primary_death_retries_only_commands_that_are_safe() {
         server.elect(2);
         server.pass(30);
         assert_eq!(early + &server.read(a), told, "{lines}");
-        // Clients without `CLIENT DURABILITY` do not know `-UNCERTAIN`, so their connection is
-        // closed instead.
+        // Client `b` has not sent `CLIENT DURABILITY`, so it may not understand `-UNCERTAIN`. Its
+        // connection is closed wherever `a` gets that error.
         assert_eq!(server.is_closed(b), told.contains("-UNCERTAIN "));
     }
 }
 
-/// Checks that an unanswered write is not resent to the new primary when the link to the old one
-/// closes in the same turn in which the next command arrives.
+/// A write that the old primary never answered must not be sent again to the new primary. The test
+/// covers the case where the link to the old primary closes in the same event loop iteration in
+/// which the client's next command arrives.
 #[test]
 fn an_unanswered_write_is_not_sent_again_with_the_next_command() {
     let mut server = Server::new();
@@ -495,7 +499,8 @@ fn wait_returns_zero_for_a_write_that_may_be_lost() {
         let [own, idle, waiting] = clients;
         assert_eq!(server.ask(waiting, "WAIT 1 0\n"), "");
         if elected == 1 {
-            // A live old primary would report that it has been deposed.
+            // Stop the old primary, which would otherwise tell the other nodes that it has been
+            // deposed.
             server.nodes[0].is_alive = false;
         }
         server.elect(elected);
@@ -505,7 +510,8 @@ fn wait_returns_zero_for_a_write_that_may_be_lost() {
         }
         server.pass(130);
         assert_eq!(server.read(waiting), ":0\n", "{elected}");
-        // `WAIT` applies to the next write again, and blocks because this test has no replicas.
+        // After a new write, `WAIT` no longer returns 0 at once. It waits for that write as usual,
+        // and blocks because this test has no replicas.
         assert_eq!(server.ask(idle, "SET k v\nWAIT 1 0\n"), "+OK\n");
     }
 }
@@ -538,8 +544,9 @@ fn a_client_without_replies_is_told_once_that_a_write_may_be_lost() {
     assert_eq!(told, "+OK\n+OK\n");
 }
 
-/// The old primary reports which commands it has started. All others, including writes, are retried
-/// on the next primary.
+/// A primary that hands over its leadership tells the forwarding nodes which of their commands it
+/// has started to execute. They retry all remaining commands, including writes, on the next
+/// primary.
 #[test]
 fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
     let mut server = Server::new();
@@ -567,7 +574,8 @@ fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
     server.pass(30);
     server.pass(4100);
     assert_eq!(server.read(a), "*-1\n");
-    // The shortened timeout does not carry over to the next command.
+    // The retried `BLPOP` runs with only the remainder of its timeout. The next `BLPOP` must get
+    // its full timeout again.
     server.ask(a, "BLPOP l 10\n");
     server.pass(6000);
     server.elect(2);
@@ -592,8 +600,9 @@ fn forwarding_a_blocked_command_keeps_its_deadline() {
     assert_eq!(server.read(a), "*-1\n");
 }
 
-/// A client that is blocked on a primary that dies is disconnected. It is unknown whether an
-/// element was popped, and an error reply might terminate a worker.
+/// If the primary dies while a forwarded `BLPOP` is blocked there, the client is disconnected. The
+/// command cannot be retried, because it may already have popped an element. An error reply is
+/// avoided because it might terminate the application's worker.
 #[test]
 fn client_blocked_at_a_dead_primary_is_closed() {
     let mut server = Server::new();
@@ -653,7 +662,7 @@ fn commands_wait_until_a_node_that_starts_finds_the_primary() {
     server.ask(a, "MULTI\nSET k 1\nEXEC\n");
     server.pass(1200);
     assert_eq!(server.read(a), "-LOADING One node is missing\n");
-    // The next command waits only briefly, since the remaining delay is unknown.
+    // The startup wait has already timed out, so the next command fails almost at once.
     assert_eq!(server.ask(a, "GET k\n"), "");
     server.pass(100);
     assert_eq!(server.read(a), "-LOADING One node is missing\n");
@@ -722,9 +731,10 @@ fn a_client_that_does_not_read_holds_nobody_up() {
     assert_eq!(read, 2 * (len + "$5242880\n\n".len()));
 }
 
-/// The primary must resume forwarded commands that it stopped executing because replies filled the
-/// flow-control window. Without quorum confirmation those replies become short errors, which must
-/// reopen the window.
+/// The primary stops executing a forwarded client's commands while that client's pending replies
+/// fill the flow-control window. If the quorum does not confirm those replies in time, they are
+/// replaced with short errors. That frees space in the window, so the remaining commands must then
+/// be executed.
 #[test]
 fn commands_after_unconfirmed_replies_are_executed() {
     let mut server = Server::new();
@@ -750,7 +760,8 @@ fn messages_come_while_a_client_waits_at_the_primary() {
     server.ask(a, "HELLO 3\nSUBSCRIBE c\nBLPOP l 0\n");
     assert_eq!(server.ask(b, "PUBLISH c m\n"), ":1\n");
     assert_eq!(server.read(a), ">3\n$7\nmessage\n$1\nc\n$1\nm\n");
-    // A local error waits for its turn in the reply order, as do the replies after it.
+    // The error for the unknown command is produced on this node, but it and the `PONG` must wait
+    // behind the reply to the forwarded `BLPOP`.
     server.send(a, "NOSUCH\nPING\n");
     server.ask(b, "PUBLISH c m\n");
     assert!(server.read(a).ends_with("$1\nm\n"));
@@ -773,8 +784,9 @@ fn readonly_client_reads_locally() {
     assert_eq!(server.ask(a, "READWRITE\nGET k\n"), "+OK\n$1\n2\n");
 }
 
-/// A forwarded reply that arrives after this node has learned of a newer change must be followed by
-/// an invalidation. Without that second invalidation, the client would cache the old value forever.
+/// A tracked key can change while the reply to a forwarded read of it is still in flight. The
+/// client then gets the invalidation first and the outdated reply second. Another invalidation must
+/// follow that reply, or the client would cache the old value forever.
 #[test]
 fn stale_forwarded_reply_is_followed_by_an_invalidation() {
     let mut server = Server::new();
@@ -796,7 +808,8 @@ fn stale_forwarded_reply_is_followed_by_an_invalidation() {
         server.run();
         assert_eq!(server.read(a), told);
     }
-    // A script may read any key that it declares.
+    // The keys that a forwarded script declares are tracked, because the script may have read any
+    // of them.
     let script = "EVAL_RO \"return redis.call('GET', KEYS[1])\" 1 k\n";
     assert_eq!(server.ask(a, script), "$1\n1\n");
     let ex = &mut server.nodes[1].t.ex;
@@ -850,8 +863,8 @@ fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
     assert!(server.read(a).starts_with("-LOADING "));
 }
 
-/// A primary must not execute later what it has refused, even if the refusal crosses in flight with
-/// this node's next messages for the same client.
+/// A primary that has refused a client's forwarded command must not execute it later, even if the
+/// forwarding node sends more messages for that client before the refusal arrives.
 #[test]
 fn what_a_primary_has_given_up_is_not_executed_later() {
     let mut server = Server::new();

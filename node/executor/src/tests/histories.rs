@@ -1,8 +1,9 @@
-//! A randomized test in which a durable shard's member repeatedly loses and regains leadership
+//! A randomized test in which one member of a durable shard repeatedly loses and regains leadership
 //! while clients send arbitrary commands.
 //!
-//! The test plays the rest of the shard and the control thread. It owns the log and decides which
-//! proposals are committed or lost. The executor is notified late, or not at all. The replies that
+//! Only the executor is real. The test simulates the other members, and the control thread that
+//! passes Raft events to the executor. It owns the log, decides which proposals are committed or
+//! lost, and tells the executor about leadership changes late or not at all. The replies that
 //! clients received are checked against the log.
 //!
 //! Each run is determined by its seed. A failure prints the seed and the most recent actions.
@@ -42,7 +43,8 @@ use tokio::sync::oneshot;
 const SEEDS: u64 = 24;
 /// Number of turns with random events, per seed.
 const TURNS: usize = 150;
-/// Number of quiet 100 ms turns that follow, enough for all timeouts to expire.
+/// Number of 100 ms turns without random events that are run after the random ones. They last long
+/// enough for all timeouts to expire.
 const QUIET_TURNS: usize = 70;
 /// Number of final short turns, in which no further timer fires.
 const LAST_TURNS: usize = 15;
@@ -50,7 +52,7 @@ const LAST_TURNS: usize = 15;
 const ENDING_TURNS: usize = 400;
 const CLIENTS: usize = 8;
 
-/// Keys that no random command uses.
+/// Keys for the writes whose results the test verifies. Randomly generated commands never use them.
 const REGISTER: &str = "{t}register";
 const LIST: &str = "{t}list";
 /// A script that idles between two writes. `ARGV[1]` is the number of idle iterations.
@@ -81,7 +83,7 @@ fn replies_match_the_log_across_leadership_changes() {
     assert!(replaced > 0, "no snapshot has come");
 }
 
-/// Where a [`Mark`] is written.
+/// Where a client writes a [`Mark`], a unique value by which the test traces that write.
 #[derive(Clone, Copy, PartialEq)]
 enum Place {
     /// A string that each mark overwrites.
@@ -99,7 +101,7 @@ struct Mark {
     place: Place,
     /// Number of occurrences in the log's effects.
     times: usize,
-    /// The mark's rank in log order, starting at 1.
+    /// The position of this mark among all marks in the log, starting at 1.
     number: usize,
     /// Whether the client received a reply that the write was not executed.
     is_refused: bool,
@@ -115,15 +117,17 @@ enum Asked {
     Discard,
     /// The result of [`WRITING`].
     Script,
-    /// The register's value, which must be a mark of at least this rank.
+    /// The value of the key [`REGISTER`]. It must not be stale: its [`Mark::number`] must be at
+    /// least this.
     Register(usize),
 }
 
 struct Client {
     id: ConnId,
-    /// The pending requests in order, each with the marks that it writes.
+    /// The requests that await a reply, in order, each with the indices of the [`Mark`]s that it
+    /// writes.
     asked: VecDeque<(Asked, Vec<usize>)>,
-    /// The marks of the open transaction.
+    /// Indices of the [`Mark`]s that the open transaction will write.
     queued: Vec<usize>,
     /// Whether the client has sent `READONLY`.
     reads_copies: bool,
@@ -140,12 +144,14 @@ enum Quorum {
     IsSilent,
 }
 
-/// The progress of a leadership notification to the executor.
+/// How far the news of a leadership change has travelled from the Raft group, through the control
+/// thread, to the executor.
 enum News {
     Nothing,
     /// The control thread has received it.
     Comes(Leadership),
-    /// The change was sent to the executor, which replies whether its state must be rebuilt.
+    /// The change was sent to the executor. The receiver yields whether the executor must rebuild
+    /// its data from the log.
     Told(Receiver<bool>),
     Rebuild,
 }
@@ -155,9 +161,11 @@ enum Work {
     Nothing,
     /// Entries are waiting for a script to end.
     Applies(Receiver<AppliedBatch>),
-    /// The state is being discarded. Its replacement must include at least this many entries.
+    /// The executor is discarding its data. The data that replaces it must reflect at least this
+    /// many log entries.
     Drops(Receiver<Engine>, usize),
-    /// A state with `upto` entries is being loaded, which takes `steps` more steps.
+    /// Replacement data that reflects the first `upto` log entries is being loaded. Loading
+    /// finishes after `steps` more control steps.
     Loads {
         upto: usize,
         steps: u64,
@@ -205,7 +213,7 @@ struct World {
     /// The clock that measures script time slices.
     clock: &'static AtomicU64,
     inbox: ControlInbox,
-    /// This node's handle to the shard's group.
+    /// This node's handle to the shard's simulated Raft group.
     group: Group,
     tables: [Arc<Routing>; 2],
     /// Index of the table that the executor currently has.
@@ -216,14 +224,15 @@ struct World {
     /// The state that results from `log`.
     copy: Member,
     term: u64,
-    /// The leadership in which this node can commit, or `None` if the other node is leader.
+    /// This node's current leadership (one period as leader), or `None` if the other node is
+    /// leader.
     leadership: Option<LeadershipId>,
     quorum: Quorum,
     /// Number of entries that this node's group knows to be committed.
     heard: usize,
     /// Number of entries passed to the executor.
     given: usize,
-    /// The last leadership that the control thread has observed.
+    /// The last leadership state that the control thread has read from the Raft group.
     noticed: Leadership,
     news: News,
     work: Work,
@@ -236,7 +245,8 @@ struct World {
     marks: Vec<Mark>,
     /// Number of marks in the log.
     written: usize,
-    /// Rank of the latest mark that a client knows to have been in the register.
+    /// The highest [`Mark::number`] that any client has seen in, or successfully written to,
+    /// [`REGISTER`]. Later reads must not return an older mark.
     known: usize,
     transactions: Vec<Vec<usize>>,
     /// Number of state rebuilds, and of snapshots received.
@@ -370,7 +380,8 @@ impl World {
             Some(_) => match roll {
                 0..4 => self.elect_other_node(),
                 4 | 5 => self.elect_this_node(self.term + 1),
-                // Simulate a rejected proposal, which starts a new leadership in the same term.
+                // Simulate a rejected proposal. The node then drops its later proposals and starts
+                // a new period as leader within the same Raft term.
                 6 | 7 => self.elect_this_node(self.term),
                 8..14 => {
                     let states = [Quorum::Answers, Quorum::AnswersLate, Quorum::IsSilent];
@@ -399,8 +410,8 @@ impl World {
     fn elect_this_node(&mut self, term: u64) {
         self.note(format!("this node is elected in term {term}"));
         if self.leadership.is_some() {
-            // No other node has led in between, so the proposals that reached the log commit with
-            // the new term.
+            // This node is re-elected without another leader in between. Those of its proposals
+            // that had reached the log are therefore committed in the new term.
             self.commit_some();
         }
         self.group.play().follow(None, term);
@@ -421,7 +432,8 @@ impl World {
         self.term += 1;
         self.note(format!("the other node is elected in term {}", self.term));
         let mut play = self.group.play();
-        // The voters have waited for the lease to expire.
+        // The voters elect a new leader only after the old lease has expired, so this node no
+        // longer has one.
         (play.lease, play.followed) = (None, None);
         play.commits = heard as u64;
         drop(play);
@@ -604,7 +616,7 @@ impl World {
         self.do_now(EndHandOver());
     }
 
-    /// Opens the leadership once all earlier entries are applied.
+    /// Lets this node serve as leader once all entries from before its election are applied.
     fn open_leadership(&mut self) {
         let Some(id) = self.leadership else {
             return;
@@ -618,8 +630,8 @@ impl World {
         }
     }
 
-    /// Advances the notification of the group's latest leadership, which may have ended by the time
-    /// the executor receives it.
+    /// Performs the next step of telling the executor about the Raft group's current leadership
+    /// state. That state may be outdated by the time the executor receives it.
     fn tell_leadership(&mut self) {
         self.news = match std::mem::replace(&mut self.news, News::Nothing) {
             News::Nothing => {
@@ -637,7 +649,8 @@ impl World {
                 News::Told(self.run(move |ex| ex.take_leadership(leadership)))
             }
             News::Told(answer) => match answer.try_recv() {
-                // Instead of rebuilding, hand leadership to a node that has all the data in memory.
+                // Sometimes skip the rebuild and elect the other node instead. This simulates a
+                // node that hands leadership to a member whose data is already in memory.
                 Ok(true) if self.leadership.is_some() && self.below(4) == 0 => {
                     self.elect_other_node();
                     News::Nothing
@@ -653,8 +666,9 @@ impl World {
         };
     }
 
-    /// Returns whether the in-memory state is trusted. If not, starts a rebuild once no other work
-    /// is in progress.
+    /// Returns whether the executor's in-memory data is known to match the log. If it is not,
+    /// starts rebuilding the data from the log. Returns `false` without doing anything while other
+    /// work or a script is in progress.
     fn is_rebuilt(&mut self) -> bool {
         if !matches!(self.work, Work::Nothing) || self.t.ex.scripts.is_paused() {
             return false;
@@ -766,7 +780,8 @@ fn shown_id(id: ConnId) -> String {
     format!("client {}.{}", id.index, id.serial)
 }
 
-/// Returns the marks that occur in effects or in a reply.
+/// Returns the indices of the marks (unique test values of the form `~NNNNNN~`) that occur in
+/// logged commands or in a reply.
 fn marks_in(bytes: &[u8]) -> Vec<usize> {
     if !bytes.contains(&b'~') {
         return Vec::new();

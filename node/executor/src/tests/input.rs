@@ -3,9 +3,10 @@
 use super::Test;
 use crate::connection::ConnId;
 
-/// Commands are parsed ahead of execution. If a connection stops partway (a blocking or inline
-/// command, a transaction, too many arguments, an error), the rest is parsed again, however the
-/// input was split.
+/// A pipeline must get the same replies wherever its bytes are split into two reads. The executor
+/// parses commands ahead of executing them, and has to parse the rest again if it stops partway.
+/// The pipeline contains each cause of such a stop: a blocking command, an inline command, a
+/// transaction, too many arguments and an error.
 #[test]
 fn a_pipeline_is_answered_alike_however_it_arrives() {
     let multibulk = |line: &str| {
@@ -67,9 +68,10 @@ fn a_pipeline_is_answered_alike_however_it_arrives() {
     }
 }
 
-/// Batched input from several connections must behave as if each connection were processed
-/// separately in the same order, even when earlier connections affect later ones whose commands are
-/// already parsed.
+/// Input from several connections can be parsed as one batch before any of it is executed. The
+/// result must be the same as processing the connections one by one in the same order. This
+/// includes commands such as `CLIENT KILL`, which affect a connection whose input is already
+/// parsed.
 #[test]
 fn connections_are_answered_alike_together_and_one_by_one() {
     use crate::sessions::parse_ahead::Read;
@@ -184,8 +186,8 @@ fn what_was_parsed_ahead_may_have_to_wait() {
     }
 }
 
-/// A command counts towards its client's memory once it is fully received, although its bytes are
-/// not in the query buffer during execution.
+/// A fully received command counts towards `maxmemory-clients`, even though its bytes are no longer
+/// in the client's query buffer while it executes.
 #[test]
 fn a_command_that_is_executed_counts_for_its_client() {
     for (value, closed) in [(1_000_000, false), (1_500_000, true)] {
@@ -211,8 +213,8 @@ fn a_command_that_is_executed_counts_for_its_client() {
     }
 }
 
-/// A write that is not in the final RDB file must not be acknowledged, even if it was read in the
-/// same turn as `SHUTDOWN`.
+/// Commands that are read in the same batch as `SHUTDOWN`, but after it, must not be executed.
+/// Their writes would be acknowledged although they are missing from the final RDB file.
 #[test]
 fn nothing_is_executed_after_shutdown() {
     let mut t = Test::new(false);

@@ -1,4 +1,5 @@
-//! Tests of [`crate::sessions::large_writes`], with a log whose commits the test controls.
+//! Tests of [`crate::sessions::large_writes`], with a log whose commits the test controls. A large
+//! write's arguments are logged in parts before the command is executed.
 
 use super::Test;
 use crate::connection::{Close, ConnId};
@@ -11,7 +12,8 @@ use holdfast_shard::unit::{Piece, Span, assemble};
 use std::any::Any;
 use std::collections::BTreeMap;
 
-/// A minimal journal that supports units (writes logged in parts) like the quorum journal.
+/// A mock journal that, like the real Raft-backed one, can log a large write in several parts. The
+/// parts of one write form a "unit".
 #[derive(Default)]
 pub(crate) struct UnitJournal {
     position: JournalPos,
@@ -167,8 +169,8 @@ fn large_write_is_executed_once_its_arguments_are_logged() {
     assert!(effects.len() > 9 << 20 && repeated < 100, "{repeated}");
 }
 
-/// A large write must complete even if smaller ones keep arriving, because the log cannot be
-/// compacted past the first part of an unfinished write.
+/// A large write must complete even if other, shorter multi-part writes keep arriving. While it is
+/// unfinished, the log cannot be compacted past its first part.
 #[test]
 fn a_long_write_ends_though_shorter_ones_keep_coming() {
     let mut t = gated();
@@ -202,8 +204,9 @@ fn a_large_transaction_is_one_unit() {
     assert!(effects.len() > 4 << 20 && repeated < 200, "{repeated}");
 }
 
-/// Checks that a script in a large transaction can be suspended. Otherwise an endless script could
-/// not be killed, and a retrying client would stall one leader after another.
+/// A long script must still be run in time slices when it is inside a large transaction. Otherwise
+/// an endless script could not be killed, and a client that retried it would stall one leader after
+/// another.
 #[test]
 fn a_script_in_a_large_transaction_is_suspended() {
     let mut t = gated();
@@ -243,8 +246,9 @@ fn blocked_client_is_served_after_a_large_write() {
     assert!(repeated < 500, "{repeated}");
 }
 
-/// Checks that when serving blocked clients takes several steps, a write that is logged in the
-/// meantime runs after all of them.
+/// Serving many unblocked clients takes several event loop iterations. If a large write finishes
+/// logging its arguments in the meantime, it must not execute until all those clients have been
+/// served.
 #[test]
 fn blocked_clients_are_served_before_a_later_large_write() {
     let mut t = gated();
@@ -260,8 +264,9 @@ fn blocked_clients_are_served_before_a_later_large_write() {
     assert!(t.read(a).ends_with(":0\n"));
 }
 
-/// Checks that a write that is already logged runs before waiting scripts. Otherwise the write
-/// would be parked behind the script, and all its arguments logged again.
+/// A large write whose arguments are already logged must execute before a script that is also
+/// waiting to run. Otherwise the write would have to wait for the script, and all its arguments
+/// would be logged again.
 #[test]
 fn a_logged_write_is_executed_before_scripts_that_have_waited() {
     let mut t = gated();
@@ -324,7 +329,7 @@ fn quorum_timeout_fails_a_large_write_without_executing_it() {
     t.send(a, &(set("k", 9) + "PING\n"));
     t.pass(900);
     commit_parts(&mut t);
-    // Slow progress resets the timeout.
+    // A part was committed, which restarted the timeout.
     t.pass(900);
     assert_eq!(t.read(a), "");
     t.pass(200);
@@ -335,9 +340,9 @@ fn quorum_timeout_fails_a_large_write_without_executing_it() {
     assert_eq!(strlen(&mut t, b, "k"), ":0\n");
 }
 
-/// Checks that a large write that is already logged is exempt from backpressure. Otherwise the
-/// write's arguments would be logged repeatedly, for as long as other clients write faster than the
-/// quorum commits.
+/// Writes normally wait while too much of the log is uncommitted. A large write whose arguments are
+/// already logged is exempt. Otherwise its arguments would be logged again and again, for as long
+/// as other clients write faster than the quorum commits.
 #[test]
 fn logged_large_write_is_exempt_from_backpressure() {
     let mut t = gated();

@@ -1,5 +1,5 @@
-//! Checks the order of the layers that the crate documentation describes. The compiler cannot,
-//! because every method of `Executor` is visible in the whole crate.
+//! Checks that no module of the executor calls into a higher layer (see [`LAYERS`]). The compiler
+//! cannot enforce this, because every method of `Executor` is visible in the whole crate.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Tests of an executor that lags behind its group's leadership changes.
+//! Tests of an executor that learns late of leadership changes in its Raft group.
 
 use super::Test;
 use crate::durable::journal::{GroupCell, QuorumJournal};
@@ -14,8 +14,9 @@ fn replica() -> Replica {
     Replica::new(ME, ShardSlots::new(ShardId([9; 20])))
 }
 
-/// A parked write fails if another node was elected and sent a snapshot while the executor was
-/// busy. A write under the old leadership would terminate the process.
+/// A write is waiting while the executor is busy. Meanwhile another node is elected and sends a
+/// snapshot, which the executor installs before it learns of the election. The write must then
+/// fail, because executing it as if this node were still the leader would terminate the process.
 #[test]
 fn parked_write_fails_when_a_snapshot_precedes_the_leadership_change() {
     let cell = GroupCell::default();
@@ -38,8 +39,9 @@ fn parked_write_fails_when_a_snapshot_precedes_the_leadership_change() {
     assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
 }
 
-/// A node must not serve waiting clients under a leadership that ended while it rebuilt its state.
-/// Their writes would be lost and force another rebuild.
+/// A node can lose its leadership while it rebuilds its data from the log. It must not resume
+/// serving as leader when the rebuild finishes, because any writes would be lost and force another
+/// rebuild.
 #[test]
 fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     let serving = |t: &mut Test| t.ex.quorum().and_then(|it| it.replica().serving());
@@ -62,8 +64,8 @@ fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     assert_eq!(serving(&mut t), None);
 }
 
-/// `DUMP` still follows the configuration after a new state is installed, although that comes with
-/// an engine created with different settings.
+/// `DUMP` must still respect `rdbcompression no` after the engine has been replaced, even if the
+/// new engine was created with compression enabled.
 #[test]
 fn payloads_are_made_as_configured_in_another_engine() {
     for is_new_shard in [false, true] {

@@ -155,7 +155,7 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
     }
 }
 
-/// A transaction of any length breaks only the watches on its own keys.
+/// A transaction invalidates another client's `WATCH` only if it modifies the watched key.
 #[test]
 fn listeners_are_told_after_each_command_of_a_transaction() {
     let mut t = plain();

@@ -1,4 +1,5 @@
-//! Tests of a durable shard's leader that replicates from an external primary
+//! Tests of a durable shard that has been made a replica of an external server with `REPLICAOF`.
+//! The shard's leader receives that server's replication stream and writes it to the shard's log
 //! ([`crate::upstream`]).
 
 use super::Test;
@@ -59,7 +60,8 @@ fn leader_with_slots(slots: Option<SlotRanges>) -> Test {
     t
 }
 
-/// Returns the next leader of a shard whose log records `origin` as its primary.
+/// Returns a newly elected leader of a shard whose log says that the shard replicates from the
+/// external server `origin`.
 fn next_leader(origin: Origin) -> Test {
     let mut t = Test::with(false, &[("durability", "quorum")]);
     let shard = ShardSlots::new(ShardId([9; 20]));
@@ -152,8 +154,9 @@ fn debug_populate_is_rejected_while_following_a_primary() {
     assert!(refused.starts_with("-READONLY "), "{refused}");
 }
 
-/// A long value from the primary's RDB file is logged no faster than it is committed. Exceeding the
-/// log's in-flight limit would end the leadership, and the next leader would receive the same file.
+/// A long value from the external primary's RDB file is appended to the log no faster than the log
+/// commits. Exceeding the limit on uncommitted bytes would make the leader step down, and the next
+/// leader would fail on the same file.
 #[test]
 fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     let mut t = leader(Level::NEWEST);
@@ -168,9 +171,9 @@ fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
     assert!(in_flight < 10 << 20, "{in_flight}");
 }
 
-/// A long value is logged again when the log rejects a proposal and this node starts a new
-/// leadership in the same term. The parts already logged are void, so the sync would otherwise
-/// never finish.
+/// When the log rejects a proposal, the leader starts a new period of leadership within the same
+/// Raft term. This discards the parts of a long value that were already logged. The value must then
+/// be logged again from the start, or the full sync would never finish.
 #[test]
 fn a_long_value_is_logged_again_in_another_leadership() {
     let mut t = leader(Level::NEWEST);
@@ -205,9 +208,9 @@ fn a_long_value_is_logged_again_in_another_leadership() {
     assert!(logs(&mut t));
 }
 
-/// Checks that a slow chunk of the replication stream is executed incrementally. Otherwise the
-/// leadership would end before anything was logged, and the next leader would receive the same
-/// chunk.
+/// A chunk of the replication stream that is slow to execute is executed in time slices. Otherwise
+/// the leader would stall and be replaced before it had logged anything, and the next leader would
+/// stall on the same chunk.
 #[test]
 fn slow_stream_chunk_is_executed_incrementally() {
     let mut t = leader(Level::NEWEST);
@@ -227,8 +230,8 @@ fn slow_stream_chunk_is_executed_incrementally() {
     assert_eq!((ended.executed, ended.is_held), (end, false));
 }
 
-/// A blocked `XREAD` is served the entries that arrive with the primary's RDB file, because the
-/// stream key may not be written again for a long time.
+/// A blocked `XREAD` must be woken when its stream arrives in the external primary's RDB file. It
+/// cannot rely on the next write to that key, which may not come for a long time.
 #[test]
 fn a_reader_gets_what_has_come_with_the_file() {
     let mut primary = Test::new(false);
@@ -260,9 +263,9 @@ fn a_reader_gets_what_has_come_with_the_file() {
     assert!(t.ex.listeners.waiting.is_empty());
 }
 
-/// A script from the primary may call a renamed command by either name, and the log gets the
-/// original one. The other members do not know the names from `rename-command`, and the primary may
-/// not either.
+/// A script from the external primary may call a command by its original name, or by the name that
+/// `rename-command` gives it here, because the primary may or may not use the same renaming. The
+/// log always gets the original name, because the other members may not know the new one.
 #[test]
 fn a_script_of_the_primary_may_call_renamed_commands() {
     let renames = ["--rename-command", "INCR", "bump"];
@@ -335,7 +338,8 @@ fn a_script_that_is_cut_off_with_the_leadership_does_not_count() {
     t.ex.end_script_of_other_leadership(leadership);
     t.finish_scripts();
     assert!(!t.ex.core.key_exists(0, b"b"));
-    // The script also does not restart before the executor learns of the leadership change.
+    // Nor may the script be started again in the time before the executor processes the leadership
+    // change.
     assert_eq!(t.ex.apply_stream(LINK, b""), None);
     assert!(!t.ex.scripts.is_paused());
     assert_eq!(t.ex.following.executed_offset(&t.ex.core), begun.executed);
@@ -367,8 +371,9 @@ fn what_a_script_of_the_primary_calls_is_logged_by_its_own_name() {
     );
 }
 
-/// A shard takes over from its primary only once it has every write up to the end of the stream,
-/// and none from another replication history.
+/// A shard takes over slots from its external primary only once it has applied the primary's
+/// replication stream up to the final offset. It refuses if that offset belongs to a different
+/// replication id.
 #[test]
 fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
     let mut t = leader(Level::NEWEST);
@@ -389,13 +394,14 @@ fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
 
     let record = proposed.expect("it can").expect("it has all");
     assert!(t.ex.awaits_outcome(record));
-    // Another leader's entry has replaced the record, and this node is leader again.
+    // Simulate that the log entry proposing the takeover was overwritten by another leader, and
+    // that this node was then re-elected. It must no longer wait for that entry.
     lead(&mut t, Level::NEWEST, 3);
     assert!(!t.ex.awaits_outcome(record));
 }
 
-/// A shard cannot import slots and follow an external primary at the same time. Staging the slots
-/// would delete their keys, including those received from the primary.
+/// A shard cannot import slots and follow an external primary at the same time. An import first
+/// deletes the keys in its slots, including those received from the primary.
 #[test]
 fn slot_imports_and_following_exclude_each_other() {
     let stage = SlotRecord::Stage {
@@ -420,8 +426,9 @@ fn slot_imports_and_following_exclude_each_other() {
     assert!(t.ex.slot_change_refusal(&assign).is_some());
 }
 
-/// A shard without slots rejects `REPLICAOF`. Otherwise every later step of the migration would
-/// succeed, and the shard would then refuse all clients.
+/// A cluster shard that owns no slots rejects `REPLICAOF`. Otherwise it would copy an external
+/// server's data and be promoted without any error, but then refuse all clients because it owns
+/// none of their keys' slots.
 #[test]
 fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     let mut t = leader_with_slots(None);
@@ -439,8 +446,9 @@ fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
     assert!(refused.is_some_and(|why| why.contains("REPLICAOF NO ONE")));
 }
 
-/// Promoting a shard that has keys in slots it does not own requires `FORCE`. Clients would not
-/// find those keys, and the old server would then replicate from the shard and lose them too.
+/// A shard may have copied keys from its external primary that are in slots it does not own.
+/// Promoting it then requires `FORCE`, because clients could not reach those keys. The old primary
+/// would lose them too once it replicated from the shard.
 #[test]
 fn promotion_with_keys_in_unowned_slots_requires_force() {
     let slot = holdfast_engine::key_slot(b"k");
@@ -458,8 +466,8 @@ fn promotion_with_keys_in_unowned_slots_requires_force() {
     }
 }
 
-/// A repeated `REPLICAOF` also waits for the change to commit. Until then, the next leader may not
-/// know of the change if this node is lost.
+/// A `REPLICAOF` that repeats the previous one changes nothing, but its reply must still wait until
+/// the first one is committed. Until then, a failover could undo the change.
 #[test]
 fn repeated_replicaof_also_waits_for_the_commit() {
     let mut t = leader(Level::NEWEST);
@@ -471,8 +479,8 @@ fn repeated_replicaof_also_waits_for_the_commit() {
     }
 }
 
-/// Promoting a shard before its full sync completes requires `FORCE`. The old server would then
-/// replicate from an empty shard, and lose all its keys.
+/// Promoting a shard before its full sync completes requires `FORCE`. The shard does not have the
+/// data yet, so the old primary would lose its keys once it replicated from the shard.
 #[test]
 fn promotion_before_the_full_sync_requires_force() {
     let mut t = leader(Level::NEWEST);
@@ -492,9 +500,9 @@ fn promotion_before_the_full_sync_requires_force() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// Promoting a shard whose data is from another replication history requires `FORCE`. The old
-/// server would then replicate from the shard, and its data would be replaced by the shard's
-/// earlier data.
+/// A shard's data may come from a different server, or replication id, than the primary it now
+/// follows. Promoting it then requires `FORCE`, because the old primary would replicate from the
+/// shard and have its data replaced with that unrelated data.
 #[test]
 fn promotion_with_data_of_another_history_requires_force() {
     let mut t = leader(Level::NEWEST);
@@ -512,7 +520,8 @@ fn promotion_with_data_of_another_history_requires_force() {
     // The primary may be lost permanently, so promotion is allowed.
     t.ex.following.on_link_down(&mut t.ex.core, link);
     assert_eq!(t.ex.following.promotion_refusal(&t.ex.core), None);
-    // The primary was only restarted, and has begun a new replication history.
+    // The primary is back after a restart, with a new replication id, so the shard's data no longer
+    // counts as a copy of it.
     assert!(
         t.ex.following
             .note_link(&t.ex.core, link, LinkStage::Handshake)
@@ -529,8 +538,9 @@ fn promotion_with_data_of_another_history_requires_force() {
     assert!(!t.ex.following.has_primary());
 }
 
-/// The log records that the shard's data is from another replication history, because the leader
-/// may change before the correct server is reached.
+/// When `REPLICAOF` points a shard at a different server, the log records that the shard's current
+/// data did not come from that server. A leader elected before the new server is reached must also
+/// know this, so that it refuses a promotion without `FORCE`.
 #[test]
 fn the_next_leader_knows_that_the_data_are_of_another_history() {
     let mut t = leader(Level::NEWEST);
@@ -552,8 +562,9 @@ fn the_next_leader_knows_that_the_data_are_of_another_history() {
     assert_eq!(ex.following.promotion_refusal(&ex.core), None);
 }
 
-/// Promoting a shard on which replicated commands have failed requires `FORCE`. The old server
-/// would then replicate from the shard, and lose the writes that failed here.
+/// Promoting a shard requires `FORCE` if commands from its external primary have failed on it. The
+/// shard lacks those writes, and the old primary would lose them too once it replicated from the
+/// shard.
 #[test]
 fn promotion_after_failed_commands_requires_force() {
     let mut t = leader(Level::NEWEST);
@@ -590,7 +601,8 @@ fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
         let known = [INCR, &command("SELECT 15"), INCR].concat();
         let lacking: Vec<u8> = lines.iter().flat_map(|line| command(line)).collect();
         let reached = 100 + known.len() as u64;
-        // The second part is sent again on the next connection.
+        // The commands that need the missing database are sent again, as after a reconnect, and
+        // fail again.
         for stream in [[&known[..], &lacking].concat(), lacking] {
             assert_eq!(t.ex.apply_stream(LINK, &stream), None, "{lines:?}");
             assert_eq!(
@@ -624,8 +636,9 @@ fn a_shard_without_a_cluster_empties_a_slot_like_its_primary() {
     );
 }
 
-/// A shard counts as following a primary only once its log names that primary. The log position
-/// alone is not enough, because the next leader may lack the entry but have written just as much.
+/// A shard counts as following an external primary only once its applied log names that primary. It
+/// is not enough that the log has reached the position at which the change was proposed, because
+/// another leader may have written a different entry there.
 #[test]
 fn a_shard_follows_once_its_log_says_so() {
     let mut t = leader(Level::NEWEST);
@@ -648,9 +661,10 @@ fn a_shard_follows_once_its_log_says_so() {
     }
 }
 
-/// `REPLICAOF` is rejected until the leader serves, although parked clients resume before that.
-/// Otherwise the log would record a primary while the leader accepted writes, and the next leader
-/// would overwrite them with the primary's data.
+/// After a rebuild, waiting clients resume slightly before the leader starts serving. A `REPLICAOF`
+/// among them must be rejected. Otherwise the log would name an external primary while this leader
+/// still accepted client writes, and the next leader would overwrite those writes with the
+/// primary's data.
 #[test]
 fn replicaof_is_rejected_until_the_leader_serves() {
     let mut t = leader(Level::NEWEST);
@@ -677,9 +691,9 @@ fn replicaof_is_rejected_until_the_leader_serves() {
     assert!(t.ex.following.has_primary());
 }
 
-/// A leader that is removed from its shard stops following its external primary. Other removed
-/// members may still follow this leader and check their membership only once it goes silent, which
-/// logging the stream would prevent.
+/// A leader that is removed from its shard stops replicating from its external primary. Other
+/// removed members may still follow this leader, and they notice their own removal only when its
+/// messages stop. If it kept logging the primary's writes, its messages would never stop.
 #[test]
 fn a_leader_that_was_removed_follows_nobody() {
     let mut t = next_leader(Origin {
@@ -738,8 +752,8 @@ fn previous_primarys_offset_is_not_acknowledged_to_the_new_one() {
     assert_eq!((at.executed, at.offset), (100, 0));
 }
 
-/// `REPLICAOF` rejects an empty host. The log encodes "no primary" as an empty host, so the next
-/// leader would serve the partial data.
+/// `REPLICAOF` rejects an empty host, because the log uses an empty host to mean "no primary". A
+/// later leader would conclude that replication had ended, and serve the partly synced data.
 #[test]
 fn a_shard_follows_no_server_without_a_name() {
     let mut t = leader(Level::NEWEST);
@@ -760,8 +774,9 @@ fn nobody_follows_a_shard_that_follows() {
     assert!(refused.starts_with("-NOMASTERLINK "), "{refused}");
 }
 
-/// A shard that follows an external primary reports `slave_priority:0`, so that no Sentinel chooses
-/// it. If the primary were lost, its clients would wait for a shard that refuses to take over.
+/// A shard that replicates from an external primary reports `slave_priority:0`, so that Sentinel
+/// never selects it for a failover. The shard would refuse the promotion, and the failed primary's
+/// clients would be left waiting.
 #[test]
 fn no_sentinel_chooses_a_shard_that_follows() {
     let mut t = leader(Level::NEWEST);
@@ -770,8 +785,8 @@ fn no_sentinel_chooses_a_shard_that_follows() {
     assert!(info.contains("\nslave_priority:0\n"), "{info}");
 }
 
-/// `INFO` does not list an external replica among the shard's replicas. A Sentinel that monitors
-/// the shard reconfigures all the replicas that it lists.
+/// `INFO` lists a replica outside the shard as `follower0`, not as `slave0`. This hides it from a
+/// Sentinel that monitors the shard, which would otherwise reconfigure it.
 #[test]
 fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
     let mut t = leader(Level::NEWEST);
@@ -795,8 +810,8 @@ fn replicaof_is_rejected_if_a_standalone_shard_has_keys() {
     assert!(t.ex.following.has_primary());
 }
 
-/// `REPLICAOF` is rejected while a slot is being imported, because manually migrated keys have
-/// already been deleted from their source.
+/// `REPLICAOF` is rejected while a slot is being imported with `MIGRATE`. The full sync would
+/// delete the keys imported so far, and their source has already deleted its copies.
 #[test]
 fn replicaof_is_rejected_while_a_slot_is_importing() {
     let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
@@ -851,8 +866,9 @@ fn a_durable_shard_is_not_handed_to_a_follower() {
     assert!(refused.contains("durability quorum"), "{refused}");
 }
 
-/// A leader logs no pings for external replicas during a leadership transfer. The next leader may
-/// not receive the entry, which would force this node to rebuild its state.
+/// The periodic `PING` for external replicas goes through the log, so it is suspended during a
+/// leadership transfer. The next leader might not receive that entry, and this node would then have
+/// to rebuild its data from the log.
 #[test]
 fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     let mut t = leader(Level::NEWEST);
@@ -874,8 +890,8 @@ fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     assert!(is_pinged(&mut t));
 }
 
-/// A shard with a member of an older version rejects `REPLICAOF`. The older member would accept
-/// writes once it became leader.
+/// A shard rejects `REPLICAOF` while one of its members runs a version that does not support it. If
+/// that member became leader, it would accept client writes instead of replicating.
 #[test]
 fn a_shard_with_a_member_of_an_older_version_follows_nobody() {
     let mut t = leader(Level::FUNCTIONS);

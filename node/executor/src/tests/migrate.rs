@@ -85,8 +85,9 @@ fn wait_after_migrate_covers_the_deletion() {
     );
 }
 
-/// `MIGRATE` sends nothing without a lease. The next primary may already have sent the key, and the
-/// target may have changed it since.
+/// `MIGRATE` sends nothing while the leader has no lease, because another node may be the primary
+/// by now. That node may already have migrated the key, and this node's stale copy would overwrite
+/// later changes on the target.
 #[test]
 fn a_migrate_sends_nothing_without_a_lease() {
     let mut t = Test::new(true);
@@ -119,8 +120,9 @@ fn a_key_is_sent_by_one_migrate_at_a_time() {
     assert_eq!(t.ex.collect_keys(second, 0, &keys), Ok(Vec::new()));
 }
 
-/// A `MIGRATE` waits while writes are paused, even if it arrived before the pause. A node that is
-/// about to take over may already have been given the final offset.
+/// `MIGRATE` neither sends nor deletes keys while writes are paused, even if it arrived before the
+/// pause. A node that is taking over may already have been given the final replication offset, and
+/// would miss the deletion.
 #[test]
 fn a_migrate_waits_while_writes_do() {
     let mut t = Test::new(true);
@@ -202,8 +204,9 @@ fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
     assert_eq!(t.read(a), "+NOKEY\n");
 }
 
-/// Imports and deletions by `MIGRATE` do not proceed during a leadership transfer. Those changes
-/// could no longer be logged, and this node would have to rebuild its entire state.
+/// While leadership is being transferred, the node neither applies imported keys nor deletes keys
+/// for `MIGRATE`. Such changes could no longer be logged, so the node would have to discard its
+/// data and rebuild it from the log.
 #[test]
 fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
     let mut t = Test::new(true);

@@ -26,8 +26,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// An import whose keys were flushed is aborted instead of staged, even if the control thread,
-/// unaware of the flush, reports that all keys have arrived.
+/// If `FLUSHALL` deletes the keys of a running slot import, the import must be aborted. The control
+/// thread does not know about the flush and may still propose `Staged` (all keys have arrived), so
+/// the executor must log `Abort` instead.
 #[test]
 fn what_was_flushed_is_not_staged() {
     let mut t = Test::new(true);
@@ -43,9 +44,9 @@ fn what_was_flushed_is_not_staged() {
     assert_eq!(records, [staged, SlotRecord::Abort { job }]);
 }
 
-/// Blocked clients, which are served in several steps, must not be served once their slot is paused
-/// for a hand-off. The new owner has then received all effects, and would hand out again any
-/// element popped afterwards.
+/// Serving many unblocked clients takes several event loop iterations, and must stop if their slot
+/// is paused for transfer to another shard. That shard has received all of the slot's writes by
+/// then, so an element popped here afterwards would be popped again there.
 #[test]
 fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::new(true);
@@ -79,8 +80,8 @@ fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
     }
 }
 
-/// Keys must not expire in a slot that is paused for a hand-off. Expiry would change the slot after
-/// its new owner has received all effects.
+/// Keys must not expire in a slot that is paused for transfer to another shard. That shard has
+/// already received all of the slot's writes, and would miss the deletion.
 #[test]
 fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::new(true);
@@ -115,8 +116,9 @@ fn debug_populate_does_not_write_to_a_paused_slot() {
     assert_eq!(t.entries().len(), 1);
 }
 
-/// An export sends a command under the original name that the log uses, even if `rename-command`
-/// has given that name to another command on this node.
+/// When a slot is migrated, writes to it are forwarded to the target under their standard command
+/// names. This must hold even if `rename-command` has given the standard name to a different
+/// command on this node.
 #[test]
 fn renamed_command_is_exported_under_its_original_name() {
     let names = [["RPUSH", "append_to"], ["LPUSH", "RPUSH"]];
@@ -136,8 +138,9 @@ fn renamed_command_is_exported_under_its_original_name() {
     assert!(sent.contains("\r\nrpush\r\n"), "{sent}");
 }
 
-/// Record ids must not be reused after a node enters a new shard. A task that waits for a record's
-/// outcome identifies it only by its id.
+/// The ids of proposed slot records must not be reused after the node joins a different shard. A
+/// task that still waits for an old record knows only its id, and would take a new record's outcome
+/// for its own.
 #[test]
 fn records_of_a_new_shard_have_new_names() {
     let mut t = Test::new(false);
@@ -155,9 +158,9 @@ fn records_of_a_new_shard_have_new_names() {
     assert!(first.is_some() && first != propose(2));
 }
 
-/// Migration state from an earlier leadership must not be used. The control thread answers other
-/// shards from its own view, and may not know yet that another node has led the shard and that this
-/// one is leader again.
+/// The control thread answers other shards' questions about migrations from its own copy of the
+/// migration state. That copy is stale if this node has since lost and regained leadership, so the
+/// executor must not confirm it as current.
 #[test]
 fn migration_state_of_an_earlier_leadership_is_not_used() {
     let mut t = Test::new(true);
@@ -179,7 +182,8 @@ fn migration_state_of_an_earlier_leadership_is_not_used() {
     assert!(t.ex.speaks_for(after) && !t.ex.speaks_for(before));
     // Nor may the control thread propose anything for the earlier leadership.
     assert!(t.ex.migrate.serves_in(after) && !t.ex.migrate.serves_in(before));
-    // After a failed leadership transfer, the node serves again in the same term.
+    // After a failed leadership transfer, the node resumes serving in the same Raft term. That also
+    // counts as a new period of leadership.
     let slots = t.journal().slots.take();
     assert_eq!(told(&mut t), None);
     t.journal().slots = slots;
@@ -191,9 +195,10 @@ fn migration_state_of_an_earlier_leadership_is_not_used() {
     assert!(!t.ex.migrate.serves_in(None), "it has none");
 }
 
-/// A leader must not answer for migrations once the shard is rebuilt without it, even if other
-/// excluded members still follow it. It knows of no newer job, so a node that asked it about one
-/// would delete the only copy of the keys.
+/// When an operator rebuilds a shard without its old leader, other excluded members may still
+/// follow that leader. It must nevertheless stop answering questions about slot migrations. It
+/// would report newer migrations as unknown, and the asking node would then delete the only copy of
+/// their keys.
 #[test]
 fn a_leader_that_was_removed_speaks_for_no_migration() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
@@ -216,9 +221,9 @@ fn a_leader_that_was_removed_speaks_for_no_migration() {
     assert_eq!(leads(), None, "it is elected again");
 }
 
-/// A leader that was removed from its shard must not expire keys. Other excluded members may still
-/// follow it and check their membership only once it goes silent, which logging deletions would
-/// prevent.
+/// A leader that was removed from its shard must not expire keys. Other removed members may still
+/// follow it, and they notice their own removal only when its messages stop. Replicating the
+/// deletions would keep those messages coming.
 #[test]
 fn nothing_expires_on_a_leader_that_was_removed() {
     for is_removed in [false, true] {
@@ -240,8 +245,9 @@ fn nothing_expires_on_a_leader_that_was_removed() {
     }
 }
 
-/// A leader that was removed from its shard must not evict keys. Logging evictions would keep it
-/// from going silent, which other excluded members wait for before they check their membership.
+/// A leader that was removed from its shard must not evict keys. Other removed members may still
+/// follow it, and they notice their own removal only when its messages stop. Replicating the
+/// evictions would keep those messages coming.
 #[test]
 fn nothing_is_evicted_on_a_leader_that_was_removed() {
     for is_removed in [false, true] {
@@ -346,8 +352,9 @@ fn imported_keys_are_logged_in_a_form_that_all_replicas_support() {
     }
 }
 
-/// Staging a slot breaks the watches on its keys. If the slot was here before, a key may have
-/// changed elsewhere since, and arrives without a command that would break the watch.
+/// Starting to import a slot invalidates every `WATCH` on its keys. The watch may date from when
+/// this shard last owned the slot, and the key may have changed on another shard since. No write
+/// command runs here that would reveal such a change.
 #[test]
 fn watches_break_when_a_slot_comes_from_another_shard() {
     let mut t = Test::new(true);
@@ -376,8 +383,8 @@ fn watches_break_when_a_slot_comes_from_another_shard() {
     assert_eq!(t.read(b), format!("{queued}*1\n$-1\n"));
 }
 
-/// Imported data must not be reported as committed while it is still batched behind an in-flight
-/// entry.
+/// While a log entry is in flight, imported data is buffered for the next entry. The commit of the
+/// in-flight entry must not be reported as a commit of that buffered data.
 #[test]
 fn data_that_is_not_logged_yet_is_not_committed() {
     let mut t = Test::new(true);
@@ -407,8 +414,8 @@ fn data_that_is_not_logged_yet_is_not_committed() {
     assert!(is_committed());
 }
 
-/// A partly received command counts as progress of an import. On a slow network, one command can
-/// take longer than the target's timeout for its source.
+/// Receiving part of a command counts as progress of a slot import. On a slow network a single
+/// command can take so long that the import would otherwise time out.
 #[test]
 fn partial_import_command_counts_as_progress() {
     let mut t = Test::new(true);
@@ -468,7 +475,8 @@ fn a_link_waits_while_much_of_its_data_is_not_committed() {
     t.pass(1);
     t.pass(1);
     assert!(!t.entries().is_empty());
-    // The link now waits for a leadership transfer, which must not cause busy polling.
+    // The import connection is now blocked only by the leadership transfer. The executor must sleep
+    // meanwhile instead of polling it in a busy loop.
     send(&mut t);
     t.ex.pause_slots(PauseId::HandOver, &SlotRanges::all());
     t.commit_all();
@@ -539,9 +547,9 @@ fn leader_with_an_open_slot() -> Test {
     leader_of(shard)
 }
 
-/// A job from an earlier leadership must not hand off its slots. Once the control thread learns
-/// that the leadership has ended, it resumes writes, which would be lost if they followed the
-/// hand-off record.
+/// A migration that started in an earlier period of leadership must not log `HandOff`, the record
+/// that gives its slots away. The control thread resumes writes to those slots when it learns that
+/// the earlier period has ended. Any such write logged after `HandOff` would be lost.
 #[test]
 fn a_job_of_an_earlier_leadership_is_not_handed_off() {
     for is_over in [false, true] {
@@ -644,8 +652,9 @@ fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
     assert_eq!(t.read(client), ">2\n$10\ninvalidate\n_\n");
 }
 
-/// Checks that external replicas must resync when slots are quarantined. Otherwise the replica
-/// would keep keys that are hidden from the shard's own clients.
+/// When another shard takes over a slot, this shard hides the slot's keys instead of deleting them
+/// (`PutAside`). Replicas outside the shard must then be disconnected so that they resync, or they
+/// would keep serving those keys.
 #[test]
 fn external_replicas_resync_when_slots_are_put_aside() {
     let mut t = leader_with_an_open_slot();
@@ -711,12 +720,14 @@ fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
         "others hear of it"
     );
     assert!(t.ex.held_slots().is_some_and(|held| held.is_empty()));
-    // The record that follows the deletions has no outcome yet.
+    // `drop_foreign` logs a record after its deletions, and cannot continue until that record is
+    // committed.
     assert_eq!(t.ex.drop_foreign(&all, next), DropStep::Later);
 }
 
-/// Keys that were migrated before an aborted `SETSLOT … NODE` can be dropped by an operator, but
-/// only once the claim is over and the slot is closed.
+/// A manual slot migration ends with `CLUSTER SETSLOT … NODE`, which claims the slot. If that claim
+/// is aborted, the keys imported so far remain here. An operator may delete them, but only once the
+/// claim has ended and the slot is no longer importing.
 #[test]
 fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     let (job, slot) = (JobId([1; 20]), key_slot(b"b"));
@@ -749,8 +760,9 @@ fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
     }
 }
 
-/// Checks that held keys cannot be listed or exported while the in-memory data is being rebuilt.
-/// Otherwise an operator might drop the keys after exporting an empty file.
+/// Held keys are keys that a shard keeps hidden because it does not own their slots. They cannot be
+/// listed or exported while the node is rebuilding its data. Otherwise an operator could export an
+/// empty file as a backup, and then delete the keys.
 #[test]
 fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     let mut t = leader_with_an_open_slot();
@@ -764,7 +776,7 @@ fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     drop(t.ex.drop_state(empty));
     assert!(t.ex.held_slots().is_none());
     assert!(begin_held_export(&mut t.ex.core, &slots, sink()).is_none());
-    // Another snapshot may have started by now.
+    // The old export must stay invalid even if another snapshot has started by now.
     let all = SlotFilter::All;
     t.ex.core.engine.snapshot_begin(all, Box::new(sink()));
     assert!(export_held_step(&mut t.ex.core, id).is_none());
@@ -788,8 +800,9 @@ fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }
 
-/// A migration into a slot that has keys is refused with the reason, because staging would delete
-/// them. Manually migrated keys get a different error, because they are not listed as held keys.
+/// Starting an import deletes any existing keys in its slots, so it is refused if there are some.
+/// The error distinguishes keys of an unfinished manual migration from leftover keys in an unowned
+/// slot, because only the latter appear in the operator's list of held keys.
 #[test]
 fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     let mut t = leader_with_an_open_slot();
@@ -811,7 +824,8 @@ fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     }
 }
 
-/// Checks that a dissolving shard accepts no writes, even after a leadership change.
+/// A shard that is being removed from the cluster accepts no writes, even after a leadership
+/// change.
 #[test]
 fn dissolving_shard_accepts_no_writes() {
     let mut t = Test::new(true);
@@ -824,8 +838,8 @@ fn dissolving_shard_accepts_no_writes() {
     assert_eq!(t.entries(), Vec::<String>::new());
 }
 
-/// A dissolving shard must not import slots, because the only copy of their keys would be lost with
-/// the shard.
+/// A shard that is being removed from the cluster must not import slots, because the only copy of
+/// their keys would be lost with the shard.
 #[test]
 fn dissolving_shard_imports_no_slots() {
     let mut t = Test::new(true);
@@ -853,8 +867,8 @@ fn dissolving_shard_imports_no_slots() {
     assert_eq!(t.ex.end_shard(true), Err(ShardStillNeeded::Moves));
 }
 
-/// Checks that a dissolving shard cannot be assigned slots. Otherwise the operator would get OK,
-/// and the slots would be lost with the log.
+/// A shard that is being removed from the cluster cannot be assigned slots. Otherwise the operator
+/// would get `OK`, but the assignment would be lost when the shard's log is deleted.
 #[test]
 fn dissolving_shard_cannot_be_assigned_slots() {
     let assign = || SlotRecord::Assign {
@@ -875,9 +889,9 @@ fn dissolving_shard_cannot_be_assigned_slots() {
     assert!(t.ex.propose_record(assign()).is_some());
 }
 
-/// `MIGRATE` deletes the keys that it returns to a slot's owner after a manual migration back to
-/// this shard, which had handed off the slot, is aborted halfway. The keys must not remain on both
-/// sides.
+/// This shard hands off a slot, and a manual migration of the slot back to this shard is aborted
+/// halfway. `MIGRATE` must then delete the keys that it returns to the slot's owner, so that they
+/// do not remain on both sides.
 #[test]
 fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -918,8 +932,8 @@ fn asking_is_about_the_next_command() {
     assert!(!t.ex.core.conns[client].options.asking());
 }
 
-/// Checks that a shard with slots or keys cannot be dissolved. Otherwise the shard's slots or keys
-/// would be lost.
+/// A shard cannot be removed from the cluster while it has slots or keys, because they would be
+/// lost with it.
 #[test]
 fn shard_with_slots_or_keys_cannot_be_dissolved() {
     let mut shard = ShardSlots::new(ShardId([9; 20]));
@@ -933,8 +947,8 @@ fn shard_with_slots_or_keys_cannot_be_dissolved() {
     assert_eq!(t.ex.end_shard(true), Ok(()));
 }
 
-/// A flush must not delete keys that are held for a slot's new owner, because they may be the only
-/// copies.
+/// `CLUSTER FLUSHSLOT` must not delete keys that this shard kept hidden when another shard took
+/// over their slot. They may be the only copies.
 #[test]
 fn keys_that_are_kept_for_the_owner_of_their_slot_are_not_flushed() {
     for is_aside in [false, true] {

@@ -82,7 +82,8 @@ pub(crate) struct ManualJournal {
     pub entries: Vec<Vec<u8>>,
     pub entry_bytes_max: Option<usize>,
     pub in_flight: usize,
-    /// Number of confirmation rounds started, and number completed.
+    /// Number of rounds started, and number completed, in which the leader asks a quorum to confirm
+    /// its leadership.
     pub rounds: (usize, usize),
     pub records: Vec<SlotRecord>,
     pub replicas: Vec<ReplicaView>,
@@ -269,8 +270,9 @@ impl Test {
         self.ex.on_durable(upto);
     }
 
-    /// Makes scripts suspend at every step. Returns the nanosecond clock that measures their
-    /// slices. It advances on every read, since scripts would make no progress with a frozen clock.
+    /// Makes the time slices of scripts so short that a script is suspended at every opportunity.
+    /// Returns the fake clock, in nanoseconds, that measures the slices. That clock advances each
+    /// time it is read, because scripts would make no progress with a frozen one.
     pub fn slice_scripts(&mut self) -> &'static std::sync::atomic::AtomicU64 {
         let clock: &'static std::sync::atomic::AtomicU64 = Box::leak(Box::default());
         self.ex.core.observer.ticks = Ticks::Looks(clock);

@@ -83,9 +83,9 @@ fn log_accepts_documents_from_the_modules_level() {
     }
 }
 
-/// [`Level::MODULES`] stands for exactly these types, and a member that supports only that level
-/// stops at any other. A type added after a release needs a new level, and `durable/modules.rs`
-/// must reject it until that level is active.
+/// A member that supports log format [`Level::MODULES`] can apply exactly these data types, and
+/// stops at a log entry with any other type. A type that is added after a release therefore needs a
+/// new format level, and `durable/modules.rs` must reject it until the shard uses that level.
 #[test]
 fn the_level_of_modules_stands_for_these_types() {
     use holdfast_example_type as _;
@@ -97,8 +97,9 @@ fn the_level_of_modules_stands_for_these_types() {
     assert_eq!(types.join(" "), known);
 }
 
-/// A query command must have a key spec with `Begin::Unknown`. Otherwise it would bypass key
-/// permissions and not wait for its index.
+/// Only the listed read-only module commands may have no key specification. A command that finds
+/// its keys through a search index must declare one with `Begin::Unknown`. Otherwise it would
+/// bypass ACL key permissions, and would not wait for the index to be up to date.
 #[test]
 fn commands_of_modules_without_keys_show_none() {
     let tables = boxed::modules().iter().flat_map(|module| module.commands);
@@ -144,8 +145,9 @@ fn slots_with_documents_come_once_all_members_know_them() {
     }
 }
 
-/// A shard whose level does not support modules applies its primary's stream only up to the first
-/// JSON command. The link is retried until the last member is upgraded, so no command is skipped.
+/// If a shard's log format level does not support modules yet, the shard applies an external
+/// primary's stream only up to the first JSON command. It then drops the connection and retries
+/// until all members are upgraded, so no command is skipped.
 #[test]
 fn a_primary_is_followed_up_to_its_first_document() {
     let set = command(&[b"SET", b"k", b"v"]);

@@ -18,8 +18,9 @@ type Long = (usize, usize);
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Appends a reply: its long strings, its trailing bytes, the position it waits for, its kind,
-    /// and whether it is retracted immediately.
+    /// Appends a reply. The fields are its long strings, the number of bytes after them, the log
+    /// position that must commit before it is sent, its kind, and whether it is removed again right
+    /// away.
     Reply(Vec<Long>, usize, u64, HeldKind, bool),
     /// Writes this many thousandths of the ready bytes.
     Write(usize),

@@ -70,8 +70,8 @@ fn the_bytes_of_slots_are_counted() {
     assert_eq!(t.ex.core.stats.slots_out, bytes);
 }
 
-/// Starting to import a slot breaks the watches on its keys. The slot may have been here before,
-/// and its watched keys may have changed elsewhere.
+/// Starting to import a slot invalidates every `WATCH` on its keys. The watch may date from when
+/// this node last owned the slot, and the key may have changed on another node since.
 #[test]
 fn watches_break_when_a_slot_begins_to_come() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -152,8 +152,8 @@ fn slot_keys_are_deleted_from_all_databases() {
     assert!(steps.any(|step| step == Dropping::Done));
     assert!(t.ex.core.engine.is_empty());
 
-    // The lost slot holds all keys of the configured databases, but other databases must not be
-    // flushed.
+    // Every key of the configured databases is in the lost slot, but this must not cause a flush of
+    // all databases: database 1 has a key in another slot.
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     t.ex.core.engine.make_database(1);
     let [foo, bar] = [b"foo", b"bar"].map(|key| key_slot(key));
@@ -166,8 +166,10 @@ fn slot_keys_are_deleted_from_all_databases() {
     assert_eq!(t.ex.persist.unsaved_changes(&t.ex.core), 1);
 }
 
-/// The target asks the source to pause only once one of its own replicas has the keys. The source's
-/// replicas still have the keys, but delete them as soon as this node claims the slot.
+/// The target of a slot migration asks the source to pause writes, which begins the transfer of
+/// ownership, only once one of the target's replicas has the keys. The source's replicas delete
+/// their copies as soon as the target claims the slot, so the keys would otherwise exist on a
+/// single node.
 #[test]
 fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     for waits_long in [false, true] {
@@ -210,8 +212,9 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     assert!(t.read(link).contains("REQUEST-PAUSE"));
 }
 
-/// The target refuses `FLUSHALL` between the end of an import's data and its claim of the slot.
-/// Once all data has arrived, the source may hand over the slot and delete its own keys.
+/// The target of a slot migration refuses `FLUSHALL` from when it has received all data until it
+/// owns the slot. In that period the source may already hand over the slot and delete its own copy
+/// of the keys.
 #[test]
 fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
     let (mut t, link, client) = importing();
@@ -228,8 +231,9 @@ fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// `FLUSHALL` waits on the source while a slot is paused for its new owner. The target already has
-/// the keys, and would keep them.
+/// `FLUSHALL` on the source of a slot migration waits while the slot's writes are paused for the
+/// transfer of ownership. The target already has all the keys and would not see the flush, so they
+/// would survive it.
 #[test]
 fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -243,8 +247,9 @@ fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// The keys of lost slots are deleted only after a takeover pause ends. The replica that takes over
-/// waits for the final offset it was given, so the stream must not grow.
+/// While writes are paused for a replica's `CLUSTER FAILOVER`, the primary postpones deleting the
+/// keys of slots that it has lost. The replica has been given a final replication offset to catch
+/// up to, so nothing may be added to the stream until the pause ends.
 #[test]
 fn keys_of_lost_slots_are_deleted_after_a_takeover() {
     let (mut t, _, _) = importing();
@@ -261,8 +266,9 @@ fn keys_of_lost_slots_are_deleted_after_a_takeover() {
     assert!(t.ex.may_grant_slots());
 }
 
-/// Checks that `SHUTDOWN FAILOVER` waits until slot ownership is settled. Otherwise the replica
-/// would claim slots that another node may claim too, and delete the keys of importing slots.
+/// `SHUTDOWN FAILOVER` waits while a slot migration is transferring ownership. On the source, the
+/// promoted replica would otherwise claim a slot that the target may claim too. On the target, it
+/// would delete the imported keys.
 #[test]
 fn shutdown_failover_waits_until_slot_ownership_is_settled() {
     let options = ShutdownOptions {
@@ -339,8 +345,9 @@ fn keys_that_are_here_already_are_not_mixed_with_others() {
     assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 1);
 }
 
-/// An import that arrives during a takeover is refused and ends immediately. The replica that takes
-/// over does not know of the job, and will never report its end.
+/// A slot import that is requested while a replica's `CLUSTER FAILOVER` is in progress is refused,
+/// and its cleanup finishes immediately. The cleanup cannot be left to the next primary, because
+/// that replica does not know about the import.
 #[test]
 fn a_job_that_comes_during_a_takeover_is_over_at_once() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -352,7 +359,9 @@ fn a_job_that_comes_during_a_takeover_is_over_at_once() {
     assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::Done);
 }
 
-/// On a replica, the import notices in the primary's stream determine which slots are hidden.
+/// The primary's stream announces the start and end of a slot import with
+/// `CLUSTER SYNCSLOTS ESTABLISH` and `FINISH`. Between the two, a replica hides the slot's keys
+/// from clients.
 #[test]
 fn notices_hide_slots() {
     let (mut t, _, client) = importing();

@@ -47,8 +47,9 @@ fn writes_are_timed_until_the_quorum_has_them() {
     assert_eq!(slow(&t), [(1_200_000, 3)]);
 }
 
-/// Clients released by one commit write again at about the same time. Their writes are batched into
-/// one entry, which does not wait for a slow client.
+/// Clients that get their replies from the same commit tend to write again at about the same time.
+/// The executor waits briefly to batch these writes into one log entry, but does not keep waiting
+/// for a client that stays silent.
 #[test]
 fn clients_answered_together_share_the_next_entry() {
     let mut t = Test::new(true);
@@ -79,9 +80,9 @@ fn clients_answered_together_share_the_next_entry() {
     assert_eq!(t.entries().len(), 1, "nobody else is to be waited for");
 }
 
-/// While an entry is in flight, the effects of several turns are batched into one entry. It is
-/// proposed at the control thread's next request, or after a short delay. Their replies are
-/// released by that entry, not by an earlier one.
+/// While a log entry is in flight, further writes are batched into one new entry. That entry is
+/// proposed when the control thread next contacts the executor, or after a short delay. The replies
+/// to these writes must wait for the new entry to commit, not just the one in flight.
 #[test]
 fn effects_are_batched_while_an_entry_is_in_flight() {
     let mut t = Test::new(true);
@@ -115,8 +116,8 @@ fn effects_are_batched_while_an_entry_is_in_flight() {
     );
 }
 
-/// An idle node sleeps for a second, or until a key expires. Ten wakeups per second would be most
-/// of its work.
+/// An idle node sleeps for a second, or until the next key expires. If it kept its usual 100 ms
+/// timer, the wakeups would account for most of its CPU time.
 #[test]
 fn a_node_at_rest_sleeps_until_a_key_expires() {
     let mut t = Test::new(true);
@@ -137,8 +138,8 @@ fn a_node_at_rest_sleeps_until_a_key_expires() {
     assert_eq!(t.ex.core.engine.dbsize(0), 0);
 }
 
-/// A leader must not serve blocked clients from the next leader's entries, which may arrive before
-/// the notification of that leader's election.
+/// Entries from a new leader can be applied before this node learns that it has been deposed. They
+/// must not wake this node's blocked clients, because it can no longer log the resulting pops.
 #[test]
 fn nobody_is_served_by_a_leader_whose_successor_has_written() {
     let me = MemberId([1; 20]);
@@ -253,7 +254,7 @@ fn client_reply_on_reports_the_outcome_of_silent_writes() {
         if is_lost {
             t.ex.fail_held_writes();
             assert!(t.read(a).starts_with("-UNCERTAIN "));
-            // The error is also reported if the client asks later.
+            // Later requests keep reporting the error, even without another write in between.
             t.send(a, "CLIENT REPLY OFF\n");
             t.send(a, on);
             assert!(t.read(a).starts_with("-UNCERTAIN "));
@@ -266,8 +267,9 @@ fn client_reply_on_reports_the_outcome_of_silent_writes() {
     }
 }
 
-/// A parked command is never resumed in the middle of another command. Output that it sends to the
-/// current client would split that client's reply.
+/// A command that was postponed, here by `CLIENT PAUSE`, must not be resumed while another client's
+/// command is executing. It could send a push message to that client, which would land in the
+/// middle of the client's reply.
 #[test]
 fn a_command_that_has_waited_is_not_executed_within_another() {
     let mut t = Test::new(true);
@@ -283,8 +285,9 @@ fn a_command_that_has_waited_is_not_executed_within_another() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// `MOVE` and `COPY` wait for an uncommitted write to their target key. A reply that the key exists
-/// in the target database is effectively a read, and `MOVE` is used as a lock.
+/// `MOVE` and `COPY` must not reply that their target key exists until the write that created it is
+/// committed. Such a reply reveals the write just as a read would, and applications that use `MOVE`
+/// as a lock act on it.
 #[test]
 fn a_key_of_another_database_is_shown_once_it_is_committed() {
     let mut t = Test::new(true);
@@ -307,8 +310,9 @@ fn a_snapshot_does_not_end_the_wait_for_the_server() {
     assert!(journal.successor(replica()).awaits_server());
 }
 
-/// A member that is loading its data reports offset 0 to the cluster. `CLUSTER SLOTS` lists members
-/// with a nonzero offset, and clients read from them.
+/// A member that is loading its data reports replication offset 0 to the cluster. This keeps it out
+/// of `CLUSTER SLOTS`, which lists only replicas with a nonzero offset, so clients do not send
+/// reads to it.
 #[test]
 fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     let member = |is_loading| {
@@ -346,8 +350,9 @@ fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     assert!(facts.offset() > 1);
 }
 
-/// A read that sees a hash field as expired replies only once the field's deletion is committed.
-/// The next primary's clock may be behind, and background expiry removes fields up to 64 ms late.
+/// A read that finds a hash field expired deletes it, and replies only once that deletion is
+/// committed. Otherwise the field could reappear on a new primary whose clock is behind. The read
+/// cannot rely on background expiry, which may run up to 64 ms late.
 #[test]
 fn field_seen_as_expired_is_deleted_durably() {
     for time_ms in [51, 200] {
@@ -656,7 +661,8 @@ fn no_write_is_executed_once_the_quorum_has_been_silent_for_long() {
 
     t.send(a, "CLIENT DURABILITY async\nSET k 1\n");
     assert_eq!(t.read(a), "+OK\n+OK\n", "it waits for no quorum");
-    // The quorum's return is detected immediately, without a prior write or timer.
+    // The first write after the lease returns is accepted, without waiting for a timer or a commit
+    // to reveal that the quorum is back.
     t.lease.store(true, Ordering::Relaxed);
     t.send(b, "SET k 2\n");
     t.commit_all();
@@ -678,7 +684,8 @@ fn slow_quorum_applies_backpressure_to_writers() {
         }
         ends.clone()
     };
-    // The first write commits immediately. The next timed write is queued behind two megabytes.
+    // Make the quorum look slow. The first write commits immediately. The write `timed` is then
+    // queued behind two megabytes of other writes, and takes two seconds to commit.
     let first = write(&mut t, 41)[0];
     t.ex.on_durable(first);
     let timed = write(&mut t, 1)[41];
@@ -786,7 +793,8 @@ fn reads_share_a_round_of_confirmations() {
     assert_eq!(t.read(b), "$-1\n");
     t.pass(1);
     assert_eq!(t.journal().rounds, (2, 2), "nobody waits, nobody is asked");
-    // A round from a leadership that has ended confirms nothing.
+    // If the node loses leadership during a confirmation round, the read fails even though the
+    // round completes.
     t.send(a, "GET k\n");
     t.ex.on_role(ShardRole::Replica, 2);
     t.journal().rounds.1 = 3;
@@ -794,8 +802,9 @@ fn reads_share_a_round_of_confirmations() {
     assert!(t.read(a).starts_with("-CLUSTERDOWN"));
 }
 
-/// Without a lease, a read waits for the quorum's next confirmation. On a slow network, the
-/// quorum's responses consistently take longer than a lease.
+/// Without a valid lease, a read waits until a quorum confirms the leader, instead of failing. This
+/// keeps reads working on a network so slow that each lease expires before the responses that would
+/// grant it arrive.
 #[test]
 fn without_a_lease_reads_wait_for_the_next_answer_of_the_quorum() {
     let mut t = Test::new(true);
@@ -892,8 +901,9 @@ fn a_connection_may_choose_not_to_wait() {
     assert_eq!(t.read(a), "+OK\n");
 }
 
-/// `min-replicas-to-write` also applies to a durable shard, because the quorum may consist of this
-/// node and a witness, which stores no data.
+/// `min-replicas-to-write` also applies to a durable shard. A quorum does not imply that any
+/// replica is up, because it may consist of only this node and a witness, which votes but serves no
+/// keys.
 #[test]
 fn min_replicas_to_write_applies_to_a_durable_shard() {
     let mut t = Test::with(true, &[("durability", "quorum")]);

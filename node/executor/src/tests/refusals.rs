@@ -80,8 +80,9 @@ fn clients_transactions_and_scripts_are_refused_the_same() {
         t.send(user, &format!("{command}\n"));
         check(&t.read(user), expect, &how("alone"));
 
-        // `MULTI` and `EVAL` need a selector of their own. If one selector denies the command and
-        // another the database, the error names the command.
+        // For the next two cases, the user gets a second ACL selector that permits only `MULTI` and
+        // `EXEC`, or only `EVAL`. That selector also denies the tested command. Where the first
+        // selector denies only the database, the error reported is then the one about the command.
         let expect = match *expect {
             "database" => "' command",
             expect => expect,
@@ -106,8 +107,8 @@ fn clients_transactions_and_scripts_are_refused_the_same() {
     }
 }
 
-/// A user cannot subscribe to channels that the ACL forbids. Subscriptions are tested separately,
-/// because they cannot occur in scripts or effects.
+/// A user cannot subscribe to channels that the ACL forbids. These commands are not in `CASES`,
+/// because those cases are also run from scripts, which cannot subscribe.
 #[test]
 fn forbidden_channels_cannot_be_subscribed_to() {
     let mut t = Test::new(false);

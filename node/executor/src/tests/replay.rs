@@ -166,8 +166,9 @@ fn a_transaction_may_bring_a_script_and_call_it() {
     assert_eq!(ask(&mut t, "GET n\n"), "$1\n2\n");
 }
 
-/// Checks that a replica that lacks a script requests a full sync only once. The replica has
-/// restarted and lost its scripts, while the primary continues its stream.
+/// A restarted replica has lost its script cache, but its primary may resume the stream and send
+/// `EVALSHA`. The replica then requests a full sync to get the script. If the script is still
+/// missing afterwards, it counts an error instead of requesting another sync.
 #[test]
 fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
     let mut t = replica();
@@ -296,9 +297,9 @@ fn append_only_file_has_absolute_expiry_times() {
     assert_eq!(ask(&mut t, times), wanted);
 }
 
-/// A replica stores a JSON document as its primary's module does, also after loading its
-/// append-only file. RedisJSON reformats numbers, and the append-only file does not record which
-/// module the primary used.
+/// A replica stores a JSON document exactly as its primary's JSON module does, and keeps that form
+/// after loading its append-only file. RedisJSON reformats numbers and valkey-json does not, but
+/// the file does not record which module the primary used.
 #[test]
 fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
     use holdfast_modules as _;
@@ -415,8 +416,8 @@ fn nobody_can_end_a_script_of_the_primary() {
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
 }
 
-/// The clock advances for a script from the primary, even inside a transaction. The script finished
-/// on the primary, where the clock kept advancing.
+/// Time is normally frozen during a transaction, but must advance for a script replicated from the
+/// primary. The script may loop until the time changes, which it did on the primary.
 #[test]
 fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
     let mut t = replica();
@@ -435,8 +436,9 @@ fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
     assert!(message.contains("later"), "{message}");
 }
 
-/// A script from the primary must not wait for the control thread. That thread may be waiting for
-/// the executor, which waits for the script, so this would deadlock.
+/// A script from the primary must not wait for the control thread, for example to answer `INFO`.
+/// The control thread may itself be waiting for the executor to finish the script, which would be a
+/// deadlock.
 #[test]
 fn a_script_of_the_primary_waits_for_no_other_thread() {
     let mut t = replica_with(&[("cluster-enabled", "yes")]);
@@ -446,8 +448,9 @@ fn a_script_of_the_primary_waits_for_no_other_thread() {
     assert!(t.ex.core.key_exists(0, b"k"));
 }
 
-/// A replayed script cannot write after a random command, because Redis rejected that write on the
-/// primary too.
+/// A replicated script may not write after it has called a nondeterministic command such as
+/// `RANDOMKEY`. Redis versions that replicate scripts verbatim reject such a write, so it did not
+/// happen on the primary either.
 #[test]
 fn replayed_script_cannot_write_after_a_random_command() {
     let mut t = replica();
@@ -457,8 +460,9 @@ fn replayed_script_cannot_write_after_a_random_command() {
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
 }
 
-/// A replica reports an error if a script from the primary calls an unknown command, even under
-/// `pcall`, because the command had an effect on the primary.
+/// If a script from the primary calls a command that the replica does not know, the replica counts
+/// a replication error even if `pcall` hides the failure. The command may have changed data on the
+/// primary, so the two may now differ.
 #[test]
 fn a_script_with_an_unknown_command_is_refused() {
     let mut t = replica();

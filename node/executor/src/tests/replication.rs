@@ -82,8 +82,8 @@ fn takes_over(has_stream: bool) -> bool {
     !t.ex.core.follows()
 }
 
-/// Checks that a replica that started from an old file does not take over. Otherwise the old
-/// primary would replace its newer data with the replica's.
+/// Checks that a replica that has only the data of an old RDB file refuses its primary's failover
+/// request. Otherwise the old primary would replace its newer data with the replica's.
 #[test]
 fn a_replica_that_has_started_from_an_old_file_does_not_take_over() {
     assert!(!takes_over(false));
@@ -107,9 +107,9 @@ fn psync_failover_is_rejected_in_a_cluster() {
     assert!(t.ex.core.follows());
 }
 
-/// The `CLUSTER FAILOVER` that a primary sends at shutdown applies only if the stream ends with it.
-/// A replica that missed the shutdown receives the command from the next primary, whose stream
-/// continues after it.
+/// A primary that shuts down appends `CLUSTER FAILOVER` to its stream to name its successor. A
+/// replica acts on it only if it is the last command before the link closes. If more commands
+/// follow, the replica is catching up from a later primary, and the request is obsolete.
 #[test]
 fn shutdown_failover_applies_only_at_the_end_of_the_stream() {
     let (mut will, mut incr) = (Vec::new(), Vec::new());
@@ -155,7 +155,8 @@ fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
         t.ex.on_follower_ack(replica, end, None);
         t.pass(1000);
         assert!(t.ex.core.follows());
-        // The target was restarted in the meantime.
+        // The failover target was restarted in the meantime, and offers a full sync under a new
+        // replication id.
         let start = StreamStart {
             id: "t".repeat(40),
             offset: end - lacking,
@@ -165,9 +166,10 @@ fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
     }
 }
 
-/// `WAIT` must not append a `GETACK` to the stream during a failover. A Valkey replica acknowledges
-/// the offset from before the `GETACK`, so a client that repeats `GET` and `WAIT` could stall the
-/// failover, and all writes, forever.
+/// `FAILOVER` waits until the replica has acknowledged the end of the stream, so `WAIT` must not
+/// append a `GETACK` meanwhile. A Valkey replica acknowledges only the offset before each `GETACK`.
+/// A client that repeated `GET` and `WAIT` could therefore stall the failover, and with it all
+/// writes, forever.
 #[test]
 fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     let mut t = Test::new(false);
@@ -186,8 +188,9 @@ fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
     assert!(t.ex.core.follows());
 }
 
-/// Checks that a failover's progress is evaluated before the next ping is sent. Otherwise periodic
-/// pings would always keep the stream ahead of a replica that acknowledges once per second.
+/// `FAILOVER` must check whether the replica has caught up before the next periodic `PING` is
+/// appended to the stream. Otherwise a replica that acknowledges once per second would always
+/// appear to be one `PING` behind.
 #[test]
 fn failover_is_checked_before_the_next_ping() {
     let mut t = Test::with(false, &[("repl-ping-replica-period", "1")]);
@@ -378,8 +381,9 @@ fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
     assert_eq!((upto > 100, count), (true, 0));
 }
 
-/// `SETSLOT` is not appended to the stream during a takeover pause, even if it arrived just before
-/// the takeover request. The replica that takes over waits for exactly the final offset.
+/// `SETSLOT` is not appended to the stream while writes are paused for a replica's
+/// `CLUSTER FAILOVER`, even if it arrived just before that request. The replica waits for exactly
+/// the final offset.
 #[test]
 fn setslot_is_not_appended_during_a_takeover_pause() {
     let mut t = Test::new(false);
@@ -393,9 +397,9 @@ fn setslot_is_not_appended_during_a_takeover_pause() {
     assert!(t.ex.send_setslot(&argv).is_some());
 }
 
-/// A replica reports offset 0 if its data is from an unrelated history, such as that of a former
-/// primary elsewhere. Sentinel promotes the replica with the highest offset, and all others then
-/// copy its data.
+/// A replica reports offset 0 once it learns that its data belongs to a different replication
+/// history than its primary's. Otherwise Sentinel, which promotes the replica with the highest
+/// offset, might choose it, and all other nodes would copy the unrelated data.
 #[test]
 fn a_replica_counts_nothing_of_another_history() {
     for (name, counted) in [("s", 100), ("t", 0)] {
@@ -446,9 +450,9 @@ fn a_replica_keeps_an_estimate_for_itself() {
     assert_eq!(t.ex.core.shard.journal.position().0, 100);
 }
 
-/// A replica must not resume its old stream if the link was lost during a load and the RDB file has
-/// since replaced its data. The server now at the primary's address may be a different one, whose
-/// stream matches only the old data.
+/// If the link to the primary drops while an RDB file is loading, the replica reconnects and asks
+/// to resume its old stream. If the load finishes before the primary accepts, the replica must not
+/// resume after all, because that stream continues the data that was just replaced.
 #[test]
 fn partial_resync_requires_unchanged_data() {
     for is_loaded in [false, true] {
@@ -478,9 +482,9 @@ fn partial_resync_requires_unchanged_data() {
     }
 }
 
-/// Checks that a persistently corrupt replication stream triggers a full sync. Otherwise the same
-/// bad data would be requested forever. Data that was only damaged in transit is correct on the
-/// first retry.
+/// If the replication stream cannot be parsed, the replica first requests the same bytes again,
+/// which repairs damage in transit. If they are still invalid, it requests a full sync instead of
+/// retrying forever.
 #[test]
 fn persistently_garbled_stream_triggers_a_full_sync() {
     let mut t = Test::new(false);
@@ -547,8 +551,9 @@ fn a_replica_that_ends_takes_nothing_more() {
     assert!(t.ex.plan_link(link).is_none());
 }
 
-/// A replica reports to the cluster that it is loading its primary's stored RDB file. To become
-/// primary, it would have to abandon the file, and it has no other data.
+/// While a replica loads an RDB file that it has received from its primary and stored on disk, it
+/// reports to the cluster that it is loading. It should not be promoted then, because that would
+/// abort the load and its old data is already gone.
 #[test]
 fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
     for is_kept in [true, false] {
@@ -573,8 +578,9 @@ fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
     }
 }
 
-/// A synced replica reports to the cluster that it has data even at offset 0. A primary's offset is
-/// 0 until it has something to send.
+/// A synced replica reports to the cluster that it has data even if its offset is 0. The offset
+/// alone cannot show this, because a primary's offset stays 0 until it replicates its first
+/// command.
 #[test]
 fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -641,9 +647,9 @@ fn followers_hear_of_fields_that_have_expired_while_their_primary_was_down() {
     assert!(told.ends_with("$4\nHDEL\n$1\nh\n$1\nf\n"), "{told}");
 }
 
-/// A restarted primary keeps the keys from its RDB file, even if it learns of its lost slots before
-/// it learns of its new primary. The stream resumes at the file's offset, and would not resend
-/// deleted keys.
+/// A restarted former primary may learn that it has lost its slots before it learns which node to
+/// replicate from. It must not delete the keys of those slots. It will resume the new primary's
+/// stream at its RDB file's offset, so those keys would never be sent again.
 #[test]
 fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -671,8 +677,9 @@ fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream()
     assert_eq!((&plan.stream, plan.next), (&stream, 101));
 }
 
-/// A restarted replica must not expire keys before it learns its primary, which happens late. That
-/// would force a full sync, during which it could not take over.
+/// A restarted cluster replica learns of its role only some time after loading its data, and must
+/// not expire keys until then. Otherwise its data would diverge from its primary's and need a full
+/// sync, during which it could not be promoted.
 #[test]
 fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -765,8 +772,9 @@ fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
     }
 }
 
-/// A standalone replica applies `FLUSHSLOT` from a primary that is in a cluster. The command lists
-/// no keys, and the primary may have more databases.
+/// A standalone replica applies `CLUSTER FLUSHSLOT` from a primary that is in a cluster. The
+/// command names no keys, so the replica must find the slot's keys itself. It must look in every
+/// database that the primary has used, even beyond its own `databases` limit.
 #[test]
 fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
     let mut t = Test::new(false);
@@ -839,7 +847,7 @@ fn a_replica_expires_what_clients_have_written_there() {
     t.pass(200);
     assert_eq!((tracked(&mut t), t.ex.core.engine.dbsize(0)), (1, 2));
 
-    // A primary treats them like any other key.
+    // After a promotion, the locally written keys are treated like any others.
     t.ex.replica_of_nobody();
     t.ex.core.switches.active_expire = false;
     t.pass(200);
@@ -848,7 +856,8 @@ fn a_replica_expires_what_clients_have_written_there() {
     t.pass(200);
     assert_eq!(tracked(&mut t), 0);
 
-    // After `FLUSHALL`, a key with the same name belongs to the primary.
+    // `FLUSHALL` also clears the list of locally written keys, because a later key with the same
+    // name may come from the primary.
     t.ex.replica_of("primary".into(), 6379);
     t.send(writer, "SET b 1 PX 100000\n");
     assert_eq!(tracked(&mut t), 1);
@@ -871,9 +880,9 @@ fn a_replica_that_takes_writes_needs_no_replicas() {
     assert_eq!(t.read(client), "+OK\n");
 }
 
-/// A key loaded from the primary's RDB file must not be treated as written by a local client.
-/// Otherwise the key would be expired by this node's clock, and the primary's next command on it
-/// would find nothing.
+/// A full sync must clear a writable replica's list of locally written keys. Otherwise the replica
+/// would expire a key of the same name from the primary by its own clock, and the primary's next
+/// command on that key would find it missing.
 #[test]
 fn no_key_of_a_primarys_file_is_taken_for_a_clients() {
     let mut t = Test::with(false, &[("replica-read-only", "no")]);

@@ -25,8 +25,8 @@ fn load(t: &mut Test, file: impl Into<VecDeque<Loaded>>) {
     );
 }
 
-/// A replica takes the set of open slots from its primary's RDB file. It may otherwise remember
-/// open slots that were closed while it was offline.
+/// After a full sync, a replica takes the lists of migrating and importing slots from its primary's
+/// RDB file. Its own lists may still contain migrations that ended while it was offline.
 #[test]
 fn a_primarys_file_says_which_slots_are_open() {
     let id = |n| NodeId([n; 20]);
@@ -57,9 +57,9 @@ fn a_primarys_file_says_which_slots_are_open() {
     }
 }
 
-/// A replica must load keys in databases beyond its own limit, because it receives them through the
-/// stream and saves them in its own files. If it rejected them, it could neither restart nor
-/// complete a full sync, and would discard its data on each attempt.
+/// A replica must load RDB files with keys in databases beyond its own `databases` limit. Its
+/// primary may have more databases, so such keys occur both in a full sync and in the replica's own
+/// saved files. If it rejected them, it could neither restart nor complete a full sync.
 #[test]
 fn a_replica_loads_files_with_more_databases_than_it_has() {
     for is_own in [true, false] {

@@ -53,8 +53,9 @@ fn subscribers_hear_that_a_slot_has_no_owner_any_more() {
     assert_eq!(t.read(client), "*3\n$12\nsunsubscribe\n$1\nk\n:0\n");
 }
 
-/// Writes to an empty slot wait while `SETSLOT` gives it away, because the routing table reflects
-/// the change only once `nodes.conf` is written.
+/// `CLUSTER SETSLOT … NODE` gives a slot away only if it has no keys, but the routing table changes
+/// only after `nodes.conf` has been written. Writes to the slot wait in between, so that no key is
+/// created in a slot that is about to leave.
 #[test]
 fn writes_wait_while_setslot_gives_a_slot_away() {
     let mut t = in_cluster();
@@ -70,9 +71,10 @@ fn writes_wait_while_setslot_gives_a_slot_away() {
     assert_eq!(t.ex.core.keys_in_slot(7629), 0);
 }
 
-/// Commands such as `FLUSHALL` and `FUNCTION LOAD` wait while any slot is paused. The slot's next
-/// owner has already received its keys and would keep them, and during a leadership transfer
-/// nothing more may be logged.
+/// Commands that are not limited to one slot, such as `FLUSHALL` and `FUNCTION LOAD`, wait while
+/// writes to any slot are paused. If the pause is for a slot migration, the target already has the
+/// slot's keys and would miss a flush. If it is for a leadership transfer, nothing more may be
+/// logged.
 #[test]
 fn what_may_change_all_keys_waits_while_any_slot_is_paused() {
     let code = "#!lua name=lib\\nserver.register_function('f', function() end)";
@@ -149,9 +151,10 @@ fn a_slot_that_comes_back_is_counted_again() {
     assert_eq!(bytes_in(&mut t).as_deref(), Some("0"));
 }
 
-/// A durable shard counts no keys in a slot that it is importing, because
-/// `valkey-cli --cluster fix` would assign the slot to the node with most of its keys. The owning
-/// shard's log would disagree, and clients would find none of these keys.
+/// In a durable shard, `CLUSTER COUNTKEYSINSLOT` reports 0 for a slot that is being imported.
+/// Otherwise `valkey-cli --cluster fix`, which assigns a slot to the node with most of its keys,
+/// might pick this node. The log of the owning shard would still say that the slot is its own, so
+/// clients would not be routed to the keys here.
 #[test]
 fn importing_slot_of_a_durable_shard_reports_no_keys() {
     let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
@@ -163,7 +166,8 @@ fn importing_slot_of_a_durable_shard_reports_no_keys() {
     assert_eq!(t.read(client), "+OK\n");
 
     let [me, other] = [1, 2].map(|n| NodeId([n; 20]));
-    // In the last case, the source node has been forgotten.
+    // In the last case only the log says that the slot is importing. The routing table does not, as
+    // happens after `CLUSTER FORGET` of the source node.
     for (is_open, by_log, count) in [(true, true, 0), (false, false, 1), (false, true, 0)] {
         let owned = (0..16384).map(|slot| (slot, 1));
         let mut routing = Routing::new(me, vec![end(me), end(other)], owned);

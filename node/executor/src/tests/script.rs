@@ -465,9 +465,9 @@ fn a_long_scripts_reply_waits_for_its_commit() {
     assert!(told.starts_with("$1\n7\n"), "{told}");
 }
 
-/// Checks that the reply of a script that reads all keys waits for the writes of its turn to
-/// commit, wherever the script is suspended. Otherwise its client could observe a write that may be
-/// lost.
+/// A script that reads the whole keyspace must not reply until earlier writes from the same event
+/// loop iteration have committed. Otherwise its client could observe a write that is later lost.
+/// The test varies the point at which the script is suspended.
 #[test]
 fn a_long_script_that_looks_at_all_keys_waits_for_writes_of_its_turn() {
     for steps in (0..8000).step_by(500) {
@@ -525,8 +525,8 @@ fn whatever_a_script_does_it_can_be_ended() {
     assert_eq!(t.read(a), "*2\n$-1\n$3\nE x\n");
 }
 
-/// Checks that a script running on a replica is killed when the node is elected, because no other
-/// member may be able to lead.
+/// Checks that a script running on a replica is killed when the node is elected. The script would
+/// keep the node from serving, and there may be no other member that can lead.
 #[test]
 fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     let leader_in = |term| {
@@ -546,7 +546,8 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
         eval(&mut t, a, LONG, "0");
         assert!(t.ex.scripts.is_paused());
         assert_eq!(t.ex.end_script_of_replica(leader_in(1)), leads);
-        // The executor has not been notified of this leadership yet.
+        // Report a new leadership (term 3) that the executor has not processed yet, so the script
+        // is killed.
         assert!(!t.ex.end_script_of_replica(leader_in(3)));
         t.finish_scripts();
         let was_killed = t.read(a).contains("Script killed by user");
@@ -569,8 +570,9 @@ fn a_follower_changes_no_functions() {
     }
 }
 
-/// No key may be evicted while a script is suspended, even one that started in mid-turn when
-/// another ended. Writes in the rest of that turn would be logged before the script's earlier ones.
+/// No key may be evicted while a script is suspended, because the eviction would be logged before
+/// writes that the script has already made. The test covers a script that starts in the middle of
+/// an event loop iteration, right after another script has ended.
 #[test]
 fn nothing_is_evicted_while_a_script_is_suspended() {
     let (mut t, _) = stepwise();

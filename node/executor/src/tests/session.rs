@@ -87,9 +87,9 @@ fn idle_timeout_restarts_after_a_delayed_reply() {
     }
 }
 
-/// A transaction that waits for the control thread sends its reply in one piece. With a partial
-/// reply, push messages would be interleaved with it, and a loss of leadership would replace only
-/// part of it with an error.
+/// `CLUSTER INFO` is answered by another thread, so a transaction that contains it has to wait
+/// partway through. Its reply must still be sent in one piece. Otherwise push messages could land
+/// inside it, and a loss of leadership would replace only part of it with an error.
 #[test]
 fn a_transaction_that_waits_for_the_control_thread_has_one_reply() {
     let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
@@ -124,9 +124,10 @@ fn a_transaction_that_waits_for_the_control_thread_has_one_reply() {
     }
 }
 
-/// A transaction that waits for the control thread gets `-UNCERTAIN` if its change is lost,
-/// although the next leader's entries reuse the same log positions. A false confirmation would
-/// report the shard as promoted while it keeps following its primary.
+/// A transaction runs `REPLICAOF NO ONE`, and the node loses leadership while the transaction waits
+/// for another thread to answer `CLUSTER INFO`. The client must get `-UNCERTAIN`, even though the
+/// next leader commits other entries at the same log positions. Otherwise it would see a successful
+/// promotion while the shard is still a replica.
 #[test]
 fn a_transaction_that_waits_is_not_told_that_a_lost_change_is_committed() {
     let settings = [("cluster-enabled", "yes"), ("durability", "quorum")];
@@ -151,9 +152,9 @@ fn a_transaction_that_waits_is_not_told_that_a_lost_change_is_committed() {
     assert!(reply.starts_with("-UNCERTAIN "), "{reply}");
 }
 
-/// A transaction's slot changes, as sent by `valkey-cli --cluster fix`, reach the control thread
-/// together. Other nodes must never see the slot as unassigned, because one that is importing it
-/// would claim it.
+/// `valkey-cli --cluster fix` sends `DELSLOTS` and `ADDSLOTS` for the same slot in one transaction.
+/// These must reach the control thread as one batch, so that other nodes never see the slot
+/// unassigned. A node that is importing the slot would otherwise claim it.
 #[test]
 fn slots_that_a_transaction_changes_are_changed_together() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
@@ -370,7 +371,8 @@ fn keyspace_events_wait_for_the_commit() {
     assert_eq!(t.read(b), "*2\n$4\npong\n$0\n\n");
 }
 
-/// A client that is notified of its own command gets the reply first.
+/// If a command triggers a notification for its own client, that client gets the complete reply
+/// before the notification.
 #[test]
 fn messages_do_not_come_in_the_midst_of_a_reply() {
     let mut t = Test::new(false);
@@ -421,8 +423,8 @@ fn renamed_commands_are_logged_by_their_own_names() {
     assert!(other.read(id).starts_with("$1\n1\n:1\n*1\n"));
 }
 
-/// The control thread receives a renamed command under its original name. Under the wrong name, the
-/// arguments in this test would be interpreted as `CLUSTER ADDSLOTS`.
+/// The control thread receives a renamed command under its original name. Otherwise it would not
+/// recognize this `MIGRATE`, and would interpret its arguments as `CLUSTER ADDSLOTS`.
 #[test]
 fn the_control_thread_hears_the_commands_own_names() {
     let mut t = Test::of(false, renaming(&[["MIGRATE", "carry"]]));
@@ -450,8 +452,8 @@ fn a_file_may_have_commands_that_clients_may_not_use() {
     assert_eq!(t.read(id), "+OK\n$-1\n$1\nb\n");
 }
 
-/// An import source must not create databases beyond the configured limit, because no client could
-/// select them.
+/// A client with `CLIENT IMPORT-SOURCE ON` must not create databases beyond the configured limit,
+/// because no other client could select them.
 #[test]
 fn import_source_cannot_create_databases() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
@@ -462,7 +464,8 @@ fn import_source_cannot_create_databases() {
     assert_eq!(t.read(id), format!("+OK\n+OK\n{refused}:1\n"));
 }
 
-/// An import source's arguments are validated like any client's. Only expiry is disabled for it.
+/// `CLIENT IMPORT-SOURCE ON` only disables expiry for the client. Its arguments are still validated
+/// like those of any other client.
 #[test]
 fn import_source_arguments_are_validated() {
     let mut t = Test::with(false, &[("import-mode", "yes")]);
@@ -532,8 +535,9 @@ fn setting_rejected_by_the_os_is_unchanged() {
     assert_eq!(t.ex.core.settings.maxclients, 20_000);
 }
 
-/// Checks that `tls-replication` is rejected where it would have no effect. Otherwise the shard's
-/// log, with all its data, would cross the cluster port unencrypted despite the setting.
+/// A durable shard replicates over the cluster port, so `tls-replication` alone would have no
+/// effect and is rejected. Otherwise the operator would expect encryption while all data was sent
+/// in plain text.
 #[test]
 fn ineffective_security_setting_is_rejected() {
     let directives = [("durability", "quorum"), ("cluster-enabled", "yes")];

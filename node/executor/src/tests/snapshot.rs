@@ -161,8 +161,9 @@ fn shard_leader(directives: &[(&str, &str)]) -> Test {
     t
 }
 
-/// Checks that clients are throttled while a shard's snapshot waits for the disk. Otherwise the
-/// overwritten values would accumulate in memory until the disk accepts them.
+/// While a snapshot runs, the old value of each overwritten key is kept in memory until it has been
+/// written out. Clients must therefore be throttled when the snapshot's disk falls behind, or these
+/// values would accumulate without bound.
 #[test]
 fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
     for hangs in [false, true] {
@@ -179,7 +180,8 @@ fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
         }
         assert!(!t.ex.takes_input());
         if hangs {
-            // The log can continue without this disk, so clients resume.
+            // The snapshot's disk hangs. The log does not need that disk, so clients resume after a
+            // timeout.
             t.pass(2000);
             assert!(t.ex.takes_input());
         }
@@ -193,8 +195,9 @@ fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
     }
 }
 
-/// A shard snapshot waits for migration targets that fall behind. Each snapshot step also sends
-/// keys to them, and they are slower than a disk.
+/// A shard's snapshot pauses while the target of a slot migration is falling behind. Each key that
+/// the snapshot visits is also passed to every running migration that still needs it. Continuing
+/// would therefore queue keys faster than the target, which is slower than a disk, can take them.
 #[test]
 fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
     let mut t = shard_leader(&[("cluster-enabled", "yes")]);
@@ -220,9 +223,10 @@ fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
     assert!(is_done());
 }
 
-/// A shard snapshot aborts an export that keeps it waiting while the log grows, because the log
-/// cannot be compacted until the snapshot is done. Keeping the export would queue all its keys in
-/// memory at once.
+/// If a slow slot migration holds up the shard's snapshot for a long time while the log keeps
+/// growing, the migration is aborted, because the log cannot be compacted until the snapshot is
+/// done. The snapshot cannot simply run ahead: each key that it visits is also passed to the
+/// migration, so all of those keys would be queued in memory.
 #[test]
 fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_written() {
     let directives = [
@@ -260,8 +264,9 @@ fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_writte
     assert!(is_done(&mut t) && flow.ended.load(Ordering::Relaxed));
 }
 
-/// Checks that a shard snapshot does not abort another snapshot that keeps up, when overwritten
-/// values accumulate only because of the shard snapshot's own slow disk.
+/// Old values of overwritten keys pile up in memory here only because the shard's own snapshot is
+/// written slowly. A concurrent slot migration that is keeping up is not the cause, and must not be
+/// aborted.
 #[test]
 fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
     let directives = [
@@ -299,8 +304,9 @@ fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
     assert!(!flow.ended.load(Ordering::Relaxed));
 }
 
-/// A shard snapshot must not pause while its scan visits keys that were already saved on write.
-/// With millions of keys, pauses would add up.
+/// A key that is overwritten during a snapshot is saved at that moment, and the scan later skips
+/// it. A scan step that finds only such keys must not make the snapshot pause. With millions of
+/// keys, those pauses would add up.
 #[test]
 fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
     let mut t = shard_leader(&[]);
@@ -325,8 +331,9 @@ fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
     }
 }
 
-/// A synchronous save must not let keys accumulate for another snapshot. Nothing drains that
-/// snapshot meanwhile, so it would duplicate all data in memory.
+/// Each key that a save visits is also passed to every other running snapshot, such as a full sync
+/// or an append-only file rewrite. Nothing drains their queues during a synchronous save, so these
+/// must be kept from growing into a second copy of all data.
 #[test]
 fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
     for command in ["PSYNC ? -1\n", "BGREWRITEAOF\n"] {
@@ -385,7 +392,8 @@ fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
     }
 }
 
-/// A save's turn ends on measured CPU time, however cheap its steps were estimated to be.
+/// The work that a background save does per event loop iteration is limited by measured CPU time,
+/// not only by the estimated cost of its steps.
 #[test]
 fn a_turn_of_a_save_ends_when_steps_take_longer_than_thought() {
     let keys_of_a_turn = |look_us| {
@@ -444,8 +452,9 @@ fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
     }
 }
 
-/// Only the client that writes a huge value waits for the snapshot to copy it. The copy must
-/// precede the change, and would otherwise block all clients.
+/// Before a huge value is modified during a save, the snapshot must copy it. The copy is made
+/// incrementally and only the writing client waits for it, because copying it at once would block
+/// all clients.
 #[test]
 fn only_the_writer_of_a_huge_value_waits_for_the_snapshot() {
     let mut t = Test::new(false);
@@ -493,8 +502,8 @@ fn writer_of_a_huge_value_does_not_wait_for_other_values() {
 }
 
 /// A save must progress, without blocking clients, when many values are overwritten while it writes
-/// a long one. They come after the long value in the file, so waiting for them to drain would
-/// deadlock while memory kept growing.
+/// one long value. The overwritten values come after the long one in the file, so waiting for them
+/// to be written first would deadlock while memory kept growing.
 #[test]
 fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
     let mut t = Test::new(false);
@@ -529,7 +538,8 @@ fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
     let (mut t, _) = with_much_on_slow_disk();
     let id = t.connect();
     t.send(id, "BGSAVE\n");
-    // One slow turn does not count as time spent waiting for the disk.
+    // The executor itself is slow for 3 s. That time must not count towards the timeout for a hung
+    // disk.
     t.now.mono_us += 3_000_000;
     let pairs: String = (0..80).map(|n| format!(" k{n} v")).collect();
     t.send(id, &format!("MSET{pairs}\n"));
@@ -540,9 +550,9 @@ fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
     assert!(t.ex.persist.is_saving());
 }
 
-/// A node with a slow disk still accepts input, such as `SCRIPT KILL`, while a script is suspended.
-/// Snapshots make no progress then, so the disk backlog would never clear and other nodes would
-/// consider this one failed.
+/// A node that has stopped reading input because of a slow disk must resume reading while a script
+/// is suspended, so that `SCRIPT KILL` can arrive. Snapshots make no progress during a script, so
+/// the backlog would never clear, and other nodes would consider this node failed.
 #[test]
 fn a_script_can_be_ended_while_the_disk_is_slow() {
     let (mut t, _) = with_much_on_slow_disk();
@@ -564,8 +574,9 @@ fn a_script_can_be_ended_while_the_disk_is_slow() {
     assert!(!t.ex.takes_input());
 }
 
-/// A slow disk does not throttle a replica's clients. They would be blocked until the save
-/// completed, because the primary keeps writing.
+/// A replica does not throttle its clients when a save falls behind. The backlog is caused by the
+/// primary's writes, which would continue, so the clients would stay blocked until the save
+/// completed.
 #[test]
 fn clients_of_a_replica_do_not_wait_for_its_disk() {
     let (mut t, _) = with_much_on_slow_disk();
@@ -636,8 +647,8 @@ fn no_key_is_evicted_for_what_waits_for_the_quorum() {
     assert!(t.ex.core.engine.dbsize(0) < 41);
 }
 
-/// Other snapshots wait for a save whose disk is slow. The save also receives the keys that they
-/// scan, which would otherwise accumulate in memory.
+/// Each key that a snapshot visits is also passed to a running `BGSAVE`. If that save's disk is
+/// slow, the other snapshot must wait, or those keys would accumulate in memory.
 #[test]
 fn other_snapshots_wait_for_a_save_whose_disk_is_slow() {
     let (mut t, _) = with_much_on_slow_disk();

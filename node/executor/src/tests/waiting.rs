@@ -214,11 +214,13 @@ fn many_waiting_clients_are_served_in_steps() {
     assert_eq!(t.read(b), "$-1\n");
 }
 
-/// A client that is blocked on a key that other unblocked clients fill is served before any other
-/// command, even if the previous step ended with the last of those clients.
+/// Clients blocked in `BLMOVE` push to a key on which another client is blocked. That client must
+/// be served before any other command, even if a serving step ends exactly with the last `BLMOVE`
+/// client.
 #[test]
 fn chained_blocked_client_is_served_before_other_commands() {
-    // Chosen so that the check that finds the list empty is the last one of the second step.
+    // Blocked clients are served in fixed-size batches. With this count, the second batch ends
+    // exactly when `src` is found to be empty.
     const ELEMENTS: usize = 255;
     let mut t = Test::new(false);
     for _ in 0..=ELEMENTS {
@@ -256,8 +258,9 @@ fn blmove_timeout_and_unblock_give_the_same_reply() {
     }
 }
 
-/// Postponed commands must resume after the periodic timer serves the last blocked client, although
-/// the timer does not itself resume them.
+/// Other commands are postponed while unblocked clients are served in batches. They must resume
+/// even if the last batch is served from the periodic timer, whose code path does not resume them
+/// itself.
 #[test]
 fn commands_resume_after_the_timer_serves_the_last_blocked_client() {
     let mut t = Test::new(false);
@@ -294,9 +297,10 @@ fn a_pause_keeps_commands_for_later() {
     assert_eq!(t.read(b), "+PONG\n");
 }
 
-/// Checks that a paused command is discarded when its client disconnects. Otherwise each retry
-/// would pop an element that no client receives, and hold a connection. Eventually none would be
-/// left for the client that ends the pause.
+/// A command that waits for `CLIENT PAUSE` to end is discarded if its client disconnects. Otherwise
+/// a client that timed out and retried would leave one `LPOP` behind per attempt, and each would
+/// later pop an element that no client receives. The abandoned connections would also pile up until
+/// no client could connect to end the pause.
 #[test]
 fn disconnect_during_a_pause_discards_the_command() {
     let mut t = Test::new(false);

@@ -93,7 +93,8 @@ impl Executor {
             && !self.following.has_primary()
             && !self.followers.is_active()
             && !self.migrate.migrates()
-            // With more clients, one tick would not check all of them.
+            // A tick checks only a limited number of clients. With more clients than that, slower
+            // ticks would delay their timeout checks.
             && self.core.conns.len() <= CLIENTS_AT_ONCE_MIN
             && self.core.conns.iter().all(is_content)
     }
@@ -171,8 +172,9 @@ impl Executor {
             self.expire_waiting();
         }
         if self.scripts.is_paused() {
-            // A client that was just resumed has started a script. Its writes are not logged yet,
-            // and no other work may precede them.
+            // A client that was just resumed has started a long script, which is now suspended.
+            // Skip the remaining work, because nothing else may touch the data until the script has
+            // finished.
             return self.end_turn_of_script();
         }
         let is_cron_due = self.upkeep.is_due(now);
@@ -232,8 +234,8 @@ impl Executor {
         if self.upkeep.is_relieved(&mut self.core.control) {
             self.resume_all();
         }
-        // Journal the effects of just-resumed clients now, rather than when some other event starts
-        // a turn.
+        // Resume the clients that were unblocked above, and log their writes now. Otherwise they
+        // would wait until some other event wakes the event loop.
         while self.core.postponed.has_unblocked() && !self.listeners.waiting.is_serving() {
             self.resume_unblocked();
         }
@@ -247,7 +249,8 @@ impl Executor {
         self.gathering.end_turn(self.core.fx.len());
     }
 
-    /// Ends a turn while a script is suspended. Runs only work that does not access the data.
+    /// Ends an event loop iteration while a long script is suspended. Runs only work that does not
+    /// access the data.
     fn end_turn_of_script(&mut self) {
         self.end_wait_for_load();
         if self.core.postponed.has_retries()
@@ -285,7 +288,8 @@ impl Executor {
             self.followers.count_near_members(&self.core);
             self.redirect_displaced();
             self.core.shard.journal.tend();
-            // Repeat this, because the journal may have been replaced since the last report.
+            // Report again whether there are `READONLY` clients, because the journal may have been
+            // replaced since the last report.
             self.core
                 .shard
                 .journal
@@ -338,8 +342,9 @@ impl Executor {
             || self.following.may_be_copy(&self.core)
             || self.scripts.is_paused()
             || self.core.keeps_expired_keys()
-            // This node may have been removed from its shard. If it kept writing, its followers
-            // would keep following it and never learn that they were removed too.
+            // Do not expire keys on a leader that was removed from its shard. If it kept writing to
+            // the log, other removed members would keep following it and never learn of their own
+            // removal.
             || self.core.shard.journal.refusal(false).is_some()
         {
             return;

@@ -15,7 +15,8 @@ use holdfast_ids::NodeId;
 use holdfast_resp::{Limits, Parse, RequestParser};
 
 impl Executor {
-    /// Processes the data on the loopback links. Called before the turn's effects are logged.
+    /// Processes the commands and replies that this node has forwarded to itself. Called before the
+    /// pending writes are put into a log entry.
     pub(crate) fn process_loopback(&mut self) {
         for (link, bytes) in self.forwarding.take_own() {
             self.on_link_bytes(link, bytes);
@@ -43,7 +44,8 @@ impl Executor {
         }
         self.tend_lines();
         self.forwarding.confirm_owed(&mut self.core);
-        // Request events before sending commands, which may cause some.
+        // Ask for keyspace events before forwarding commands, since those commands may cause
+        // events.
         let asks = self.core.forwards_commands() && self.listeners.channels.may_match_events();
         self.forwarding.ask_for_events(asks);
         for id in self.forwarding.take_listed() {
@@ -53,7 +55,8 @@ impl Executor {
         self.forwarding.send();
     }
 
-    /// Sends the other nodes of a durable server the state that they need to act as one server.
+    /// Sends the other nodes of a durable server what they need to appear as one server: cached
+    /// scripts, subscriber counts, `INFO keyspace` and `MONITOR` lines.
     fn share_state(&mut self) {
         self.forwarding.share_scripts(&mut self.scripts.cache);
         self.forwarding.tend_peers(&self.core);
@@ -207,8 +210,8 @@ impl Executor {
                         frames::number(rest) == 1,
                     );
                 }
-                // The remaining kinds are for durable servers. A cluster node has its own scripts,
-                // subscribers and clients.
+                // The remaining frame kinds apply only to a durable server. In a cluster, each node
+                // has its own scripts, subscribers and clients.
                 _ if !self.core.settings.mode.is_durable_server() => {}
                 (Some(Kind::ShareScripts), _) => self.forwarding.on_share_scripts(link),
                 (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,

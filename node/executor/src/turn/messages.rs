@@ -70,8 +70,8 @@ impl Executor {
             }
             ToExecutor::Request { request, now } => {
                 if !now {
-                    // Flush first, because the request may end the term in which this turn's
-                    // commands were executed.
+                    // Put the pending writes into the log first. The request may end the leadership
+                    // under which they were executed.
                     self.flush_effects();
                 }
                 request.carry_out(self);
@@ -151,8 +151,8 @@ impl Executor {
         }
         self.core.dirty.take(&mut self.core.conns, into);
         if self.core.settings.client_bytes_max > 0 {
-            // Account for output added since the turn's check too, because some clients never read
-            // it.
+            // Update the clients' memory usage again, since output may have been added after the
+            // last check. This matters for clients that never read it.
             into.iter()
                 .for_each(|id| self.client_memory.note(&mut self.core, *id));
         }

@@ -15,9 +15,8 @@ impl Executor {
             return false;
         }
         if self.core.shard.gated {
-            // Flush first: the script may read what other clients wrote earlier in this turn. Its
-            // reply's dependency is computed from the end of the log, which must therefore include
-            // those effects.
+            // Put other clients' pending writes into the log first. The script may read them, and
+            // its reply waits only for the end of the log, which must therefore include them.
             self.flush_effects();
         }
         let Some(mut paused) = self.scripts.take_paused() else {
@@ -84,7 +83,8 @@ impl Executor {
         let entry = measured.as_slice().last();
         let entry = entry.map(|measured| self.core.table.entry(measured.entry));
         if let Some(script) = measured.next() {
-            // If an `EXEC` follows in the list, the script is recorded as part of it.
+            // `measured` holds the script's command, followed by `EXEC` if it ran in a transaction.
+            // In that case, record the script as part of that transaction.
             self.core
                 .current
                 .set_within(!measured.as_slice().is_empty());
@@ -97,8 +97,8 @@ impl Executor {
         let unit = std::mem::replace(&mut self.core.fx, paused.fx);
         self.core.now = now;
         if let Some(again) = self.scripts.paused_mut() {
-            // Another script in the same transaction was suspended and has taken the pending
-            // effects with it.
+            // A later script in the same transaction has been suspended too. It now holds the
+            // transaction's pending writes, so pass the remaining state to it.
             debug_assert!(unit.is_empty());
             again.current.join(self.core.current.depends());
             again.measured.extend(measured);
@@ -108,7 +108,7 @@ impl Executor {
             return false;
         }
         self.core.fx.take_back(unit);
-        // Settings may have changed meanwhile.
+        // Whether effects are needed may have changed while the script was suspended.
         self.core
             .fx
             .set_enabled(self.core.shard.journal.wants_effects());

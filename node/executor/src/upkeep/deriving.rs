@@ -6,13 +6,14 @@ use crate::core::Core;
 /// Maximum number of steps per turn. [`TURN_US`] limits their CPU time.
 const STEPS_PER_TURN: usize = 8;
 const TURN_US: u64 = 500;
-/// Retry interval for waiting commands while work remains, since that work may not concern them.
+/// How often commands that wait for derived state are retried while work remains. They may be able
+/// to run before all of the work is done.
 const RETRY_MS: u64 = 10;
 
 /// The progress of updates to derived state.
 #[derive(Debug, Default)]
 pub(crate) struct Deriving {
-    /// Whether work remained after the last turn.
+    /// Whether index updates remained after the last event loop iteration.
     has_more: bool,
     /// Whether enough work remains that commands would have to wait for it.
     is_building: bool,

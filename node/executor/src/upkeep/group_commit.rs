@@ -3,33 +3,35 @@
 
 /// Maximum time for which effects are batched while an entry is in flight.
 pub(crate) const GATHER_MS: u64 = 2;
-/// Number of commits for which forwarded clients are not waited for, after they failed to write
-/// again in time.
+/// Clients on other nodes may be too slow to write again before the batching deadline. When that
+/// happens, they are not waited for during this many commits.
 const FORWARDED_CLIENTS_SKIPPED: u8 = 200;
 
-/// Tracks when the last entry was created, and the clients released by the last commit. Most of
-/// those write again immediately, and their writes should share one entry. Otherwise the first
-/// write would get its own entry, and all others would wait for its commit.
+/// State for group commit. Most clients that a commit has just answered write again immediately,
+/// and those writes should share one log entry. Otherwise the first write would get an entry of its
+/// own, and all others would have to wait for its commit.
 #[derive(Debug, Default)]
 pub(crate) struct Gathering {
     entry_at_ms: u64,
     /// Number of clients that were waiting before the last commit.
     size: usize,
-    /// Deadline for waiting for those clients.
+    /// Time until which the next log entry may wait for the clients that the last commit answered.
     until_ms: u64,
-    /// Whether they were released in this turn.
+    /// Whether the last commit answered several clients during the current event loop iteration.
     is_new: bool,
     /// Bytes of effects batched at the end of the last turn.
     effects: usize,
-    /// Whether some are forwarded clients, whose next writes take longer than a turn to arrive.
+    /// Whether the last commit answered clients of other nodes. Their next writes must cross the
+    /// network, so they take longer than one event loop iteration to arrive.
     has_forwarded_clients: bool,
-    /// Number of further commits for which forwarded clients are not waited for.
+    /// Number of further commits during which group commit does not wait for forwarded clients.
     forwarded_clients_skipped: u8,
 }
 
 impl Gathering {
-    /// Records a commit that released `answered` of the `waited` clients. `has_forwarded_clients`
-    /// means that several of them are forwarded clients.
+    /// Records a commit. `waited` clients were waiting before it, and `answered` clients got their
+    /// replies from it. `has_forwarded_clients` means that several of the answered clients are
+    /// connected to other nodes.
     pub fn on_commit(
         &mut self,
         waited: usize,
@@ -44,9 +46,16 @@ impl Gathering {
         self.until_ms = now_ms + GATHER_MS;
     }
 
-    /// Returns whether to wait for more of the last commit's clients to write. That is the case if
-    /// some have not written yet, and either the last turn brought new writes or the clients need
-    /// more time. `waiting` is the number of clients now waiting for a commit.
+    /// Returns whether to delay the next log entry, so that more of the clients that the last
+    /// commit answered can add their next write to it.
+    ///
+    /// `waiting` is the number of clients that are waiting for a commit now. The entry is only
+    /// delayed while that is lower than before the last commit, and only until the deadline. More
+    /// writes must also be likely, for one of these reasons:
+    ///
+    /// - The clients were answered only in this event loop iteration.
+    /// - Some of them are connected to other nodes.
+    /// - The size of the batch, `effects`, has grown in this iteration.
     pub fn awaits_more(&self, waiting: usize, effects: usize, now_ms: u64) -> bool {
         waiting < self.size
             && (self.is_new || self.has_forwarded_clients || effects > self.effects)
@@ -57,12 +66,13 @@ impl Gathering {
     pub fn next_look_ms(&self, now_ms: u64) -> u64 {
         match self.has_forwarded_clients {
             true => self.until_ms,
-            // The next turn shows whether other clients have written too.
+            // Check again at once. The next event loop iteration shows whether other clients have
+            // written too.
             false => now_ms,
         }
     }
 
-    /// Returns when effects that are batched for `gather_ms` after the last entry must be proposed.
+    /// Returns when the batched effects must be proposed: `gather_ms` after the last entry.
     pub fn due_ms(&self, gather_ms: u64) -> u64 {
         self.entry_at_ms + gather_ms
     }

@@ -10,13 +10,15 @@ use crate::core::Core;
 const CHUNKS_PER_TURN: usize = 8;
 const TURN_US: u64 = 500;
 
-/// After this long without capacity, copying continues anyway, since the disk may be hung.
+/// If the snapshots cannot accept data for this long, copying continues anyway, since the disk may
+/// be hung.
 const DISK_TIMEOUT_MS: u64 = 2000;
 
 /// Paces the copying of huge values to snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct HugeValues {
-    /// Set while commands are waiting: the monotonic time at which the snapshots last had capacity.
+    /// Set while commands are waiting: the monotonic time at which the snapshots last could accept
+    /// data.
     had_room_ms: Option<u64>,
 }
 

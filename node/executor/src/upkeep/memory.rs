@@ -3,8 +3,9 @@
 use crate::core::Core;
 use tracing::warn;
 
-/// How long the overhead of eviction is excluded from the memory usage. By then, clients have been
-/// sent their notifications, including those that wait for a commit.
+/// Evicting keys allocates memory itself, mainly for notifications to clients. That memory is not
+/// counted against `maxmemory` for this long, which is enough to send the notifications, including
+/// those that wait for a commit.
 const NOTES_MS: u64 = 10;
 
 /// Memory recently allocated by eviction itself.

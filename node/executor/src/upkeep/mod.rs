@@ -89,12 +89,14 @@ impl Upkeep {
         self.expires_more = true;
     }
 
-    /// Schedules an expiry cycle for hash fields that are due at `due_unix_ms`.
+    /// Schedules an extra expiry cycle for hash fields that are due at `due_unix_ms`.
     ///
-    /// A hash exists until its last field is deleted. Fields become due up to 64 ms after they
-    /// expire, and the wait for the next regular cycle must not add to that.
+    /// A hash remains visible until its last field is actually deleted. Fields already become due
+    /// up to 64 ms after they expire, and waiting for the next regular cycle would add to that
+    /// delay.
     pub fn plan_field_expiry(&mut self, due_unix_ms: Option<u64>, now: Now) {
-        // Fields that are overdue after a cycle exceed its budget, or are in hidden slots.
+        // Schedule nothing for fields that are already overdue. The last cycle left them because it
+        // ran out of budget or they are in hidden slots.
         let left_ms = due_unix_ms.and_then(|due_ms| due_ms.checked_sub(now.unix_ms()));
         let left_ms = left_ms.filter(|left_ms| *left_ms > 0);
         self.fields_due_ms = left_ms.map(|left_ms| now.mono_ms() + left_ms);
@@ -118,8 +120,9 @@ impl Upkeep {
         self.is_disk_behind = is_behind;
     }
 
-    /// Retries the messages queued for the control thread, at a time when clients cannot be
-    /// resumed.
+    /// Retries sending the messages that did not fit in the queue to the control thread. For use
+    /// while clients cannot be resumed, as during a script. A later [`Upkeep::is_relieved`] reports
+    /// that they must be.
     pub fn relieve(&mut self, control: &mut ControlOut) {
         if control.is_congested() {
             self.was_congested = true;
@@ -127,8 +130,8 @@ impl Upkeep {
         }
     }
 
-    /// Like [`Upkeep::relieve`], when clients can be resumed. Returns whether they were waiting for
-    /// the queue and may now continue.
+    /// Retries sending the messages that did not fit in the queue to the control thread. Returns
+    /// `true` if clients were stopped by the full queue and must now be resumed.
     pub fn is_relieved(&mut self, control: &mut ControlOut) -> bool {
         // The queue may have drained during a script, when no client could be resumed.
         self.was_congested |= control.is_congested();

@@ -54,13 +54,13 @@ pub(crate) struct Pending {
 /// What a shutdown is waiting for.
 #[derive(Debug)]
 pub(crate) enum Awaited {
-    /// Replicas to catch up. Writes are paused in the meantime.
+    /// Waiting for the replicas to catch up. Writes are paused in the meantime.
     Followers {
         /// The pause requested by `CLIENT PAUSE`, restored if the shutdown is aborted.
         pause: Option<Pause>,
     },
-    /// The durable shard's next leader to be known to all nodes. Clients are served or redirected
-    /// in the meantime.
+    /// Waiting for leadership to be transferred, and for all nodes to learn of the new leader.
+    /// Clients are served or redirected in the meantime.
     Successor,
 }
 

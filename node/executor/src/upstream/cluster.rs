@@ -22,8 +22,8 @@ pub struct StreamFacts {
 }
 
 impl StreamFacts {
-    /// Returns the replication offset that this node has received or written, or 0 if its data does
-    /// not belong to a stream yet.
+    /// Returns the replication offset that this node has received or written. Returns 0 on a
+    /// replica that has not synchronized with any primary yet.
     pub fn offset(&self) -> u64 {
         self.offset.load(Ordering::Acquire)
     }
@@ -34,8 +34,8 @@ impl StreamFacts {
         self.heard.load(Ordering::Acquire)
     }
 
-    /// Returns whether the replica's data belongs to a stream. The offset may still be 0 until the
-    /// primary sends something.
+    /// Returns whether the replica has data with a known replication ID and offset. The offset may
+    /// still be 0 until the primary sends something.
     pub fn has_data(&self) -> bool {
         self.has_data.load(Ordering::Acquire)
     }
@@ -138,10 +138,11 @@ pub(crate) fn open_slots_text(core: &Core) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Parses the output of `open_slots_text` and sends it to the control thread.
+/// Parses the migrating and importing slots recorded in a primary's RDB file by `open_slots_text`,
+/// and sends them to the control thread.
 ///
-/// A slot that the file does not list is not open on the primary, regardless of what this node knew
-/// before. Valkey instead keeps such slots open.
+/// The list replaces whatever this node knew before, so a slot that it omits is no longer migrating
+/// or importing. Valkey instead keeps the old state of such a slot.
 pub(crate) fn take_open_slots(core: &mut Core, text: &[u8]) {
     if core.settings.mode != NodeMode::Cluster {
         return;

@@ -116,8 +116,8 @@ impl Following {
             Some(target) => level.find(|known| known == target),
             None => level.next(),
         };
-        // If none is ready, wait: replicas report their offset every second, and requesting an ack
-        // would advance the stream.
+        // If no replica has caught up, just wait. Replicas report their offset every second, and
+        // requesting an acknowledgement would advance the stream.
         let (host, port) = target?;
         if !is_late {
             tracing::info!("Failover target {host}:{port} is synced, failing over.");

@@ -284,8 +284,9 @@ impl Following {
         up.is_named = false;
         let mut will = up.stream.take_successor_command();
         if !will.is_empty() {
-            // Identify the old primary, since the cluster may already know that another node has
-            // replaced it.
+            // The primary's last command named the replica that should take over. Add the primary's
+            // address, so that the control thread can tell which node sent it. Another node may
+            // already have replaced that primary.
             will.push(up.host.clone().into());
             will.push(up.port.to_string().into());
         }

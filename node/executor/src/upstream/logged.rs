@@ -40,9 +40,9 @@ use std::path::PathBuf;
 
 /// Limit on proposed but uncommitted bytes. At the limit, reading from the primary pauses.
 const IN_FLIGHT_BYTES_MAX: u64 = if cfg!(madsim) { 32 << 10 } else { 8 << 20 };
-/// Values in the primary's RDB file that exceed this size are logged in parts. A single entry could
-/// exceed the log's in-flight limit. That would end the leadership, and the next leader would fail
-/// on the same file.
+/// Values in the primary's RDB file that exceed this size are logged in parts. As a single entry,
+/// such a value could exceed the limit on uncommitted data. This node would then lose leadership,
+/// and the next leader would fail on the same file.
 const LONG_BYTES: usize = MIB;
 /// File that holds the primary's RDB while it is received and loaded.
 const FILE: &str = "primary.rdb";
@@ -86,7 +86,8 @@ const NO_SLOTS: &str = "ERR This shard has no slots: it would refuse all clients
 /// The result of offering a chunk of the primary's RDB file to the executor.
 #[derive(Debug)]
 pub enum Taken {
-    /// The chunk is being logged. If it had keys, their batch is returned for its memory.
+    /// The chunk is being logged. If it had keys, their batch is returned so that its memory can be
+    /// reused.
     Piece(Option<LoadBatch>),
     /// The log is lagging, so the chunk is handed back to be retried later.
     Later(Loaded),
@@ -105,15 +106,15 @@ pub struct PausedPrimary {
     pub until: Moment,
 }
 
-/// A key from the primary's RDB file whose large value is being logged in parts. The key is added
-/// to the engine only once it is fully logged, so that memory ahead of the log is never mistaken
-/// for logged state.
+/// A key from the primary's RDB file whose value is too large for one log entry, and is being
+/// logged in parts. It is added to the keyspace only once all parts are logged, so that memory
+/// never has a key that the log lacks.
 #[derive(Debug)]
 pub(crate) struct LongKey {
     db: u16,
     /// The `RESTORE` command that creates the key.
     command: [Vec<Vec<u8>>; 1],
-    /// The log unit that receives the encoded command, once it has been started.
+    /// The ID under which the parts of the encoded command are logged, once logging has started.
     unit: Option<u64>,
     /// How much of the encoded command has been logged.
     place: Place,
@@ -160,9 +161,9 @@ impl Following {
         host: Option<&str>,
         flush_refusal: Option<&'static str>,
     ) -> Option<&'static str> {
-        // Clients that waited for a rebuild resume just before the leadership starts. At that point
-        // the node adopts the primary named in the log, which would override this still uncommitted
-        // change.
+        // Refuse until this node is fully serving as the leader. A client that waited for a rebuild
+        // can get here slightly earlier. When serving starts, the node takes its external primary
+        // from the log, which would undo this `REPLICAOF`.
         let leads = core.leads();
         if !leads || core.shard.journal.serving().is_none() {
             return Some(NOT_LEADING);
@@ -189,7 +190,8 @@ impl Following {
         if let Some(text) = flush_refusal {
             return Some(text);
         }
-        // A staging record that is still in flight would delete keys received from the primary.
+        // An uncommitted slot record may start an import, which would delete keys received from the
+        // primary.
         let records = core
             .shard
             .journal
@@ -201,7 +203,8 @@ impl Following {
             || !slots.stagings().is_empty()
             || !slots.claims().is_empty()
             || !slots.exports().is_empty()
-            // Keys that were migrated manually have no other copy.
+            // A manual slot import counts too. The keys that it has already moved here have no
+            // other copy, and replicating would delete them.
             || slots.all_importing().next().is_some()
             || slots.handed_off().values().any(|job| !job.slots.is_empty());
         if moves {
@@ -212,10 +215,11 @@ impl Following {
         (is_used && !core.is_known_empty()).then_some(IN_USE)
     }
 
-    /// Returns the error text if `REPLICAOF NO ONE` must be refused unless forced.
+    /// Returns the error text if `REPLICAOF NO ONE` must be refused unless forced, because this
+    /// shard lacks some of its primary's data or cannot serve it.
     ///
-    /// Clients would not find the data that the shard is missing. The operator's usual next step,
-    /// making the old primary a replica of this shard, would then destroy the remaining copy.
+    /// Clients would not find that data. Worse, an operator usually makes the old primary a replica
+    /// of this shard next, which would destroy the only complete copy.
     pub(crate) fn promotion_refusal(&self, core: &Core) -> Option<&'static str> {
         let up = self
             .upstream
@@ -249,7 +253,8 @@ impl Following {
         Some(up.is_partial())
     }
 
-    /// Returns the address of the shard's primary, if this node is the shard's leader.
+    /// Returns the address of the external primary that this shard replicates, if this node is the
+    /// shard's leader.
     pub(crate) fn followed(&self, core: &Core) -> Option<(String, u16)> {
         let up = self.upstream.as_deref();
         up.filter(|_| core.settings.mode.is_durable())
@@ -286,8 +291,9 @@ impl Following {
         if core.shard.journal.serving().is_none() {
             return Err(NOT_LEADING.into());
         }
-        // Another pending slot record could make the takeover record fail, leaving the shard with
-        // neither slots nor a primary.
+        // Wait until no other slot change is uncommitted. It could make the takeover's slot
+        // assignment fail, and the shard would then have stopped replicating without getting the
+        // slots.
         let records = core
             .shard
             .journal
@@ -359,8 +365,9 @@ impl Following {
         }
     }
 
-    /// Records that a command from the primary was refused. The count is logged, so that no leader
-    /// takes over from the primary with incomplete data.
+    /// Records that a command from the external primary failed here. The count is stored in the
+    /// Raft log, so that a later leader also knows that the data is incomplete and does not take
+    /// over from the primary.
     pub(crate) fn note_refused(&mut self) {
         if let Some(up) = self.upstream.as_deref_mut()
             && let Reached::Place { refused, .. } = &mut up.reached
@@ -452,8 +459,8 @@ impl Following {
         }
     }
 
-    /// Records the journal position from which logged offsets refer to the current primary's
-    /// stream.
+    /// Called when the current primary's RDB file has been logged. Records the journal position,
+    /// because offsets logged before it may refer to a previous primary's stream.
     pub(crate) fn note_logged_place(&mut self, core: &Core, link: u64) {
         let position = core.shard.journal.position();
         if let Some(up) = self.linked(link) {
@@ -519,9 +526,9 @@ impl Following {
         }
     }
 
-    /// Restarts the logging of large keys after a leadership change, even within the same term.
-    /// Units of the earlier leadership are closed, and no member could apply an entry that refers
-    /// to them.
+    /// Restarts the logging of large keys from their first part. Called after any leadership
+    /// change, even within the same term. The change discards the parts logged so far, so no member
+    /// could apply an entry that refers to them.
     pub(crate) fn restart_long_keys(&mut self) {
         let up = self.upstream.as_deref_mut();
         for key in up.into_iter().flat_map(|up| &mut up.long) {
@@ -529,8 +536,8 @@ impl Following {
         }
     }
 
-    /// Drops the queued large keys when the transfer is aborted. Their units are aborted too,
-    /// because an open unit blocks log compaction.
+    /// Drops the queued large keys when the transfer is aborted. Their partly logged values are
+    /// marked as abandoned, because the log cannot be compacted past an unfinished write.
     pub(crate) fn drop_long_keys(&mut self, core: &mut Core) {
         let up = self.upstream.as_deref_mut();
         let long = up.map(|up| std::mem::take(&mut up.long));
@@ -540,7 +547,8 @@ impl Following {
     }
 }
 
-/// Returns whether the client is `holdfast migrate` and is refused only because the shard has keys.
+/// Returns whether a refused `REPLICAOF` comes from the `holdfast migrate` tool, and the only
+/// `reason` for the refusal is that the shard has keys.
 pub(crate) fn is_moving_clients(core: &Core, id: ConnId, reason: &str) -> bool {
     let moves = (core.conns.get(id)).is_some_and(|c| c.identity.name().starts_with(MOVES_CLIENTS));
     // The shard must own all slots. Otherwise other shards would have keys that the new primary
@@ -559,9 +567,10 @@ pub(crate) fn no_slots_refusal(core: &Core) -> Option<&'static str> {
     lacks.then_some(NO_SLOTS)
 }
 
-/// Returns whether the shard owns some slots but also has keys in other slots. A shard without
-/// slots is exempt: it replicates from a primary in its cluster, and if that primary is lost, an
-/// operator assigns the slots afterwards.
+/// Returns whether the shard has keys in slots that it does not own.
+///
+/// Always `false` for a shard without any slots. Such a shard replicates a primary in its own
+/// cluster, and if that primary is lost, an operator assigns the slots afterwards.
 fn has_keys_of_others(core: &Core) -> bool {
     let slots = core.shard.journal.slots();
     let slots = slots.filter(|it| core.settings.mode.is_cluster() && !it.owned().is_empty());
@@ -571,16 +580,18 @@ fn has_keys_of_others(core: &Core) -> bool {
     })
 }
 
-/// Returns whether the log is committed up to `upto` and names this server as the shard's primary.
-/// The position alone is not enough, because another leader's entries may have reached it.
+/// Returns whether the log is committed up to `upto` and records that this shard replicates the
+/// external primary `host:port`. Checking the position alone is not enough, because a new leader
+/// may have committed different entries up to that position.
 pub(crate) fn is_logged_to_follow(core: &Core, host: &str, port: u16, upto: JournalPos) -> bool {
     let origin = core.shard.journal.origin();
     let is_it = origin.is_some_and(|it| it.host == host && it.port == port);
     is_it && core.shard.journal.durable() >= upto
 }
 
-/// Returns whether this node will still learn the outcome of a slot record that it proposed. It
-/// will not if another node has led the shard since, even if this node leads again.
+/// Returns whether this node will still be notified of whether `record` committed. `record` is a
+/// log entry about slot ownership that this node proposed. No notification comes if another node
+/// has been the leader since then, even if this node is the leader again.
 pub(crate) fn awaits_outcome(core: &Core, record: RecordId) -> bool {
     let journal = core.shard.journal.quorum();
     let replica = journal.map(|journal| journal.replica());
@@ -600,10 +611,11 @@ pub(super) fn logged_file(core: &Core) -> PathBuf {
     core.config.path(FILE)
 }
 
-/// Logs as much of the key's encoded command as the log has capacity for. Returns the unit once the
-/// whole command is logged.
+/// Logs as many parts of a large key's `RESTORE` command as the log has capacity for. Once the
+/// whole command is logged, returns the ID under which its parts are stored.
 pub(crate) fn log_long_key(core: &mut Core, key: &mut LongKey) -> Option<u64> {
-    // If no unit can be started, the leadership has ended and the notification is pending.
+    // If this returns no ID, this node is no longer the leader and will be notified of that
+    // shortly.
     key.unit = key.unit.or_else(|| core.shard.journal.begin_unit());
     let unit = key.unit?;
     while has_room_in_log(core) {
@@ -619,8 +631,9 @@ pub(crate) fn log_long_key(core: &mut Core, key: &mut LongKey) -> Option<u64> {
     None
 }
 
-/// Applies a large key whose command is fully logged, so that one small entry can make it take
-/// effect. Returns the spans that describe the effect in terms of the parts already logged.
+/// Adds a large key to the keyspace once all parts of its `RESTORE` command are logged. Returns the
+/// byte spans for the small final log entry, which refers to those parts and makes the key take
+/// effect on the other members.
 pub(crate) fn end_long_key(core: &mut Core, key: &LongKey) -> Vec<Span> {
     let text = &key.command[..];
     let words = long_arguments(text, LONG_BYTES);

@@ -133,8 +133,8 @@ impl Following {
         handover.map_or("no-failover", Handover::word)
     }
 
-    /// While a failover pauses writes, returns the slot that stores the pause requested by
-    /// `CLIENT PAUSE`.
+    /// While a failover pauses writes, returns the saved `CLIENT PAUSE` state, which is restored
+    /// afterwards.
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         match (&mut self.handover, &mut self.takeover) {
             (Some(handover), _) => Some(handover.pause_of_clients()),
@@ -171,9 +171,12 @@ impl Following {
         core.shard.leadership.role() == ShardRole::Replica || self.upstream.is_some()
     }
 
-    /// Whether this node is a replica, or the cluster may be about to make it one. A node starts
-    /// loading its RDB file before it learns its role. If it deleted a key on its own in that
-    /// window, it could not resume the primary's stream from the file's offset.
+    /// Whether this node is a replica, or the cluster may be about to make it one. Such a node must
+    /// not expire or evict keys.
+    ///
+    /// A cluster node starts loading its RDB file before it learns its role. If it deleted a key in
+    /// that window, its data would no longer match the file's replication offset, and it could not
+    /// resume the primary's stream from there.
     pub(crate) fn may_be_copy(&self, core: &Core) -> bool {
         let routing = core
             .shard
@@ -243,7 +246,8 @@ impl Following {
     /// Updates the `replicaof` value that `CONFIG GET` reports and `CONFIG REWRITE` writes.
     pub(crate) fn show_upstream(&self, core: &mut Core) {
         if core.settings.mode == NodeMode::Cluster {
-            // In a cluster of plain shards, the cluster state determines the primary.
+            // In a cluster without Raft, the cluster state determines the primary, so the directive
+            // is not used.
             return;
         }
         let up = self.upstream.as_deref();
@@ -273,11 +277,11 @@ impl Following {
 
     /// Whether this node must not add anything to its replication stream. That is the case when:
     ///
-    /// - A replica that is taking over waits for the end of the stream.
-    /// - The leader of a durable shard is transferring leadership. Executing anything that is no
-    ///   longer logged would force it to rebuild its keyspace.
-    /// - The primary is shutting down. It may have named its successor, which must be the last
-    ///   command in the stream.
+    /// - A replica is taking over, and waits to reach the stream's final offset.
+    /// - This node is transferring Raft leadership. The log would not accept the write, and the
+    ///   node would have to rebuild its keyspace to undo it.
+    /// - This primary is shutting down. It may have named the replica that takes over, and that
+    ///   must remain the last command in the stream.
     pub(crate) fn is_stream_frozen(&self, core: &Core) -> bool {
         self.is_taken_over()
             || core.settings.mode.is_durable() && core.shard.served.is_paused()

@@ -8,7 +8,8 @@ pub(crate) const SCRIPT_FIELD: &str = "lua";
 #[derive(Debug)]
 pub(crate) struct Replayed {
     pub db: u16,
-    /// Whether the script has called a command in `RANDOM` (`sources/script.rs`).
+    /// Whether the script has called a non-deterministic command, such as `TIME` or `SPOP`. It may
+    /// not write after that.
     pub is_random: bool,
     /// The error for a call that this node could not execute.
     pub refused: Option<String>,

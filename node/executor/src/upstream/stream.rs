@@ -36,8 +36,8 @@ pub(crate) struct Incoming {
     pub takes_turns: bool,
     /// The error for a command that is not allowed in a file.
     pub refused: Option<String>,
-    /// The file's latest sync annotation: its position, and the number of bytes before it that were
-    /// not synced.
+    /// The latest `#UNSYNCED:` comment line in the file: its position, and how many of the bytes
+    /// before it were not on disk when it was written.
     pub unsynced: Option<(usize, u64)>,
     /// Start time of the current command, on the observer's clock.
     pub begun_ns: u64,
@@ -45,7 +45,8 @@ pub(crate) struct Incoming {
     /// enabled.
     pub keys: KeySlots,
     pub reply: Vec<u8>,
-    /// The command with which the primary named its successor, if it is the last command received.
+    /// The `CLUSTER FAILOVER` with which a primary that is shutting down named its successor, if it
+    /// is the last command received.
     pub will: Vec<Bytes>,
 }
 
@@ -61,9 +62,9 @@ impl Incoming {
         self.rest.drain(..len).collect()
     }
 
-    /// Takes the command with which the primary named its successor. It is valid only if the
-    /// connection ends right after it. If the stream continues, the primary was merely forwarding
-    /// its predecessor's command.
+    /// Takes the command with which the primary named its successor. The command is valid only if
+    /// the connection ends right after it. If the stream continues, the command came from an
+    /// earlier primary and was merely relayed.
     pub fn take_successor_command(&mut self) -> Vec<Bytes> {
         std::mem::take(&mut self.will)
     }
@@ -172,7 +173,8 @@ impl FileStream {
         self.executed
     }
 
-    /// Returns how many bytes of the file were synced when its latest sync annotation was written.
+    /// Returns how many bytes of the file are known to have been on disk, according to its latest
+    /// `#UNSYNCED:` comment line.
     pub fn synced(&self) -> Option<u64> {
         self.synced
     }
@@ -259,9 +261,9 @@ impl Following {
     /// shard's leadership.
     pub(crate) fn cut_off(&mut self) {
         if let Some(up) = self.upstream.as_deref_mut() {
-            // Requests that the link has already queued are handled before the leadership
-            // notification. If they were accepted, the script would restart and nothing would abort
-            // it again.
+            // Leave the `Connected` stage, so that stream data that the link has already queued is
+            // rejected. That data would be handled before the notification of the lost leadership.
+            // It would start the script again, and nothing would abort it a second time.
             up.stage = Stage::Connect;
         }
     }

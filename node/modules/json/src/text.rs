@@ -282,7 +282,7 @@ impl Node<'_> {
                 write_plain(out, packed::read(bytes, 0).0);
             }
             Node::Large(large) => {
-                // Reserve one more byte for the closing bracket of a reply.
+                // Reserve an extra byte, in case the caller appends a reply's closing bracket.
                 out.reserve(large.text + 1);
                 write_large(out, large, 0, usize::MAX);
             }

@@ -63,7 +63,8 @@ impl Part {
     pub fn items(bytes: &[u8], count: usize, object: bool) -> Part {
         Part::Items {
             count: count as u32,
-            // Longer text can only come from a file, and such a document is rejected on load.
+            // Text longer than `u32::MAX` can only come from a file, and such a document is
+            // rejected on load.
             text: u32::try_from(text::items_len(bytes, object)).unwrap_or(u32::MAX),
             bytes: bytes.into(),
         }

@@ -49,8 +49,8 @@ fn creation<'a>(key: &'a [u8], settings: &'a Settings) -> Vec<Cow<'a, [u8]>> {
         text::time(settings.ignore.0).into(),
         text::value(settings.ignore.1).into(),
     ];
-    // Option lookup also scans the labels, so a label that looks like the option needs the real
-    // option before it.
+    // Option parsing also scans the labels. If a label is spelled `DUPLICATE_POLICY`, the real
+    // option must come before it, even if the series has no policy.
     let is_option = |word: &[u8]| word.eq_ignore_ascii_case(b"DUPLICATE_POLICY");
     let mut labels = settings.labels.iter();
     let is_label = labels.any(|(name, value)| is_option(name) || is_option(value));
@@ -487,7 +487,8 @@ fn add_to_last(
     };
     let found = look(engine, call, key)?.map(Series::last);
     let last = found.flatten();
-    // Other servers also replicate increments that they rejected, so ignore those when applying.
+    // Other servers also replicate increments that they rejected as too old, so a replica ignores
+    // such an increment instead of failing.
     if last.is_some_and(|last| time < last.time) {
         if call.mode == Mode::Apply {
             call.reply_int(time as i64);

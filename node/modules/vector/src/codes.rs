@@ -189,9 +189,9 @@ pub(crate) fn half_to_single(half: u32) -> f32 {
 /// Converts a value in `-1..=1` to the nearest half-precision number.
 fn single_to_half(value: f32) -> u32 {
     let sign = value.to_bits() >> 16 & 0x8000;
-    // Dividing by `HALF_BIAS` rebiases the exponent. Adding half of the dropped range, or one less
-    // if the result is even, rounds to nearest even. Values below 2^-14 are rounded twice, but that
-    // error is negligible compared with that of larger values.
+    // Dividing by `HALF_BIAS` rebiases the exponent. To round to nearest even, add 0xfff, plus the
+    // lowest kept bit, before dropping the low 13 bits. Values below 2^-14 are rounded twice, but
+    // that error is negligible compared with that of larger values.
     let bits = (value.abs() / HALF_BIAS).to_bits();
     sign | (bits + 0xfff + (bits >> 13 & 1)) >> 13
 }

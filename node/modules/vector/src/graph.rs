@@ -49,7 +49,8 @@ const NO_UPPER: u32 = u32::MAX;
 /// Maximum number of dimensions, chosen so that sums of byte products fit in 32 bits.
 const DIMS_MAX: usize = 65_536;
 
-/// Maximum number of links. Link selection compares the candidates pairwise.
+/// Upper bound for the configured number of links per node. Selecting links compares all pairs of
+/// candidates, so its cost is quadratic in that number.
 const LINKS_MAX: usize = 512;
 
 /// The highest level that a node can have.
@@ -520,7 +521,7 @@ impl Graph {
         Ok(())
     }
 
-    /// Removes a vector. Its node id is reused by the next insertion.
+    /// Removes the vector with the id `place`. The next insertion reuses that id.
     ///
     /// # Panics
     ///

@@ -101,8 +101,8 @@ pub(super) fn authorities(
         }
         names.sort();
         for name in names.into_iter().filter(|name| name.is_file()) {
-            // Ignore files that are not certificates, as OpenSSL does by looking files up only by
-            // name.
+            // Ignore files that are not certificates. OpenSSL tolerates them too, because it opens
+            // only the files that it looks up by name.
             if let Ok(more) = certificates(&name, WHAT) {
                 found.extend(more);
             }

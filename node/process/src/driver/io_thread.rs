@@ -24,12 +24,13 @@ const READ_BYTES: usize = 64 * 1024;
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of executor messages handled before returning to the sockets.
 const MESSAGES_MAX: usize = 256;
-/// Number of queued batches after which a sleeping executor is woken. Later batches arrive while it
-/// works.
+/// The executor is woken, if it is asleep, each time this many batches have been queued. It can
+/// then start on those while this thread reads further connections.
 const WAKE_EVERY: usize = 8;
 
-/// How long to spin for replies before sleeping. Most commands take under a microsecond, so an
-/// active executor replies before this thread would be asleep and does not need to wake it.
+/// How long to busy-wait for replies before sleeping. Most commands take under a microsecond, so a
+/// running executor usually replies within this time, which saves it the system call to wake this
+/// thread.
 const SPIN_DURATION: Duration = Duration::from_micros(5);
 /// Retry delay while the queue to the executor is full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);

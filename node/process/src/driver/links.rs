@@ -1,8 +1,9 @@
-//! Links that forward client commands to other nodes ([`holdfast_control::forwarding`]).
+//! Node-to-node connections (links) over which client commands are forwarded
+//! ([`holdfast_control::forwarding`]).
 //!
-//! Like client sockets, their sockets belong to the executor's thread. All output of a turn for
-//! another node is therefore sent in one batch at the end of the turn, without waking another
-//! thread.
+//! The executor's thread owns their sockets, as it does those of clients. It can therefore send
+//! everything for another node in one batch at the end of each event loop iteration, without waking
+//! another thread.
 
 use holdfast_control::forwarding::{Ends, Made};
 use holdfast_executor::forwarding::{FromLinks, LinkId, ToLinks};
@@ -23,9 +24,9 @@ use tokio::sync::mpsc;
 
 /// TCP keepalive interval for an idle link.
 const KEEPALIVE: Duration = Duration::from_secs(1);
-/// A link is dropped if the peer's TCP stack accepts no data for this long, since data for its
-/// clients would be lost as well. This also drops the link to a primary that runs one command for
-/// longer while its buffers are full.
+/// A link is dropped if the peer's TCP stack accepts no data for this long, because the clients
+/// that depend on the link are stalled anyway. As a side effect, this also drops the link to a live
+/// primary that runs one slow command and does not read its socket for that long.
 const USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Links {
@@ -122,8 +123,9 @@ impl Links {
         }
     }
 
-    /// Reads only the links that carry subscriber counts. This runs before client commands, so that
-    /// `PUBLISH` counts a subscriber that another node has just confirmed.
+    /// Reads only the links on which other nodes report their Pub/Sub subscribers. This runs before
+    /// client commands are executed, so that the reply to `PUBLISH` includes a client that has just
+    /// subscribed on another node.
     pub fn read_peers(
         &mut self,
         registry: &Registry,

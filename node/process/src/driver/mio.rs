@@ -40,9 +40,9 @@ const BUFFER_BYTES: usize = 2 * READ_BYTES;
 /// lines.
 const READ_ALIGN: usize = 64;
 const EVENTS_MAX: usize = 1024;
-/// Time budget per turn for reading and executing commands. Thousands of clients may send
-/// continuously, while the control thread's messages wait for the next turn, and a node that is
-/// unresponsive for too long loses leadership.
+/// Time budget for reading and executing commands in one event loop iteration. Messages from the
+/// control thread are handled only between iterations. Without a limit, thousands of busy clients
+/// could delay those messages until the node lost its leadership.
 const READING_US_MAX: u64 = 100_000;
 /// Maximum number of bytes written to one connection per turn, so that one huge reply does not
 /// delay other clients.
@@ -56,9 +56,9 @@ const ACCEPT_PAUSE_MS: u64 = 100;
 /// While I/O threads keep the executor busy, its own sockets are polled only once in this many
 /// turns.
 const TURNS_UNPOLLED_MAX: u32 = 16;
-/// Maximum time between polls, regardless of the number of turns. The control thread's messages
-/// also wait for a poll, so a longer gap would delay commit notifications and could cost the node
-/// its leadership.
+/// Maximum time between two polls while I/O threads keep the executor busy. Messages from the
+/// control thread are noticed only when polling, so a longer gap would delay commit notifications
+/// and could cost the node its leadership.
 const UNPOLLED_US_MAX: u64 = 1000;
 
 struct Socket {
@@ -186,7 +186,7 @@ impl MioDriver {
         };
         driver.set_io_threads();
         driver.listen(false)?;
-        // A node with a bus, such as a witness, can run without a client listener.
+        // A node that uses the cluster bus, such as a witness, can run without a client listener.
         if driver.listeners.is_empty() && !driver.executor.core.settings.mode.has_bus() {
             let text = "Configured to not listen anywhere, exiting.";
             return Err(io::Error::other(text));
@@ -350,7 +350,8 @@ impl MioDriver {
         self.turns_unpolled == 0
     }
 
-    /// Returns the poll timeout. From this call on, an I/O thread with new work wakes this thread.
+    /// Returns the poll timeout. Also marks this thread as about to sleep, so that from now on an
+    /// I/O thread with new work wakes it.
     fn timeout(&mut self) -> Duration {
         let come = self.remotes.exist() && self.remotes.lie_down();
         if come && self.executor.takes_input() {
@@ -358,7 +359,7 @@ impl MioDriver {
         }
         let timeout = self.timeout_of_own();
         match self.remotes.is_congested() {
-            // A full queue will have space again soon, so retry shortly.
+            // The queue to an I/O thread is full. It will have space again soon, so retry shortly.
             true => timeout.min(Duration::from_millis(1)),
             false => timeout,
         }
@@ -409,8 +410,10 @@ impl MioDriver {
                 match accepted {
                     Ok((stream, info)) => self.add(stream, info),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                        // No client was waiting, so refund the budget. Otherwise the next listener
-                        // would appear to have exhausted it, and the loop would spin.
+                        // No client was waiting, so this attempt must not count against the accept
+                        // limit, which the listeners share. Otherwise empty attempts could use up
+                        // the limit, clients would seem to be still waiting, and the event loop
+                        // would spin.
                         *room += 1;
                         break;
                     }
@@ -665,7 +668,7 @@ impl MioDriver {
     }
 
     /// Handles the result of reading a large argument directly into its own buffer, which had
-    /// `room` bytes free. Returns the same as [`MioDriver::read_one`].
+    /// `room` bytes free. Returns whether the connection may have more data to read.
     fn on_argument_read(&mut self, index: u32, read: io::Result<usize>, room: usize) -> bool {
         let Some(Some(socket)) = self.sockets.get_mut(index as usize) else {
             return false;

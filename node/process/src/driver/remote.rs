@@ -217,8 +217,9 @@ impl Remotes {
         self.next
     }
 
-    /// Rebalances by recalling every connection that is not on the thread that round-robin
-    /// assignment would now choose. This includes all connections of unused threads.
+    /// Rebalances connections after the number of I/O threads has changed. It asks each thread to
+    /// give back the connections that a fresh round-robin assignment would put elsewhere. A thread
+    /// that is no longer used gives back all of its connections.
     pub fn recall(&mut self) {
         let mut n = 0;
         for remote in self.conns.iter_mut().flatten() {
@@ -262,7 +263,8 @@ impl Remotes {
         is_late: impl Fn() -> bool,
     ) -> bool {
         let mut arrived = std::mem::take(&mut self.arrived);
-        // Take new messages only after the leftovers, to preserve ordering.
+        // Receive new messages only if no batches are left over from the previous call, so that
+        // messages are handled in order.
         let is_new = arrived.is_empty();
         for t in self.threads.iter_mut().filter(|_| is_new) {
             let full = arrived.len() + TURN_BATCHES;
@@ -270,7 +272,8 @@ impl Remotes {
                 match t.from.pop() {
                     Some(FromIo::Requests(conn, batch)) => arrived.push((conn, batch)),
                     Some(FromIo::InputOver(conn)) => events.push(Event::InputOver(conn)),
-                    // The connection's earlier batches are in `arrived` and are executed first.
+                    // This event is handled only after all batches in `arrived` have been executed,
+                    // so the connection's last commands are not lost.
                     Some(FromIo::Closed(conn)) => events.push(Event::Closed(conn)),
                     Some(FromIo::Look(conn)) => executor.core.mark_dirty(conn),
                     Some(FromIo::Released(wire)) => events.push(Event::Released(wire)),
@@ -285,7 +288,8 @@ impl Remotes {
             done = end;
         }
         for (conn, mut batch) in arrived.drain(..done) {
-            // Release the large arguments, so that those stored as values are no longer shared.
+            // Drop the batch's references to its large arguments. An argument that was stored as a
+            // value is then owned by the keyspace alone.
             batch.large.clear();
             if let Some(remote) = self.get_mut(conn) {
                 remote.batch = Some(batch);
@@ -330,8 +334,9 @@ impl Remotes {
             return;
         }
         if c.close == Close::Now {
-            // Forget the connection immediately. Its thread closes it before receiving another
-            // connection with the same index.
+            // The connection's index can be reused without waiting for a confirmation. Its I/O
+            // thread handles messages in order, so it closes this connection before it receives a
+            // new one with the same index.
             if !remote.leaving {
                 let thread = &mut self.threads[remote.thread];
                 thread.send(ToIo::Close(conn));

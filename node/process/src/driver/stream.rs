@@ -233,8 +233,9 @@ impl Stream {
         // The connection still works if an option cannot be set.
         let _ = s.set_nodelay(true);
         if is_local {
-            // Loopback has no congestion, so use Reno and avoid the per-packet CPU cost of network
-            // modelling and pacing timers. Remote connections keep the system's default algorithm.
+            // Use Reno congestion control on loopback, which is never congested. Algorithms such as
+            // BBR would spend CPU time on every packet to model the network and pace sending.
+            // Remote connections keep the system's default.
             let _ = socket2::SockRef::from(&*s).set_tcp_congestion(b"reno");
         }
         if keepalive_s > 0 {

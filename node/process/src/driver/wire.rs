@@ -69,7 +69,8 @@ pub struct Wire {
     /// The largest input seen since the query buffer was last trimmed, including input that
     /// bypassed the buffer.
     query_peak: usize,
-    /// Whether the query buffer was lent to the batch.
+    /// Whether the query buffer's allocation was moved into the batch to avoid a copy, and should
+    /// be reclaimed when the batch returns.
     lent_query: bool,
     /// Large arguments of the incomplete command, stored outside the query buffer.
     pub(super) large: Option<Box<LargeArguments>>,
@@ -181,7 +182,8 @@ impl Wire {
         }
         let data: &[u8] = if in_query { &self.query } else { fresh };
         let mut at = 0;
-        // Argument spans are 32-bit, so leave longer input for the executor to parse.
+        // A batch stores argument positions as 32-bit offsets, so pass longer input to the executor
+        // unparsed.
         let mut whole = data.len() > u32::MAX as usize;
         let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
         while !whole && at < data.len() {
@@ -198,8 +200,9 @@ impl Wire {
                 _ => whole = true,
             }
         }
-        // Large arguments belong to the first command, so they stay here until that command is
-        // complete.
+        // Arguments that were read into separate buffers belong to the first command in `data`.
+        // While that command is incomplete (`at == 0`), they count towards the query buffer limit.
+        // Once it is complete, they move into the batch.
         let large = self.large.as_mut().filter(|_| in_query);
         let apart = large.as_ref().map_or(0, |large| large.wire_bytes());
         whole |= data.len() - at + if at == 0 { apart } else { 0 } > framing.query_bytes_max;
@@ -309,11 +312,11 @@ impl Wire {
         grown
     }
 
-    /// Reads from the socket, directly into a large argument's buffer if one is pending and into
-    /// `buffer` otherwise.
+    /// Reads from the socket. If a large argument is being received, the bytes go directly into
+    /// that argument's own buffer, and otherwise into `buffer`.
     ///
-    /// Returns the total number of bytes read and the number placed in `buffer`, along with the
-    /// capacity that was offered.
+    /// Returns `(Ok((total, in_buffer)), room)`: the number of bytes read, how many of them are in
+    /// `buffer`, and the maximum that the read could have returned.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> (io::Result<(usize, usize)>, usize) {
         let intake = Intake {
             parser: &mut self.parser,

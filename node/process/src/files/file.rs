@@ -19,12 +19,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 use tokio::sync::{mpsc, oneshot};
 
-/// Queue capacity, both for drafts waiting for the writer thread and for chunks of an incoming
-/// file.
+/// Queue capacity, both for the RDB sections (drafts) that wait for the writer thread and for the
+/// chunks of an incoming file.
 const QUEUE: usize = 8;
 /// Read size in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// The assumed size of a file of unknown length, used to cap its key count hints.
+/// The size assumed for an incoming RDB file of unknown length. A file's size limits how much
+/// memory is preallocated for the key counts that the file declares.
 const UNKNOWN_BYTES: u64 = 64 << 20;
 
 /// The paths of temporary files that are currently being written.
@@ -249,9 +250,10 @@ fn copy_as_commands(path: &Path, other: &Path, notes_time: bool) -> io::Result<(
             match event {
                 Event::Definition(kind, text) => write::command(&mut out, &kind.load(&text)),
                 Event::SlotImport { job, ranges } => {
-                    // Preserve the import notice, since the imported keys follow. Without it, a
-                    // restarted node would treat them as its own and keep them even though the
-                    // import failed.
+                    // The RDB file was saved during a slot import and contains the keys imported so
+                    // far, so write a command that records the import. Without it, a node that
+                    // restarted from this file would treat those keys as its own and keep them,
+                    // even though the import failed.
                     let known = JobId::parse(&job).zip(SlotRanges::new(&ranges).ok());
                     if let Some((job, slots)) = known {
                         let source = None;
@@ -530,7 +532,8 @@ fn keep_pieces(
     }
     file.sync_all()?;
     if !is_wanted() {
-        // This node may have become a primary and saved its own data in the meantime.
+        // The sync was abandoned. Do not replace the file at `path`, because this node may have
+        // become a primary and saved its own data there in the meantime.
         return Ok(false);
     }
     std::fs::rename(temporary, path).map_err(|e| {

@@ -1,13 +1,14 @@
-//! The append-only file outside the simulator.
+//! The append-only file on a real file system, as opposed to the simulator's.
 //!
 //! The executor's thread writes the bytes, so that they survive a process crash, and a background
 //! thread syncs them. With `appendfsync always` the background thread does both, since replies wait
 //! for it anyway. Writes that arrive during one sync are covered by the next.
 //!
-//! The file grows with each write, so every sync must also persist its length. Preallocation, as in
-//! a shard's log, would avoid that, but AOF commands have no checksums. A crash leaves a prefix of
-//! a file that only grows, whereas a preallocated file may be left with holes, which the next start
-//! would read as parts of values. Valkey also refuses to load a file with trailing zeros.
+//! The file grows with each write, so every sync must also persist its length. Preallocating the
+//! file would avoid that cost, but is unsafe because AOF commands have no checksums. After a crash,
+//! a file that only grows is merely truncated. A preallocated file may instead have zero-filled
+//! gaps, which the next startup would read as parts of values. Valkey also refuses to load a file
+//! with trailing zeros.
 
 use super::file::end_process;
 use holdfast_executor::mailbox::{ExecutorHandle, ToExecutor};
@@ -31,8 +32,9 @@ const QUEUED_CHUNKS_MAX: usize = 4;
 const KEEP_BYTES: usize = 1 << 20;
 /// The amount of unsynced data that can be synced without a noticeable stall.
 const SETTLED_BYTES: u64 = 8 << 20;
-/// Maximum number of background syncs before the caller blocks on the remainder. New data may
-/// arrive during each round.
+/// Maximum number of background syncs that try to shrink the unsynced data before the log switches
+/// files. New data may keep arriving, so after this many the switch proceeds and blocks until the
+/// rest is synced.
 const ROUNDS_MAX: u32 = 5;
 
 enum Job {
@@ -70,8 +72,8 @@ struct FileLog {
     syncing: u64,
     /// Bytes not yet passed to the kernel or, with [`SyncPolicy::Always`], to the sync thread.
     unwritten: Vec<u8>,
-    /// State of [`LogOut::settles_soon`]: the target of the current background sync, and the round
-    /// number.
+    /// Progress of the background syncs that [`LogOut::settles_soon`] starts: the total byte count
+    /// that the current one will cover, and how many have been started.
     ahead: (u64, u32),
     shared: Arc<Shared>,
     jobs: Option<Sender<Job>>,
@@ -365,8 +367,9 @@ impl Syncing {
         }
         self.shared.synced.store(upto, Ordering::Release);
         if let Some(executor) = &self.executor {
-            // The executor checks at the end of every turn. If its queue is full, another turn is
-            // due anyway.
+            // Wake the executor so that it sees the new sync position. If its queue is full, the
+            // wakeup is not needed: the executor is about to run anyway, and checks the position in
+            // every event loop iteration.
             let _ = executor.try_send(ToExecutor::Wake);
         }
     }
@@ -379,7 +382,8 @@ fn give_up(error: &io::Error) -> ! {
     end_process();
 }
 
-/// Rewrites the file's contents in place from offset `at`, and syncs them.
+/// Rewrites the file's contents in place from offset `at`, and syncs them. This makes data durable
+/// that the kernel treats as already written because an earlier sync failed.
 ///
 /// # Errors
 /// Fails if the file cannot be read, written or synced.

@@ -1,4 +1,5 @@
-//! Reads and writes RDB and append-only files. The executor decides when.
+//! File I/O for RDB and append-only files. These modules only do the reading and writing; the
+//! executor decides when to load, save or rewrite a file.
 
 mod commands;
 pub mod file;

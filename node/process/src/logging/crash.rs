@@ -28,8 +28,8 @@ static LOG: AtomicI32 = AtomicI32::new(libc::STDOUT_FILENO);
 /// `crash-log-enabled`
 static IS_WANTED: AtomicBool = AtomicBool::new(true);
 
-/// The previous handlers of the [`FATAL`] signals. The standard library's handler reports stack
-/// overflows.
+/// The handlers that the [`FATAL`] signals had before ours were installed. They are restored after
+/// logging a fault, so that the Rust standard library's handler can still report a stack overflow.
 static PREVIOUS_HANDLERS: OnceLock<[libc::sigaction; FATAL.len()]> = OnceLock::new();
 
 /// Enables or disables crash logging.
@@ -72,8 +72,8 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
     let code = unsafe { (*info).si_code };
     if IS_WANTED.load(Ordering::Relaxed) && super::writes(3) {
-        // Not a tuple: an unoptimized build would keep two copies of each buffer, and the signal
-        // stack is small.
+        // Keep the buffers in separate variables. With a tuple, an unoptimized build would keep two
+        // copies of each, and the signal stack is small.
         let mut text = Buffer::new();
         let mut line = Buffer::new();
         // Both buffers are large enough.
@@ -94,7 +94,8 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_voi
     // SAFETY: restores either the previous handler or the default action.
     unsafe {
         match before {
-            // A hardware fault, which recurs when the handler returns.
+            // A hardware fault. Restore the previous handler, which will run when the faulting
+            // instruction is retried after this handler returns.
             Some(before) if code > 0 => {
                 libc::sigaction(signal, before, null_mut());
             }

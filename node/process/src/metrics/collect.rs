@@ -90,8 +90,8 @@ impl DiskSpace {
 pub(super) struct Durations {
     pub count: u64,
     pub sum_ns: u64,
-    /// Cumulative buckets: the upper bound in nanoseconds, and the number of samples at or below
-    /// it.
+    /// Cumulative histogram buckets, as pairs of an upper bound in nanoseconds and the number of
+    /// samples at or below that bound.
     pub upto: Vec<(u64, u64)>,
 }
 

@@ -4,7 +4,7 @@
 //! --bench search`
 //!
 //! `HOLDFAST_REDIS_STACK` is a Redis Stack directory, containing `bin` and `lib`. Create the
-//! `VECTORS` file with `node/vector/benches/peers.py words FILE`, or leave it unset to use
+//! `VECTORS` file with `node/modules/vector/benches/peers.py words FILE`, or leave it unset to use
 //! synthetic vectors. `PART` selects `text` or `vectors`. `DOCUMENTS` (100,000 for text, 50,000 for
 //! vectors) sets the index size, and `ROUNDS` (3) the number of measurements per query. `GET`
 //! latency is measured for `SECONDS` (3).

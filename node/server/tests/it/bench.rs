@@ -270,14 +270,14 @@ fn reconnects_only_if_requested() {
     let ended = ends.wait_with_output().expect("it ends");
     let text = String::from_utf8_lossy(&ended.stderr).into_owned();
     assert!(!ended.status.success() && text.contains("closed"), "{text}");
-    // By then all clients have reconnected and no more commands fail.
+    // Wait until all clients have reconnected and no more commands fail.
     std::thread::sleep(Duration::from_millis(1500));
     let output = interrupted(comes_back);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{text}");
     let value = Json::read(&String::from_utf8_lossy(&output.stdout));
-    // At most two commands for each of the six clients were in flight. As many fail again each time
-    // the dying process's listening socket accepts a reconnect.
+    // Up to 12 commands were in flight at the kill, two for each of the six clients. Up to 12 more
+    // fail each time the clients reconnect to the dying process's listening socket.
     let errors = value.at("total.errors").number();
     assert!((1.0..=120.0).contains(&errors), "{value:?}");
     assert!(value.at("total.max_us").number() > 10_000.0);

@@ -161,8 +161,8 @@ fn fix_half_moved(cluster: &mut Cluster, cli: &Path, from: NodeRef, to: NodeRef,
     }
 }
 
-/// `valkey-cli --cluster fix` must complete a half-finished move from the slot's owner, whichever
-/// node has more of the keys.
+/// `valkey-cli --cluster fix`, run against the slot's owner, must complete a half-finished move,
+/// whichever node has more of the keys.
 #[test]
 fn a_half_moved_slot_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -173,8 +173,8 @@ fn a_half_moved_slot_is_fixed() {
     }
 }
 
-/// `valkey-cli --cluster fix` must complete a half-finished move from a node without a log,
-/// although such a node deletes a slot's keys as soon as it learns of another owner.
+/// `valkey-cli --cluster fix` must complete a half-finished move from a plain node, although such a
+/// node deletes a slot's keys as soon as it learns of another owner.
 #[test]
 fn half_moved_slot_of_a_plain_node_is_fixed() {
     let Some(cli) = cli() else { return };
@@ -299,8 +299,8 @@ fn valkey_benchmark_runs_through() {
     assert!(output.contains("MSET"), "{output}");
 }
 
-/// After the shard's slots have moved, all its nodes can be removed. That includes the last one,
-/// although a witness still votes with it.
+/// After a shard's slots have moved, all its nodes can be removed. That includes the last data
+/// node, although a witness is still a voter of its shard.
 #[test]
 fn a_shard_is_removed_to_its_last_node() {
     let Some(cli) = cli() else { return };

@@ -364,7 +364,8 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
     fails(migrate(from, to, &[]), &["maxmemory", "evict"]);
     assert_eq!(source.info("stats", "sync_full").as_deref(), Some("0"));
 
-    // Replication is already running, so only the replica's actual size can prevent the switchover.
+    // With replication already running, the tool must refuse the switchover based on the replica's
+    // actual size.
     target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
     fails(migrate(from, to, &[]), &["maxmemory", "evict"]);
     assert_eq!(
@@ -517,7 +518,8 @@ fn make_durable_refuses_an_append_only_file_that_is_older_than_the_rdb_file() {
     fails(outcome, &["last written 500", "their data differs"]);
     assert!(!dir.join("raft").exists());
 
-    // As after SHUTDOWN SAVE, which writes the RDB file last.
+    // The append-only file is older but holds the same data, as after `SHUTDOWN SAVE`, which writes
+    // the RDB file last.
     write_log(99);
     let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
     succeeds(outcome, &["Comparing the two", "The 1 keys"]);

@@ -402,7 +402,8 @@ fn a_node_that_reads_its_log_shows_no_part_of_its_keys() {
         }
         first.is_some()
     });
-    // The last entries are known to be committed only once the node is the leader.
+    // A few keys may be missing, because the node learns that its last entries are committed only
+    // once it is the leader.
     assert!(first > Some(250), "{first:?}");
 }
 

@@ -45,7 +45,8 @@ fn wait_linked(cluster: &mut Cluster, leader: NodeRef, primary: NodeRef) {
         count(&mut cluster.client(primary));
         let mut client = cluster.client(leader);
         let mut info = |field| client.info("replication", field);
-        // Until the node leads, it reports the shard's leader as its primary.
+        // Check the port too: until the node leads, it reports the shard's leader as its primary
+        // instead of the external one.
         info("master_port").as_ref() == Some(&port)
             && info("master_link_status").as_deref() == Some("up")
             && info("slave_repl_offset").is_some_and(|offset| offset != "0")
@@ -413,8 +414,9 @@ fn clients_move_to_a_shard_and_back(program: PathBuf, is_watched: bool) {
         link.as_deref() == Some("up")
     });
     if let Some(sentinel) = sentinel {
-        // The Sentinel should not monitor the shard. If it does, it must not discover the old
-        // server there, or it would turn that server into a replica again after the rollback.
+        // Operators should not let a Sentinel monitor the shard. If one does, it must not discover
+        // the old server as a replica there, or it would turn that server into a replica again
+        // after the rollback.
         watch(&mut cluster, sentinel, leader, other([a, b], leader));
         let replicas = words(&cluster.client(sentinel).run("SENTINEL REPLICAS main"));
         let outside = format!("127.0.0.1:{}", cluster.port(plain));

@@ -290,8 +290,7 @@ fn every_node_of_a_cluster_serves_every_client() {
 }
 
 /// A client must be redirected if the slot's owner does not accept forwarded commands. That applies
-/// to nodes without a log and to nodes without `cluster-pass-on`, such as those of earlier
-/// versions.
+/// to plain nodes and to nodes without `cluster-pass-on`, such as those of earlier versions.
 #[test]
 fn clients_are_redirected_to_nodes_without_forwarding() {
     let mut cluster = Cluster::new().common("cluster-pass-on yes");

@@ -67,7 +67,8 @@ fn announced_arguments_take_no_memory_before_they_come() {
         }
         assert!(longest_answer(&mut neighbour) < NOTICEABLE);
     }
-    // Only part of the announced size is reserved, and its pages are not touched.
+    // The server reserves only part of each announced argument size, and does not touch those
+    // pages.
     let during = number(&mut neighbour, "memory", "used_memory");
     assert!(during - before < 100 * 2 * MIB, "{before} {during}");
     let touched = number(&mut neighbour, "memory", "used_memory_rss");

@@ -190,7 +190,7 @@ fn log_entry_can_be_shown_and_skipped() {
         output.contains("\"SET\" \"bad\" \"2\"")
     };
     let entry = (1..20).find(bad).expect("the entry");
-    // An entry with slot metadata is not an effect and cannot be skipped.
+    // An entry with a slot record, here that of `ADDSLOTS`, has no effects and cannot be skipped.
     let assigns = |entry: &u64| {
         tool(&cluster, *entry, &[])
             .1

@@ -142,8 +142,8 @@ fn returning_shard_quarantines_reassigned_slots() {
     assert_eq!(cluster.client(successor).ask("GET {b}both"), "2");
 }
 
-/// A lost shard that returns must not take its slots back from a node without a log, although such
-/// a node resolves ownership by config epoch alone.
+/// A lost shard that returns must not take its slots back from a plain node, although such a node
+/// resolves ownership by config epoch alone.
 #[test]
 fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
     let (mut cluster, nodes) = primaries(2);
@@ -181,14 +181,15 @@ fn a_shard_that_returns_takes_nothing_from_a_node_without_a_log() {
 fn slots_of_a_shard_that_answers_are_not_free() {
     let (mut cluster, nodes) = primaries(2);
     let owner = cluster.id(nodes[1]);
-    // The two new nodes have epochs 0 and 1. Epoch 2 is taken once a shard's slot assignment has
-    // settled.
+    // The two new nodes have config epochs 0 and 1, so epoch 2 shows that a shard has announced its
+    // settled slot assignment.
     cluster.wait("the owner to have told of its slots", |cluster| {
         let info = cluster.client(nodes[0]).ask("CLUSTER INFO");
         info.contains("cluster_current_epoch:2")
     });
     let mut why = String::new();
-    // The owner's next message corrects this node's view and makes the slot busy again, so retry.
+    // The owner's next bus message undoes the `DELSLOTS`, after which `ADDSLOTS` fails with a
+    // different error, so retry.
     cluster.wait("the reason to be told", |cluster| {
         let mut client = cluster.client(nodes[0]);
         client.run("CLUSTER DELSLOTS 16000");
@@ -264,8 +265,8 @@ fn a_migration_in_doubt_is_settled_by_command() {
     assert_eq!(client.ask("DBSIZE"), "0");
     client.error("CLUSTER RESET");
     client.error("CLUSTER FLUSHSLOTS");
-    // The target shows that state as soon as it starts to commit the end of the transfer, so wait
-    // for the commit.
+    // The target reports `failover-requested` as soon as it starts to commit the end of the
+    // transfer. Wait for the commit, after which it lists the keys as held.
     cluster.wait("the doubt to be shown", |c| held(c, target).is_some());
     let doubt = held(&cluster, target).expect("something held");
     assert_eq!(field(&doubt, "reason"), "in-doubt");
@@ -287,7 +288,7 @@ fn a_migration_in_doubt_is_settled_by_command() {
     assert_eq!(client.ask("GET {b}59:999"), value);
     client.ok("SET {b}new 1");
 
-    // The source returns after all. Usually it had not handed the slot off and learns that the slot
+    // The source returns after all. Usually its log has no hand-off, and it learns that the slot
     // was taken. Otherwise its log has an uncommitted hand-off, which takes effect now.
     cluster.start(source);
     cluster.start(replica);
@@ -365,8 +366,8 @@ fn target_keeps_keys_if_the_rebuilt_source_is_stale() {
     client.ok(&format!("CLUSTER DROPHELDSLOTS {}", field(&aside, "name")));
     assert_eq!(cluster.client(replica).ask("DBSIZE"), "60000");
 
-    // Replaying the log quarantines the keys again before dropping them. That must not repeat the
-    // warning.
+    // Replaying the log briefly turns the keys into held keys again before it drops them. That must
+    // not repeat the warning.
     cluster.kill(target);
     cluster.start(target);
     cluster.wait("the target to lead", |cluster| {

@@ -93,9 +93,9 @@ fn replica_killed_while_catching_up_resumes_joining() {
     cluster.wait_voters(&[primary], 2);
 }
 
-/// A replica that is killed while joining a third shard must return to the second, even if
-/// `nodes.conf` still names the first. That file is written only after the bus learns of a change
-/// and if the disk has space.
+/// A replica has moved from a first shard to a second, and is killed while joining a third. It must
+/// return to the second, even if `nodes.conf` still names the first. That file can be stale,
+/// because it is written only after the bus learns of a change, and only if the disk has space.
 #[test]
 fn replica_killed_while_joining_a_third_shard_returns_to_the_second() {
     let (mut cluster, [primary, replica, _]) = lone_primary(["data", "data"]);
@@ -125,7 +125,8 @@ fn a_node_starts_whose_first_two_starts_were_cut_short() {
     let dir = cluster.node_dir(node).to_path_buf();
     let name = dir.join("raft/node");
     let mut id = String::new();
-    // The first start ends before the node's ID is on disk, and the second before `nodes.conf` is.
+    // Simulate two interrupted starts: the first before the node's ID is on disk, and the second
+    // before `nodes.conf` is.
     for is_named in [false, true] {
         cluster.start(node);
         cluster.wait("the node's name to be written", |_| name.exists());
@@ -343,7 +344,7 @@ fn a_replica_with_the_wrong_password_stays_in_its_shard() {
         let log = cluster.log(other);
         log.contains("The node at 127.0.0.1 may not join")
     });
-    // The target node has a password, but this user does not.
+    // The target node has a password, but the user that the joining node logs in as needs none.
     asking.ok("CONFIG SET primaryuser open primaryauth secret");
     let error = asking.error(&format!("CLUSTER REPLICATE {id}"));
     assert!(error.contains("logs in as needs no password"), "{error}");

@@ -348,8 +348,8 @@ fn a_slot_is_moved_by_hand_although_the_targets_primary_changes() {
     assert_eq!(text(&router.run("GET {b}2")).as_deref(), Some("2"));
 }
 
-/// A slot can be moved manually from a node without a log to a durable shard, but not back: such a
-/// node's claims do not override a log.
+/// A slot can be moved manually from a plain node to a durable shard, but not back, because a plain
+/// node's claim to a slot does not override a durable shard's log.
 #[test]
 fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
     let mut cluster = Cluster::new();
@@ -387,7 +387,8 @@ fn a_slot_comes_by_hand_from_a_node_without_a_log_and_stays() {
         let refused = target.error(&line);
         assert!(refused.contains("durability quorum"), "{refused}");
     }
-    // Tools open a slot on its new owner first, so that step is refused too.
+    // Tools start a move with `SETSLOT … IMPORTING` on the new owner, so the plain node refuses
+    // that step too.
     let refused = source.error(&format!("CLUSTER SETSLOT 3300 IMPORTING {}", ids[1]));
     assert!(refused.contains("durability quorum"), "{refused}");
 }

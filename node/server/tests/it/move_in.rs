@@ -165,7 +165,7 @@ fn clients_move_from_valkey_and_back() {
         "ZADD zset 0.1 a",
         "XADD stream * a 1",
         "SET short 1 PX 1",
-        // Make replication pings frequent, since one must not interfere with a switchover.
+        // Make replication pings frequent, to check that they do not interfere with a switchover.
         "CONFIG SET repl-ping-replica-period 1",
     ] {
         client.run(line);
@@ -326,7 +326,8 @@ fn the_old_server_follows_the_next_primary_of_a_durable_one() {
         let reply = cluster.client(new).try_run("FLUSHALL");
         reply.is_ok_and(|reply| reply.is_ok())
     });
-    // The old server may hold the last copy of the data.
+    // The new server is now empty, so `--back` must be refused: the old server may hold the last
+    // copy of the data.
     let output = refused(&cluster, [old, new], &["--back", "--yes"]);
     assert!(output.contains("would lose its 1"), "{output}");
     cluster.client(new).ok("SET after 2");

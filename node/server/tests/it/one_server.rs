@@ -281,7 +281,8 @@ fn a_witness_shows_the_keyspace_and_the_commands_of_the_server() {
 
     let mut monitor = cluster.client(witness);
     monitor.ok("MONITOR");
-    // A node that responds to `CLIENT LIST` has also received the earlier request for `MONITOR`.
+    // Wait until every node appears in `CLIENT LIST`. A node that answers that request has also
+    // received the earlier `MONITOR` request.
     cluster.wait("the witness to reach all nodes", |cluster| {
         let _clients = nodes.map(|node| cluster.client(node));
         let list = cluster.client(witness).ask("CLIENT LIST");

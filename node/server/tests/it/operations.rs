@@ -725,9 +725,9 @@ fn a_witness_that_is_reset_leaves_its_shards() {
     cluster.start(primary);
 }
 
-/// If one shard needs the witness, `CLUSTER RESET` must fail rather than silently leave the other
-/// shards without it. Only an abandoned shard's log is deleted, because the shard that needs the
-/// witness may be waiting for that disk space.
+/// If one shard cannot spare the witness, `CLUSTER RESET` must fail before the witness leaves any
+/// other working shard. It deletes only the log of a shard whose data nodes were forgotten, because
+/// the shard that needs the witness may be waiting for that disk space.
 #[test]
 fn a_witness_that_one_shard_needs_stays_in_all() {
     let (mut cluster, mut shards, witness) = Cluster::durable_shards(3);

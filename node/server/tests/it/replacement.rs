@@ -274,7 +274,8 @@ fn slots_move_only_to_a_shard_with_enough_voters() {
     let migrate_slots = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 999 NODE {to}");
     let take_empty_slot = format!("CLUSTER SETSLOT 1 NODE {to}");
 
-    // Either side's setting is enough.
+    // Setting `durability-min-voters` on either the source or the target is enough to refuse the
+    // move.
     set(&mut cluster, source, "durability-min-voters", "3");
     let migrate = format!("MIGRATE 127.0.0.1 {} hello 0 5000", cluster.port(target));
     let migrating = format!("CLUSTER SETSLOT {SLOT} MIGRATING {to}");
@@ -318,7 +319,8 @@ fn a_voter_leaves_only_if_enough_are_left() {
         for node in [primary, replica, witness] {
             let min = if guarded.contains(&node) { "3" } else { "1" };
             set(&mut cluster, node, "durability-min-voters", min);
-            // The control thread answers this after it has applied the setting.
+            // Wait for the setting to take effect: the control thread answers `CLUSTER LINKS` only
+            // after applying it.
             cluster.client(node).run("CLUSTER LINKS");
         }
         for (node, command) in [

@@ -118,7 +118,7 @@ fn writes_of_an_unfinished_script_do_not_survive_a_failover() {
 }
 
 /// A replica that is busy with a script must still take over when the primary dies, because the
-/// witness cannot lead the shard.
+/// witness cannot serve as primary.
 #[test]
 fn a_script_on_a_replica_does_not_keep_it_from_leading() {
     let (mut cluster, [a, b, _]) = Cluster::one_durable_shard();

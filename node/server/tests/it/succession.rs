@@ -260,9 +260,9 @@ fn failed_failover_keeps_an_existing_client_pause() {
     assert_eq!(paused.as_deref(), Some("write"));
 }
 
-/// A shard must refuse `CLUSTER ADDSLOTSRANGE` while it replicates a primary. If that primary
-/// returned, it would delete the keys of the slots it has lost, and the shard would replicate those
-/// deletions.
+/// A shard that replicates a stopped primary must refuse to take that primary's slots with
+/// `CLUSTER ADDSLOTSRANGE`. Otherwise the primary would delete its keys in those slots when it
+/// returns, and the shard would replicate the deletions.
 #[test]
 fn a_shard_is_given_no_slots_while_it_follows_a_primary() {
     let (mut cluster, [old, durable]) = followed_primary();

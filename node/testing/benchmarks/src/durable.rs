@@ -29,7 +29,8 @@ fn set_and_wait(out: &mut Vec<u8>, n: u64) {
 /// The running processes of one durable deployment.
 pub struct Deployment {
     pub cluster: Cluster,
-    /// A fixed primary, whose writes are followed by `WAIT 1`. A Holdfast shard elects its primary.
+    /// The primary of a Valkey or Redis deployment, where each write is followed by `WAIT 1`.
+    /// `None` for Holdfast, whose shard elects its primary.
     fixed_primary: Option<NodeRef>,
 }
 
@@ -94,7 +95,7 @@ impl Deployment {
             replies: if waits { 2 } else { 1 },
         };
         let result = measured(&pids, &spec);
-        // A figure counts only if the server is still healthy afterwards.
+        // Discard the result by panicking unless the server is still healthy after the load.
         assert_eq!(self.cluster.client(primary).ask("PING"), "PONG");
         result
     }

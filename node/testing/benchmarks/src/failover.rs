@@ -93,7 +93,8 @@ impl Shard {
                 let is_linked = clients.iter_mut().any(|client| {
                     client.info("replication", "master_link_status").as_deref() == Some("up")
                 });
-                // A replica that is loading answers with an error, which has no text.
+                // A replica that is still loading answers with an error, for which `text` returns
+                // `None`.
                 let [a, b] = clients.map(|mut client| text(&client.run("DEBUG DIGEST")));
                 is_linked && a.is_some() && a == b
             });

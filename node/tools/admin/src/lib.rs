@@ -1,6 +1,7 @@
 //! Operator commands that act on running servers, such as `form`, `migrate` and `restore`.
 
-// Links the value types that are defined in separate crates.
+// This crate is imported only so that it is linked, which registers the value types of the modules
+// (JSON, time series and so on).
 use holdfast_modules as _;
 
 mod common;

@@ -185,8 +185,9 @@ fn guide_conversion(options: &Options) -> Result<(), String> {
             Step::Restart(_) => {}
             Step::Wait | Step::Done => screen.progress(&format!("Waiting for {awaited}")),
         }
-        // Only moving on to another node counts as progress. `step` also changes when a node
-        // crashes repeatedly.
+        // Restart the timeout only when the user is asked to restart a different node (`said`).
+        // Watching `step` instead would let a node that crashes repeatedly restart the timeout
+        // forever.
         if stall.observe(said, Instant::now()) > options.timeout {
             return Err(format!(
                 "gave up after {} s of waiting for {awaited}. Run the same command to resume",
@@ -359,7 +360,8 @@ fn value<'a>(reply: &'a Reply, name: &str) -> Option<&'a Reply> {
     Some(&pair[1])
 }
 
-/// Assigns all slots to a single-node server, which does not own any after its restart.
+/// If the cluster consists of a single node, assigns all slots to it. Such a node owns no slots
+/// after it has restarted in cluster mode.
 fn own_slots(peers: &mut [Peer]) -> Result<(), PeerError> {
     let [only] = peers else { return Ok(()) };
     let info = only.info(&["CLUSTER", "INFO"])?;

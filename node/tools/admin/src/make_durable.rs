@@ -1,9 +1,9 @@
-//! `holdfast make-durable`: converts a plain (non-durable) server's data directory into a durable
-//! one.
+//! `holdfast make-durable`: converts a data directory with RDB or append-only files into one with a
+//! Raft log, as used by `durability quorum`.
 //!
-//! Two temporary servers do the work: a plain one loads a copy of the old files, and a durable one
-//! replicates its data into a shard's log. The old files are only read, and are moved aside once
-//! the log is complete, verified and installed.
+//! Two temporary servers do the work. The first loads a copy of the old files. The second runs with
+//! `durability quorum` and replicates from the first, which writes the data into its log. The old
+//! files are only read, and are moved aside once the log is complete, verified and installed.
 
 mod helper;
 mod in_use;
@@ -82,8 +82,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return holdfast_args::report(&help);
     }
     holdfast_os::umask::restrict_new_files();
-    // Override these, since the configuration file may already have been edited for the durable
-    // server.
+    // Force the settings of a plain server, since the configuration file may already have been
+    // edited for the durable server.
     let before = [
         "--durability",
         "async",
@@ -189,7 +189,9 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
             path.display()
         );
     }
-    // A server that was still logging when it saved has the same data in both files.
+    // The AOF is what gets converted, so a newer RDB file might hold writes that would be lost.
+    // Continue only if both hold the same data, which is the case if the AOF was still enabled when
+    // the RDB file was saved.
     if let Some((path, lead_s)) = files.newer_rdb() {
         let newer = format!(
             "{} was written {lead_s} s after the append-only file",
@@ -236,8 +238,9 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
     }
 }
 
-/// Returns the helper's `aof-load-truncated` value. A truncated AOF may be the harmless result of a
-/// crash, or an incomplete copy, so it is loaded only if the user set the directive explicitly.
+/// Returns the `aof-load-truncated` value for the temporary server that loads the old files. It is
+/// `no` unless the user set the directive explicitly, because a truncated AOF may be an incomplete
+/// copy rather than the harmless result of a crash.
 fn load_truncated(config: &Config) -> &str {
     match config.is_given("aof-load-truncated") {
         true => config.get("aof-load-truncated"),

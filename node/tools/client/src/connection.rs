@@ -94,7 +94,8 @@ impl Connection {
             if left.is_zero() {
                 return Err(io::Error::from(ErrorKind::TimedOut).into());
             }
-            // The socket has the full timeout. Only later reads need a shorter one.
+            // The first read can use the socket's configured timeout. Later reads must be limited
+            // to the time that remains until the deadline.
             if std::mem::take(&mut is_first_read) {
                 self.read()?;
             } else {

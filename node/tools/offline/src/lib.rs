@@ -1,6 +1,7 @@
 //! Operator commands that inspect or repair the files of a stopped server.
 
-// Links the value types that are defined in separate crates.
+// This crate is imported only so that it is linked, which registers the value types of the modules
+// (JSON, time series and so on).
 use holdfast_modules as _;
 
 pub mod check_aof;

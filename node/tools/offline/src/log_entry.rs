@@ -138,8 +138,8 @@ const NOT_EFFECTS: &str = "
 This entry cannot be skipped: only command effects can. Nothing was changed. If the node exits at this entry and runs the same
 version as the others, empty its directory and let it rejoin.";
 
-/// Returns whether the entry contains command effects, the only kind that
-/// [`holdfast_shard::replica`] can skip.
+/// Returns whether the entry holds logged write commands, as opposed to Raft or slot metadata. Only
+/// such entries can be skipped (see [`holdfast_shard::replica`]).
 fn has_effects(entry: &Committed) -> bool {
     let payload = entry.payload.clone();
     let decoded = payload.and_then(|payload| Entry::decode(payload, Level::NEWEST).ok());

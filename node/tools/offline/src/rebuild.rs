@@ -167,7 +167,8 @@ fn work(options: &Options) -> Result<bool, String> {
         return Ok(false);
     }
     runtime.block_on(survivor::rebuild(&disk, &group))?;
-    // Only the nodes of a durable server keep `nodes.conf` at this path.
+    // The next steps differ between a standalone durable server and a cluster. Only the former
+    // keeps its `nodes.conf` inside the `raft` directory.
     let next = match options.dir.join("raft/nodes.conf").exists() {
         true => {
             "Start it as before: it serves all the data it has. Then start new nodes with empty \
@@ -250,8 +251,9 @@ fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
         found.term
     );
     if let Some(last) = found.last {
-        // A term can have several leaders. The entries of the one with the greater id replace those
-        // of the others.
+        // Also show the leader's id, which the operator needs to compare the logs of two surviving
+        // nodes. In openraft, one term can have several leaders, and entries from the leader with
+        // the greater id replace those from the others.
         out += &format!("The last entry was written by leader {}.\n", last.leader);
     }
     if let Some(why) = &found.ended {
@@ -310,8 +312,8 @@ mod tests {
         }
     }
 
-    /// The rebuild report must warn if the node was expelled, because it may be a stale copy of a
-    /// shard that is still healthy.
+    /// The rebuild report must warn if the node was excluded from its shard. Its data may then be a
+    /// stale copy of a shard that is still healthy.
     #[test]
     fn report_warns_if_the_node_was_expelled() {
         let found = Survivor {
@@ -322,9 +324,9 @@ mod tests {
         assert!(text.contains("\nan old copy.\n"), "{text}");
     }
 
-    /// The rebuild report must name the leader of the last entry. If two surviving logs end in the
-    /// same term, only the leader id shows whether the longer one holds uncommitted entries in
-    /// place of acknowledged writes.
+    /// The rebuild report must name the leader that wrote the last entry. In openraft one term can
+    /// have several leaders, so of two logs that end in the same term, the longer one is not
+    /// necessarily the newer. Only the leader id shows which one has the acknowledged writes.
     #[test]
     fn report_names_the_leader_of_the_last_entry() {
         let leader = MemberId([0xb7; 20]);
@@ -342,8 +344,8 @@ mod tests {
         assert!(text.contains("the greater\nleader"), "{text}");
     }
 
-    /// The rebuild report must warn if the node is not a member, because the actual members would
-    /// yield to the rebuilt node.
+    /// The rebuild report must warn if the node is not a member, because the shard's actual members
+    /// would stop serving in favor of the rebuilt node.
     #[test]
     fn report_warns_if_the_node_is_not_a_member() {
         let text = describe(&found(), &BTreeMap::new());

@@ -121,7 +121,8 @@ fn log_without_space_for_a_new_segment_purges_to_free_space() {
         assert!(append(log, vec![long]).await);
     }
 
-    /// Runs the scenario with a power failure after `changes` disk mutations.
+    /// Fills the disk to `capacity`, purges the log, and cuts the power after `changes` disk
+    /// mutations. Then checks the recovered log.
     async fn check(capacity: u64, changes: u64, crash: Crash) {
         let what = format!("{capacity} {changes} {crash:?}");
         let disk = MemDisk::new();
@@ -171,9 +172,9 @@ fn log_without_space_for_a_new_segment_purges_to_free_space() {
     });
 }
 
-/// A stalled log must not purge past a pending truncation. The disk still holds entries from a
-/// leader that was elected without an earlier leader's entries, which a later leader has since
-/// committed.
+/// A log that is stalled on a full disk must not purge entries that a pending truncation will
+/// replace. Here the disk holds uncommitted entries of term 3. A later leader has since committed
+/// entries of term 2 at the same indices, and those are still waiting to be written.
 #[test]
 fn stalled_log_does_not_purge_past_a_pending_truncation() {
     run(async {

@@ -81,8 +81,9 @@ fn committed_id_is_limited_to_entries_in_this_log() {
     assert_eq!(here((2, 20), (2, 25)), Some(log_id(2, ME, 20)));
     assert_eq!(here((2, 20), (3, 25)), Some(log_id(2, ME, 20)));
     assert_eq!(here((2, 20), (2, 15)), Some(log_id(2, ME, 15)));
-    // A tail that leader 3 replaced, and a shorter log from an older leader. In both cases, only
-    // the purged prefix is known to be committed.
+    // The commit id is from term 3, but the log ends in term 2. Whether the log is longer or
+    // shorter than the commit index, its tail may have been replaced. Only the purged prefix is
+    // then known to be committed.
     assert_eq!(here((3, 20), (2, 25)), Some(log_id(1, ME, 10)));
     assert_eq!(here((3, 20), (2, 15)), Some(log_id(1, ME, 10)));
     assert_eq!(State::default().committed_here(), None);
@@ -157,9 +158,9 @@ fn many_appends_share_a_sync() {
     });
 }
 
-/// `save_vote` must wait for the disk for a new vote, but not for marking it committed. If a new
-/// leader sent no heartbeats until its election was persisted, other members would stand for
-/// election.
+/// `save_vote` must wait for the disk for a new vote, but not when it saves that vote again after
+/// the election is won. A new leader sends no heartbeats while it waits, so other members would
+/// start another election.
 #[test]
 fn save_vote_waits_for_a_new_vote_but_not_for_its_commit() {
     run(async {
@@ -192,8 +193,8 @@ fn save_vote_waits_for_a_new_vote_but_not_for_its_commit() {
     });
 }
 
-/// `save_vote` must wait until earlier appends are durable, because openraft then acknowledges to
-/// the new leader the entries received from an earlier one.
+/// `save_vote` must wait until earlier appends are durable. Once it returns, openraft treats the
+/// previous leader's entries as durable, and acknowledges them to the new leader.
 #[test]
 fn save_vote_waits_for_earlier_appends() {
     run(async {
@@ -261,8 +262,8 @@ fn flush_notification_is_deferred_until_a_member_responds() {
         assert!(first.try_recv().is_err(), "nobody else has it");
         log.on_copied(Some(0));
         assert!(matches!(first.await, Ok(Ok(()))));
-        // The response arrives before the flush. No other may follow, so the notification must not
-        // be deferred.
+        // The member's response arrives before the local flush completes. No further response may
+        // come, so the flush notification must be delivered at once.
         disk.hold_syncs(true);
         let (tx, second) = Types::oneshot();
         let done = IOFlushed::<Types>::signal(tx);
@@ -281,8 +282,9 @@ fn flush_notification_is_deferred_until_a_member_responds() {
     });
 }
 
-/// Recovery must not report an entry as committed if it was about to be replaced, as when one
-/// leader sends a large entry while the disk is stalled and a later leader replaces it.
+/// After a crash, recovery must not report an entry as committed if it was about to be replaced.
+/// Here one leader's large entry fills a write batch while the disk is stalled. A later leader then
+/// replaces that entry and commits the replacement.
 #[test]
 fn entries_about_to_be_replaced_are_not_recovered_as_committed() {
     run(async {

@@ -67,9 +67,9 @@ async fn late_removal_does_not_affect_a_rejoined_node() {
     server.stop().await;
 }
 
-/// A leader that is transferring leadership must never reply `Removed`, which would make the
-/// requester delete its log. The others may have elected a new leader that this node cannot reach
-/// and that has admitted the requester.
+/// A leader that is transferring leadership must never reply `Removed`, because the requester would
+/// then delete its log. The answer could be wrong: the others may already have elected a new
+/// leader, which may have added the requester without this node knowing.
 #[tokio::test]
 async fn transferring_leader_never_replies_removed() {
     let server = RaftServer::new(Arc::new(Nowhere));
@@ -95,8 +95,9 @@ async fn transferring_leader_never_replies_removed() {
     server.stop().await;
 }
 
-/// A stale copy of a sole voter must never reply `Removed` to a member that was admitted later. The
-/// copy acts as leader until a real leader or a greeting reaches it.
+/// A node restored from a backup taken when it was the only voter elects itself leader until
+/// another member contacts it. It must never reply `Removed` to a member that joined after the
+/// backup, because that member would delete its log.
 #[tokio::test]
 async fn stale_sole_voter_never_replies_removed() {
     use wire::member_reply::Outcome;

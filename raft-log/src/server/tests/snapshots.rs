@@ -65,9 +65,9 @@ async fn snapshot_is_acknowledged_only_once_its_entries_are_durable() {
     server.stop().await;
 }
 
-/// A log must continue after the snapshot if the power failed between storing a leader's snapshot
-/// and purging the log, even if the log ends with an uncommitted entry of a later term than the
-/// snapshot's last entry.
+/// Simulates a power failure after a leader's snapshot was stored but before the log was purged up
+/// to it. After the restart, the log must accept entries that follow the snapshot. This must work
+/// even if the old log ends with an uncommitted entry of a later term than the snapshot's.
 #[tokio::test]
 async fn log_that_ends_before_the_snapshot_continues_after_it() {
     let server = RaftServer::new(Arc::new(Nowhere));

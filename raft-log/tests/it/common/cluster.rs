@@ -32,8 +32,9 @@ pub fn run(test: impl Future<Output = ()>) {
         .block_on(test);
 }
 
-/// Wraps a TCP stream for a node. For an older version, uses the variant that stands for TLS, which
-/// it accepts without encryption.
+/// Wraps a TCP stream for a node. For a node that emulates an older version, uses
+/// [`Carried::Other`], which the handshake treats as TLS and therefore accepts without further
+/// encryption.
 pub fn carried(stream: TcpStream, is_older: bool) -> Carried {
     match is_older {
         true => Carried::Other(Box::new(stream)),
@@ -67,7 +68,8 @@ pub fn compact_early(config: &mut GroupConfig) {
     config.log_bytes_keep = 16 << 10;
 }
 
-/// Largest read that passes through [`Cluster::relay_until_narrow`] once it drops large packets.
+/// Size limit in bytes for the proxy that simulates a network path that drops large packets
+/// ([`Cluster::relay_until_narrow`]). A larger read stalls the connection.
 const NARROW: usize = 4 << 10;
 
 impl Cluster {

@@ -27,9 +27,9 @@ fn a_leader_is_replaced_though_the_witness_is_far_away() {
     });
 }
 
-/// A distant member must take part again after a restart, although a connection takes several round
-/// trips and a response one more. The election timeout bounds the expected latency, so all other
-/// timeouts must scale with it.
+/// A member on a high-latency link must be able to participate again after a restart, although
+/// connecting takes several round trips. Operators set the election timeout to match their
+/// network's latency, so all other timeouts must scale with it.
 #[test]
 fn a_member_that_is_far_away_takes_part_again_after_a_restart() {
     run(async {
@@ -45,7 +45,7 @@ fn a_member_that_is_far_away_takes_part_again_after_a_restart() {
         assert_eq!(joined, Ok(Ok(())));
         b.stop().await;
         let b = cluster.start(1, Role::Data).await;
-        // Without b there is no majority.
+        // a can lead only with b, which it needs for a majority.
         until("a leads", LONG, || a.leadership().is_some()).await;
         let leadership = a.leadership().unwrap();
         a.group.propose(leadership, Bytes::from("x")).unwrap();
@@ -181,7 +181,8 @@ fn member_votes_while_its_app_is_busy() {
             assert!(a.write(&format!("x{i}")).await);
         }
         a.stop().await;
-        // Elect b before c, which would discover only after its election that it cannot serve.
+        // Make b stand for election first. c could also be elected, but its busy `App` would keep
+        // it from serving.
         assert_eq!(b.group.campaign(LONG).await, Ok(()));
         assert!(b.write("y").await);
         c.list.lock().unwrap().is_busy = false;
@@ -285,8 +286,9 @@ fn leader_with_a_hung_disk_transfers_leadership() {
     });
 }
 
-/// When a dead leader's connections close, the others must wait only until their promises expire
-/// before electing a successor. A merely silent leader is given twice as long.
+/// When a dead leader's connections close, the others must elect a successor as soon as its lease
+/// has safely expired (`election_max`). A leader that is merely silent is given about twice as
+/// long.
 #[test]
 fn failover_after_leader_death_waits_only_for_promises() {
     run(async {

@@ -7,8 +7,8 @@ use holdfast_raft_log::Role;
 use crate::common::cluster::*;
 use crate::common::*;
 
-/// A requested confirmation round must start immediately, because reads that do not rely on clocks
-/// wait for it.
+/// A leader that is asked to confirm its leadership must send heartbeats immediately, because reads
+/// that do not use the lease wait for a quorum's response.
 #[test]
 fn a_quorum_confirms_when_it_is_asked_to() {
     run(async {
@@ -42,8 +42,9 @@ fn a_quorum_confirms_when_it_is_asked_to() {
     });
 }
 
-/// A leader's lease must be no longer than its members' promises. Settings can differ during a
-/// rolling restart, so other members may elect a new leader long before this one's own timeout.
+/// A leader's lease must not outlast the time for which its followers refuse to vote for another
+/// node. Their settings can differ during a rolling restart, so they may elect a new leader long
+/// before the leader's own election timeout.
 #[test]
 fn a_lease_is_no_longer_than_what_the_members_promise() {
     run(async {
@@ -64,8 +65,8 @@ fn a_lease_is_no_longer_than_what_the_members_promise() {
     });
 }
 
-/// A leader without a quorum must stop sending fresh commit counts to its remaining follower,
-/// because the others may have elected a leader that these two cannot reach.
+/// A follower must not treat its leader's commit index as current once that leader has lost its
+/// quorum. The other members may have elected a new leader that neither of the two can reach.
 #[test]
 fn leader_without_a_quorum_sends_no_fresh_commit_count() {
     run(async {

@@ -240,8 +240,8 @@ fn a_refused_proposal_ends_the_leadership_and_leaves_no_gap() {
     });
 }
 
-/// When a backlog ends a leadership, the node must start another one, although its opening entry
-/// has to wait for the slow disk.
+/// A leader that stops serving because its backlog limit was exceeded must resume automatically. To
+/// resume, it must first commit a blank entry, and that must work even on a slow disk.
 #[test]
 fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
     run(async {

@@ -33,8 +33,8 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
         for node in [a, b, c] {
             node.stop().await;
         }
-        // A joining node obtains the shard's secret, but is not admitted because there is no
-        // majority.
+        // Node e starts to join and obtains the shard's secret. It is not added to the shard,
+        // because b alone is not a majority.
         let b = cluster.start(1, Role::Data).await;
         let e = cluster.start(4, Role::Data).await;
         let secret = Path::new("/node4/secret");
@@ -78,7 +78,8 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
             assert!(matches!(refused, Err(ChangeError::Removed)), "{refused:?}");
             assert!(node.group.status().removed);
         }
-        // Nor can they make a new member discard the log that b relies on.
+        // Node d joins the rebuilt shard. A join request that it then sends to an excluded member
+        // must not fail with `Removed`, because d would discard a log that b relies on.
         let d = cluster.start(3, Role::Data).await;
         d.group.join(&[name(1)]).await.unwrap();
         let outsider = [name(0)];
@@ -86,23 +87,27 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
         assert!(b.write("with d").await);
-        // d may become leader, so it must be able to recognize the excluded members.
+        // d must learn the id of the shard's history from before the rebuild. It may become leader,
+        // and needs that id to recognize the excluded members.
         until("d knows that the shard was rebuilt", LONG, || {
             let lines = d.group.lines();
             lines.len() == 2 && lines == b.group.lines()
         })
         .await;
-        // A node that knows only the former secret must start over.
+        // e knows only the secret from before the rebuild, so it is rejected and must rejoin with
+        // an empty directory.
         let e = cluster.start(4, Role::Data).await;
         let refused = e.group.join(&[name(3)]).await;
         assert!(matches!(refused, Err(ChangeError::Removed)), "{refused:?}");
-        // The same holds once b has died and d has the only remaining copy.
+        // After b has died, d has the only remaining copy. Asking an excluded member must still not
+        // make d conclude that it was removed and discard its log.
         b.stop().await;
         until("d hears nobody", LONG, || !d.group.status().is_led()).await;
         let nowhere = d.group.join(&outsider);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
-        // It also holds after d restarts, with no member left to inform it.
+        // d must still recognize the excluded members after a restart, with no other member left to
+        // inform it.
         let lines = d.group.lines();
         d.stop().await;
         let d = cluster.start(3, Role::Data).await;
@@ -110,8 +115,8 @@ fn shard_is_rebuilt_from_one_voter_with_a_compacted_log() {
         let nowhere = d.group.join(&outsider);
         let ended = tokio::time::timeout(Duration::from_millis(500), nowhere).await;
         assert!(ended.is_err(), "{ended:?}");
-        // No node is left to tell the restarted a that it was excluded. c still knows, and does not
-        // vote for it.
+        // Stop d, so that no node can tell the restarted a that it was excluded. a must still not
+        // become leader, because c knows of its own exclusion and no longer votes.
         d.stop().await;
         a.stop().await;
         assert!(c.group.status().removed);

@@ -95,8 +95,9 @@ fn log_is_compacted_and_a_new_member_gets_a_snapshot() {
     });
 }
 
-/// A fully written snapshot must be discarded if the log then runs out of space. If each waited for
-/// the other, the node would deadlock.
+/// A fully written snapshot must be discarded if the log then runs out of space. Otherwise the
+/// snapshot would wait for the log to flush, and the log for the snapshot's space, and the node
+/// would deadlock.
 #[test]
 fn snapshot_is_discarded_when_the_log_runs_out_of_space() {
     run(async {
@@ -243,8 +244,8 @@ fn the_witness_keeps_a_snapshot_for_a_data_node_that_stays_away() {
     });
 }
 
-/// Waits until leader `a` has accepted the witness's incarnation. Until then a voting witness
-/// rejects all snapshots, and each is sent only once.
+/// Waits until leader `a` has accepted the witness's current process as genuine. Until then, a
+/// voting witness rejects all snapshots, and the leader does not resend a rejected one.
 async fn until_recognised(a: &Node, witness: u8) {
     until("the witness has shown itself", LONG, || {
         let members = a.group.status().members;

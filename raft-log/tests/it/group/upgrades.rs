@@ -63,8 +63,9 @@ fn members_require_encryption_once_all_are_upgraded() {
             until("all have it", LONG, || nodes.iter().all(has_all)).await;
         }
         nodes.remove(0).stop().await;
-        // Give the older node an empty address book. It is simulated by this build, which would
-        // encrypt its outgoing connections.
+        // Give the older node an empty address book, so that it opens no connections. It is only
+        // emulated by this build, so its outgoing connections would be encrypted, unlike those of a
+        // real older version.
         let mut outdated = cluster.apart();
         outdated.book = AddressBook::default();
         outdated.older.lock().unwrap().insert(0);

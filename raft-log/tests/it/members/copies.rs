@@ -39,7 +39,8 @@ fn stale_copy_stops_and_the_member_continues() {
         let b = cluster.start(1, Role::Data).await;
         assert!(a.write("y").await);
         until("b follows", LONG, || b.items().len() == 2).await;
-        // The copy's start count first equals the member's, then exceeds it.
+        // Start the copy three times. Its start count first equals the real member's and then
+        // exceeds it, and it must be rejected each time.
         for _ in 0..3 {
             let (server, door) = cluster.serve(3).await;
             let app = ListApp {
@@ -56,7 +57,8 @@ fn stale_copy_stops_and_the_member_continues() {
                 let again = Group::start(config.clone(), Arc::new(old.clone()), list, &server);
                 let refused = again.await.err().unwrap();
                 assert!(refused.to_string().contains("old copy"), "{refused}");
-                // This directory may be the shard's only remaining copy.
+                // The error must mention `rebuild-shard`, because this directory may be the shard's
+                // only remaining copy.
                 assert!(refused.to_string().contains("rebuild-shard"), "{refused}");
                 // Remove the marker, as if the copy had never been rejected.
                 old.remove(ended).await.unwrap();
@@ -82,8 +84,9 @@ fn stale_copy_stops_and_the_member_continues() {
     });
 }
 
-/// A fresh copy of a running member must stop, although it has the member's entire log and
-/// incarnation history and so looks like a normal restart.
+/// A node started from a fresh copy of a running member's directory must stop. It has the member's
+/// entire log and history of starts, so only the fact that the original is still running
+/// distinguishes it from a normal restart.
 #[test]
 fn fresh_copy_of_a_running_member_stops() {
     run(async {
@@ -232,8 +235,9 @@ fn log_positions_are_reported_often_despite_long_election_timeouts() {
     });
 }
 
-/// A copy taken while a member was alone must not depose the leader, although it contacts no peers
-/// and becomes leader before it learns of the others.
+/// A node restored from a backup taken when it was the shard's only member must not depose the real
+/// leader. The risk arises because it knows no peers, and elects itself before any of them contacts
+/// it.
 #[test]
 fn copy_of_a_former_sole_member_does_not_depose_the_leader() {
     run(async {

@@ -99,8 +99,9 @@ fn a_second_transfer_waits_for_the_first_one() {
     });
 }
 
-/// Checks that two concurrent leadership transfers are serialized. Both pass the initial check for
-/// a transfer in progress, because each first waits for a trial election.
+/// Two leadership transfers that start at the same time must run one after the other. Both pass the
+/// initial check that no transfer is in progress, because each first waits for the successor to
+/// confirm that it could be elected.
 #[test]
 fn concurrent_transfers_are_serialized() {
     run(async {

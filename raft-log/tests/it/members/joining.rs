@@ -88,8 +88,8 @@ fn leader_completes_an_abandoned_join() {
     });
 }
 
-/// A node that is removed while it keeps retrying its join must not count as removed once it is
-/// readmitted. It has no log yet, so it is readmitted under the same member id.
+/// A node that is removed while it is still retrying its join request is added again, under the
+/// same member id because it has no log yet. Afterwards it must not report itself as removed.
 #[test]
 fn readmitted_node_does_not_count_as_removed() {
     run(async {
@@ -128,8 +128,9 @@ fn the_snapshot_of_a_new_member_waits_until_it_is_loaded() {
     });
 }
 
-/// A node must learn that it is not a member if the leader that admitted it was lost before
-/// replicating that entry, so that only the node's own log lists it.
+/// A leader adds a node to the shard, but fails after replicating that entry only to the new node.
+/// The other members then continue without the entry. The new node must find out that it is not a
+/// member.
 #[test]
 fn node_admitted_only_by_a_lost_leader_learns_it_is_not_a_member() {
     run(async {
@@ -144,8 +145,8 @@ fn node_admitted_only_by_a_lost_leader_learns_it_is_not_a_member() {
         until("d's log names it", LONG, || ids(&d).contains(&id(3))).await;
         joining.abort();
         a.stop().await;
-        // Without a restart, d would assume for two minutes that a delayed join request could still
-        // readmit it.
+        // Restart d. Otherwise it would ignore the rejection for two minutes, in case one of its
+        // own join requests is still in flight and adds it again.
         d.stop().await;
         let d = cluster.start(3, Role::Data).await;
         let b = cluster.start(1, Role::Data).await;

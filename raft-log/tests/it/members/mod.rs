@@ -25,7 +25,7 @@ fn voters(node: &Node) -> Vec<MemberId> {
 }
 
 /// Creates a shard with `data` KB of data, and a node that is joining it. The node is loading a
-/// snapshot that predates its admission, and stays blocked while `is_loading` is set.
+/// snapshot that does not list it as a member yet, and stays blocked while `is_loading` is set.
 async fn newcomer(
     cluster: &Cluster,
     data: u32,

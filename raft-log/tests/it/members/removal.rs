@@ -161,7 +161,8 @@ fn node_removed_while_catching_up_learns_of_it() {
             d.list.lock().unwrap().installed == 1
         })
         .await;
-        // d must still assume that a delayed join request could readmit it.
+        // d must not consider itself removed yet, because one of its own join requests could still
+        // be in flight and add it again.
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(!d.group.status().removed);
         d.stop().await;

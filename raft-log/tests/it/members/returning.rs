@@ -70,8 +70,8 @@ fn member_votes_after_all_its_known_peers_are_gone() {
     });
 }
 
-/// Checks that a membership check does not block greetings. There is no leader, so the member asks
-/// a node that is not in its log, and that node does not respond.
+/// A member without a leader asks other nodes whether it still belongs to the shard. If such a node
+/// does not respond, the wait must not stop the member from contacting its known peers.
 #[test]
 fn membership_check_does_not_block_greetings() {
     run(async {
@@ -95,7 +95,8 @@ fn membership_check_does_not_block_greetings() {
 }
 
 /// A shard of three that has lost a node must keep committing if the replacement fails right after
-/// its promotion. The remaining two would not be a majority of four voters.
+/// its promotion. The replacement must therefore take over the lost node's vote: the remaining two
+/// would not be a majority of four voters.
 #[test]
 fn shard_survives_the_failure_of_a_replacement_node() {
     run(async {

@@ -69,8 +69,9 @@ fn node_that_missed_its_promotion_votes_after_a_full_restart() {
     });
 }
 
-/// A voter that responds but lags, as after a restart, must not count as spare. If another voter
-/// were stopped, nothing could be committed until it has caught up.
+/// A voter that responds but lags, as after a restart, must not count towards the number of voters
+/// that can safely be stopped. If another voter were stopped, nothing could be committed until the
+/// lagging one had caught up.
 #[test]
 fn lagging_voter_is_not_a_spare_voter() {
     run(async {

@@ -21,8 +21,9 @@ use std::time::Duration;
 
 /// The `CLIENT PAUSE` duration on the old server, in ms. The server is stopped before it elapses.
 const PAUSE_MS: &str = "600000";
-/// How long before the pause the leader may be partitioned from its shard. This is short because
-/// the leader stops replicating once its log has no capacity for more uncommitted data.
+/// How long the shard's leader is partitioned from the other members before writes are paused on
+/// the old server. This is short because the leader can hold only a limited amount of uncommitted
+/// data, and then stops replicating.
 const UNCOMMITTED: Duration = Duration::from_millis(40);
 /// Number of rapid consecutive checks of the replication offset.
 const LOOKS: usize = 20;
@@ -96,8 +97,9 @@ impl Operator {
         if !self.complete("writes wait", pause).await {
             return false;
         }
-        // Poll rapidly, as a script would. The leader may soon be replaced by one that lacks the
-        // tail of the stream.
+        // Poll rapidly, as a script would, to catch a leader that reports the final offset before
+        // committing it. Such a leader may soon be replaced by one that lacks the end of the
+        // stream, which would lose writes.
         let compare = async || {
             for _ in 0..LOOKS {
                 if self.has_copied(end).await {

@@ -114,8 +114,9 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Waits until no shard holds quarantined keys or keys of an interrupted migration. Keys of
-    /// unowned slots are adopted, as the `GETHELDSLOTS` reply recommends.
+    /// Waits until no shard has hidden keys left over from the rebuild (`CLUSTER GETHELDSLOTS`).
+    /// Acts as the reply to that command recommends: drops set-aside keys whose slots have an
+    /// owner, and adopts keys whose slots stay unowned.
     async fn settle(&self) -> Result<(), Late> {
         let mut nobodys_since = None;
         self.until(
@@ -154,7 +155,8 @@ impl Operator<'_> {
             },
         )
         .await?;
-        // A node that has just learned a slot's owner may still receive a different claim.
+        // Let ownership settle: a node that has just learned a slot's owner may still receive a
+        // different claim.
         sleep(Duration::from_millis(500)).await;
         Ok(())
     }

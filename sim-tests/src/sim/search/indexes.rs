@@ -25,7 +25,8 @@ pub async fn compare(world: &World, wrong: &mut Vec<String>) {
 }
 
 fn judge(engine: &mut Engine) -> Result<(), Broken> {
-    // Clear the key restrictions left by the previous query.
+    // The previous query may have left the engine restricted to some of the keys. Clear that, so
+    // that the whole index is checked.
     engine.finding = Finding::default();
     engine.show_only(None);
     let (count, to) = (ALL, 0);
@@ -62,7 +63,8 @@ fn keys(engine: &Engine) -> Vec<String> {
     keys
 }
 
-/// Executes a read command directly on the engine, without fan-out and ignoring expiry.
+/// Executes a read command directly on this node's engine. Other shards are not queried, and expiry
+/// times are ignored.
 fn execute(engine: &mut Engine, words: &Words) -> Reply {
     let argv: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
     let mut bytes = Vec::new();

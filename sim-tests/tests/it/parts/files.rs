@@ -52,8 +52,9 @@ fn synced_aof_data_survives_a_crash() {
     }
 }
 
-/// Data that is rewritten after a failed sync must survive a crash. The rewrite is needed because
-/// reads return data that is not on disk and the next sync succeeds.
+/// Data that is rewritten after a failed sync must survive a crash. Syncing again without the
+/// rewrite would not be enough: after a failed sync, reads still return the data and the next sync
+/// succeeds, although the data may never have reached the disk.
 #[test]
 fn data_rewritten_after_failed_sync_survives_a_crash() {
     for seed in 0..20 {

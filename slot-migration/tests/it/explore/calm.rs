@@ -69,7 +69,8 @@ impl World {
                     self.drive(0);
                 }
             }
-            // A node may also call `on_tick` when nothing is due.
+            // Test both ways of ticking: only when a timeout is due, and on every step. A driver
+            // may do either.
             match course.key_s.is_multiple_of(2) {
                 true => self.tick_all(),
                 false => (0..2).for_each(|shard| {

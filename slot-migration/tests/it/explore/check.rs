@@ -5,8 +5,8 @@ use holdfast_slot_migration::ShardSlots;
 
 use super::world::{Assignment, Entry, SLOTS, World};
 
-/// Returns whether a shard that does not own `slot` knowingly retains keys for it, which may be the
-/// only copies.
+/// Returns whether the shard's log has a reason to keep keys of `slot` without owning it: an import
+/// that awaits the source's decision, or a quarantine entry. Such keys may be the only copies.
 fn is_kept(slots: &ShardSlots, slot: u16) -> bool {
     let mut stagings = slots.stagings().values();
     stagings.any(|j| j.staged.is_some() && j.slots.contains(slot))
@@ -52,8 +52,8 @@ pub fn always(world: &World) -> Result<(), String> {
                     let s = &world.shards[i].slots;
                     held(i) && (s.owns(slot) || is_kept(s, slot) || s.importing(slot).is_some())
                 }),
-                // In a legacy migration, keys are on both sides, and migrated ones are served by
-                // the importing shard.
+                // In a key-by-key migration, a key that has already moved is on the importing shard
+                // instead of the owner, and is served there.
                 Some(&owner) => {
                     held(owner)
                         || (0..world.shards.len())

@@ -58,9 +58,9 @@ fn slots_end_on_one_side_with_every_acknowledged_write() {
     assert!(sum.returned > 0 && sum.put_aside > 0, "{sum:?}");
 }
 
-/// Injects each bug and expects the checks to catch it within a few hundred seeds. Detection rates
-/// per 100 seeds: `AdoptInDoubt` 44, `AnswerUncommitted` 3, `NoPause` 38, `DataAfterAbort` 27,
-/// `AbortInDoubt` 15, `NoTap` 54, `GiveWithKeys` 26.
+/// Injects each bug and expects the checks to catch it within 300 seeds. For scale, these bugs were
+/// caught in the following percentages of seeds: `AdoptInDoubt` 44, `AnswerUncommitted` 3,
+/// `NoPause` 38, `DataAfterAbort` 27, `AbortInDoubt` 15, `NoTap` 54, `GiveWithKeys` 26.
 #[test]
 fn injected_bugs_are_caught() {
     for mistake in InjectedBug::ALL {

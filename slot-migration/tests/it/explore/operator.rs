@@ -53,8 +53,8 @@ impl World {
         }
     }
 
-    /// Raises the epochs of unsettled slots, as a shard does once it considers itself an
-    /// established cluster member.
+    /// Raises the slot epochs that the shard got before joining the cluster to `SETTLED`, as a real
+    /// shard does once it has been in a cluster for a while.
     fn settle_in(&mut self, shard: usize) {
         let slots = self.shards[shard].slots.unsettled();
         if self.shards[shard].up && !slots.is_empty() {
@@ -63,7 +63,8 @@ impl World {
         }
     }
 
-    /// Loses a shard: all its nodes crash, or are partitioned together with their clients.
+    /// Makes a shard unreachable: its nodes either all crash, or are partitioned together with
+    /// their clients.
     fn lose(&mut self, shard: usize) {
         if self.shards.iter().filter(|s| !s.lost).count() == 1 {
             return;
@@ -88,8 +89,9 @@ impl World {
         }
     }
 
-    /// Sends `to` the claims of `from`, and any competing claims to its own slots that `from` knows
-    /// of.
+    /// Models gossip from shard `from` to shard `to`. It carries the slots that `from` owns, and
+    /// any claims that `from` knows to slots that `to` owns. `to` then gives up the slots that it
+    /// has lost.
     pub fn gossip(&mut self, to: usize, from: usize) {
         if to == from || !self.reachable(from) || self.shards[to].lost {
             return;
@@ -159,7 +161,8 @@ impl World {
         }
     }
 
-    /// Has the operator take or drop the slots of an in-doubt job whose source is lost.
+    /// Models an operator resolving an import whose source shard is unreachable and so cannot
+    /// report the outcome. The operator either takes the slots or drops the imported keys.
     fn settle_doubt(&mut self, shard: usize) {
         let s = &self.shards[shard].slots;
         let staged = s.stagings().iter().filter(|(_, j)| j.staged.is_some());
@@ -182,8 +185,9 @@ impl World {
         }
     }
 
-    /// Models `CLUSTER ADOPTHELDSLOTS`, possible only if the slots are free, or
-    /// `CLUSTER DROPHELDSLOTS`.
+    /// Models an operator deciding about keys that a shard holds but does not serve. Randomly runs
+    /// `CLUSTER ADOPTHELDSLOTS` to take their slots, or `CLUSTER DROPHELDSLOTS` to delete them.
+    /// Taking is possible only if no reachable shard owns the slots.
     pub fn settle(&mut self, shard: usize, job: JobId) {
         let held = &self.shards[shard].slots;
         let staged = held.stagings().get(&job).map(|j| &j.slots);
@@ -213,8 +217,9 @@ impl World {
         }
     }
 
-    /// Applies an operator's record, or one that results from it, to the keys and to the checker's
-    /// expectations.
+    /// Updates the model's keys and the checker's expectations for a record that an operator's
+    /// action caused: a slot assignment, a quarantine of reassigned slots, or a deliberate deletion
+    /// of keys.
     pub fn on_operators_record(&mut self, shard: usize, record: &SlotRecord, applied: &Applied) {
         let by = shard_id(shard);
         let dropped = match (record, applied) {

@@ -17,7 +17,8 @@ pub const SLOTS: u16 = 6;
 /// A bug injected into the driver, to verify that the checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// The target adopts an in-doubt job without querying the source.
+    /// After losing contact, the target takes ownership of the slots without asking the source for
+    /// the outcome.
     AdoptInDoubt,
     /// The source answers "aborted" about an undecided job without committing that first.
     AnswerUncommitted,
@@ -25,19 +26,20 @@ pub enum InjectedBug {
     NoPause,
     /// The target executes data of a job that it has proposed to abort.
     DataAfterAbort,
-    /// The target aborts an in-doubt job without querying the source.
+    /// After receiving all data and then losing contact, the target aborts the job without asking
+    /// the source for the outcome.
     AbortInDoubt,
     /// Writes executed during the snapshot are not streamed.
     NoTap,
-    /// A legacy handoff does not check for remaining keys.
+    /// In a key-by-key migration, the source hands a slot over although it still has keys in it.
     GiveWithKeys,
     /// A shard keeps serving slots to which another shard has a newer claim.
     ServeOutranked,
-    /// A shard's log never gives up outranked slots.
+    /// A shard never commits the loss of slots to which another shard has a newer claim.
     KeepOutranked,
-    /// The keys of outranked slots are dropped instead of quarantined.
+    /// A shard that loses slots to a newer claim deletes their keys instead of quarantining them.
     DropOutranked,
-    /// A lost shard's slots are taken under an existing epoch.
+    /// An operator reassigns an unreachable shard's slots without taking a new, greater epoch.
     TakeWithoutRaising,
     /// The target of a handoff allocates a new epoch instead of incrementing the source's.
     HandOffWithNewEpoch,
@@ -197,8 +199,8 @@ pub struct World {
     pub cluster_epoch: u64,
     pub broken: Option<String>,
     pub healing: bool,
-    /// Whether shards can be lost. True for half of the seeds, so that the other half can run long
-    /// handoffs.
+    /// Whether whole shards can become unreachable in this run. True for only half of the seeds, so
+    /// that long migrations can complete undisturbed in the others.
     loses_shards: bool,
     pub figures: Stats,
     /// Number of `ACK`s sent by sources and by targets.

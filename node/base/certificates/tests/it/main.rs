@@ -188,7 +188,8 @@ fn a_certificate_of_version_1_signs_no_others() {
     for form in [v1(), v3(vec![no_ca()]), v3(vec![ca(None)])] {
         let forged = make("forged", form, Some(&node));
         refused("", verify(&trusted, &[&forged, &node]));
-        // Not even if it is mistakenly configured as a CA.
+        // The version 1 certificate must not sign others even if it is mistakenly configured as a
+        // CA.
         refused("", verify(&trusting(&[&authority, &node]), &[&forged]));
     }
     // As in OpenSSL, a self-signed version 1 certificate can be a CA.

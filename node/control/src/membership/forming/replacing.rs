@@ -35,8 +35,9 @@ impl Forming {
 }
 
 impl Control {
-    /// Returns whether this node is the leader and the only displaced voter, while a replacement is
-    /// waiting to become a voter.
+    /// Returns whether this node must hand over leadership so that it can be replaced. That is the
+    /// case if it is the leader, it is the only voter in `displaced` (the nodes that no longer
+    /// match `durable-nodes`), and a caught-up learner is waiting to take its place.
     pub(super) fn blocks_replacement(&self, displaced: &BTreeSet<NodeId>, wanted: usize) -> bool {
         let leads = self.shard.leads && !displaced.is_empty();
         let Some(group) = self.own_group().filter(|_| leads) else {
@@ -93,8 +94,10 @@ impl Control {
         }
     }
 
-    /// Returns a displaced node that has been unresponsive long enough to be removed, and whether
-    /// it is still a member of the shard. Only the leader of a complete server returns a node.
+    /// Returns a node that has been replaced and has been unresponsive long enough to be removed,
+    /// and whether it is still a member of the shard. Returns `None` unless this node is the
+    /// leader. A voter is only returned while the configured number of voters is reachable without
+    /// it.
     pub(super) fn replaced(
         &self,
         forming: &mut Forming,
@@ -117,8 +120,9 @@ impl Control {
         let other = silent.iter().filter(|it| !it.handshake).map(|it| it.id);
         let node = member.or_else(|| other.filter(|node| !is_member(node)).find(lost));
         let before = forming.silent.filter(|(known, _)| Some(*known) == node);
-        // Removing a learner leaves the quorum as it is, and a voter that repairs its log may be
-        // waiting for the learner's report.
+        // A learner may be removed even while voters are missing, since that does not affect the
+        // quorum. It may even be necessary: a voter that is repairing its log can need a response
+        // from every member, so a dead learner would block it.
         let is_learner = status.learners().any(|it| Some(id_of(it)) == node);
         forming.silent = match is_complete || self.shard.leads && is_learner {
             true => before.or(node.map(|node| (node, now_ms))),
@@ -127,8 +131,9 @@ impl Control {
         let (node, since) = forming.silent?;
         let has_copy = |it: &&MemberStatus| it.is_reachable() && it.keeps_up;
         let copies = status.voters().filter(has_copy).count();
-        // Keep the old data voter until two others are up to date. Its replacement may be
-        // misconfigured as a witness, or lack space for the data.
+        // Keep a voter that holds data until two other data nodes are voters and up to date. Its
+        // replacement alone is no guarantee of a second copy: it may be misconfigured as a witness,
+        // or lack space for the data.
         let may_go = copies > 1 || !status.voters().any(|it| id_of(it) == node);
         let is_due = now_ms.saturating_sub(since) >= REPLACED_MS;
         (is_due && may_go).then(|| (node, is_member(&node)))

@@ -12,8 +12,9 @@ use holdfast_slot_migration::{
     LinkMessage, Now, Request, RequestId, SlotEpochs, SlotRecord, followed_views,
 };
 
-/// The error for a target without a log. The hand-off is irrevocable on the source, and such a
-/// target would drop the only copy of the keys if the link failed at that moment.
+/// The error for a migration to a non-durable target. This is refused because the source cannot
+/// undo a committed hand-off. If the link failed at that moment, such a target would drop the only
+/// copy of the keys.
 const TARGET_NOT_DURABLE: &str = "ERR The target node is not under 'durability quorum'";
 
 /// The error for a source without a log. If the link failed after the last of the data, the job's
@@ -22,10 +23,11 @@ const SOURCE_NOT_DURABLE: &str = "ERR The source node is not under 'durability q
                             and MIGRATE";
 
 impl Task {
-    /// Executes a command, or defers it until it is known whether the peer node has a log.
+    /// Executes a command. If it names a node that has not yet reported whether it is durable,
+    /// defers it until the report arrives or its deadline passes.
     ///
-    /// That is unknown until the peer's first bus message since this node started. A running peer
-    /// normally responds within milliseconds.
+    /// A node reports this in its first bus message after this node's start, which normally takes
+    /// milliseconds.
     pub(super) async fn take_command(&mut self, it: PendingCommand) {
         match self.unheard_peer(&it.argv) {
             None => self.on_command(it.token, &it.argv, it.proto).await,
@@ -187,8 +189,8 @@ impl Task {
                 && let Some(peer) = self.cx.directory.get().peer(marked)
                 && peer.shard == *target
             {
-                // Use the node that the slot was marked `MIGRATING` to, which may no longer lead
-                // the target shard.
+                // Record the node that `SETSLOT … MIGRATING` named as the target, instead of the
+                // requesting node. The two differ if the target shard has changed its leader since.
                 *target_node = marked;
             }
             self.next_request += 1;

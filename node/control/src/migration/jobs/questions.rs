@@ -14,8 +14,8 @@ use holdfast_slot_migration::{Answer, JobOutcome, Request, SlotEpochs};
 
 /// The source's reply if its log may have lost the record of a job's hand-off.
 const UNSURE: &str = "UNSURE";
-/// Number of leading bytes of a job id that are taken from the source log's lineage id
-/// ([`Group::lines`](holdfast_raft_log::Group::lines)).
+/// Number of leading bytes of a job ID that hold the lineage ID of the source's log. A lineage ID
+/// changes whenever the shard is rebuilt, so the prefix shows whether a job predates a rebuild.
 const LINEAGE_PREFIX_LEN: usize = 7;
 
 impl Task {
@@ -36,13 +36,16 @@ impl Task {
         });
     }
 
-    /// Replies to another primary, provided that a valid lease proves the locally applied state to
-    /// be current. `job` is set if the request asks for that job's outcome.
+    /// Replies to another primary's request, but only while this node holds a leader lease, which
+    /// proves that the answer is up to date. `job` is set if the request asks for that job's
+    /// outcome.
     ///
-    /// The lease must belong to the leadership under which the answer was computed. Another node
-    /// may have led in between without this task having been notified yet, and jobs from that term
-    /// are unknown here. A stale answer could make a source forget such a job as adopted, or a
-    /// target drop the only copy of the keys as aborted.
+    /// The lease must come from the same period of leadership in which the answer was computed.
+    /// Otherwise another node may have led in between and run jobs that this task does not know
+    /// yet. A wrong answer about such a job is dangerous:
+    ///
+    /// - Its source could conclude that the target has taken over the slots, and forget the job.
+    /// - Its target could conclude that the job was aborted, and drop the only copy of the keys.
     pub(super) async fn answer_peer(
         &self,
         token: DeferredToken,
@@ -50,9 +53,10 @@ impl Task {
         answer: Result<Answer, String>,
     ) {
         let leadership = self.leadership;
-        // A target drops its keys when told that a job was aborted. A shard rebuilt from an old log
-        // would wrongly report that for jobs that another node is still running. It learns of such
-        // a node before the routing table is marked `introduced`, so withhold outcomes until then.
+        // Do not report a job's outcome until this node has received the other nodes' state
+        // (`introduced`). This shard may have been rebuilt from an old log while another node still
+        // serves the original. Until this node learns of that, it could report the other node's
+        // running jobs as aborted, and their targets would drop the keys.
         let is_outcome = matches!(answer, Ok(Answer::Outcome(_)));
         let given_up = job.filter(|_| answer == Ok(Answer::Outcome(JobOutcome::Aborted)));
         let mut bytes = Vec::new();
@@ -94,8 +98,9 @@ impl Task {
     }
 }
 
-/// Generates a random job id, prefixed with the log's lineage id if known. This lets a rebuilt
-/// shard recognize jobs that began before the rebuild.
+/// Generates a random job ID. If known, `line` becomes its prefix: this is the log's lineage ID,
+/// which changes whenever the shard is rebuilt. A rebuilt shard can thus recognize jobs that began
+/// before the rebuild.
 pub(super) fn new_job_id(line: Option<u64>) -> JobId {
     let mut id = JobId(rand::random());
     if let Some(line) = line {
@@ -104,8 +109,8 @@ pub(super) fn new_job_id(line: Option<u64>) -> JobId {
     id
 }
 
-/// Returns whether the log may have lost the outcome of `job`. `lines` holds the log's lineage ids,
-/// current one first.
+/// Returns whether `job` began before the shard was last rebuilt, in which case the log may have
+/// lost its outcome. `lines` holds the log's lineage IDs, current one first. Each rebuild adds one.
 fn may_be_lost(job: JobId, lines: &[u64]) -> bool {
     let is_of = |line: &u64| job.0.starts_with(&line.to_le_bytes()[..LINEAGE_PREFIX_LEN]);
     match lines {
@@ -129,8 +134,9 @@ pub(super) fn outcome_of(reply: Result<Reply, String>) -> Result<JobOutcome, Str
     match reply? {
         Reply::Simple(text) if text == b"HANDED-OFF" => Ok(JobOutcome::HandedOff),
         Reply::Simple(text) if text == b"ABORTED" => Ok(JobOutcome::Aborted),
-        // Imports with staged keys check `is_unsure` first, so this case is reached only by claims,
-        // whose keys are kept on abort.
+        // The source no longer knows the outcome. Treating that as an abort is safe here: only
+        // `SETSLOT … NODE` jobs reach this case, and they keep their keys on abort. Other imports,
+        // which would delete their keys, check `is_unsure` first.
         Reply::Simple(text) if text == UNSURE.as_bytes() => Ok(JobOutcome::Aborted),
         other => Err(unexpected_reply(&other)),
     }

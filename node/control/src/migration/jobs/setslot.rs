@@ -1,5 +1,5 @@
-//! Legacy migration with `CLUSTER SETSLOT … NODE`: claims of slots by this shard, and grants of
-//! slots to others.
+//! Legacy migration with `CLUSTER SETSLOT … NODE`. In a claim, this shard takes over a slot from
+//! another shard. In a grant, it gives one up.
 
 use super::questions::{done_of, job_of, outcome_of};
 use super::{ClaimAnswer, Input, Task};

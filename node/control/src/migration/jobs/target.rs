@@ -9,7 +9,8 @@ use holdfast_ids::JobId;
 use holdfast_raft_log::injected_bugs::injected;
 use holdfast_slot_migration::{JobOutcome, LinkMessage, Request, SlotRecord, TargetAction};
 
-/// The reason why a job stays in doubt even though its source does not know it.
+/// Explains why an import keeps its keys although the source shard does not know the job, which
+/// would normally mean that it was aborted.
 const POSSIBLY_LAST_COPY: &str = "this shard was rebuilt, the source shard does not know the job, and no \
      other shard is known to have these keys: they may be the only copy. If this persists, see \
      CLUSTER GETHELDSLOTS";
@@ -115,13 +116,13 @@ impl Task {
         staging.is_some_and(|it| self.is_member(it.source_node, it.source))
     }
 
-    /// Handles a source shard that was rebuilt and does not know whether it handed the job off. Its
-    /// data may be older than the keys staged here, so if another shard owns the slots, the keys
-    /// are preserved for an operator.
+    /// Handles an import whose source shard was rebuilt and does not know whether it handed the
+    /// slots off. The imported keys may be newer than the source's data. So if another shard owns
+    /// the slots, the keys are kept hidden for an operator instead of being deleted.
     ///
-    /// To do so, this shard takes the slots under the lowest epoch, which loses to the other claim,
-    /// so no client is served here. The log then quarantines the keys, as for any slot on which
-    /// another shard has a newer claim.
+    /// This reuses the handling of conflicting ownership. This shard takes the slots with the
+    /// lowest epoch, which is certain to lose against the other shard's, so no client is served
+    /// here. As for any slot lost to a newer epoch, the keys are then hidden and kept.
     pub(super) async fn quarantine_staged_keys(&self, job: JobId) {
         let directory = self.cx.directory.get();
         let is_elsewhere = |slot| directory.outranks_least(slot);
@@ -136,8 +137,9 @@ impl Task {
         self.propose(SlotRecord::Take { job, taken: 0 }).await;
     }
 
-    /// Warns when slots are adopted after a rebuild. The source has handed off all keys, but this
-    /// shard may have only some of them, and the rest are lost.
+    /// Logs a warning if `record` takes ownership of imported slots after this shard was rebuilt.
+    /// The source has already given up all of the keys, but the rebuild may have lost some of them
+    /// here.
     fn warn_of_gaps(&self, record: &SlotRecord) {
         let SlotRecord::Adopt { job } = record else {
             return;
@@ -152,20 +154,22 @@ impl Task {
         }
     }
 
-    /// Rejects an `Aborted` answer that cannot be trusted.
+    /// Turns the source's `Aborted` answer into an error, so that the request is repeated, if the
+    /// answer cannot be trusted.
     ///
-    /// A source that does not know a job has either aborted it, or forgotten it because this shard
-    /// adopted the slots. If this shard has since been rebuilt, its log may lack that adoption. The
-    /// answer is then accepted only once another shard is known to have the keys. Until then the
-    /// request is repeated.
+    /// A source answers `Aborted` for any job that it does not know. Either it really aborted the
+    /// job, or it forgot the job after this shard took over the slots. This shard can normally rule
+    /// out the second case from its own log, but not after a rebuild, which may have lost that
+    /// record. The answer is then accepted only once another shard is known to have the keys.
     pub(super) fn validate_outcome(
         &self,
         job: JobId,
         answer: Result<JobOutcome, String>,
     ) -> Result<JobOutcome, String> {
         let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
-        // A rebuild happens offline, so only jobs inherited from before this leadership can predate
-        // it.
+        // Check whether the job may have begun before this shard was rebuilt. A rebuild happens
+        // offline, so that is only possible for jobs that already existed when this node became
+        // leader.
         let is_old = self.cx.is_rebuilt && self.inherited.contains(&job);
         let staging = staging.filter(|it| it.was_rebuilt() || is_old);
         let (Ok(JobOutcome::Aborted), Some(staging)) = (&answer, staging) else {

@@ -144,7 +144,7 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let ttl = engine.expiry(call, from).map_or(Ttl::Clear, Ttl::At);
     if let Some(value) = engine.peek_value(call, from).map(ValueRef::for_others) {
         in_db(call, db, |call| {
-            // Delete first, so that a replaced destination counts as a new key.
+            // Delete the destination first, so that replacing it emits the `new` keyspace event.
             engine.delete(call, to);
             engine.set_value(call, to, value, ttl);
             call.modified(to, 1);

@@ -188,9 +188,9 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
         }
         output
     };
-    // Propagate the result instead of the command: replicas would see expired hash fields, other
-    // versions order elements of equal weight differently, and Valkey 7.2 rejects patterns in
-    // cluster mode.
+    // Propagate the result instead of the command, which a replica might evaluate differently: it
+    // would see expired hash fields, other versions order elements of equal weight differently, and
+    // Valkey 7.2 rejects patterns in cluster mode.
     if output.is_empty() {
         if engine.delete_and_report(call, destination) {
             call.rewrite(&[b"DEL", destination]);

@@ -94,9 +94,9 @@ impl Engine {
     }
 
     fn best_victim(&mut self, how: &Eviction, now_ms: u64, rng: &mut Rng) -> Option<Candidate> {
-        // A round can fail because pooled candidates are gone or a sampled group no longer has
-        // volatile keys, but neither is encountered twice. Only keys in hidden slots can be sampled
-        // repeatedly.
+        // Retry if a round finds no victim. That happens if the pooled candidates are gone or a
+        // sampled group no longer has volatile keys, and each such candidate or group fails only
+        // once. Only keys in hidden slots can fail repeatedly, hence the limit on rounds.
         for _ in 0..ROUNDS_MAX {
             let mut pool = std::mem::take(&mut self.evictable);
             for db in 0..self.dbs.len() {

@@ -35,8 +35,8 @@ const PREFETCH_MIN: usize = 2048;
 /// from the cache.
 pub(crate) const PREFETCH_MAX: usize = 64;
 
-/// Slots per counting group. Per-group key counts allow picking a random slot, weighted by key
-/// count, in 2 × 128 steps.
+/// Number of consecutive slots whose keys are counted together. These counts allow picking a random
+/// slot, weighted by key count, in 2 × 128 steps.
 const GROUP: usize = 128;
 
 pub(crate) struct Db {

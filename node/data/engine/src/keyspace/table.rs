@@ -201,7 +201,8 @@ impl Table {
         }
     }
 
-    /// Returns the low mask and the number of its groups that have been split.
+    /// Returns the low mask (the largest power of two not above the group count, minus one) and how
+    /// many of the groups that it covers have been split.
     fn level(&self) -> (usize, usize) {
         let low = 1 << self.groups.ilog2();
         (low - 1, self.groups - low)

@@ -304,8 +304,8 @@ fn propagate_set(
     }
     if options.expiry == Expiry::Keep && !expired.is_empty() {
         // A replica does not treat these fields as expired, so `KEEPTTL` would keep their old
-        // expiry. Clear it with `HPERSIST`. `HDEL` could delete the key, and the key's own expiry
-        // with it.
+        // expiry. Clear it with `HPERSIST` rather than `HDEL`, which could delete the key and lose
+        // the key's own expiry.
         propagate_fields(call, &[b"HPERSIST", call.arg(1)], expired);
     }
     let text = at.map(|at| format_i64(at as i64));

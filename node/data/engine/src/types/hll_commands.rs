@@ -176,9 +176,9 @@ fn pfcount(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         Some(kept) => kept,
         None => {
             let estimate = hll::estimate(&text, form)?;
-            // Caching the estimate modifies the string, so it is replicated. In replica mode, cache
-            // it only if effects are disabled, as on a replica under `durability async`. This keeps
-            // the members of a durable shard identical.
+            // Caching the estimate modifies the string, so it is replicated. A replica caches it
+            // only if effects are disabled, as under `durability async`. A durable shard's replicas
+            // must not, so that all members stay identical.
             if call.mode != Mode::Replica || !call.fx.enabled() {
                 change(engine, call, key, |bytes| {
                     hll::cache_estimate(bytes, estimate)

@@ -272,8 +272,8 @@ fn wait_for_source(
         return Ok(None);
     }
     if !call.may_block {
-        // A null bulk string here, whereas other blocking commands, and these two on timeout, reply
-        // with a null array.
+        // When they may not block, `BLMOVE` and `BRPOPLPUSH` reply with a null bulk string. On
+        // timeout they reply with a null array, like other blocking commands.
         call.reply_null();
         return Ok(Some(DONE));
     }

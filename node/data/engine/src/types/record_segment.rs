@@ -28,8 +28,8 @@ const DATA_MAX: usize = 256 * 1024;
 /// Probe distance above which a segment should be split. Long probes occur when keys are inserted
 /// in another table's iteration order, because their hashes share a prefix.
 const CROWDED: usize = SLOTS_MAX / 8;
-/// Maximum combined record count for merging two segments. Low enough that the result stays well
-/// below `CROWDED` however similar the hashes are.
+/// Maximum combined record count for merging two segments. Low enough that probe distances in the
+/// merged segment stay well below `CROWDED`, however similar the hashes are.
 const MERGED_MAX: usize = CROWDED / 2;
 /// Maximum combined key and value size of an inline record. Larger records get their own
 /// allocation.
@@ -685,8 +685,8 @@ mod tests {
 
     #[test]
     fn secret_factors_prevent_crafted_collisions() {
-        // A word equal to the factor XORs to zero, which cancels the rest of the input in the
-        // multiplication.
+        // Craft colliding keys: each ends with a public hash factor. The hash XORs that word with
+        // the factor and multiplies by the resulting zero, which cancels the rest of the key.
         let key = |n: u64| [n.to_le_bytes(), PUBLIC[1].to_le_bytes()].concat();
         let hashes = |factors: &[u64; 3]| {
             let all = (0..1000).map(|n| hash_by(factors, &key(n)));

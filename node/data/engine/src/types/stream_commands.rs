@@ -284,7 +284,7 @@ fn xadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("ERR Elements are too large to be stored"));
     }
     let stream = engine.write_or_create(call, key, StreamValue::new)?;
-    // This cannot fail for a newly created stream, which accepts any ID.
+    // `next_id` cannot fail for a newly created stream, so an error leaves no empty stream behind.
     let id = next_id(args.id, stream.entries.last_id, call.now_ms)?;
     stream.entries.append(id, pairs, &limits);
     let trimmed = args.trim.map_or(0, |trim| stream.entries.trim(&trim));

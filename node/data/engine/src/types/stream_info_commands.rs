@@ -187,7 +187,8 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     call.reply_map(if full.is_some() { 9 } else { 10 });
     int(call, "length", entries.len() as i64);
     int(call, "radix-tree-keys", entries.nodes_len() as i64);
-    // There is no radix tree here. Report a lower bound on the size of Valkey's.
+    // Holdfast's streams have no radix tree. Report a lower bound on the number of nodes in
+    // Valkey's tree.
     let nodes = entries.nodes_len() + 1;
     int(call, "radix-tree-nodes", nodes as i64);
     id(call, "last-generated-id", entries.last_id);

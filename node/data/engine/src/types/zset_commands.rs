@@ -401,7 +401,8 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
     };
     let (mut added, mut updated, mut result) = (0u64, 0u64, None);
     if let Some(zset) = zset {
-        // This cannot be true for a newly created key, so an error leaves no empty set behind.
+        // A newly created set cannot exceed the limit, because `bytes` was checked above. The error
+        // below therefore leaves no empty set behind.
         if bytes > 0 && zset.bytes() + bytes > bytes_max {
             let absent = members.clone().filter(|m| zset.score(m).is_none());
             let bytes: usize = absent.map(|m| ZsetValue::bytes_of(m)).sum();

@@ -225,8 +225,8 @@ impl ZsetValue {
     /// Upper limit for [`bytes`](Self::bytes).
     pub const BYTES_MAX: usize = zset_members::BYTES_MAX;
 
-    /// Returns the arena space that `member` takes in the large encoding. A member longer than 512
-    /// bytes is stored separately and takes 20.
+    /// Returns the arena space that `member` takes in the large encoding, in bytes. A member longer
+    /// than 512 bytes is stored separately and takes 20 bytes of the arena.
     pub fn bytes_of(member: &[u8]) -> usize {
         zset_members::record_bytes(member)
     }

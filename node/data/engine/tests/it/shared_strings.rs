@@ -94,8 +94,8 @@ fn sharing_does_not_change_behaviour() {
     }
 }
 
-/// Every command that stores a string keeps the offered buffer itself, and the engine holds no
-/// other reference to it.
+/// When a string argument arrives in a shared buffer (`Arc`), every command that stores it keeps
+/// that buffer instead of copying it. The engine holds no other reference to it.
 #[test]
 fn offered_buffers_are_not_copied() {
     let mut node = Node::new(false, 1);

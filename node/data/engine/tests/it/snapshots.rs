@@ -402,9 +402,9 @@ fn a_large_value_that_was_flushed_is_in_no_later_snapshot() {
     }
 }
 
-/// Backpressure follows the snapshot with the most pending bytes, because each step emits keys to
-/// all snapshots. Bytes that wait for the rest of a key do not count, because only further steps
-/// can complete that key.
+/// The engine reports the pending bytes of its fullest snapshot for backpressure, because each step
+/// emits keys to all snapshots. Bytes queued after a partially written key do not count: only
+/// further steps can complete that key, so pausing would never drain them.
 #[test]
 fn backpressure_follows_the_fullest_snapshot() {
     let mut node = Node::new(false, 1);

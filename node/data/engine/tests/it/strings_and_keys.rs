@@ -298,8 +298,9 @@ fn a_replica_hides_expired_keys_and_keeps_them() {
     assert!(node.effects().is_empty());
 }
 
-/// A replica caches the `PFCOUNT` estimate, but only while effects are disabled. Without the cache,
-/// every `PFCOUNT` would scan all registers.
+/// A replica caches the `PFCOUNT` estimate, so that not every call scans all registers. Caching
+/// modifies the value, so the replica skips it while effects are enabled, which keeps the members
+/// of a durable shard identical.
 #[test]
 fn replica_caches_estimate_only_without_effects() {
     for tells in [false, true] {

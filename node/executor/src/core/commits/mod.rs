@@ -16,16 +16,17 @@ use crate::journal::JournalPos;
 /// Minimum commit latency for a write to enter the slow log, if that is enabled. A healthy disk
 /// never takes this long.
 const SLOW_US: u64 = 1_000_000;
-/// Minimum backlog ahead of a slow write for its latency to indicate the quorum's throughput. With
-/// less, the cause may be a brief disk stall.
+/// A slow write is used to estimate the quorum's throughput only if at least this many uncommitted
+/// bytes were ahead of it. With fewer, its latency may just come from a brief disk stall.
 const SAMPLE_BACKLOG_BYTES_MIN: u64 = 1 << 20;
 /// In-flight bytes above which writes are throttled, regardless of throughput. Above twice this,
 /// writes are rejected.
 const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
-/// In-flight bytes of expiry deletions above which active expiry pauses, unless other effects have
-/// at least as much in flight. Corresponds to about 100,000 keys.
+/// Active expiry pauses when its uncommitted deletions exceed this size, which is about 100,000
+/// keys. The limit is raised to half of all uncommitted bytes if that is more.
 const EXPIRED_BYTES_MAX: u64 = 4 << 20;
-/// Maximum interval between checks for commit progress, unless this node is busy.
+/// The most that one check for commit progress may add to the stall timer. A longer gap between
+/// checks means that this node was busy, not that the quorum was stalled.
 const CHECK_INTERVAL_MS_MAX: u64 = 1000;
 
 /// The sampled write whose commit is being timed.
@@ -62,11 +63,12 @@ pub struct Commits {
 }
 
 impl Commits {
-    /// Updates the in-flight limit from a write that took `took_us` to commit with `behind` bytes
-    /// ahead of it. The target latency is half of `limit_us`.
+    /// Updates the limit on uncommitted bytes from one sampled write. The write took `took_us` to
+    /// commit, and `behind` bytes were ahead of it. `limit_us` is the timeout for commits.
     ///
-    /// There is no limit while latency is below a quarter of `limit_us`, because most bursts commit
-    /// quickly.
+    /// The new limit is the amount that would commit in half of the timeout at the measured rate.
+    /// If the write took less than a quarter of the timeout, the limit is removed, because most
+    /// bursts commit quickly.
     pub(crate) fn learn(&mut self, behind: u64, took_us: u64, limit_us: u64) {
         if took_us < limit_us / 4 {
             self.in_flight_max = None;
@@ -92,9 +94,11 @@ impl Commits {
         (self.still_ms, self.looked_ms) = (0, now_ms);
     }
 
-    /// Advances the stall timer when data is in flight but nothing was committed since the last
-    /// check. The step is capped: after a long gap this node was busy, and may not have processed
-    /// commit notifications yet.
+    /// Adds the time since the last check to the stall timer. Called when data is in flight but
+    /// nothing has committed since then.
+    ///
+    /// The added time is capped. A long gap between checks means that this node was busy, so it may
+    /// simply not have processed the commit notifications yet.
     pub(crate) fn stand_still(&mut self, now_ms: u64) {
         self.still_ms += now_ms
             .saturating_sub(self.looked_ms)
@@ -129,8 +133,8 @@ mod tests {
         t
     }
 
-    /// Throttling must keep the commit latency below even a short timeout, because writes that
-    /// exceed it fail. Without throttling, all writes would fail for as long as the load continues.
+    /// Throttling must keep the commit latency below the write timeout, even if that timeout is
+    /// short. Otherwise every write would time out for as long as the load continues.
     #[test]
     fn throttling_keeps_commit_latency_below_a_short_timeout() {
         let mut t = Test::new(true);
@@ -170,8 +174,8 @@ mod tests {
         t.send(a, "INCR n\n");
         t.send(b, "INCR n\n");
         assert!(t.ex.on_input_over(a), "the connection can be closed");
-        // A commit has cleared the flag and this write is about to be retried, but it will be
-        // throttled again.
+        // Simulate a commit that has just cleared `holds_back`. The write of `b` is about to be
+        // retried, but will be throttled again.
         t.ex.core.shard.commits.holds_back = false;
         assert!(!t.ex.on_input_over(b));
         t.ex.core.retry_parked_later();
@@ -274,8 +278,8 @@ mod tests {
         assert_eq!(t.read(id), "*2\n:1\n:2\n");
     }
 
-    /// An async client must not be throttled for the whole of a commit stall, in which the
-    /// followers answer heartbeats but their disks hang.
+    /// Commits can stall when the followers answer heartbeats but their disks hang. A client with
+    /// `CLIENT DURABILITY async` must be able to write again before such a stall ends.
     #[test]
     fn async_client_keeps_writing_while_commits_stall() {
         let mut t = leader_of_slow_shard();
@@ -289,8 +293,8 @@ mod tests {
         assert_eq!(t.read(id), "+OK\n");
     }
 
-    /// A write must not be refused merely because a script ran for long. After the script, this
-    /// node may not have processed the commits that happened meanwhile.
+    /// A long script must not cause the next write to be refused. This node may not process commit
+    /// notifications while the script runs, which must not be mistaken for a stalled quorum.
     #[test]
     fn no_write_is_refused_because_a_script_took_long() {
         let mut t = Test::new(true);
@@ -357,8 +361,9 @@ mod tests {
         assert_eq!(t.ex.core.engine.dbsize(0), 0);
     }
 
-    /// Active expiry must resume as soon as its deletions are committed, because the quorum may
-    /// commit the in-flight limit's worth almost instantly.
+    /// Paused active expiry must resume as soon as its deletions are committed. A fast quorum
+    /// commits a full batch almost instantly, so waiting for the next periodic cycle would slow
+    /// expiry needlessly.
     #[test]
     fn more_keys_expire_as_soon_as_their_deletions_are_committed() {
         let mut t = leader_with_expiring_keys();

@@ -66,14 +66,16 @@ impl Core {
         self.shard.commits.expired = JournalPos(0);
     }
 
-    /// Returns whether more data is in flight than the quorum can commit in time.
+    /// Returns whether writes must be throttled, because more data is uncommitted than the quorum
+    /// can commit before the timeout.
     ///
-    /// Other traffic, such as a slot import, can keep the log full for hours. Clients are therefore
-    /// throttled only while some of the backlog is their own. Once that is committed, all of them
-    /// resume together, because everything executed before the next entry is committed with it.
+    /// Above `IN_FLIGHT_BYTES_MAX`, this is always so. Below it, the measured limit `in_flight_max`
+    /// applies, but only while some client write is uncommitted. The reason is that other traffic,
+    /// such as a slot import, can keep the log full for hours and would starve clients. Once the
+    /// earlier client writes commit, all clients resume together and share the next log entry.
     ///
-    /// Writes are not throttled if the quorum has stopped or another node leads. Most are rejected
-    /// in those cases.
+    /// Returns `false` if this node is not the leader or the quorum has stopped committing. Most
+    /// writes are then rejected instead of throttled.
     fn is_quorum_behind(&self) -> bool {
         if !self.leads() {
             return false;
@@ -87,15 +89,16 @@ impl Core {
         (is_slow && is_theirs || in_flight > IN_FLIGHT_BYTES_MAX) && !self.has_quorum_stopped(true)
     }
 
-    /// Returns whether active expiry should pause. Expired keys remain invisible to reads.
+    /// Returns whether active expiry should pause because too many of its deletions are
+    /// uncommitted. Expired keys remain invisible to reads.
     ///
     /// Without the pause, client writes could queue behind millions of deletions. And without a
     /// quorum, deletions would accumulate until the log is full, which costs this node its
     /// leadership.
     ///
-    /// Heavy client traffic can keep much more in flight for hours. Deletions may then make up half
-    /// of the backlog, so that expired keys do not fill memory. Half is enough, because a deletion
-    /// is shorter than the write that created the key.
+    /// The limit is `EXPIRED_BYTES_MAX` or half of all in-flight bytes, whichever is greater, so
+    /// that expired keys do not fill memory during hours of heavy writing. Half is enough, because
+    /// a deletion is shorter than the write that created the key.
     pub(crate) fn keeps_expired_keys(&mut self) -> bool {
         if self.shard.commits.expired <= self.shard.journal.durable() {
             self.shard.commits.expired_bytes = 0;
@@ -122,8 +125,9 @@ impl Core {
         is_behind
     }
 
-    /// Updates the stall timer and retries throttled writes once throttling ends. If the quorum has
-    /// stopped, the retry rejects them.
+    /// Updates the timer that measures how long nothing has committed, and retries throttled writes
+    /// once throttling ends. Throttling also ends when the quorum has stopped committing, in which
+    /// case the retried writes are rejected.
     pub(crate) fn resume_throttled_writes(&mut self) {
         let now_ms = self.now.mono_ms();
         match self.shard.journal.in_flight_bytes() {

@@ -106,8 +106,9 @@ impl Histogram {
         0
     }
 
-    /// Returns cumulative counts for each power of two from `2^from` upward. Each item is the upper
-    /// bound of the bucket that contains the power, and the number of durations up to that bound.
+    /// Returns a cumulative histogram with one item per power of two, starting at `2^from`. Each
+    /// item is `(bound, count)`. `bound` is the power of two, rounded up to the end of its bucket.
+    /// `count` is the number of durations up to `bound`.
     pub fn by_powers(&self, from: u32) -> impl Iterator<Item = (u64, u64)> {
         let mut power = from.min(VALUE_BITS);
         let (mut next, mut upto) = (0, 0);

@@ -9,7 +9,8 @@ use holdfast_engine::Flags;
 use holdfast_resp::format_i64;
 
 impl Core {
-    /// Called before a command executes. Returns whether it may be timed as part of a group.
+    /// Called before a command executes. Returns whether it may be timed together with neighboring
+    /// fast commands, which saves clock readings.
     #[inline]
     pub(crate) fn observe_next(&mut self, entry: &Entry) -> bool {
         let flags = entry.spec.flags;
@@ -39,8 +40,8 @@ impl Core {
         (bytes * followers) as u64
     }
 
-    /// Counts an executed command that is timed as part of a group. Returns its cost if it may need
-    /// to be logged.
+    /// Counts an executed command that is timed together with other fast commands. Returns its cost
+    /// if it may be slow or large enough for a command log.
     #[inline]
     pub(crate) fn count_grouped(
         &mut self,
@@ -67,7 +68,9 @@ impl Core {
         }
     }
 
-    /// Counts a command that was timed individually. Returns whether it needs `note_command`.
+    /// Counts a command that was timed individually. Returns whether the caller must also pass it
+    /// to `note_command`, because it was slow or large, or because `MONITOR` or slot statistics are
+    /// active.
     #[inline]
     pub(crate) fn count_command(&mut self, entry: &Entry, cost: Cost) -> bool {
         let tracking = self.observer.settings.tracking;

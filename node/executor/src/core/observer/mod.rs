@@ -29,7 +29,8 @@ const SLOTS: usize = 16384;
 
 /// Maximum number of commands timed as one group.
 const GROUP_MAX: usize = 8;
-/// A request or reply of at least this size ends the current group.
+/// Small commands share one time measurement. A command whose request or reply is at least this
+/// large ends the shared measurement.
 const SMALL_BYTES: usize = 4096;
 /// With a slow-command threshold below this, each command is timed individually.
 const GROUPED_FROM_NS: u64 = 1_000_000;

@@ -52,7 +52,8 @@ impl AppendOnly {
         put
     }
 
-    /// Removes a file unless the manifest lists it, since it may be what fills the disk.
+    /// Removes a file unless the manifest lists it. Leftover files must not stay, because they may
+    /// be what is filling the disk.
     pub(super) fn drop_unnamed(&self, core: &Core, name: &[u8]) {
         if !self.manifest.names(name) {
             // The file may already be gone.
@@ -163,8 +164,8 @@ impl AppendOnly {
         let to = log_path(core, &base);
         core.host.rename_file(from, &to)?;
         let path = log_path(core, &incr);
-        // Write the manifest last. If it listed a base that is renamed back on failure, the server
-        // could not start.
+        // Write the manifest last. If any step fails, the base file is renamed back, and the server
+        // could not start if the manifest already listed it.
         let opened = core
             .host
             .replace_file(&path, b"")
@@ -198,9 +199,9 @@ impl AppendOnly {
     }
 }
 
-/// Returns the directory of the append-only file, which is where the next start looks for it.
-/// `CONFIG SET dir` affects only RDB files. If a rewrite followed it, a restart would find stale
-/// files or none.
+/// Returns the directory of the append-only file. It is fixed at startup, and `CONFIG SET dir`
+/// affects only RDB files. If rewrites went to the new directory, the next start would look in the
+/// old one and find stale files or none.
 pub(crate) fn log_dir(core: &Core) -> PathBuf {
     core.config.log_path(core.config.get("appenddirname"))
 }

@@ -19,7 +19,8 @@ pub(crate) struct LogLoad {
     rest: VecDeque<Part>,
     now: Option<Reading>,
     started_us: u64,
-    /// Whether the load is spread over turns, so that clients are served even while a script runs.
+    /// Whether the load is spread over event loop iterations, so that clients get replies even
+    /// while a script from the file is running.
     takes_turns: bool,
     /// The client that waits for the load.
     asked: Option<DeferredToken>,
@@ -40,8 +41,9 @@ impl Reading {
     fn unsynced_from(&self, syncs: bool) -> u64 {
         match self.stream.synced() {
             Some(synced) if syncs => self.from + synced,
-            // Rewrite only the tail. With `appendfsync no` a whole large file may be unsynced at
-            // every start, and no durability is promised.
+            // Assume that at most the last `UNNOTED_BYTES` are unsynced. With `appendfsync no` it
+            // could be the whole file. But that setting promises no durability, and rewriting a
+            // large file at every start would be slow.
             _ => (self.from + self.stream.executed()).saturating_sub(UNNOTED_BYTES),
         }
     }
@@ -94,8 +96,9 @@ pub(crate) enum Next {
 pub(crate) type Failure = String;
 
 impl AppendOnly {
-    /// Reads the manifest although the append-only file is off, so that enabling it later does not
-    /// reuse existing file names. As in Valkey, an inaccessible directory does not prevent startup.
+    /// Reads the manifest, if there is one, while the append-only file is disabled. This keeps a
+    /// later `CONFIG SET appendonly yes` from reusing existing file names. As in Valkey, an
+    /// inaccessible directory does not prevent startup.
     ///
     /// # Errors
     /// Fails if the manifest is corrupt.
@@ -213,8 +216,8 @@ impl AppendOnly {
             let (bytes, _) = head
                 .map_err(|e| format!("Unable to obtain the AOF file {name} length. stat: {e}"))?;
             if bytes == 0 && part.is_rdb() {
-                // The file may have been copied to a full disk. Loading would silently lose most of
-                // the data.
+                // An RDB base is never empty, but a copy made to a full disk can be. Loading it
+                // would silently lose most of the data.
                 return Err(format!("The AOF base file {name} is empty: it is damaged"));
             }
         }
@@ -344,8 +347,8 @@ pub(crate) fn next_log_part(core: &Core, load: &mut LogLoad) -> Result<Next, Fai
             tracing::info!("Reading RDB base file on AOF loading...");
             let mut request = load_request(core);
             request.path = path;
-            // The base may be a primary's RDB file of a foreign version, which was accepted during
-            // the sync.
+            // Accept unknown RDB versions. The base may be a file that a primary of another version
+            // sent, and that was accepted in a full sync.
             request.relaxed = true;
             return Ok(Next::Rdb(core.host.open_rdb(request).map_err(fail)?));
         }

@@ -36,10 +36,12 @@ use holdfast_raft_log::injected_bugs::injected;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
-/// Prefix of a sync annotation, which gives the number of preceding bytes that may not be on disk.
+/// Prefix of a comment line in the append-only file. The number after it is how many of the
+/// preceding bytes may not have been on disk when the line was written.
 const UNSYNCED: &str = "#UNSYNCED:";
-/// Maximum number of bytes logged between sync annotations. A start that finds no annotation
-/// rewrites this much of the tail.
+/// Maximum number of bytes logged between two `#UNSYNCED:` comment lines. At startup, the end of
+/// the file that may not be on disk is written again and synced. Without such a line, this many
+/// bytes are assumed.
 const UNNOTED_BYTES: u64 = 4 << 20;
 /// Number of unsynced bytes above which clients are throttled.
 const BEHIND_BYTES: u64 = 64 << 20;
@@ -74,20 +76,21 @@ pub struct AppendOnly {
     has_rested: bool,
     manifest: Manifest,
     out: Option<Box<dyn LogOut>>,
-    /// Number of bytes passed to `out`.
+    /// Total number of bytes passed to the file writer `out`.
     given: u64,
-    /// The value of `given` at the last sync annotation.
+    /// The value of `given` when the last `#UNSYNCED:` comment line was written.
     noted_at: u64,
     /// Length of the file that `out` appends to.
     out_bytes: u64,
-    /// Whether the data in memory includes the content of these files, because it was loaded from
-    /// or logged to them.
+    /// Whether the data in memory includes everything in the append-only file, because the data was
+    /// loaded from that file or logged to it.
     includes_log: bool,
     /// The RDB file that is being loaded as the first base.
     first_base: Option<PathBuf>,
     /// When the current delay of a sync for batching began.
     gathers_since_us: Option<u64>,
-    /// Unsynced checkpoints: values of `given`, each with the stream offset that it covers.
+    /// Maps file bytes to replication offsets for data that is not synced yet. Each item is a value
+    /// of `given`, and the offset that is on disk once that many bytes are synced.
     offsets: VecDeque<(u64, JournalPos)>,
     /// The stream offset up to which everything is on disk.
     synced: JournalPos,
@@ -116,8 +119,8 @@ impl AppendOnly {
         self.out.is_some()
     }
 
-    /// Whether a restart would load older data than is in memory, although the append-only file has
-    /// been enabled all along.
+    /// Whether the append-only file was suspended and restarted, as for a full sync, and its new
+    /// base file is not complete yet. A restart would then load older data than is in memory.
     pub(crate) fn lacks_base(&self) -> bool {
         self.state == LogState::Waiting && self.has_rested
     }
@@ -300,8 +303,9 @@ impl AppendOnly {
         }
     }
 
-    /// Returns the position up to which replies may be released, in the byte count used by
-    /// `AppendOnly::hold_unsynced`. Returns `None` if no file is open.
+    /// Returns how far replies that wait for the append-only file may be released, as a count of
+    /// bytes written to it. With `appendfsync always` this is the number of synced bytes, and
+    /// otherwise there is no limit. Returns `None` if no file is open.
     pub(crate) fn released_by_log(&self, core: &Core) -> Option<JournalPos> {
         let out = self.out.as_ref()?;
         let released = match core.settings.syncs_always {
@@ -332,8 +336,9 @@ impl AppendOnly {
         core.settings.syncs_always && self.bytes_for_log(core) > BEHIND_BYTES
     }
 
-    /// Whether a replica must stop reading its primary's stream. On a full disk, unwritten data
-    /// piles up in memory under any sync policy. A primary refuses writes in that case.
+    /// Whether a replica must stop reading its primary's stream, because too much data is waiting
+    /// for the disk. On a full disk, that data would pile up in memory under any sync policy. A
+    /// primary avoids this by refusing writes, which a replica cannot do.
     pub(crate) fn holds_stream(&self, core: &Core) -> bool {
         self.bytes_for_log(core) > BEHIND_BYTES
     }
@@ -406,8 +411,8 @@ impl AppendOnly {
 
     /// Returns the offset in the primary's stream that this node may report as stored.
     ///
-    /// With `appendfsync always` the data must be on disk, as in Valkey. The primary has
-    /// acknowledged those writes and may fail over to this node at any moment.
+    /// With `appendfsync always`, only data that is on disk counts, as in Valkey. The primary
+    /// relies on this offset, and may fail over to this node at any moment.
     pub(crate) fn kept_offset(&self, core: &Core, following: &Following) -> u64 {
         let offset = following.stream_offset(core);
         let has_promised = self.state == LogState::On || self.lacks_base();
@@ -418,10 +423,12 @@ impl AppendOnly {
 }
 
 impl Sink for AppendOnly {
-    /// A durable shard is restored from its log, never from this file.
+    /// Does nothing. The stream is only interrupted under `durability quorum`, where data is
+    /// restored from the Raft log and never from this file.
     fn on_break(&mut self, _: &mut SinkContext<'_>) {}
 
-    /// `piece.file` may be empty, because not everything sent to replicas is logged.
+    /// Appends `piece.file` to the file. It may be empty, because some of the replication stream is
+    /// only for replicas.
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut SinkContext<'_>) {
         let (log, bytes, end) = (self, piece.file, piece.end);
         let Some(out) = &mut log.out else { return };
@@ -433,7 +440,8 @@ impl Sink for AppendOnly {
         }
         let unnoted = log.given - log.noted_at + (notes.len() + bytes.len()) as u64;
         if unnoted > UNNOTED_BYTES && !bytes.is_empty() {
-            // The count is relative to the annotation's own position, so it must come first.
+            // Put the `#UNSYNCED:` line before the timestamp line. Its number counts back from its
+            // own position in the file, and does not include the timestamp's bytes.
             let unsynced = log.given.saturating_sub(out.synced());
             notes.insert_str(0, &format!("{UNSYNCED}{unsynced}\r\n"));
             log.noted_at = log.given;
@@ -456,8 +464,9 @@ impl Sink for AppendOnly {
         let unsynced = log.offsets.iter().rev();
         let unsynced = unsynced.take_while(|(given, _)| *given > syncing);
         if unsynced.take(2).count() == 2 {
-            // Merge checkpoints between two syncs. Keep the first one, so that the next sync
-            // reaches a checkpoint however much is appended in the meantime.
+            // Keep `offsets` short: at most two entries beyond the running sync. Replace the second
+            // with the new one. The first is kept, so that the next sync covers at least one entry
+            // however much is appended in the meantime.
             log.offsets.pop_back();
         }
         log.offsets.push_back((log.given, end));

@@ -120,10 +120,11 @@ impl AppendOnly {
         self.first_base.is_some()
     }
 
-    /// Called when the RDB file has been loaded as the first base. Schedules a rewrite.
+    /// Called when the RDB file has been loaded as the first base of the append-only file.
     ///
-    /// The base is a hard link to the RDB file, so overwriting that file in place, as `cp` does
-    /// when restoring a backup, would change the base too.
+    /// Schedules a rewrite to get an independent base. For now the base is a hard link to the RDB
+    /// file, so overwriting that file in place, as `cp` does when restoring a backup, would change
+    /// the base too.
     pub(crate) fn on_first_base_loaded(&mut self) {
         self.is_scheduled |= self.first_base.take().is_some();
     }

@@ -38,8 +38,8 @@ impl AppendOnly {
     ) -> bool {
         tracing::warn!("Can't rewrite append only file in background: {e}");
         self.last_rewrite_ok = Some(false);
-        // Count it towards the backoff, because each attempt waits for the disk and may leave
-        // another file behind.
+        // Count the failure towards the backoff, because each attempt waits for the disk and may
+        // leave another file behind.
         self.failures += 1;
         let now_ms = core.now.mono_ms();
         self.drop_unnamed_log(core, persist, now_ms)
@@ -160,9 +160,9 @@ impl AppendOnly {
         has_closed
     }
 
-    /// If the first base has failed, discards the effects logged for it and schedules a retry. The
-    /// disk may be full, so the retry waits at least as long as the attempt took. Returns whether
-    /// effects were being logged.
+    /// Cleans up after a failure to write the first base file, if that is what failed. Deletes the
+    /// writes that were logged for it, and schedules a retry. The disk may be full, so the retry
+    /// waits at least as long as the failed attempt took. Returns whether writes were being logged.
     fn drop_unnamed_log(
         &mut self,
         core: &mut Core,

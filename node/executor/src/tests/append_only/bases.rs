@@ -1,11 +1,12 @@
-//! Tests of what must wait for the first base of an append-only file.
+//! Tests of which operations must wait while the append-only file does not yet have a base file.
 
 use super::*;
 use holdfast_engine::key_slot;
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 
-/// Writes wait for a new base if a replica takes over after loading its primary's RDB file without
-/// storing it. Until that base exists, a restart would load the data from before the sync.
+/// A replica loads a full sync without storing the RDB file, and is then promoted. Client writes
+/// must wait until it has written a new base for its append-only file, because until then a restart
+/// would load the data from before the sync.
 #[test]
 fn writes_wait_for_a_base_that_has_the_primarys_data() {
     let (mut t, files, dir) = node(&[
@@ -55,8 +56,9 @@ fn writes_wait_for_a_base_that_has_the_primarys_data() {
     assert!(incr.contains("$3\r\nSET\r\n$1\r\nk\r\n"), "{incr}");
 }
 
-/// Writes are refused instead of waiting once a required base has failed. The disk may stay full
-/// for a long time, and waiting clients would never learn why.
+/// Writes that wait for a new base of the append-only file get an error once writing that base has
+/// failed, and so do later writes. The disk may stay full for a long time, and clients that kept
+/// waiting would never learn why.
 #[test]
 fn writes_are_refused_once_a_required_base_has_failed() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -100,7 +102,8 @@ fn a_replica_without_a_base_counts_for_elections() {
     t.ex.stop_log();
     t.ex.resume_log();
     t.pass(1);
-    // The replica acknowledges nothing to the primary, and a manual failover waits.
+    // Elections still see the replica's real offset. However, it acknowledges offset 0 to the
+    // primary, and a manual failover must wait for the base.
     assert_eq!((facts.offset(), facts.can_take_over()), (100, false));
     let at = t.ex.stream_at(link).expect("the link is wanted");
     assert_eq!(at.offset, 0);
@@ -109,8 +112,8 @@ fn a_replica_without_a_base_counts_for_elections() {
     assert_eq!((facts.offset(), facts.can_take_over()), (100, true));
 }
 
-/// `WAITAOF` must wait for the first base, because writes made before the base is started are not
-/// tracked.
+/// After `appendonly` is enabled, `WAITAOF` must wait until the initial base file is complete. A
+/// write made before that file is started reaches the disk only as part of it.
 #[test]
 fn waitaof_waits_for_the_first_base() {
     let (mut t, files, _) = node(&[]);
@@ -124,8 +127,9 @@ fn waitaof_waits_for_the_first_base() {
     assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }
 
-/// The first base must not wait for saves that keep failing. Saves may fail for a reason that does
-/// not affect the base.
+/// The append-only file's initial base is postponed while an RDB save runs. It must still be
+/// written if saves keep failing and being retried, because the cause of those failures may not
+/// affect the base.
 #[test]
 fn a_first_base_does_not_wait_for_saves_that_fail() {
     let (mut t, files, _) = node(&[("save", "1 1")]);
@@ -165,8 +169,8 @@ fn imported_keys_wait_for_a_required_base() {
     assert_eq!(t.ex.core.engine.slot_count(slot), 1);
 }
 
-/// A full sync must not start until a required base is written. A slow replica would delay the
-/// base, and with it all client writes.
+/// While client writes wait for a new base of the append-only file, a full sync to a replica must
+/// not start. A slow replica would delay the base, and with it all client writes.
 #[test]
 fn full_sync_waits_for_a_required_base() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
@@ -182,8 +186,8 @@ fn full_sync_waits_for_a_required_base() {
     assert!(t.read(follower).starts_with("+FULLRESYNC "));
 }
 
-/// Writes do not wait for the first base. Writing it may take minutes, and no durability was
-/// promised before `appendonly` was enabled.
+/// Writes do not wait for the first base after `CONFIG SET appendonly yes`. Writing the base may
+/// take minutes, and no durability was promised before `appendonly` was enabled.
 #[test]
 fn writes_do_not_wait_for_the_first_base() {
     let (mut t, ..) = node(&[("appendfsync", "always")]);

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 pub(crate) type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Differences between the durable state and what reads return. A power failure exposes them.
+/// The parts of the files that reads return but that are not yet durable. A simulated power failure
+/// discards them.
 #[derive(Default)]
 pub(crate) struct UnsyncedState {
     /// The old content of files whose directory has not been synced since they were replaced.

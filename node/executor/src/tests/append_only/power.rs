@@ -1,5 +1,5 @@
-//! Tests in which the process exits, the next one continues from the files it reads, and then the
-//! power fails.
+//! Tests of a power failure shortly after a restart. The new process may have loaded file contents
+//! that the previous process wrote but never synced.
 
 use super::disk::Files;
 use super::*;
@@ -37,8 +37,9 @@ fn check_what_is_left(files: &Files) {
     assert_eq!(t.read(id), "*3\n$1\n1\n$1\n2\n$1\n3\n");
 }
 
-/// Startup writes the data of a failed sync again. After a failed sync, the next one reports
-/// success, which would leave a hole in the file.
+/// Startup rewrites data whose `fsync` failed in the previous process. The kernel treats such data
+/// as written, so a later `fsync` succeeds without storing it, and a power failure would leave a
+/// hole in the file.
 #[test]
 fn data_of_a_failed_sync_is_written_again() {
     let alone = "file a seq 1 type i\n";
@@ -93,8 +94,8 @@ fn no_more_is_written_again_than_may_be_missing() {
     }
 }
 
-/// With `appendfsync no`, startup writes only the end of the file again. The unsynced part is then
-/// the entire file, which may be as large as the data set.
+/// With `appendfsync no`, startup rewrites only the end of the file instead of all unsynced data.
+/// Under that policy the whole file counts as unsynced, and it may be as large as the data set.
 #[test]
 fn without_syncs_a_start_writes_no_more_than_the_end_again() {
     for (policy, is_whole) in [("always", true), ("everysec", true), ("no", false)] {

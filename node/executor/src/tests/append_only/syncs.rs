@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// The synced position must advance even if more is always appended before the sync thread reports
-/// what it has started to sync.
+/// The synced position must advance under continuous writes, even if new data is always appended
+/// before the sync thread reports the start of a sync.
 #[test]
 fn synced_position_advances_under_continuous_writes() {
     let (mut t, disk) = node_on_slow_disk();
@@ -44,8 +44,9 @@ fn resumed_client_is_answered_only_after_its_write_is_synced() {
     assert_eq!(t.read(id), "+OK\n");
 }
 
-/// Checks that a push message does not release a reply before its write is synced. Otherwise part
-/// of the later output would be released by the sync of an earlier write.
+/// A push message queued between two replies must not cause output to be sent early. The sync of
+/// the first write may release only that write's reply and invalidation, not any output of the
+/// second write.
 #[test]
 fn push_message_does_not_release_a_reply_before_its_sync() {
     let (mut t, disk) = node_on_slow_disk();
@@ -115,7 +116,8 @@ fn clients_that_one_sync_has_answered_share_the_next_one() {
     assert_eq!((t.read(a), t.read(b)), ("+OK\n".into(), "+OK\n".into()));
 }
 
-/// A sync waits only briefly for further clients, even if a new client writes in every turn.
+/// The executor delays an `fsync` so that more clients' writes can share it. The delay is bounded,
+/// even if a new client writes in every event loop iteration.
 #[test]
 fn a_sync_waits_for_further_clients_only_for_a_moment() {
     let (mut t, disk) = node_on_slow_disk();
@@ -197,8 +199,8 @@ fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
     assert_eq!(t.read(id), "+OK\n+OK\n+OK\n:2\n");
 }
 
-/// A replica must not save until its primary's RDB file is loaded. A save would overwrite that
-/// file, and then be loaded in its place.
+/// A replica must not save while an RDB file from its primary is waiting to be loaded. The save
+/// would overwrite that file, and the replica would load its own old data instead.
 #[test]
 fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     let (mut t, ..) = node(&[("save", "1 1")]);

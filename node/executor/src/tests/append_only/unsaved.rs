@@ -34,8 +34,9 @@ fn a_primarys_data_are_saved_unless_its_file_stays() {
     }
 }
 
-/// Data loaded from the append-only file counts as unsaved for `save` points. The RDB file may be
-/// older than the append-only file, and is the only copy if that is turned off.
+/// Data loaded from the append-only file counts as unsaved changes, so a `save` point triggers. The
+/// existing RDB file may be out of date, and would be the only copy of the data if `appendonly`
+/// were turned off.
 #[test]
 fn what_a_start_has_read_of_the_append_only_file_is_saved() {
     let mut t = starting(&[&["SET", "k", "v"]]);

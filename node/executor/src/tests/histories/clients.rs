@@ -14,7 +14,8 @@ impl World {
         });
     }
 
-    /// Creates a new mark for a client to write, and adds its index to `marks`.
+    /// Creates a unique value (a [`Mark`]) for a client to write, so that the write can be traced
+    /// in the log and in replies. Adds its index to `marks` and returns its text.
     pub(super) fn mark(&mut self, place: Place, marks: &mut Vec<usize>) -> String {
         let n = self.marks.len();
         self.marks.push(Mark {
@@ -41,13 +42,14 @@ impl World {
             return;
         }
         if !c.is_ready() || !c.input.is_empty() {
-            // Some clients would block forever.
+            // Occasionally disconnect a blocked client, because some would otherwise block forever.
             if self.below(20) == 0 {
                 self.hang_up(i);
             }
             return;
         }
-        // Only database 0's register is checked. Those in other databases hold other marks.
+        // The checks on the key `REGISTER` assume a single key, so it is used only while the client
+        // has database 0 selected.
         let (in_multi, is_first_db) = (c.transaction.is_open(), c.next_db() == 0);
         if !self.t.ex.takes_input() {
             return;
@@ -161,7 +163,8 @@ impl World {
             panic!("{name} has not asked for {}", shown_effects(reply));
         };
         let is_error = reply.starts_with(b"-");
-        // Whether the command's marks were written, or `None` if that is uncertain.
+        // Whether the reply says that the command's writes took effect, or `None` if it leaves that
+        // open.
         let mut outcome = match is_error {
             false => Some(true),
             true if reply.starts_with(b"-UNCERTAIN ") => None,
@@ -200,8 +203,8 @@ impl World {
         marks.into_iter().for_each(|n| self.tell(n, outcome));
     }
 
-    /// Checks the outcome reported to a client for mark `n` against the log. `None` means
-    /// uncertain.
+    /// Checks that the log agrees with the reply that a client received for its write of mark `n`:
+    /// written (`Some(true)`), refused (`Some(false)`) or uncertain (`None`).
     pub(super) fn tell(&mut self, n: usize, is_written: Option<bool>) {
         let mark = &mut self.marks[n];
         match is_written {
@@ -299,8 +302,9 @@ impl World {
                 let found = |key: &[u8]| ex.core.engine.key_type(c.db, key, ex.core.now.unix_ms());
                 wanted.is_some() && blocked.keys.iter().any(|key| found(key) == wanted)
             }
-            // The client's fan-out waits for another node that this test does not simulate, and
-            // must have a timeout.
+            // The client's command was sent to other nodes, which this test does not simulate, so
+            // no answer will come. That is acceptable only if the command times out within a
+            // minute.
             State::Deferred(seq) => {
                 let due_ms = ex.fan_outs.due_ms_of((client.id, *seq));
                 due_ms.is_none_or(|it| it > ex.core.now.mono_ms() + 60_000)

@@ -55,7 +55,8 @@ fn arg(rng: &mut Rng, out: &mut Vec<u8>) {
         13 => (0..rng.below(12)).for_each(|_| out.push(rng.next_u64() as u8)),
         14 => out.resize(rng.below(40) as usize, b'a' + rng.below(26) as u8),
         _ => {
-            // Large arguments are rare.
+            // Use a length of up to 128 KiB only one time in twenty. Other lengths stay below 64
+            // bytes.
             let bits = if rng.below(20) == 0 { 18 } else { 7 };
             let len = 1 << rng.below(bits);
             let fill = rng.next_u64() as u8;

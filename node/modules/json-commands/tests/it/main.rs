@@ -59,8 +59,8 @@ fn effects_carry_computed_results() {
     assert_eq!(node.effects(), effects);
 }
 
-/// A replicated command is executed as a command even if its name is capitalized like an effect's.
-/// A client of another server may happen to write it that way.
+/// A replicated command is executed as an ordinary command even if its name has the capitalization
+/// that marks effects (`Json.SET`). A client of another server may happen to spell it that way.
 #[test]
 fn foreign_commands_are_not_treated_as_effects() {
     let mut node = node();

@@ -160,8 +160,8 @@ impl<'d, 'a> Editor<'d, 'a> {
         }
     }
 
-    /// Applies an edit and records its effect. Returns the size of the value that is replicated in
-    /// full instead of the edit, or 0 if the edit itself is replicated.
+    /// Applies an edit and records its effect. Returns 0, unless other servers could not parse the
+    /// edit's path. The effect then sets a whole enclosing value, and its size is returned.
     fn edit(&mut self, place: &[u32], edit: &Edit<'a>) -> usize {
         self.changed = true;
         if !self.context.has_copies {

@@ -325,8 +325,8 @@ impl<'a, 's> Search<'a, 's> {
                     }
                     return Ok(());
                 }
-                // If `start` is past the last element, it selects nothing, but strides still count
-                // from it.
+                // A `start` past the last element selects no element itself, but strides still
+                // count from it.
                 let skipped = if start < len { 0 } else { stride - 1 };
                 let chosen: Vec<_> = chosen.collect();
                 for (number, (_, element)) in chosen.into_iter().rev().skip(skipped).step_by(stride)

@@ -545,8 +545,9 @@ fn noted(document: &mut Option<Document>, command: Command, args: &[&str]) -> us
     args.map(|arg| arg.len()).sum()
 }
 
-/// An effect that carries the whole parent object must not be repeated for every member. Effects do
-/// that for a name with a leading space, which other servers cannot parse in a path.
+/// A changed member whose name has a leading space is replicated by setting the whole parent
+/// object, because other servers cannot parse that name in a path. This must not be repeated for
+/// every such member.
 #[test]
 fn effects_are_bounded_by_document_size() {
     let long = "x".repeat(1000);

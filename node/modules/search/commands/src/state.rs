@@ -188,8 +188,9 @@ impl Derived for State {
         }
         let (first, mut budget_us) = (self.next, STEP_US);
         let mut advance = |(_, live): &mut (usize, &mut Live)| {
-            // Unless the index is behind, leave expired fields to the next query, which deletes
-            // them before excluding them from its results.
+            // Unless the index is behind, do not reindex hashes with expired fields here. The next
+            // query does that, because it must delete the fields before it omits them from its
+            // results.
             let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
             !live.advance(engine, at_ms, &mut budget_us)
         };

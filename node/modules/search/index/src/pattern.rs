@@ -117,8 +117,8 @@ pub(crate) struct Speller {
 pub(crate) enum Likeness {
     Similar,
     Different,
-    /// No term that shares this term's prefix, up to and including the character at this byte
-    /// range, is within the edit limit.
+    /// The term's prefix, up to and including the character at this byte range, already exceeds the
+    /// edit limit. No term with that prefix can match.
     Hopeless(Range<usize>),
 }
 
@@ -166,9 +166,9 @@ impl Speller {
         }
     }
 
-    /// After [`Likeness::Hopeless`], returns the positions in the word of the characters that could
-    /// replace the offending one. All edits are used up at that point, so only an exact match can
-    /// continue.
+    /// After [`Likeness::Hopeless`], returns the positions of the word's characters that would stay
+    /// within the edit limit in place of the prefix's last character. All edits are used up at that
+    /// point, so only an exact match can continue.
     fn hopeful(&self) -> impl Iterator<Item = usize> {
         let width = self.word.len() + 1;
         let above = &self.rows[self.rows.len() - 2 * width..];

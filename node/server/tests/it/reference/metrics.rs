@@ -87,7 +87,8 @@ pub fn page(samples: &Samples) -> String {
     for section in info::sections() {
         let rows = section.entries.iter().filter_map(|entry| {
             let metric = metrics.remove(entry.name)?;
-            // Whether a conditional field was observed depends on timing.
+            // Omit fields that are reported only under some condition, since whether they were
+            // observed depends on timing.
             entry.condition.is_none().then(|| row(entry, &metric))
         });
         tables.push(Table {

@@ -1,4 +1,5 @@
-//! A relay between members that terminates TLS with an application's certificate.
+//! Tests members that are connected through a man-in-the-middle relay, which terminates TLS with a
+//! valid client certificate.
 
 use super::certificates::{Authority, certificate};
 use crate::harness::{Client, Cluster};

@@ -464,7 +464,8 @@ impl Cluster {
         };
         rustix::process::kill_process(rustix::process::Pid::from_child(child), signal)
             .expect("a signal");
-        // On a busy machine, threads keep running until one of them receives the signal.
+        // Wait until all threads have stopped. The signal takes effect only once one of them is
+        // scheduled, which can take a while on a busy machine.
         let id = child.id();
         let deadline = Instant::now() + Duration::from_secs(30);
         while paused && !is_stopped(id) {

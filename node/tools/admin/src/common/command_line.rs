@@ -18,7 +18,8 @@ pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-/// The option names of one role.
+/// The names of the options for one of the servers that a command works on, for example `--to`,
+/// `--to-user`, `--to-password` and `--to-tls`.
 pub struct ServerOptions {
     address: &'static str,
     user: &'static str,
@@ -42,7 +43,8 @@ pub const TO: ServerOptions = role!("to");
 pub const NODE: ServerOptions = role!("node");
 
 impl ServerOptions {
-    /// The options of this role. `help` describes the server.
+    /// Returns the definitions of the address, user, password and TLS options for this server.
+    /// `help` is the help text of the address option.
     pub fn args(&self, help: &'static str) -> [Arg; 4] {
         let role = self.address;
         let login = |name, what, common| {
@@ -62,7 +64,8 @@ impl ServerOptions {
         ]
     }
 
-    /// All connection options of a command that has only this role.
+    /// Returns all connection options for a command that talks to only this one server. Besides the
+    /// options from [`ServerOptions::args`], these include the generic address and login options.
     pub fn only_args(&self, help: &'static str) -> impl Iterator<Item = Arg> {
         let address = options::address_args().map(|arg| arg.conflicts_with(self.address));
         address
@@ -75,10 +78,10 @@ impl ServerOptions {
         matches.get_flag("tls") || matches.get_flag(self.tls)
     }
 
-    /// The server from [`ServerOptions::args`].
+    /// Builds the server's address and login from the options that [`ServerOptions::args`] defines.
     ///
     /// # Errors
-    /// Its address is missing.
+    /// Fails if the address option is missing.
     pub fn server(
         &self,
         matches: &ArgMatches,
@@ -90,10 +93,11 @@ impl ServerOptions {
         Ok(self.server_at(place, matches, tls, env))
     }
 
-    /// The server from [`ServerOptions::only_args`].
+    /// Builds the server's address and login from the options that [`ServerOptions::only_args`]
+    /// defines. The address may be given by the generic options or by this server's own option.
     ///
     /// # Errors
-    /// Its address is missing, or the TLS options are invalid.
+    /// Fails if no address is given, or the TLS options are invalid.
     pub fn only_server(&self, matches: &ArgMatches, env: Environment) -> Result<Server, String> {
         let tls = options::tls(matches, self.is_secure(matches))?;
         match options::address(matches) {

@@ -143,8 +143,9 @@ impl Facts {
             }
         };
         let leader = match &role {
-            // Exclude the leader, which reports the replica role while it replicates from an
-            // external server.
+            // In a Raft-replicated server, followers report their leader as their primary. The
+            // leader is excluded here, because it too reports the replica role while it replicates
+            // from an external server.
             Role::Replica { primary, .. }
                 if has_quorum && field("durability_office") != Some("leader") =>
             {
@@ -217,8 +218,8 @@ impl Facts {
         self.software != Software::Redis || self.release() >= (7, 0)
     }
 
-    /// Returns whether the server reports itself as its own primary, as a cluster witness does to
-    /// keep clients away.
+    /// Returns whether the server reports itself as its own primary. A witness (a node that only
+    /// votes) does this so that clients do not mistake it for a primary.
     pub fn follows_itself(&self) -> bool {
         matches!(&self.role, Role::Replica { primary, .. } if *primary == self.place)
     }

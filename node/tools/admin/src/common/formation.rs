@@ -265,8 +265,10 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
     Ok(())
 }
 
-/// Gives each primary its slots. If some nodes have met already, only checks that all belong to one
-/// cluster. `known`: each node's view of the cluster, and its own line in it.
+/// Assigns each primary its slots. If an earlier run has already introduced some nodes to each
+/// other (`has_met`), it assigns nothing and only checks that the nodes belong to one cluster. For
+/// each node, `known` holds all lines of its `CLUSTER NODES` output, and the line that describes
+/// the node itself.
 fn assign_slots(
     nodes: &mut [Node],
     known: &[(Vec<NodeLine>, NodeLine)],
@@ -278,8 +280,9 @@ fn assign_slots(
     for (node, (others, own)) in nodes.iter_mut().zip(known) {
         let place = node.peer.place.clone();
         if has_met {
-            // The slots still belong to the node's former shard. Assigning them to this empty node
-            // would lose the writes that clients send to it.
+            // A planned primary without slots may have lost its disk, in which case its former
+            // shard still owns the slots. Assigning them to the empty node would lose the writes
+            // that clients send to it.
             if matches!(node.part, Part::Primary { .. })
                 && own.slots.is_empty()
                 && own.primary.is_none()

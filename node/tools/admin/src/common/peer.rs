@@ -44,8 +44,9 @@ pub enum PeerError {
     Silent(String),
 }
 
-/// The point at which a durable server stopped replicating its primary. Tracked here because its
-/// `INFO` does not report it.
+/// The point at which a durable (Raft-replicated) server stopped replicating from an external
+/// primary. Redis reports this as `master_replid2` and `second_repl_offset`, but a durable server
+/// does not, so this tool records it.
 #[derive(Debug)]
 struct Left {
     parted: Divergence,
@@ -290,8 +291,10 @@ impl Peer {
             .number("master_repl_offset")
     }
 
-    /// Records that a durable server replicated `primary` up to that server's current offset, and
-    /// has been a primary since its own offset `position`.
+    /// Records that this durable server has stopped replicating from `primary`, at the replication
+    /// offset that `primary` reports. `position` is this server's own offset at the same moment.
+    /// The two offsets are unrelated, so both are needed to tell later whether this server has
+    /// executed writes since.
     pub fn record_divergence(&mut self, primary: &Facts, position: Option<u64>) {
         let parted = Divergence {
             stream: primary.stream.clone(),
@@ -364,8 +367,9 @@ impl Peer {
     fn prepare_for(&mut self, primary: &Target, foreign: bool) -> Result<(), PeerError> {
         let shown = [&primary.user, &primary.password];
         let [user, password] = shown.map(|word| word.as_deref().unwrap_or_default());
-        // All versions accept these directive names. Also clear a stale password, since a server
-        // without one rejects `AUTH`.
+        // Use `masterauth` and `masteruser`, because all Redis and Valkey versions accept these
+        // names. If the new primary has no password, clear any old one, because such a primary
+        // rejects `AUTH`.
         let now = self.directive("masterauth")?.unwrap_or_default();
         if !password.is_empty() || !now.is_empty() {
             self.call(&["CONFIG", "SET", "masteruser", user])?;
@@ -378,10 +382,11 @@ impl Peer {
             self.call(&["CONFIG", "SET", "tls-replication", wanted])?;
         }
         if foreign {
-            // Unknown RDB contents are still rejected.
+            // Accept the newer RDB version. Contents that the server does not know are still
+            // rejected.
             self.call(&["CONFIG", "SET", "rdb-version-check", "relaxed"])?;
         }
-        // Remaining clients must not write to the replica.
+        // Clients that are still connected must not write to the server once it is a replica.
         if self.directive("replica-read-only")?.as_deref() == Some("no") {
             self.call(&["CONFIG", "SET", "replica-read-only", "yes"])?;
         }
@@ -392,8 +397,9 @@ impl Peer {
         Ok(())
     }
 
-    /// Suppresses the primary's replication pings, each of which would look like a write that the
-    /// new primary lacks. Returns the period to restore.
+    /// Suppresses this primary's replication pings, and returns the ping period to restore later.
+    /// Each ping advances the replication offset, so it would look like a write that the new
+    /// primary has not received.
     pub fn hold_pings(&mut self) -> Option<String> {
         let period = self.directive(PING_PERIOD).ok()??;
         let held = self.call(&["CONFIG", "SET", PING_PERIOD, PINGS_HELD]);
@@ -431,8 +437,8 @@ impl Peer {
     /// Any [`PeerError`].
     pub fn follow_without_keys(&mut self, primary: &Place) -> Result<(), PeerError> {
         if self.has_quorum {
-            // A server that is already a replica rejects this, but discards its keys in the sync
-            // anyway.
+            // Ignore errors: a server that is already a replica rejects `FLUSHALL`, but its keys
+            // are discarded by the full sync anyway.
             let _ = self.call(&["FLUSHALL"]);
         }
         self.follow(primary)
@@ -457,16 +463,19 @@ impl Peer {
         }
     }
 
-    /// Makes a primary keep its role across restarts. Returns `false` if its command line makes it
-    /// a replica.
+    /// Makes a primary keep its role across restarts. Returns `false` if that is impossible because
+    /// `--replicaof` is on its command line.
     ///
-    /// The configuration file is rewritten only if it may name a primary. Other servers may be
-    /// started from the same file, and a rewrite would give them this server's directory.
+    /// The configuration file is rewritten only if it may contain `replicaof`. Other servers may be
+    /// started from the same file, and `CONFIG REWRITE` would put this server's data directory into
+    /// it.
     ///
-    /// Also sets the server's replication credentials to its own, since its next primary may be one
-    /// of its current replicas.
+    /// Also sets the server's replication credentials to the login that this tool uses for it.
+    /// After a later failover, the server may need them to replicate from one of its current
+    /// replicas.
     ///
     /// # Errors
+    ///
     /// Any [`PeerError`].
     pub fn keep_leading(&mut self) -> Result<bool, PeerError> {
         let own = self.target.clone();
@@ -479,7 +488,7 @@ impl Peer {
                     if place.is_none() && reason.contains("without a config file") => {}
                 answer => drop(answer?),
             }
-            // The command line may name a primary as well.
+            // Check again, since the command line may contain `--replicaof` as well.
             place = self.starts_as_replica()?;
         }
         Ok(place.as_deref() != Some("command-line"))

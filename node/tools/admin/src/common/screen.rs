@@ -67,7 +67,8 @@ impl Screen {
     }
 }
 
-/// Termination signals exit the process immediately, except while they are held.
+/// Handles termination signals. Normally they end the process immediately. After `hold(true)` they
+/// are only recorded, so that a critical step can finish.
 #[derive(Debug)]
 pub struct Signals {
     came: Arc<AtomicBool>,
@@ -92,7 +93,8 @@ impl Signals {
         Ok(signals)
     }
 
-    /// Holds or releases signals. A held signal is only recorded.
+    /// If `on` is set, termination signals are only recorded from now on. Otherwise they end the
+    /// process immediately again.
     pub fn hold(&self, on: bool) {
         self.are_free.store(!on, Ordering::SeqCst);
     }

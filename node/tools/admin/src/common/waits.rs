@@ -14,8 +14,9 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Total time for which a replica may fail to connect.
 const LINK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Replaces [`LINK_TIMEOUT`] when the replica reports the connection error. The replica retries
-/// once per second.
+/// How long a replica may fail to connect if it reports a specific connection error. The replica
+/// retries once per second, so an error that lasts this long has occurred many times, and there is
+/// no need to wait for the longer [`LINK_TIMEOUT`].
 const LINK_ERROR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum number of full synchronization attempts. Each makes the primary save its whole dataset.
@@ -127,7 +128,8 @@ impl CopyWatch {
                 "{to} cannot copy {from}. {reason}"
             )));
         }
-        // The counter also includes synchronizations of the primary's other replicas.
+        // The primary's `sync_full` counter also includes syncs of its other replicas, so allow one
+        // extra sync for each of them.
         let allowed = served.copies_served + served.replicas + COPIES_MAX;
         if served.copies_served > *self.copies_limit.get_or_insert(allowed) {
             return Err(CopyError::Futile(format!(

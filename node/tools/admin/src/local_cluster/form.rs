@@ -123,8 +123,9 @@ fn wait_until_healthy(
                 Err(error) => return Ok(Some(format!("port {port}: {error}"))),
             }
         }
-        // All nodes must agree on the primaries, so that redirects work. These may differ from the
-        // plan: an operator may have added shards or emptied one.
+        // All nodes must agree on which nodes are primaries, so that redirects work. The nodes are
+        // compared with each other rather than with the initial layout, because an operator may
+        // since have added shards or emptied one.
         let Some((first, all)) = believed.first() else {
             return Ok(Some("no node is in a cluster".into()));
         };
@@ -174,7 +175,8 @@ fn data_node_health(client: &mut Connection, quorum: bool) -> Result<Health, Cli
     if let Some((slot, _)) = serves
         && quorum
     {
-        // Only a leader that holds a lease serves keys.
+        // Probe with a real read, because a primary serves keys only once it is the Raft leader and
+        // holds a lease.
         match client.query(&["EXISTS", &key_in(*slot)]) {
             Ok(_) => {}
             Err(ClientError::Refused(text)) => return Ok(Health::Unhealthy(text)),

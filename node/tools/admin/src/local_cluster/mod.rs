@@ -155,8 +155,8 @@ impl LocalCluster {
         let dir = std::path::absolute(&dir)
             .map_err(|e| Failure::Said(format!("{}: {e}", dir.display())))?;
         let found = plan::read(&dir).map_err(Failure::Said)?;
-        // Only a cluster can be left half-formed. A durable server completes its formation whenever
-        // its nodes run.
+        // A cluster whose formation was interrupted is not resumed. This check does not apply to
+        // `local-server`, whose nodes automatically finish forming their group whenever they run.
         if found.is_some_and(|f| !f.formed && f.shape.kind == Kind::Cluster) {
             return Err(Failure::Said(format!(
                 "the cluster in {0} was stopped before it was ready. If nothing was written to \
@@ -264,7 +264,8 @@ impl LocalCluster {
         ));
         for index in 0..self.places.len() {
             match self.start(index) {
-                // Keep going, since the other nodes hold data.
+                // In an existing cluster, retry this node later and start the others, since they
+                // hold data.
                 Err(error) if self.formed => self.schedule_restart(index, &error.to_string()),
                 other => other?,
             }
@@ -413,7 +414,8 @@ impl LocalCluster {
             if let Some(status) = ended {
                 place.process = None;
                 let killed = status.as_ref().is_ok_and(|status| status.code().is_none());
-                // The backoff is for a node that keeps failing, not for one that is being tested.
+                // Reset the backoff if the node was killed or shut down, as in a failover test. The
+                // backoff is meant for a node that keeps crashing.
                 if status
                     .as_ref()
                     .is_ok_and(|status| process::was_stopped(*status))
@@ -440,7 +442,8 @@ impl LocalCluster {
                 };
                 self.progress
                     .step(&format!("the node on port {port} was started again{lost}"));
-                // A durable server re-admits an empty node automatically.
+                // Only a cluster needs manual steps to replace a node that has lost its directory.
+                // The nodes of `local-server` add the empty node to their group automatically.
                 if self.places[index].blank && self.shape.kind == Kind::Cluster {
                     self.explain_replacement(&self.places[index].plan);
                 }
@@ -469,10 +472,12 @@ impl LocalCluster {
         self.progress.step(&format!("{what}; {next}"));
     }
 
-    /// Prints how to replace a node that has lost its directory. Such a node returns with a new id,
-    /// because voting under its old id could violate its earlier votes and acknowledgements.
+    /// Prints the commands that replace a node that has lost its directory. Such a node restarts
+    /// with a new id and must be added as a new member. It cannot keep its old id, because it has
+    /// forgotten the Raft votes and log entries that it acknowledged under that id.
     fn explain_replacement(&self, new: &NodePlan) {
-        // Other nodes may be down or empty as well.
+        // Ask the other nodes for their view of the cluster. Also collect in `lost` the ports of
+        // all nodes that have lost their data, because there may be more than one.
         let (mut known, mut lost) = (None, Vec::new());
         for place in &self.places {
             let port = place.plan.port;
@@ -512,13 +517,15 @@ impl LocalCluster {
         }
     }
 
-    /// Returns a pointer to the relevant section of docs/recovery.md if adding an empty node cannot
-    /// repair the shard.
+    /// If the shard has lost so many nodes that adding an empty one cannot repair it, returns a
+    /// message that names the relevant section of docs/recovery.md. `lost` holds the ports of the
+    /// nodes that lost their directories.
     fn beyond_replacement(&self, shard: u16, lost: &[u16]) -> Option<String> {
         let section = self.shape.section(shard, lost)?;
         let plans = self.places.iter().map(|p| &p.plan);
         let data: Vec<&NodePlan> = plans.filter(|n| n.part.shard() == Some(shard)).collect();
-        // A shard rebuilt from one survivor serves without the lost nodes.
+        // No advice is needed if a remaining node is serving as leader, which means that an
+        // operator has already rebuilt the shard without the lost nodes.
         let serves = |node: &NodePlan| {
             let info = node::connect(node).and_then(|mut c| c.info("durability"));
             info.is_ok_and(|info| info.get("durability_lease") == Some("valid"))

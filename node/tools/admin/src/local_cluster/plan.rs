@@ -145,8 +145,9 @@ impl Shape {
             .collect()
     }
 
-    /// Returns the section of docs/recovery.md that applies if a shard has lost too many nodes for
-    /// [`Shape::replacement`]. `lost` holds the ports of the nodes that lost their directories.
+    /// Returns the title of the section of docs/recovery.md to follow if the shard has lost all its
+    /// data nodes or its majority. Returns `None` if replacing the lost nodes is enough. `lost`
+    /// holds the ports of the nodes that lost their directories.
     pub fn section(&self, shard: u16, lost: &[u16]) -> Option<&'static str> {
         let nodes = self.nodes(Path::new(""));
         let voters = nodes

@@ -1,7 +1,8 @@
-//! Reports each new primary of `holdfast local-server`.
+//! Detects when `holdfast local-server` has a new primary, so that the user can be notified.
 //!
-//! Constant polling would show up in the user's `MONITOR` and `CLIENT LIST`. So the nodes are only
-//! queried after one of them has logged something, started or ended, and until there is a primary.
+//! Constant polling would clutter the user's `MONITOR` and `CLIENT LIST` output. Polling therefore
+//! starts only when a node writes to its log, starts or exits, and stops again once a primary is
+//! found.
 
 use super::{Place, node};
 use crate::common::formation::Part;
@@ -11,7 +12,8 @@ use std::time::{Duration, Instant};
 /// Delay between two rounds of queries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Bounds a query, so that a suspended node does not delay restarts or Ctrl-C for long.
+/// Timeout for querying one node. It is short so that a suspended node does not hold up the restart
+/// of other nodes or the reaction to Ctrl-C.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The port and process id of a primary.
@@ -25,7 +27,8 @@ pub struct PrimaryWatch {
 }
 
 impl PrimaryWatch {
-    /// `reported`: the primary that the user already knows.
+    /// Creates a watcher. `reported` is the primary that has already been announced to the user, if
+    /// any.
     pub fn new(reported: Option<Primary>) -> PrimaryWatch {
         PrimaryWatch {
             reported,
@@ -53,7 +56,8 @@ impl PrimaryWatch {
     }
 }
 
-/// The node, if it is the primary and holds the lease to serve.
+/// Returns the node's port and process id if it is currently the primary, that is, the Raft leader
+/// with a valid lease.
 fn as_primary(place: &Place) -> Option<Primary> {
     let process = place
         .process

@@ -63,7 +63,7 @@ pub fn come_up(cluster: &mut LocalCluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Tells the user how to use the server. Returns the primary that it names.
+/// Prints how to use the server. Returns the primary that was shown to the user, if there is one.
 pub fn announce(cluster: &LocalCluster) -> Option<Primary> {
     let roles: Vec<(&NodePlan, u32, Role)> = cluster
         .places

@@ -199,7 +199,8 @@ pub fn draw(members: &[Member], known: &[NodeLine]) -> String {
     }
     let witnesses = || members.iter().filter(|m| m.role == Role::Witness);
     if witnesses().next().is_some() {
-        // The voters of shards added by an operator are unknown.
+        // Say that the witnesses vote in every shard only if that can be verified. It cannot if an
+        // operator has added shards (`others`), because their voters were not queried.
         let votes_everywhere = others.is_empty()
             && witnesses().all(|w| primaries.iter().all(|p| p.voters.contains(&w.id)));
         let votes = match votes_everywhere {

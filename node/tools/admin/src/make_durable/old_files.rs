@@ -72,9 +72,10 @@ impl OldFiles {
         })
     }
 
-    /// When the files that a server loads were last written.
+    /// Returns the latest modification time of the files that a server would load: the AOF files if
+    /// there are any, and otherwise the RDB file.
     fn loaded_at(&self) -> Option<SystemTime> {
-        // A manifest also changes when no data does.
+        // Ignore the manifest, which can be rewritten without any change to the data.
         let is_log =
             |path: &Path| *path != self.rdb && path.extension() != Some("manifest".as_ref());
         let loaded = self
@@ -84,13 +85,14 @@ impl OldFiles {
         loaded.map(|(.., modified)| *modified).max()
     }
 
-    /// Seconds since the last write to the files that a server loads.
+    /// Returns the number of seconds since the data files to be converted were last modified.
     pub fn age_s(&self) -> u64 {
         let age = self.loaded_at().and_then(|at| at.elapsed().ok());
         age.map_or(0, |age| age.as_secs())
     }
 
-    /// The RDB file, if it was written after the append-only file, and how many seconds after.
+    /// If the RDB file is newer than the append-only file, returns its path and by how many seconds
+    /// it is newer.
     pub fn newer_rdb(&self) -> Option<(&Path, u64)> {
         let (path, _, modified) = self.stamps.iter().find(|(path, ..)| *path == self.rdb)?;
         let lead = modified.duration_since(self.loaded_at()?).ok()?;
@@ -108,11 +110,13 @@ impl OldFiles {
         Ok(())
     }
 
-    /// Returns the AOF whose copy in `to` was truncated during loading, and the number of bytes
-    /// removed.
+    /// Checks whether the server that loaded the copies in `to` cut off an incomplete end of an
+    /// AOF. If so, returns the original file's path and the number of bytes that were removed from
+    /// its copy.
     pub fn truncated_in(&self, to: &Path) -> Option<(&Path, u64)> {
         self.stamps.iter().find_map(|(path, bytes, _)| {
-            // A legacy single-file AOF is also moved into `log_dir` when it is loaded.
+            // Look for every copy in `log_dir`. A single-file AOF from before Redis 7 starts
+            // outside that directory, but the server moves it there when loading it.
             let copy = fs::metadata(to.join(&self.log_dir).join(path.file_name()?)).ok()?;
             let is_log = path.extension().is_some_and(|it| it == "aof");
             (is_log && copy.len() < *bytes).then(|| (path.as_path(), bytes - copy.len()))

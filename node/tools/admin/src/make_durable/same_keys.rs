@@ -8,7 +8,8 @@ use super::helper::Helper;
 use crate::common::peer::PeerError;
 use holdfast_resp::reply::Reply;
 
-/// How often a key is compared before it counts as different. It can expire between the two reads.
+/// How many times a key is compared before it counts as different. A single mismatch is not enough,
+/// because the key may have expired between being read on one server and on the other.
 const ATTEMPTS: usize = 5;
 
 type Key = Vec<u8>;
@@ -80,7 +81,8 @@ fn digests(server: &mut Helper, keys: &[Key]) -> Result<Vec<Reply>, PeerError> {
         let args: Vec<&[u8]> = command.chain(keys.iter().map(Vec::as_slice)).collect();
         server.peer.call_within(&args, DIGEST_TIMEOUT)
     };
-    // The lookup deletes expired keys, which would still have a digest.
+    // Run `EXISTS` first to delete expired keys, for which `DEBUG DIGEST-VALUE` would still return
+    // a digest.
     call(&["EXISTS"])?;
     match call(&["DEBUG", "DIGEST-VALUE"])? {
         Reply::Array(digests) if digests.len() == keys.len() => Ok(digests),

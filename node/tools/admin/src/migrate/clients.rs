@@ -35,9 +35,11 @@ pub fn connected(peer: &mut Peer) -> Result<Vec<String>, PeerError> {
     Ok(clients)
 }
 
-/// Disconnects all clients and waits for `time_limit` to see whether they reconnect. Returns the
-/// number of connections made in the meantime, which catches clients that connect per command, and
-/// the clients connected at the end.
+/// Disconnects all clients and waits for `time_limit` to see whether they reconnect.
+///
+/// Returns the number of connections opened during the wait, and a description of each client that
+/// is connected at its end. The count reveals clients that open a new connection for each command,
+/// which the list would miss.
 ///
 /// # Errors
 /// Any [`PeerError`].
@@ -56,8 +58,9 @@ pub fn own_name() -> String {
     format!("{CUTOVER_NAME_PREFIX}{:016x}", rand::random::<u64>())
 }
 
-/// Announces a cutover by setting the connection's name. Returns a description of every other run
-/// of this tool that has done the same. Of two concurrent runs, at least one sees the other.
+/// Announces that this run of the tool is about to switch clients over, by setting its connection
+/// name. Returns a description of every other run that has announced the same. Each run sets its
+/// name before it lists the clients, so at least one of two concurrent runs sees the other.
 ///
 /// # Errors
 /// Any [`PeerError`].
@@ -79,10 +82,12 @@ pub fn can_write(peer: &mut Peer, name: &str) -> bool {
     peer.call_within(&["PFCOUNT", name], WRITE_MAX).is_ok()
 }
 
-/// Lifts a write pause that an earlier run of this tool may have left on a replica, unless another
-/// run is performing a cutover. Such a pause lasts at most `longest`, and stops the replica from
-/// applying its primary's stream. Does nothing on versions that do not report the remaining pause
-/// time.
+/// Lifts a `CLIENT PAUSE WRITE` that an interrupted run of this tool may have left on a replica,
+/// because the pause stops the replica from applying its primary's stream. `longest` is the
+/// duration of this tool's own pauses.
+///
+/// Does nothing if the pause has more than `longest` remaining, if another run is in the middle of
+/// a switch, or if the server does not report the remaining time.
 ///
 /// # Errors
 /// Any [`PeerError`]. The pause then expires on its own.

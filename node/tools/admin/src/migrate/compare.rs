@@ -63,11 +63,12 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
             let total = of_a.keys_total();
             return Ok(Verdict::Equal(format!("the digests of all {total} keys")));
         }
-        // Different modules may digest the same value differently, or not at all.
+        // The digests differ. That proves nothing if the two servers use different modules, which
+        // may digest the same value differently or not at all. In that case, fall back to sampling.
         let [modules, others] = [modules(a)?, modules(b)?];
         if modules.is_empty() || others.is_empty() || modules == others {
-            // `PFCOUNT` on a replica caches the cardinality in the value, which changes only the
-            // replica's digest.
+            // Mention `PFCOUNT` as a possible false alarm. On a replica it caches the cardinality
+            // inside the value, which changes only the replica's digest.
             return Ok(Verdict::Differs(format!(
                 "the digests are {first} and {second} (PFCOUNT on a replica also changes its \
                  digest)"
@@ -84,8 +85,8 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
         a.call(&["SELECT", db.as_str()])?;
         b.call(&["SELECT", db.as_str()])?;
         for _ in 0..SAMPLES.div_ceil(of_a.keys.len()) {
-            // Ask the replica: on some Redis versions, `RANDOMKEY` hangs on a primary while writes
-            // are paused.
+            // Get the random key from the replica, because on some Redis versions `RANDOMKEY` hangs
+            // on a primary while writes are paused.
             let Reply::Bulk(key) = b.call(&["RANDOMKEY"])? else {
                 break;
             };
@@ -103,18 +104,20 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Pee
             }
         }
     }
-    // A key may have been sampled more than once.
+    // Cap the reported number of samples at the key count, because a key may have been sampled more
+    // than once.
     let (total, drawn) = (of_a.keys_total(), compared.min(of_a.keys_total()));
     Ok(Verdict::Equal(format!(
         "the number of keys ({total}), and the values of {drawn} of them"
     )))
 }
 
-/// Returns an error message if the replica has rejected replicated commands, a data loss that
-/// sampling could miss.
+/// Returns an error message if the replica has rejected commands from its primary. It then lacks
+/// those writes, which comparing a sample of keys could miss.
 ///
-/// Redis 6.2 is exempt: it rejects the command with which Holdfast replicates a consumer group's
-/// read counter, but does not need it.
+/// Redis 6.2 is exempt, because it is expected to reject one command: the one with which Holdfast
+/// replicates a consumer group's read counter. That version has no such counter, so nothing is
+/// lost.
 fn refused(replica: &Facts) -> Option<String> {
     let lacks = replica.refused > 0 && replica.reads_copies();
     lacks.then(|| {

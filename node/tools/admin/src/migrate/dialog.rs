@@ -78,12 +78,14 @@ impl Move {
         }
     }
 
-    /// Asks the user whether clients use `to`, which was promoted and has executed writes since,
-    /// while `from` has not. Continuing would apply those writes, including deletions, to `from`.
+    /// Asks the user whether clients use `to`. This is needed when `to` is a former replica that
+    /// has executed writes since its promotion, while `from` has executed none. Either the clients
+    /// have moved to `to`, or it was only used for a trial. Continuing would replicate its writes,
+    /// including deletions, to `from`.
     ///
     /// # Errors
-    /// Fails if no answer can be read. `--yes` also fails, because it was given without knowledge
-    /// of this situation.
+    /// Fails if no answer can be read. Also fails under `--yes`, because the user gave that option
+    /// without knowing about this situation.
     pub(super) fn confirm_clients_use_target(
         &mut self,
         from: &Facts,

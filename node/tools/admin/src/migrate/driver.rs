@@ -30,8 +30,8 @@ const POLL: Duration = Duration::from_millis(300);
 /// What the loop remembers between steps: the user's answers, and counters that bound its waits.
 struct State {
     is_approved: bool,
-    // Further confirmations: how many of `to`'s keys may be deleted, and whether `from` may be
-    // detached.
+    // The user's confirmations: how many of `to`'s keys may be deleted, and whether the old server
+    // `from` may be detached from the new one.
     may_lose: Option<u64>,
     may_detach: bool,
     // Whether writes that only `to` has executed may be replicated to `from`.
@@ -41,9 +41,11 @@ struct State {
     // Tracks how long the current wait has lasted.
     waiting: Stall<&'static str>,
     copy: CopyWatch,
-    // Whether `to`'s role as primary has been persisted.
+    // Whether the one-time steps after a switch have run, such as making `to` keep its role as
+    // primary across restarts.
     is_noted: bool,
-    /// The eviction count of `from` at the start, until it has been compared.
+    /// The evicted-key count of `from` at the start of the run. Cleared once it has been compared
+    /// with a later count.
     evicted_at_source: Option<u64>,
 }
 
@@ -255,7 +257,9 @@ impl Move {
             }
             Err(reason) if state.tries + 1 < TRIES => {
                 state.tries += 1;
-                // If `to` is a primary now, this run promoted it, so no confirmation is needed.
+                // A failed attempt may leave `to` promoted, and `to` may then execute writes. The
+                // next attempt would normally ask the user before replicating these to `from`. Skip
+                // that question, because this run made the promotion itself.
                 state.may_spread |= promotes;
                 self.screen.line(&format!("Not switched: {reason}."));
                 sleep(POLL);
@@ -321,8 +325,9 @@ impl Move {
 
     /// Makes `to` a replica of `from`.
     ///
-    /// `has_keys` means that `to` has keys that the user agreed to discard. Otherwise `to` may
-    /// refuse if it has received keys in the meantime.
+    /// If `has_keys` is set, `to` has keys that the user agreed to discard, and they are flushed if
+    /// necessary. Otherwise nothing is flushed, so a durable `to` refuses if it has received keys
+    /// since it was last checked.
     fn attach(&mut self, has_keys: bool) -> Result<(), String> {
         let prepared = self.to.prepare_to_follow(&self.from);
         let attached = prepared.and_then(|()| match has_keys {
@@ -330,7 +335,8 @@ impl Move {
             false => self.to.follow(&self.from.place),
         });
         attached.map_err(|e| format!("{}: {e}", self.to.place))?;
-        // `--replace` applied only to the data that `to` had before.
+        // `--replace` permits discarding only the data that `to` had before this sync, so it must
+        // not apply again.
         self.replaces = false;
         let text = format!("{} copies {}", self.to.place, self.from.place);
         self.screen.line(&text);
@@ -340,8 +346,8 @@ impl Move {
     /// Handles a failed synchronization, stopping it if retries are futile. Returns the message for
     /// the user.
     fn give_up(&mut self, error: CopyError) -> String {
-        // In a rollback, `to` is the old server. Keep it a replica, so that remaining clients
-        // cannot write to it.
+        // Stop the sync if retrying is futile, except in a rollback. There, `to` is the old server,
+        // and stopping would make it a primary to which leftover clients could write.
         let stops = matches!(error, CopyError::Futile(_)) && !self.is_back;
         let outcome = match stops.then(|| self.to.abandon_copy()) {
             Some(Ok(())) => "has stopped copying and lacks data".to_owned(),
@@ -370,7 +376,8 @@ impl Move {
     }
 }
 
-/// Returns the error message for when clients have moved to `to` but `from` is not replicating it.
+/// Returns the error message for a switch after which the old server `from` does not replicate from
+/// the new server `to`, so that a rollback is impossible.
 fn no_way_back(from: &Facts, to: &Facts, reason: Option<&str>) -> String {
     format!(
         "clients use {to}, but {from} does not follow it: {}. Until it does, there is no way back",

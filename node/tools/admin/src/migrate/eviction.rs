@@ -1,10 +1,11 @@
 //! Keeps evictions at one server from deleting keys at the other.
 //!
-//! After the switch the old server is a replica, and replicates evictions as deletions. A server
-//! whose limit only just fits the data starts to evict at once, because its memory grows with its
-//! clients and its log. So every node that could become the primary must either be unable to evict,
-//! or have room for the data to double. In the second case it is a cache that evicts only because
-//! of later writes, and the command says that the old server will lose those keys too.
+//! After the switch, the old server is a replica and deletes every key that the new server evicts.
+//! A server whose `maxmemory` barely fits the data starts to evict at once, because its clients and
+//! its log also use memory. Every node that could become the primary must therefore either be
+//! unable to evict, or have room for the data to double. A node with that much room evicts only
+//! because of later writes, like any cache, and the command warns that the old server will lose
+//! those keys too.
 
 use super::Move;
 use crate::common::facts::Facts;
@@ -16,11 +17,14 @@ use holdfast_client::Place;
 const BUFFER_BYTES: u64 = 16 << 20;
 
 impl Move {
-    /// Checks every data node of `to` before a copy or a switch. `needed`: the size of the data in
-    /// bytes. An unreachable node delays this, so it must not run while writes are paused.
+    /// Checks the memory limit of every data node of `to` before a synchronization or a switch.
+    /// `needed` is the size of the data in bytes. An unreachable node delays this check, so it must
+    /// not run while writes are paused.
     ///
     /// # Errors
-    /// A node could evict keys soon or is too small. On the way back also: `from` has evicted keys.
+    ///
+    /// Fails if a node could evict keys soon or is too small for the data. In a rollback, also
+    /// fails if `from` has evicted keys.
     pub(super) fn check_nodes(
         &mut self,
         from: &Facts,
@@ -43,10 +47,12 @@ impl Move {
         Ok(())
     }
 
-    /// Checks, after the switch, that `from` is not about to replicate evictions.
+    /// Checks, after the switch, that `to` is not about to evict keys, which its replica `from`
+    /// would delete too.
     ///
     /// # Errors
-    /// A node of `to` could evict keys soon.
+    ///
+    /// Fails if a node of `to` could evict keys soon.
     pub(super) fn check_way_back(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
         if self.ignores_maxmemory {
             return Ok(());
@@ -59,7 +65,8 @@ impl Move {
     }
 }
 
-/// `primary` and the other data nodes of its shard. Prints a warning for each unreachable node.
+/// Returns the state of `primary` and, if it is part of a Raft group, of the other nodes that store
+/// its data. Prints a warning for each node that cannot be queried.
 fn data_nodes(peer: &mut Peer, primary: &Facts, screen: &mut Screen) -> Result<Vec<Facts>, String> {
     let mut nodes = vec![primary.clone()];
     if !primary.has_quorum {
@@ -77,8 +84,11 @@ fn data_nodes(peer: &mut Peer, primary: &Facts, screen: &mut Screen) -> Result<V
     Ok(nodes)
 }
 
+/// Checks that `node` either cannot evict keys or has room for twice `data_bytes`, plus buffers.
+///
 /// # Errors
-/// With `data_bytes` of data, `node` could soon evict keys, which `replica` would delete too.
+///
+/// Fails if `node` could soon evict keys, which `replica` would delete too.
 pub(super) fn check_room_to_grow(
     node: &Facts,
     replica: &Place,
@@ -98,8 +108,11 @@ pub(super) fn check_room_to_grow(
     }
 }
 
+/// Checks that `node` has not evicted any keys.
+///
 /// # Errors
-/// `node` has evicted keys, which a copy of it at `replica` lacks.
+///
+/// Fails if it has, since `replica` would lack those keys after synchronizing with it.
 pub(super) fn check_never_evicted(node: &Facts, replica: &Place) -> Result<(), String> {
     match node.memory.evicted_keys {
         0 => Ok(()),

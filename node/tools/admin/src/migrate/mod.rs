@@ -143,7 +143,8 @@ struct Move {
     timeout: Duration,
     /// The address of `to` and its evicted-key count at the start of this run's switch.
     evicted_before: Option<(Place, u64)>,
-    /// The server that clients use, as this run first saw it in that role.
+    /// The state of the server that clients currently use, recorded when this run first saw it in
+    /// that role. Used to detect a restart of that server.
     serving: Option<Facts>,
     /// This run's connection name on the server whose writes it pauses.
     name: String,

@@ -10,7 +10,8 @@ use super::step::Step;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, PeerError};
 
-/// The dataset's size divided by this value must remain free, for client and replica buffers.
+/// Free memory required for client and replica buffers, as a fraction of the memory in use: 1/20,
+/// or 5 %.
 const HEADROOM_DIVISOR: u64 = 20;
 
 /// The memory that `to` needs, if `step` copies data or switches clients.
@@ -59,7 +60,8 @@ impl Move {
                 ));
             }
             Step::Moved { .. } => return Ok(()),
-            // Before the switch, Sentinels may monitor `from`, with `to` as one of its replicas.
+            // Starting the sync is safe while Sentinels monitor `from`. They merely see `to` as
+            // another one of its replicas.
             Step::Attach { .. } if is_from => return Ok(()),
             _ if is_from => &self.from.place,
             _ if is_to => &self.to.place,
@@ -137,7 +139,8 @@ impl Move {
         fits.map_err(|reason| format!("{reason}. Clients still use {}", from.place))
     }
 
-    /// Calls [`Move::check_nodes`] if `step` copies data or switches clients.
+    /// If `step` copies data or switches clients, checks that the memory limit of every data node
+    /// of `to` is large enough ([`Move::check_nodes`]).
     pub(super) fn preflight_nodes(
         &mut self,
         step: &Step,
@@ -189,11 +192,11 @@ impl Move {
         }
     }
 
-    /// Protects the definitions on an otherwise empty `to`.
+    /// Checks that a full sync will not silently delete function libraries or search indexes from a
+    /// `to` that has no keys, and therefore looks empty.
     ///
     /// # Errors
-    /// Fails if `to` has no keys but has functions or search indexes, which the synchronization
-    /// would delete.
+    /// Fails if `to` has such definitions and `--replace` was not given.
     fn keep_definitions(&mut self, to: &Facts) -> Result<(), String> {
         // If `to` has keys or was once a replica, `step::next` has already decided that its data
         // can be discarded.

@@ -70,7 +70,8 @@ pub enum Obstacle {
         used: u32,
         databases: u32,
     },
-    // This can also occur after a switch, if `from` has restarted and lost its replication state.
+    // The message warns against `--replace` because this state can also follow a completed switch:
+    // the old server restarts as a primary, and the new server then appears to have unrelated keys.
     #[error(
         "{place} has {keys} keys of its own. --replace deletes them: do not use it if clients \
          have moved there"
@@ -122,8 +123,8 @@ pub fn next(from: &Facts, to: &Facts, replace: bool) -> Step {
                 behind: from.offset.saturating_sub(to.offset),
             },
             (Follows::Tries, Link::Copying(left)) => Step::Wait(Wait::Copying(*left)),
-            // `from` is writing the RDB file, which `to` does not report. The time depends on the
-            // dataset's size.
+            // `to` reports its link as down, but it is only waiting for `from` to write the RDB
+            // file. Treat this as copying, because the time needed depends on the dataset's size.
             (Follows::Tries, _) if from.keeps_waiting => Step::Wait(Wait::Copying(None)),
             (Follows::Tries, _) => Step::Wait(Wait::Link),
             (Follows::Another, _) if replace => attach(from, to, to.keys_total()),
@@ -169,7 +170,8 @@ pub fn next_back(new: &Facts, old: &Facts, replace: bool) -> Step {
 
 /// Returns why these two servers cannot be used for a migration, regardless of their roles.
 pub fn unfit(from: &Facts, to: &Facts) -> Option<Obstacle> {
-    // The server would delete its keys in order to replicate itself.
+    // Reject `--from` and `--to` if they are two addresses of the same server. Making that server a
+    // replica of itself would delete its keys.
     if from.is_same_as(to) {
         return Some(Obstacle::OneServer(to.place.clone()));
     }
@@ -253,7 +255,9 @@ fn apart(from: &Facts, to: &Facts, replace: bool) -> Step {
         };
     }
     if from.parted.as_ref().is_some_and(|p| p.stream == to.stream) {
-        // Refuse even with `--replace`, which would overwrite new data with old.
+        // The roles are reversed: `from` is a detached former replica of `to`, so `to` has the
+        // newer data. Refuse even with `--replace`, which would overwrite that data with an old
+        // copy.
         let (from, to) = places();
         return Step::Stop(Obstacle::Final { from, to });
     }
@@ -342,7 +346,8 @@ mod tests {
         }
     }
 
-    /// Returns a pair in which `to` was promoted at `from`'s offset 100.
+    /// Returns two servers `(from, to)`, where `to` was a replica of `from` and was promoted at
+    /// replication offset 100.
     fn promoted() -> (Facts, Facts) {
         let (from, mut to) = both();
         to.parted = Some(Divergence {
@@ -478,7 +483,8 @@ mod tests {
         assert_eq!(next_back(&new, &old, false), Step::Switch { behind: 1 });
     }
 
-    /// A briefly promoted server is reattached only if it can load a full synchronization.
+    /// If a switch is undone after `to` was promoted, `to` becomes a replica again only if it can
+    /// load the RDB file of a full sync and has executed no writes of its own.
     #[test]
     fn server_that_cannot_load_the_rdb_is_not_reattached() {
         let (_, mut to) = promoted();

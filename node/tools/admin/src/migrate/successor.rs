@@ -1,5 +1,5 @@
-//! Handles a failover within a durable server. The old server is not notified of it, and keeps
-//! following the former primary.
+//! Handles a failover inside the new, Raft-replicated server after a migration. The old server
+//! replicates from one specific node, and is not notified when another node becomes the primary.
 
 use super::Move;
 use super::eviction::{check_never_evicted, check_room_to_grow};
@@ -23,7 +23,9 @@ impl Move {
         let Role::Replica { primary, link } = &facts.role else {
             return Ok(());
         };
-        // A server that cannot load a full synchronization would end up empty.
+        // Nothing needs to change if the link is up or already points at the current primary. A
+        // server that cannot read Holdfast's RDB files is also left alone, because a full sync
+        // would leave it empty.
         if *link == Link::Up || *primary == new.place || !facts.reads_copies() {
             return Ok(());
         }
@@ -42,7 +44,8 @@ impl Move {
                 port = new.place.port
             ));
         }
-        // A new copy would replace the only one that still has the evicted keys.
+        // If the durable server has evicted keys, the old server may hold their only copy, which a
+        // new synchronization would overwrite.
         if !self.ignores_maxmemory {
             check_never_evicted(present, &old.place)?;
             if !self.is_back {

@@ -28,12 +28,14 @@ impl Move {
     /// Performs the switch. After an error, clients continue with `from` unless the message says
     /// otherwise. `promotes` means that `to` is still a replica.
     pub(super) fn hand_over(&mut self, promotes: bool, to: &Facts) -> Result<(), String> {
-        // A synchronized replica has a complete copy, so evictions from before the sync do not
-        // count.
+        // Record the eviction count as the baseline for later checks. Evictions from before the
+        // full sync do not matter, because the sync gave `to` a complete copy.
         if promotes || self.evicted_before.is_none() {
             self.evicted_before = Some((to.place.clone(), to.memory.evicted_keys));
         }
-        // Probe before claiming: a timeout drops the connection, and the claim with it.
+        // Check for an existing write pause before announcing the switch. The check times out if
+        // there is one, which closes the connection, and the announcement is only that connection's
+        // name.
         let is_free = clients::can_write(&mut self.from, &self.name);
         let claimed = self.claim();
         let outcome = claimed.and_then(|()| self.hand_over_alone(promotes, is_free));
@@ -66,11 +68,12 @@ impl Move {
         }
     }
 
-    /// The body of [`Move::hand_over`], run while this run holds the claim. `is_free` means that no
-    /// other client has paused writes on `from`.
+    /// Performs the switch, once this run has made sure that no other run is doing so. `promotes`
+    /// means that `to` is still a replica. `is_free` means that no other client has paused writes
+    /// on `from`.
     fn hand_over_alone(&mut self, promotes: bool, is_free: bool) -> Result<(), String> {
-        // Detect missing permissions before pausing writes. `REPLICAOF NO ONE` is a no-op on a
-        // primary.
+        // Before pausing writes, check that this user may run the commands that make `from` a
+        // replica. `REPLICAOF NO ONE` is a safe probe, because it does nothing on a primary.
         let prepared = self.from.prepare_to_follow(&self.to);
         let prepared = prepared.and_then(|()| self.from.lead());
         prepared.map_err(|e| format!("{} cannot be made a replica: {e}", self.from.place))?;
@@ -87,8 +90,9 @@ impl Move {
             Err(e) => Err(format!("cannot pause writes to {}: {e}", self.from.place)),
         };
         let lets_go = |_| self.from.call(&["CLIENT", "UNPAUSE"]).is_ok();
-        // Keep another client's pause only if the switch failed. After a switch `from` rejects
-        // writes, so nothing relies on the pause.
+        // If another client had already paused writes and the switch failed, leave the pause in
+        // place, because that client may rely on it. After a successful switch it can be lifted,
+        // since `from` rejects writes anyway.
         if !is_free && outcome.is_err() {
             self.screen.line(&format!(
                 "Writes to {} may already have been paused by another client. They stay paused \
@@ -167,8 +171,9 @@ impl Move {
         Ok(())
     }
 
-    /// Like [`Move::compare`], for a `to` that is already a primary. It may have been promoted by
-    /// hand after an earlier comparison failed.
+    /// Compares the servers' data when `to` is already a primary, because an operator may have
+    /// promoted it after an earlier comparison failed. Skipped if `to` has executed writes of its
+    /// own since.
     fn compare_again(&mut self) -> Result<(), String> {
         let facts = self.look(Duration::ZERO)?;
         match facts[1].has_diverged() {
@@ -206,7 +211,9 @@ impl Move {
         for _ in 0..TRIES {
             match self.try_to_join() {
                 Ok(()) => return Ok(()),
-                // Safe to undo only if no earlier `REPLICAOF` can still be in flight to `from`.
+                // Undo the promotion of `to`, but only if every earlier attempt was answered. An
+                // unanswered `REPLICAOF` could still reach `from`, and both servers would then be
+                // replicas.
                 Err(PeerError::Refused(reason)) if silence.is_none() => {
                     return Err(self.go_back_to_copying(&reason));
                 }
@@ -232,8 +239,8 @@ impl Move {
         let (from, to) = (self.from.facts()?, self.to.facts()?);
         let step = step::next(&from, &to, false);
         if step == Step::Join {
-            // `from` has the only copy of the evicted keys, and would lose them by replicating
-            // `to`.
+            // If `to` has evicted keys, `from` has the only copy of them, and must not become a
+            // replica of `to`.
             self.check_evictions(&to).map_err(PeerError::Refused)?;
         }
         match step {

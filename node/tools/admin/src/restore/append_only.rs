@@ -1,7 +1,8 @@
-//! Recognizes append-only files, whose commands `holdfast restore` cannot apply.
+//! Recognizes append-only files. `holdfast restore` reads only RDB data and cannot apply their
+//! commands.
 //!
-//! Their base is a valid standalone RDB file, but restoring only the base would bring back old
-//! values and deleted keys.
+//! The base file of an append-only directory is a valid RDB file on its own. Restoring it without
+//! the commands that follow would bring back old values and deleted keys.
 
 use super::selection::{entries, has_suffix};
 use holdfast_executor::persist::aof::{Manifest, Saved};

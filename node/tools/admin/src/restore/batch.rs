@@ -8,8 +8,9 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::write;
 use std::io::{self, Write};
 
-/// Batch limits, which a single large value may exceed. A durable shard commits a batch at once, so
-/// these bound the delay for other clients.
+/// Maximum number of keys and bytes per batch, although a single large value may exceed the byte
+/// limit. A durable server commits a whole batch at once, so these limits bound how long other
+/// clients' writes are delayed.
 const KEYS_MAX: usize = 512;
 const BYTES_MAX: usize = 1 << 20;
 

@@ -49,7 +49,7 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
             }
             sources.push(source);
         }
-        // A node whose address has changed has several files.
+        // A node whose address has changed has several files. Use the newest.
         sources.sort_by_key(|source| (source.header.created_s, modified(&source.path)));
         match sources.pop() {
             Some(source) => {
@@ -92,8 +92,9 @@ pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Res
     Ok(())
 }
 
-/// Returns whether `source` is newer than `nodes`. Both its header and its modification time must
-/// agree, since the server's clock can be skewed and copying a directory changes modification
+/// Returns whether the RDB file `source` was written after the `nodes.json` file at `nodes`. This
+/// requires both the creation time in its header and its modification time to be later. Neither is
+/// reliable alone: the server's clock can be skewed, and copying a directory changes modification
 /// times.
 fn is_written_after(source: &Source, nodes: &Path) -> bool {
     let created = source.header.created_s;

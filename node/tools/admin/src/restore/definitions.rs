@@ -14,8 +14,9 @@ const BATCH_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub struct Definitions {
-    /// The checksum of each definition's text, keyed by kind and name checksum. Used to
-    /// deduplicate, since every file of a cluster has the same definitions.
+    /// For each definition seen so far, maps its kind and the checksum of its name to the checksum
+    /// of its text. Used to skip duplicates, since every file of a cluster backup contains the same
+    /// definitions.
     seen: HashMap<(usize, u64), u64>,
     /// Search definitions that have not been sent yet, all for the database `db`.
     waiting: Vec<Vec<u8>>,
@@ -95,12 +96,14 @@ impl Definitions {
         Ok(())
     }
 
-    /// Reports each definition whose name the server uses for a different one. Returns their
-    /// number.
+    /// Reports each definition in `texts` that conflicts with a definition of the same name on the
+    /// server. Returns the number of conflicts.
     fn find_conflicts(&mut self, to: &Destination, texts: &[Vec<u8>]) -> Result<u64, String> {
         let (mut sender, mut conflicts) = (Sender::new(to), 0);
         for text in texts {
-            // Only indexes and aliases have a body. The first byte of a name is its type.
+            // Only indexes and aliases have a body that could differ from the server's, so skip
+            // other definitions, such as dictionary words. The first byte of `name` is a type tag,
+            // which is left out of the message below.
             let Some(it) = Scoped::parse(text).filter(|it| !it.body.is_empty()) else {
                 continue;
             };

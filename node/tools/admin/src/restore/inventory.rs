@@ -36,7 +36,8 @@ pub struct Inventory {
     slot_keys: BTreeMap<u16, u64>,
     /// Slots with keys in more than one file.
     shared: SlotSet,
-    /// Slots with keys that a file's writer was still importing. Those keys are not restored.
+    /// Slots that a node was still importing when it wrote its file. That file's keys in these
+    /// slots are not restored.
     arriving: SlotSet,
     modules: BTreeMap<String, u64>,
 }
@@ -114,7 +115,9 @@ impl Inventory {
         Ok(())
     }
 
-    /// Splits the shared slots into groups of about [`COMPARED_KEYS_MAX`] keys.
+    /// Splits the slots that have keys in more than one file into groups of about
+    /// [`COMPARED_KEYS_MAX`] keys. Each group is checked for duplicate keys in a separate scan,
+    /// which bounds memory use.
     fn passes(&self) -> Vec<SlotSet> {
         let mut groups = BTreeMap::<u64, SlotSet>::new();
         let mut keys = 0;

@@ -130,8 +130,9 @@ impl Restore {
         if fits || self.options.ignore_maxmemory {
             return Ok(());
         }
-        // Keys that already exist, for example after an interrupted restore, need no additional
-        // memory.
+        // The files do not fit if every key is new. Find out which keys already exist, for example
+        // after an interrupted restore, and check again without those, since they need no
+        // additional memory.
         let (tally, _) = self.pass(Aim::Look)?;
         self.primaries.check_memory(&tally.absent)
     }
@@ -162,8 +163,9 @@ impl Restore {
                 self.screen.line(&format!("Warning: {text}."));
             }
         }
-        // Recheck the keys only if a primary restarted or was replaced, since clients may
-        // legitimately delete them in the meantime.
+        // Check again that all keys exist, but only if a primary restarted or was replaced. Doing
+        // so in every case would report keys as lost that clients have legitimately deleted in the
+        // meantime.
         if let Some(place) = changes.replaced.first() {
             let cause = format!("{place} restarted or was replaced. Run the command again");
             match self.pass(Aim::Look)?.0.restored {

@@ -27,7 +27,7 @@ struct Primary {
     facts: Facts,
 }
 
-/// The state of the primaries at the time of the survey.
+/// The primaries that receive the keys, with their state from before the restore.
 pub struct Primaries {
     all: Vec<Primary>,
     entry: Server,
@@ -36,7 +36,7 @@ pub struct Primaries {
     seeds: Vec<Address>,
 }
 
-/// Changes to the primaries since the survey.
+/// What has happened to the primaries since the restore started.
 #[derive(Default)]
 pub struct Changes {
     /// User-facing messages about evictions.
@@ -168,7 +168,8 @@ impl Primaries {
     /// Fails if a primary has evicted keys since the survey.
     pub fn check_evictions(&mut self) -> Result<(), String> {
         for Primary { peer, facts, .. } in &mut self.all {
-            // Unreachable primaries are handled by `changes`.
+            // Ignore a primary that cannot be reached. [`Primaries::changes`] checks all of them
+            // again after the restore.
             if facts.memory.can_evict()
                 && let Ok(info) = peer.info(&["INFO", "stats"])
                 && let Some(text) = evictions(facts, info.number("evicted_keys").unwrap_or(0))
@@ -189,8 +190,10 @@ impl Primaries {
         for Primary { facts, .. } in &self.all {
             match now.iter().find(|it| it.facts.run == facts.run) {
                 Some(same) => {
-                    // A demoted node of a durable server forwards to the new primary, which may
-                    // have evicted keys.
+                    // The same process is still running but its role has changed, which means that
+                    // a durable server has failed over. Count this as a replacement: the demoted
+                    // node forwards commands to the new primary, whose evictions would otherwise go
+                    // unnoticed.
                     if !facts.is_clustered && same.facts.role != facts.role {
                         changes.replaced.push(facts.place.clone());
                     }

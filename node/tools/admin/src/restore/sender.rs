@@ -295,7 +295,8 @@ impl<'a> Sender<'a> {
     /// Returns a message for the user if the restore cannot continue.
     pub fn load_library(&mut self, code: &[u8]) -> Result<Answer, String> {
         let mut delay = Delay::new();
-        // If the library already exists, an earlier attempt of this call may have loaded it.
+        // Whether any attempt of this call has or may have loaded the library. A retry that finds
+        // the library already present must then report it as loaded, not as kept.
         let mut is_loaded = false;
         'again: loop {
             self.look_up_slots(None);
@@ -426,7 +427,9 @@ impl<'a> Sender<'a> {
         args.push(code);
         let reply = link.call(&args).map_err(|e| e.to_string())?;
         let error = error_of(&reply);
-        // "Function NAME already exists" is a conflict with another library, and stays an error.
+        // A library of this name exists, so compare its code with ours. The similar error "Function
+        // NAME already exists" is deliberately not matched: it means a conflict with a different
+        // library, and is reported as a failure.
         if error.starts_with(b"ERR Library ") && error.ends_with(b"already exists") {
             let name = Kind::Library.name_of(code).unwrap_or_default();
             let list: [&[u8]; 5] = [command, b"LIST", b"LIBRARYNAME", &name, b"WITHCODE"];

@@ -38,13 +38,14 @@ pub struct Header {
     pub created_s: Option<u64>,
     /// The replication ID of the server that wrote the file.
     pub history: Option<Vec<u8>>,
-    /// See [`SHARD_FIELD`].
+    /// The id of the shard that wrote the file, from the auxiliary field [`SHARD_FIELD`].
     pub shard: Option<Vec<u8>>,
-    /// See [`SLOTS_FIELD`].
+    /// The slots that the file covers, from the auxiliary field [`SLOTS_FIELD`].
     pub slots: Option<SlotSet>,
-    /// See [`LOG_END_FIELD`].
+    /// The name and length of the last append-only file at the time of the save, from the auxiliary
+    /// field [`LOG_END_FIELD`].
     pub log_end: Option<Vec<u8>>,
-    /// Whether that server was importing or migrating slots key by key.
+    /// Whether the server that wrote the file had slots in the `IMPORTING` or `MIGRATING` state.
     pub has_open_slots: bool,
 }
 
@@ -80,8 +81,9 @@ pub enum Item {
     Definition(Kind, Vec<u8>),
     /// Opaque data of the named module.
     Module(String),
-    /// A key in this slot, which the server was still importing when it wrote the file. The source
-    /// node still had all keys of the slot.
+    /// A key that is not restored, because the server was still importing its slot when it wrote
+    /// the file. The migration's source node still had all keys of that slot. Holds the slot
+    /// number.
     Arriving(u16),
     /// An auxiliary field: name and value.
     Field(Vec<u8>, Vec<u8>),
@@ -116,7 +118,8 @@ impl Source {
     /// Fails if the file cannot be opened or is an append-only file.
     pub fn open(path: &Path) -> Result<Source, String> {
         let failed = |e| format!("{}: {e}", path.display());
-        // The file is read several times. Opening a pipe would also block until it has a writer.
+        // Reject pipes and other special files before opening them. The file must be read several
+        // times, and opening a pipe would block until it had a writer.
         if !path.metadata().map_err(failed)?.is_file() {
             return Err(format!("{} is not a regular file", path.display()));
         }
@@ -225,7 +228,8 @@ impl Items<'_> {
             match reader.poll().map_err(damaged)? {
                 Some(Event::End) => return self.source.check_end(reader.offset()).map(|()| None),
                 Some(Event::Aux { name, value }) => return Ok(Some(Item::Field(name, value))),
-                // Skip the version record, because the target has its own.
+                // Skip the search module's internal version record, because the server being
+                // restored to maintains its own.
                 Some(Event::Definition(Kind::Search, text))
                     if Scoped::parse(&text)
                         .is_some_and(|it| holdfast_search::is_version_record(&it)) =>

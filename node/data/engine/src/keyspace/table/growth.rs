@@ -76,9 +76,10 @@ impl Table {
 
     /// Merges excess groups after a removal, usually at most one.
     ///
-    /// If keys are removed in `SCAN` order, some groups stay full until the end. That blocks
-    /// merging the last group, and with it all others. The backlog is then merged in bulk, so that
-    /// scans and sampling do not have to search many empty groups for a few keys.
+    /// Only the last group can be merged. If keys are removed in `SCAN` order, some groups stay
+    /// full until the end, which can block that merge and therefore all others. Once it is
+    /// possible, the excess groups are merged in bulk, so that scans and sampling do not have to
+    /// search many empty groups for a few keys.
     pub(super) fn shrink(&mut self, slabs: &mut Slabs) {
         let most = match self.expected {
             0 => MERGES_PER_REMOVAL,
@@ -126,15 +127,17 @@ impl Table {
     }
 
     /// Splits groups until the group for `hash` is no longer crowded, or about `most` units of work
-    /// are spent. Later insertions continue the work. A seventh of the groups that the source
-    /// table's keys will eventually need is enough.
+    /// are spent. Later insertions continue the work.
+    ///
+    /// Crowding occurs when keys arrive in the order of another table with the same salt. It ends
+    /// once this table has about a seventh of the groups that all of those keys will need.
     #[cold]
     pub(super) fn relieve(&mut self, hash: u64, most: usize, hasher: KeyHasher, slabs: &mut Slabs) {
         let mut left = most;
         let len = self.group(self.index(hash)).len;
         if len >= NEARLY_FULL {
-            // Groups split in sequence, so every other group and its keys may have to be processed
-            // first.
+            // Raise the budget so that this group is split before it overflows. Groups split in
+            // sequence, so all other groups and their keys may have to be processed first.
             let round = self.groups + self.used * ENTRY_RELIEF;
             let insertions = (GROUP_MAX - len) / 4;
             left = left.max(round / insertions.max(1));

@@ -308,8 +308,8 @@ fn fuse<D: Ord>(rankings: [Vec<(D, f64)>; 2], fusion: Fusion) -> Vec<(D, Scores)
 }
 
 impl Request<'_> {
-    /// Plans the pipeline. The first computed value is the key; the returned list maps each
-    /// subsequent one to its index in [`Scores`].
+    /// Plans the pipeline. Its first computed value is the document's key, and the others are
+    /// scores. Also returns the index in [`Scores`] of each of those scores.
     fn plan(&self, schema: &Schema) -> Result<(Plan, Vec<usize>)> {
         let mut names = vec![Computed::OnDemand(b"__key"), Computed::OnDemand(b"__score")];
         let mut scores = vec![FUSED];

@@ -223,8 +223,8 @@ fn reply_row(call: &mut Call<'_>, output: &Output, row: &Row, format: Format) {
 /// Writes the next page of rows. Returns whether the page was full.
 fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool {
     let output = &mut pages.output;
-    // As in RediSearch, the reported total is based on the count at the time the page's first row
-    // was produced.
+    // As in RediSearch, the reported total is the number of documents (or groups) that had been
+    // read when this page's first row was produced, minus those counted for earlier pages.
     let counted = output.rows.front().map_or(output.counted, |it| it.counted);
     let frame = Frame {
         total: counted.saturating_sub(pages.counted),

@@ -178,8 +178,8 @@ pub(crate) fn documents_of(
 ) -> Result<Vec<Vec<u8>>, CmdError> {
     require_index(engine, call, name)?;
     with_index(engine, call, name, |view, call| {
-        // After a rebuild, the index may contain pre-existing keys that `SKIPINITIALSCAN` was meant
-        // to exclude.
+        // Refuse for a `SKIPINITIALSCAN` index. Once rebuilt, it may contain keys that existed
+        // before it was created, and those must not be deleted.
         if view.index.schema().skip_initial_scan && call.mode != Mode::Apply {
             return Err(CmdError::Static(
                 "ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it",

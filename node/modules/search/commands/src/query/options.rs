@@ -95,7 +95,7 @@ impl<'a> Options<'a> {
         } else if args.take("ALLSHARDS") {
             self.some_shards = false;
         } else if args.take("CONSISTENT") || args.take("INCONSISTENT") {
-            // Ignored: shards with differing definitions are always synchronized first.
+            // Ignore both options: shards with differing definitions are always synchronized first.
         } else if args.take("FORMAT") {
             self.expands = args.take("EXPAND");
             if !self.expands && !args.take("STRING") {

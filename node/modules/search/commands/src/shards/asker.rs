@@ -7,7 +7,8 @@
 //! ```
 //!
 //! If the first round finds that the shards' definitions differ, `Fetch` and `Install` synchronize
-//! them, and the command restarts. The shard that owns slot 0 serializes changes.
+//! them, and the command restarts. Every change of definitions is executed on the shard that owns
+//! slot 0, which puts the changes in one order.
 
 use holdfast_aggregate::Result;
 use holdfast_engine::fanout::{FanOut, Next, Progress};
@@ -62,9 +63,9 @@ pub(super) fn share(engine: &Engine) -> Vec<(u16, Box<dyn FanOut>)> {
     databases(engine).map(|db| (db, asker())).collect()
 }
 
-/// Returns the responses whose definitions may be authoritative. A shard without slots may carry
-/// unrelated definitions from elsewhere, so it counts only if it shares the slot owners' lineage or
-/// the owners have no version.
+/// Returns the responses whose definitions may be authoritative. A shard without slots may have
+/// unrelated definitions from elsewhere. It therefore counts only if its definitions descend from
+/// the same first change as the slot owners', or if the owners have no version.
 fn entitled(pieces: &[ShardResponse]) -> impl Iterator<Item = &ShardResponse> {
     let owners = pieces.iter().filter(|it| !it.slots.is_empty());
     let own = owners.map(|it| it.version).max().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Messages between the coordinating node and a shard: the note that accompanies a command, and the
-//! shard's response.
+//! Messages between the coordinating node and a shard: a `Note`, which accompanies a command and
+//! tells the shard what to do with it, and the shard's response.
 
 use holdfast_aggregate::Result;
 use holdfast_ids::{NodeId, SlotSet};

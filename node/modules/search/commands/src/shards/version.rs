@@ -22,7 +22,7 @@ pub(crate) struct Version {
     changes: u64,
     /// A digest of all definitions, or 0 if there are none.
     digest: u64,
-    /// The id of the first change, which identifies the lineage.
+    /// The id of the first change. Versions with the same first change belong to the same history.
     origin: u64,
 }
 
@@ -179,9 +179,9 @@ impl<'a> Set<'a> {
         Ok(Set { history, all })
     }
 
-    /// Replaces the selected database's definitions with this set, unless they are newer. A shard
-    /// without slots also discards newer definitions if they are of another lineage. `is_new`
-    /// indicates that this set's latest change was just made.
+    /// Replaces the selected database's definitions with this set, unless the local ones are newer.
+    /// A shard without slots replaces even newer definitions if they descend from a different first
+    /// change. `is_new` indicates that this set's latest change was just made.
     ///
     /// Returns `false` if the local definitions are newer and lack this set's latest change.
     pub fn install(
@@ -212,8 +212,9 @@ impl<'a> Set<'a> {
             let name = Name::all().with(name);
             let is_absent = !Definitions::of(engine, call.db).has(&name);
             let is_added = is_new && is_absent;
-            // Replicas skip the backfill of a new `SKIPINITIALSCAN` index. This index already has
-            // documents, so define it without the option first.
+            // Replicas skip the backfill of a new `SKIPINITIALSCAN` index. This index is new only
+            // to this shard and must include existing documents, so define it without the option
+            // first.
             let schema = (name.of_index()).and_then(|_| definitions::schema_in(body));
             if let Some(mut schema) =
                 schema.filter(|it| it.skip_initial_scan && is_absent && !is_new)

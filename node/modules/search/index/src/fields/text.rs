@@ -297,7 +297,7 @@ impl Text {
     }
 
     /// Prefilter for phrases: returns `false` only if the document does not contain `words`
-    /// consecutively. Much faster than [`visit`](Self::visit), because it decodes only from bytes
+    /// consecutively. Much faster than [`visit`](Self::visit), because it decodes only at bytes
     /// that could start the first word.
     pub(crate) fn may_have_phrase(&self, doc: u32, words: &[Token]) -> bool {
         let (Some(tokens), Some(first)) = (self.tokens.get(doc), words.first()) else {

@@ -104,7 +104,8 @@ impl Linked {
                 format: Format::Float32,
                 ..*self.graph.options()
             });
-            // The graph has never held more vectors than this, so the node ids have no gaps.
+            // The graph has never held more than `SAMPLE` vectors, so its node ids have no gaps,
+            // and reinserting in order reproduces them.
             for (place, (vector, hash)) in sample {
                 let new = self.graph.insert(&mut self.scratch, &vector, hash);
                 assert_eq!(new, Ok(place), "a vector keeps its place");

@@ -23,8 +23,8 @@ pub(super) struct Common<'a> {
     /// For each of at least two operands, the posting lists whose union contains all of its
     /// matches.
     operands: Vec<Vec<&'a Postings>>,
-    /// Indices of the covered operands that are a single tag. Candidates need not be checked
-    /// against them again.
+    /// Indices of the operands that are a single tag and are included in the bit set intersection.
+    /// Candidates need not be checked against them again.
     pub(super) tags: Vec<usize>,
     /// The remaining candidates, in descending order.
     docs: Option<Vec<u32>>,

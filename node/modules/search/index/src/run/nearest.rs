@@ -204,8 +204,8 @@ impl<'a> Run<'a> {
         Ok(found)
     }
 
-    /// Returns matching documents that include the nearest `count`, as candidates for exact
-    /// ranking. `None` means all documents that the caller accepts.
+    /// Returns candidates for exact ranking: matching documents among which are the `count`
+    /// nearest. `None` means that every document that the caller accepts is a candidate.
     fn propose(
         &mut self,
         quest: &VectorSearch<'_>,

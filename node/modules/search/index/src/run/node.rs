@@ -20,8 +20,7 @@ pub(super) struct Node<'a> {
     pub(super) weight: f64,
     /// The [`Positions`] leaves that this node covers. Empty if the node has operands.
     pub(super) leaves: Range<usize>,
-    /// The current position. No document from the last requested id up to, but excluding, this one
-    /// matches.
+    /// The current position: a lower bound for the first match at or after the last requested id.
     at: u32,
     /// Whether the document `at` is known to match.
     is_match: bool,

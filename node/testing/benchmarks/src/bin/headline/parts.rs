@@ -145,7 +145,8 @@ pub fn failover(programs: &Programs) -> Table {
         };
         let kill = |_| {
             let (gap, report) = shard.kill_primary();
-            // Asynchronous replication may lose acknowledged writes.
+            // Check only Holdfast: the other servers replicate asynchronously and may lose
+            // acknowledged writes.
             if is_holdfast {
                 report.assert_nothing_lost(&mut shard.cluster.router());
             }
