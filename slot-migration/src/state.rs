@@ -489,6 +489,7 @@ impl ShardSlots {
 
     /// Checks whether [`ShardSlots::apply`] would accept the record now, so that a command can fail
     /// early. Only the result at the record's position in the log is authoritative.
+    // Long because it has one independent arm per kind of record.
     pub fn check(&self, record: &SlotRecord) -> Result<(), SlotError> {
         // This is deliberately one long match, so that it reads as a table of each record's
         // preconditions.
@@ -635,6 +636,7 @@ impl ShardSlots {
     }
 
     /// Applies one committed record. Deterministic; an error leaves the state unchanged.
+    // Long because it has one independent arm per kind of record.
     pub fn apply(&mut self, record: &SlotRecord) -> Result<Applied, SlotError> {
         // This is deliberately one long match, so that it reads as a table of each record's effect,
         // parallel to the one in `check`.

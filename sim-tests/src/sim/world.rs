@@ -487,6 +487,7 @@ impl World {
     /// Injects a fault and heals it when its duration has elapsed. Does nothing and returns `false`
     /// for faults that need operator commands or knowledge of the leader, such as failovers and
     /// migrations.
+    // Long because it has one independent arm per kind of fault.
     pub async fn suffer(&self, fault: Fault) -> bool {
         // One exhaustive match on purpose: the arms are short and independent, one per fault.
         match fault {

@@ -66,6 +66,7 @@ pub mod call;
 pub mod catalog;
 pub mod changes;
 pub mod commands;
+mod config;
 pub mod decimal;
 mod defrag;
 pub mod derived;
@@ -105,11 +106,9 @@ pub use apply::{ApplyError, ApplyState, Foreign};
 pub use blobs::Blobs;
 pub use call::{Block, Call, CmdError, CmdResult, DONE, Mode, Outcome, Wakes};
 pub use changes::{Changes, Listening};
+pub use config::{BloomConfig, Collate, CuckooConfig, EngineConfig, SEARCH_DIRECTIVES};
 pub use effects::{Effects, KeyList, LoggedArgument, Omitted, Sinks};
-pub use engine::{
-    BadPayload, BloomConfig, Collate, CuckooConfig, Engine, EngineConfig, EngineStats,
-    SEARCH_DIRECTIVES, Ttl, ValueCodec,
-};
+pub use engine::{BadPayload, Engine, EngineStats, Ttl, ValueCodec};
 pub use events::{EventClass, EventList};
 pub use evict::{AccessNote, Eviction, EvictionRank};
 pub use garbage::Reaper;

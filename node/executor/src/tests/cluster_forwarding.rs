@@ -4,7 +4,7 @@
 //! The slots of the keys `b`, `k` and `a` are in the first, second and last third of the slot
 //! range.
 
-use super::forwarding::{Server, endpoints, name};
+use super::durable_server::{Server, endpoints, name};
 use crate::connection::forwarded_client::EndReason;
 use crate::mailbox::ToExecutor;
 use crate::routing::Routing;

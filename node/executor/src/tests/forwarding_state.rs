@@ -1,7 +1,7 @@
 //! Tests of the state that spans the nodes of a durable server: read positions, tracked keys, the
 //! selected database and published messages.
 
-use super::forwarding::Server;
+use super::durable_server::Server;
 use holdfast_ids::ShardRole;
 
 #[test]

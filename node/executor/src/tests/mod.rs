@@ -8,6 +8,7 @@ mod caching;
 mod cluster_forwarding;
 mod copies;
 mod dual_channel;
+mod durable_server;
 mod election;
 mod forwarding;
 mod forwarding_state;

@@ -6,7 +6,8 @@ use std::ffi::CStr;
 
 use super::scan::pattern_slot;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
-use crate::engine::{Collate, Engine, Ttl};
+use crate::config::Collate;
+use crate::engine::{Engine, Ttl};
 use crate::events::EventClass;
 use crate::slots::key_slot;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};

@@ -13,6 +13,7 @@ use holdfast_testkit::notation::show;
 use holdfast_testkit::valkey::Valkey;
 
 /// Returns a random command whose reply does not depend on timing.
+// Long because it is a single table of command templates.
 fn command(rng: &mut Rng, now_ms: u64) -> String {
     let k = |rng: &mut Rng| format!("k{}", rng.below(12));
     let (a, b, c) = (k(rng), k(rng), k(rng));
