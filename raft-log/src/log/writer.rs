@@ -92,6 +92,21 @@ enum Done {
     Flush(oneshot::Sender<()>),
 }
 
+impl Done {
+    /// Reports a failed write to the waiter.
+    fn fail(self, error: &std::io::Error) {
+        let error = std::io::Error::new(error.kind(), error.to_string());
+        match self {
+            Done::Append(done) => done.io_completed(Err(error)),
+            Done::Vote(done) => {
+                let _ = done.send(Err(error));
+            }
+            // Dropping the sender signals the failure to the waiter.
+            Done::Flush(_) => {}
+        }
+    }
+}
+
 /// An update to the entry index, applied once its record is durable.
 enum Change {
     Entry { index: u64, start: u64, end: u64 },
@@ -286,19 +301,9 @@ impl Writer {
             self.write(buf, &mut changes).await
         };
         if let Err(e) = &result {
-            let refuse = || std::io::Error::new(e.kind(), e.to_string());
             // Record the failure before any waiter can query the flushed position.
             self.shared.fail(e.to_string());
-            for done in dones {
-                match done {
-                    Done::Append(done) => done.io_completed(Err(refuse())),
-                    Done::Vote(done) => {
-                        let _ = done.send(Err(refuse()));
-                    }
-                    // Dropping the sender signals the failure to the waiter.
-                    Done::Flush(_) => {}
-                }
-            }
+            dones.into_iter().for_each(|done| done.fail(e));
             return result;
         }
         if restores_watermark {

@@ -247,10 +247,7 @@ impl Forwarding {
         let Some(Side::Client(passed)) = c.forwarding.as_deref_mut() else {
             return;
         };
-        let upto = match asks {
-            true => 1,
-            false => passed.queue.len(),
-        };
+        let upto = if asks { 1 } else { passed.queue.len() };
         let known = passed.session;
         let session = known.map_or_else(
             || {

@@ -321,13 +321,10 @@ impl Executor {
                 .get(id)
                 .is_some_and(|c| c.options.readonly());
             served_as_replica |= self.core.settings.mode.is_durable_server() && is_reader;
+            let leadership = &self.core.shard.leadership;
             let is_unled = routing.is_some()
-                && self.core.shard.leadership.leader().is_none()
-                && self
-                    .core
-                    .shard
-                    .leadership
-                    .expects_leader_soon(self.core.now.mono_ms());
+                && leadership.leader().is_none()
+                && leadership.expects_leader_soon(self.core.now.mono_ms());
             if wanted.write && !has_slot && is_unled {
                 // No leader is known yet. Wait instead of refusing, as writes with keys do. This
                 // node may be about to become the leader, and clients may already have been told
