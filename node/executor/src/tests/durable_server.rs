@@ -7,10 +7,8 @@ use crate::connection::forwarded_client::LinkId;
 use crate::forwarding::messages::{FromLinks, ToLinks};
 use crate::mailbox::ToExecutor;
 use crate::routing::{Endpoint, Routing};
-use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole};
-use holdfast_slot_migration::ShardSlots;
+use holdfast_ids::{NodeId, SLOTS, ShardRole};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 
 pub(crate) fn name(node: usize) -> NodeId {
