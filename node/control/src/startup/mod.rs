@@ -135,6 +135,26 @@ async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
     id_files::clear(disk, from).await
 }
 
+/// Returns this node's ID according to its logs, for a node whose ID file is missing. Returns
+/// `None` if no readable log records an ID, or if the logs disagree.
+async fn name_in_logs(disk: &Arc<dyn Disk>, settings: &Settings) -> io::Result<Option<NodeId>> {
+    if disk.stat(&settings.raft_dir).await?.is_none() {
+        return Ok(None);
+    }
+    let mut names = Vec::new();
+    for entry in disk.list(&settings.raft_dir).await? {
+        if entry.is_dir && entry.name.parse::<ShardId>().is_ok() {
+            let log = raft::inspect(disk, &settings.raft_dir.join(&entry.name)).await;
+            names.extend(log.ok().and_then(|log| log.name()));
+        }
+    }
+    names.dedup();
+    let [name] = names[..] else { return Ok(None) };
+    let file = settings.name_file.display();
+    info!("{file} is missing. Using the ID {name} from the log");
+    Ok(Some(name))
+}
+
 /// Returns the advice for a node that can no longer use its directory.
 fn start_afresh(settings: &Settings) -> &'static str {
     match settings.cluster {
@@ -177,8 +197,8 @@ async fn check_files(
         }
         if has_history {
             return Err(ControlError::Files(format!(
-                "{} is missing, so the log next to it cannot be used. If another data node of the \
-                 shard is healthy, {}",
+                "{} is missing, and this node's ID cannot be read from its log. If another data \
+                 node of the shard is healthy, {}",
                 settings.name_file.display(),
                 start_afresh(settings)
             )));
@@ -262,7 +282,10 @@ impl Control {
             settings,
         };
         let settings = &control.settings;
-        let named: Option<NodeId> = id_files::read(&*disk, &settings.name_file).await?;
+        let mut named: Option<NodeId> = id_files::read(&*disk, &settings.name_file).await?;
+        if named.is_none() && settings.quorum {
+            named = name_in_logs(&disk, settings).await?;
+        }
         if settings.cluster && settings.quorum {
             enter_cluster(&*disk, settings).await?;
         }

@@ -368,21 +368,20 @@ fn a_replaced_learner_is_removed_during_a_repair() {
     wait_reply(&mut cluster, witness, "INFO durability", "health:ready");
 }
 
-/// With a new ID, the node would rejoin its server with the log of the member that it used to be.
+/// A node must recover a deleted ID from its log. With a new ID, it would rejoin its server with
+/// the log of the member that it used to be.
 #[test]
-fn a_log_without_the_node_id_is_refused() {
-    let (mut cluster, [_, replica, _]) = server(Cluster::new());
+fn a_deleted_node_id_is_read_from_the_log() {
+    let (mut cluster, [primary, replica, _]) = server(Cluster::new());
+    wait_reply(&mut cluster, replica, "INFO durability", "health:ready");
     cluster.kill(replica);
     let dir = cluster.node_dir(replica).join("raft");
+    let id = std::fs::read(dir.join("node")).expect("the ID file");
     for name in ["node", "nodes.conf"] {
         std::fs::remove_file(dir.join(name)).expect("a file");
     }
-    let (success, output) = crate::tools::run(
-        &mut cluster.command(replica),
-        crate::harness::cluster::TIME_LIMIT,
-    );
-    assert!(
-        !success && output.contains("raft/node is missing"),
-        "{output}"
-    );
+    cluster.spawn(replica);
+    wait_reply(&mut cluster, replica, "INFO durability", "health:ready");
+    assert_eq!(std::fs::read(dir.join("node")).expect("the ID file"), id);
+    assert_survives(&mut cluster, primary, replica);
 }
