@@ -254,7 +254,7 @@ fn move_to_and_fro(cluster: &mut Cluster, old: NodeRef, data: [NodeRef; 2], name
     // A write that reaches only the old server makes the migration incomplete.
     cluster.client(old).ok("SET late 1");
     let output = refused(cluster, [old, new], &["--finish", "--yes"]);
-    assert!(output.contains("has since executed writes"), "{output}");
+    assert!(output.contains("may have executed writes"), "{output}");
 }
 
 /// `holdfast migrate` must move clients to a durable server and back, given the address of any of

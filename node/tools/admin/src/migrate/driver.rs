@@ -136,8 +136,9 @@ impl Move {
         }
         if from.has_diverged() {
             return Err(format!(
-                "{obstacle}. It has since executed writes that {} does not have. Key expirations \
-                 count as writes",
+                "{obstacle}. Its replication offset has advanced since, so it may have executed \
+                 writes that {} does not have. Key expirations and pings to its own replicas also \
+                 advance the offset",
                 to.place
             ));
         }

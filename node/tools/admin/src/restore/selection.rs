@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 pub const NAME_THE_FILES: &str =
     "To restore individual RDB files anyway, specify them instead of the directory";
 
-/// The first bytes of an RDB file of Redis or Valkey, and of gzip, bzip2, xz, zstd, LZ4 and zip files.
-const SIGNATURES: [&[u8]; 8] = [
-    b"REDIS0",
-    b"VALKEY0",
+/// The first bytes of an RDB file of Redis and of Valkey.
+const RDB_SIGNATURES: [&[u8]; 2] = [b"REDIS0", b"VALKEY0"];
+/// The first bytes of gzip, bzip2, xz, zstd, LZ4 and zip files.
+const ARCHIVE_SIGNATURES: [&[u8]; 6] = [
     b"\x1f\x8b",
     b"BZh",
     b"\xfd7zXZ",
@@ -26,7 +26,7 @@ const SIGNATURES: [&[u8]; 8] = [
     b"PK\x03\x04",
 ];
 /// How many levels of subdirectories are searched for files that a restore would skip.
-const DEPTH_MAX: usize = 3;
+const DEPTH_MAX: usize = 16;
 
 /// The files to restore.
 #[derive(Debug, Default)]
@@ -169,23 +169,30 @@ fn refuse_skipped(
     }
 }
 
-/// Returns an RDB file or an archive at `path`, or at most `depth` directories below it.
+/// Returns a path at or below `path` that may hold data: an RDB file, an append-only file, an
+/// archive, or anything that cannot be inspected, such as a directory more than `depth` levels down.
 fn find_backup(path: &Path, depth: usize) -> Option<PathBuf> {
     if path.is_dir() {
-        let (depth, children) = (depth.checked_sub(1)?, entries(path).ok()?);
-        return children.iter().find_map(|it| find_backup(it, depth));
+        return match (depth.checked_sub(1), entries(path)) {
+            (Some(depth), Ok(children)) => children.iter().find_map(|it| find_backup(it, depth)),
+            _ if path.ends_with("lost+found") => None,
+            _ => Some(path.to_owned()),
+        };
     }
-    let name = path.file_name()?.to_string_lossy();
-    // Opening a FIFO would block. Rotated logs are compressed, but are not backups.
-    if !path.is_file() || name.contains(".log") {
+    // Opening a FIFO would block.
+    if !path.is_file() {
         return None;
     }
     let mut start = Vec::new();
     let read = fs::File::open(path).and_then(|file| file.take(8).read_to_end(&mut start));
-    let is_backup = match read {
-        Ok(_) => name.ends_with(".tar") || SIGNATURES.iter().any(|it| start.starts_with(it)),
-        Err(_) => name.contains(".rdb"),
-    };
+    let starts_with = |signatures: &[&[u8]]| signatures.iter().any(|it| start.starts_with(it));
+    let name = path.file_name()?.to_string_lossy().to_lowercase();
+    let has_extension = |wanted| name.split(['.', '-']).skip(1).any(|it| it == wanted);
+    let is_log = has_extension("log") && !has_extension("rdb") && !has_extension("aof");
+    let is_archive = has_suffix(path, ".tar") || starts_with(&ARCHIVE_SIGNATURES);
+    let is_backup = starts_with(&RDB_SIGNATURES)
+        || append_only::is_part(path)
+        || !is_log && (is_archive || read.is_err());
     is_backup.then(|| path.to_owned())
 }
 
@@ -229,9 +236,13 @@ mod tests {
         let manifest: &[u8] = b"file a.1.base.rdb seq 1 type b\n";
         let plain: [(&str, &[u8]); 1] = [("a.rdb", b"")];
         let append_only: [(&str, &[u8]); 2] = [("a.manifest", manifest), ("a.1.base.rdb", b"")];
-        let cases: [(&[_], &str, &[u8]); 6] = [
+        let cases: [(&[_], &str, &[u8]); 10] = [
             (&plain, "b.gz", b"\x1f\x8b\x08"),
             (&plain, "b.rdb.1", rdb),
+            (&plain, "prod.login.rdb.gz", b"\x1f\x8b\x08"),
+            (&plain, "host2/app.log.rdb", rdb),
+            (&plain, "host2/var/lib/valkey/dump.rdb", rdb),
+            (&plain, "host2/appendonlydir/a.base.aof", b"*1\r\n"),
             (&plain, "b.RDB", b"VALKEY080"),
             (&plain, "shard2/dump.rdb", rdb),
             (&plain, "shard2/appendonlydir/a.base.rdb", rdb),
