@@ -40,7 +40,11 @@ fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
         // Also require a long silence. A newly elected leader has received no replies yet, so
         // `Condition::Down` alone would mark healthy members as down.
         member.is_some_and(|it| {
-            let has_left = it.greeted.is_some_and(|it| it.silent >= SILENCE_MAX);
+            let has_left = match it.greeted {
+                Some(greeting) => greeting.silent >= SILENCE_MAX,
+                // This node has not heard from the member since it started.
+                None => !node.myself && !node.connected,
+            };
             has_left && status.condition_of(it) == Condition::Down
         })
     });

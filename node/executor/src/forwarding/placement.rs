@@ -108,6 +108,8 @@ pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bo
         // This setting applies to the reply of the whole transaction.
         "client|durability" => false,
         "hello" if argv.len() == 1 => true,
+        // These change the results of a later `PUBLISH` or `PUBSUB`.
+        "unsubscribe" | "punsubscribe" | "sunsubscribe" => is_last,
         // These change how later commands are executed.
         "auth" | "hello" | "client|no-touch" | "client|import-source" => is_last,
         _ => true,

@@ -178,7 +178,7 @@ impl Forwarding {
             has_watches: is_exec && passed.watches(),
             losses: 0,
             is_silent,
-            is_cached: is_tracking && (is_exec || runs_script || !writes),
+            is_cached: is_tracking && (is_exec || runs_script || !writes || !read.is_empty()),
             selects: queue.map(|multi| multi.db).filter(|next| *next != db),
             slot,
             behind: None,

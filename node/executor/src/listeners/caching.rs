@@ -128,6 +128,17 @@ impl Caching {
         }
     }
 
+    /// Returns whether the client may have the key in its cache.
+    pub(crate) fn may_cache(&self, core: &Core, id: ConnId, key: &[u8]) -> bool {
+        let Some(tracking) = core.conns.get(id).and_then(|c| c.tracking.as_ref()) else {
+            return false;
+        };
+        match &tracking.prefixes {
+            Some(prefixes) => prefixes.iter().any(|prefix| key.starts_with(prefix)),
+            None => self.table.is_held_by(key, id),
+        }
+    }
+
     /// Tracks the keys that a command names, if the client's tracking mode calls for it.
     pub(crate) fn cache_keys(
         &mut self,

@@ -25,7 +25,6 @@ enum Holders {
 
 const _: () = assert!(size_of::<Holders>() <= 16);
 
-#[cfg(test)]
 impl Holders {
     fn as_slice(&self) -> &[ConnId] {
         match self {
@@ -55,6 +54,12 @@ impl KeyTable {
     /// Returns the number of (key, client) pairs.
     pub fn items(&self) -> usize {
         self.items
+    }
+
+    /// Returns whether the client is recorded as having read the key.
+    pub fn is_held_by(&self, key: &[u8], id: ConnId) -> bool {
+        let holders = self.keys.get(key);
+        holders.is_some_and(|it| it.as_slice().binary_search(&id).is_ok())
     }
 
     /// Records that client `id` read `key`. When the list is pruned, `is_alive` decides which

@@ -363,6 +363,15 @@ impl Executor {
         {
             // Nothing to track.
         } else if is_of_shard(&self.core, slot) {
+            if may_write(entry, entry.spec.flags) {
+                // This node applies the write only some time after the reply. Until then, the
+                // client would read the old value from its cache.
+                let _ = entry.spec.each_key(argv, &mut |i, _| {
+                    let is_cached =
+                        |key: &&&[u8]| self.listeners.caching.may_cache(&self.core, id, key);
+                    stale.extend(argv.get(i).filter(is_cached).map(|key| Box::from(*key)));
+                });
+            }
             match entry.run {
                 Run::Data(command) => self
                     .listeners

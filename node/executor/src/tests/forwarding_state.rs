@@ -130,3 +130,26 @@ fn closing_a_blocked_client_schedules_a_turn() {
     ex.on_closed(worker.1);
     assert!(ex.forwarding.has_unsent_frames());
 }
+
+#[test]
+fn a_clients_own_write_invalidates_its_cache_with_the_reply() {
+    for options in ["", " BCAST PREFIX k"] {
+        let mut server = Server::new();
+        let a = server.connect(1);
+        server.ask(a, &format!("HELLO 3\nCLIENT TRACKING ON{options}\n"));
+        server.ask(a, "GET k\n");
+        let invalidation = ">2\n$10\ninvalidate\n*1\n$1\nk\n";
+        assert_eq!(server.ask(a, "SET k 1\n"), format!("+OK\n{invalidation}"));
+        assert_eq!(server.ask(a, "SET other 1\n"), "+OK\n");
+    }
+}
+
+#[test]
+fn unsubscribe_is_not_delayed_past_a_forwarded_publish() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(a, "MULTI\nSET k 1\nUNSUBSCRIBE c\nPUBLISH c x\nEXEC\n");
+    assert!(told.contains("-EXECABORT "), "{told}");
+    let told = server.ask(a, "MULTI\nSET k 1\nUNSUBSCRIBE c\nEXEC\n");
+    assert!(told.contains("*2\n+OK\n"), "{told}");
+}
