@@ -149,7 +149,10 @@ impl Core {
         let told = self.told_commits().filter(|(silent, _)| *silent < SILENT);
         let own = metrics.local_committed.map_or(0, |id| id.index + 1);
         let commits = if leads {
-            Some(own)
+            // A new leader must also commit an entry of its own term. It cannot if its followers
+            // respond but store nothing, for example because their disks are full.
+            let committed_term = metrics.local_committed.map(|id| id.leader_id.term);
+            Some(own + u64::from(committed_term != Some(metrics.current_term)))
         } else {
             told.map(|it| it.1)
         };
