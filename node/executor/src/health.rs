@@ -168,27 +168,6 @@ impl Executor {
         self.core.leads() && journal.is_some_and(QuorumJournal::awaits_server)
     }
 
-    /// Returns the error with which any export of the dataset must fail, if any. A member of a
-    /// durable shard exports only data that it has verified to be complete, because a backup is
-    /// trusted later and often replaces the previous one.
-    pub(crate) fn export_refusal(&self) -> Option<String> {
-        let (core, journal) = (&self.core, &self.core.shard.journal);
-        if let Some(text) = journal.refusal(false) {
-            return Some(text.into());
-        }
-        let status = journal.quorum()?.status().unwrap_or_default();
-        let is_stalled = core.leads() && core.has_quorum_stopped(true);
-        let cause = match status.is_current {
-            true if !is_stalled => return None,
-            _ if status.is_repairing => Condition::Repairing,
-            _ if status.is_cut_off || is_stalled => Condition::NoQuorum,
-            _ => Condition::Behind,
-        };
-        Some(format!(
-            "NOMASTERLINK This node {cause}, so a copy of its data could lack committed writes"
-        ))
-    }
-
     /// Returns a node's client address, or its ID if the address is unknown.
     pub(crate) fn address_of(&self, node: &NodeId) -> String {
         let routing = self.core.shard.routing.as_deref();
@@ -282,7 +261,7 @@ impl Executor {
             return refusal.or(Some(NO_VOTE));
         }
         if !self.core.leads() && !self.forwarding.reaches_primary(&self.core) {
-            return Some(NO_LINK);
+            return refusal.or(Some(NO_LINK));
         }
         self.core.shard.health.pong_until_ms = now_ms + PING_CHECK_MS;
         refusal

@@ -9,6 +9,7 @@ use crate::persist::save::{Keys, Saving, end_snapshot, is_full, write_sizes};
 use crate::persist::{SaveRequest, delay_us};
 use crate::upstream::SCRIPT_FIELD;
 use crate::upstream::cluster::open_slots_text;
+use holdfast_raft_log::Condition;
 use holdfast_rdb::{RdbVersion, RdbWriter};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +18,27 @@ use std::time::Duration;
 pub(crate) const POLL: Duration = Duration::from_millis(1);
 
 impl Executor {
+    /// Returns the error with which any export of the dataset must fail, if any. A member of a
+    /// durable shard exports only data that it has verified to be complete, because a backup is
+    /// trusted later and often replaces the previous one.
+    pub(crate) fn export_refusal(&self) -> Option<String> {
+        let (core, journal) = (&self.core, &self.core.shard.journal);
+        if let Some(text) = journal.refusal(false) {
+            return Some(text.into());
+        }
+        let status = journal.quorum()?.status().unwrap_or_default();
+        let is_stalled = core.leads() && core.has_quorum_stopped(true);
+        let cause = match status.is_current {
+            true if !is_stalled => return None,
+            _ if status.is_repairing => Condition::Repairing,
+            _ if status.is_cut_off || is_stalled => Condition::NoQuorum,
+            _ => Condition::Behind,
+        };
+        Some(format!(
+            "NOMASTERLINK This node {cause}, so a copy of its data could lack committed writes"
+        ))
+    }
+
     /// Starts a point-in-time snapshot of the whole shard. Returns `None` if no entry has ever been
     /// applied or a snapshot is already running.
     pub fn begin_shard_snapshot(&mut self) -> Option<()> {

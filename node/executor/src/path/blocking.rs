@@ -9,6 +9,7 @@ use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::listeners::blocking::CopiesWanted;
 use crate::sessions::invalidation::end_caching_choice;
+use crate::table::Run;
 use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes, key_slot};
 use holdfast_resp::write;
 use smallvec::SmallVec;
@@ -219,6 +220,15 @@ impl Executor {
             return false;
         };
         let waits_for_key = !b.keys.is_empty();
+        if waits_for_key && self.listeners.caching.is_active() {
+            // The client may cache the timeout's reply.
+            let argv: SmallVec<[&[u8]; 16]> = b.argv.iter().map(|a| &a[..]).collect();
+            if let Some(Run::Data(command)) = self.core.table.find(&argv).map(|it| &it.run) {
+                self.listeners
+                    .caching
+                    .cache_read(&self.core, id, command, &argv);
+            }
+        }
         let reply = match self.listeners.waiting.copies_wanted(id) {
             Some(wanted) => self.copies_there(wanted).1,
             None => b.on_timeout.clone(),

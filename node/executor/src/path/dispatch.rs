@@ -474,11 +474,6 @@ impl Executor {
             Outcome::Block(block) => {
                 let db = c.db;
                 self.core.gate_expired(before);
-                if self.listeners.caching.is_active() {
-                    // The client may cache the reply that a timeout produces.
-                    let caching = &mut self.listeners.caching;
-                    caching.cache_read(&self.core, id, command, argv);
-                }
                 self.listeners
                     .waiting
                     .block(&mut self.core, id, db, argv, *block);

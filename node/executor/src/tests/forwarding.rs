@@ -397,8 +397,9 @@ fn commands_wait_for_the_next_primary_as_long_as_they_may() {
     assert_eq!(server.ask(a, "GET k\nPING\n"), "");
     server.pass(1200);
     let told = server.read(a);
+    let no_link = format!("\n-{}\n", crate::texts::NO_LINK);
     assert!(
-        told.starts_with("-LOADING No primary ") && told.ends_with("\n+PONG\n"),
+        told.starts_with("-LOADING No primary ") && told.ends_with(&no_link),
         "{told}"
     );
 }

@@ -121,6 +121,9 @@ fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
 #[test]
 fn shard_does_not_save_during_a_full_sync() {
     let mut t = leader(Level::NEWEST);
+    // A save also requires a Raft group that reports this node as current.
+    let journal = t.ex.core.shard.journal.quorum().expect("a durable shard");
+    assert!(journal.group_cell().set(Default::default()).is_ok());
     t.ex.core.host = Box::new(Files::default());
     let id = t.connect();
     t.send(id, "REPLICAOF primary 6379\n");

@@ -219,15 +219,15 @@ pub fn has_suffix(path: &Path, suffix: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the error for a directory with these files. Its RDB files are never valid.
-    fn error_for(files: &[(&str, &[u8])]) -> String {
+    /// Selects a directory with these files.
+    fn select_among(files: &[(&str, &[u8])]) -> Result<Selection, String> {
         let dir = tempfile::tempdir().expect("a directory");
         for (name, content) in files {
             let path = dir.path().join(name);
             fs::create_dir_all(path.parent().expect("a parent")).expect("created");
             fs::write(&path, content).expect("written");
         }
-        select(&[dir.path().to_owned()]).expect_err("rejected")
+        select(&[dir.path().to_owned()])
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
             (&append_only, "shard2.rdb", rdb),
         ];
         for (others, name, content) in cases {
-            let error = error_for(&[others, &[(name, content)]].concat());
+            let error = select_among(&[others, &[(name, content)]].concat()).expect_err("rejected");
             assert!(
                 error.contains(&format!("{name} looks like a backup")),
                 "{error}"
@@ -259,11 +259,11 @@ mod tests {
 
     #[test]
     fn logs_and_checksums_are_not_backups() {
-        let error = error_for(&[
+        let selection = select_among(&[
             ("a.rdb", b""),
             ("a.rdb.sha256", b"12ab"),
             ("server.log.1.gz", b"\x1f\x8b"),
         ]);
-        assert!(!error.contains("looks like a backup"), "{error}");
+        assert_eq!(selection.expect("accepted").sources.len(), 1);
     }
 }
