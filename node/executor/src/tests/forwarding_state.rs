@@ -54,12 +54,15 @@ fn keys_that_a_script_does_not_declare_are_invalidated() {
     server.ask(a, "HELLO 3\nCLIENT TRACKING ON\n");
     let forgets = ">2\n$10\ninvalidate\n*1\n$1\nk\n";
     for name in ["EVAL", "EVAL_RO"] {
-        let script = format!("{name} \"return redis.call('EXISTS', 'k', KEYS[1])\" 1 declared\n");
-        assert_eq!(server.ask(a, &script), format!(":0\n{forgets}"));
-        let told = server.ask(a, &format!("MULTI\n{script}EXEC\n"));
+        // Each call declares another key, because `EVAL` may write one that the client has cached,
+        // and so invalidates it.
+        let call = "return redis.call('EXISTS', 'k', KEYS[1])";
+        let script = |declared: &str| format!("{name} \"{call}\" 1 {declared}\n");
+        assert_eq!(server.ask(a, &script("x")), format!(":0\n{forgets}"));
+        let told = server.ask(a, &format!("MULTI\n{}EXEC\n", script("y")));
         assert_eq!(told, format!("+OK\n+QUEUED\n*1\n:0\n{forgets}"));
         // A command that blocks does not delay the invalidation.
-        let told = server.ask(a, &format!("{script}XREAD BLOCK 10 STREAMS s 0\n"));
+        let told = server.ask(a, &format!("{}XREAD BLOCK 10 STREAMS s 0\n", script("z")));
         assert_eq!(told, format!(":0\n{forgets}"));
         server.pass(20);
         server.read(a);
