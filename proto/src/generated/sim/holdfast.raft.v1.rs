@@ -104,8 +104,8 @@ pub struct AppendRequest {
     /// Pads a heartbeat to the size of a request with entries. Ignored by the receiver.
     #[prost(bytes = "bytes", tag = "7")]
     pub padding: ::prost::bytes::Bytes,
-    /// The leader has not been acknowledged by a quorum for a while, so the rest of the group may have
-    /// moved on without the leader and the receiver. Not set by older versions.
+    /// Set if no quorum has acknowledged the leader for a while, in which case the other members may
+    /// have elected a new leader. Not set by older versions.
     #[prost(bool, tag = "8")]
     pub unfollowed: bool,
 }
@@ -386,7 +386,8 @@ pub struct GreetReply {
     /// The receiver's current member record, like GreetRequest.member for the sender.
     #[prost(message, optional, tag = "2")]
     pub member: ::core::option::Option<Member>,
-    /// IDs of the shard's lineages that ended when it was rebuilt. Not set by older versions.
+    /// IDs of the shard's past lineages. A lineage is the shard's history between two rebuilds. Not
+    /// set by older versions.
     #[prost(fixed64, repeated, tag = "3")]
     pub ended_lines: ::prost::alloc::vec::Vec<u64>,
     /// Only set for a sender that is repairing its log. Not set by older versions.
