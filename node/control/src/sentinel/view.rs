@@ -42,7 +42,7 @@ fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
         member.is_some_and(|it| {
             let has_left = match it.greeted {
                 Some(greeting) => greeting.silent >= SILENCE_MAX,
-                // This node has not heard from the member since it started.
+                // No greeting has arrived since startup, so use the state of the bus link.
                 None => !node.myself && !node.connected,
             };
             has_left && status.condition_of(it) == Condition::Down

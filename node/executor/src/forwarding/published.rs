@@ -1,4 +1,4 @@
-//! Messages that clients of a durable server publish, on their way to the other nodes.
+//! Delivery of Pub/Sub messages to the other nodes of a durable server.
 //!
 //! ```text
 //! 1 for a shard channel, else 0 (1 byte) | channel length (4 bytes) | channel | message
