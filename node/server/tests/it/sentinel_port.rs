@@ -96,6 +96,33 @@ fn restarted_primary_reports_its_successor() {
     assert_eq!(named, to);
 }
 
+/// A restarted node must report a stopped node as down without waiting for `cluster-node-timeout`.
+#[test]
+fn restarted_node_reports_a_node_that_stopped_before() {
+    let mut cluster = Cluster::new()
+        .common("sentinel-port {sentinel-port}")
+        .common("cluster-node-timeout 600000");
+    let [a, b, witness] = cluster.add_durable_server();
+    let replica = if cluster.primary() == a { b } else { a };
+    let replicas = |cluster: &Cluster| {
+        let client = Client::connect(cluster.sentinel_port(witness));
+        let reply = client.and_then(|mut it| it.try_run("SENTINEL replicas mymaster"));
+        reply.map(|it| words(&it)).unwrap_or_default()
+    };
+    let port = format!(" port {} ", cluster.port(replica));
+    cluster.wait("the replica to be listed", |it| {
+        replicas(it).contains(&port)
+    });
+    // A clean stop saves the list of nodes.
+    cluster.stop(witness);
+    cluster.kill(replica);
+    cluster.spawn(witness);
+    cluster.wait("the replica to be reported as down", |cluster| {
+        let listed = replicas(cluster);
+        listed.contains(&port) && listed.contains("s_down")
+    });
+}
+
 /// Runs a client program, and kills the primary once the client reports that it is writing
 /// steadily.
 fn through_a_failover(name: &str, mut command: Command) {
