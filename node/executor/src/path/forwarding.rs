@@ -363,7 +363,7 @@ impl Executor {
         {
             // Nothing to track.
         } else if is_of_shard(&self.core, slot) {
-            if may_write(entry, entry.spec.flags) {
+            if may_write(entry, self.scripts.flags_of(&self.core, entry, argv)) {
                 // This node applies the write only some time after the reply. Until then, the
                 // client would read the old value from its cache.
                 let _ = entry.spec.each_key(argv, &mut |i, _| {
