@@ -8,6 +8,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 
 use crate::disk::{Disk, DiskFile, OpenMode, Taken};
+use crate::fetch::KeySource;
 use crate::types::{Committed, EntryId, SnapshotInfo};
 
 /// A background task that writes a snapshot using a [`SnapshotWriter`].
@@ -125,6 +126,12 @@ pub trait App: Send + 'static {
         &mut self,
         snapshot: SnapshotInfo,
     ) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// Returns the handler for other members' [`Group::fetch_keys`](crate::Group::fetch_keys)
+    /// requests. Called once at startup. The handler runs concurrently with the other methods.
+    fn key_source(&self) -> Option<KeySource> {
+        None
+    }
 }
 
 /// A stateless [`App`] for witnesses, which vote but hold no data.
@@ -155,6 +162,7 @@ pub(crate) trait DynApp: Send + 'static {
     fn apply(&mut self, entries: Vec<Committed>) -> BoxFuture<'_, ()>;
     fn begin_snapshot<'a>(&'a mut self, path: &'a Path) -> BoxFuture<'a, SnapshotTask>;
     fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> BoxFuture<'_, ()>;
+    fn key_source(&self) -> Option<KeySource>;
 }
 
 impl<A: App> DynApp for A {
@@ -168,6 +176,10 @@ impl<A: App> DynApp for A {
 
     fn install_snapshot(&mut self, snapshot: SnapshotInfo) -> BoxFuture<'_, ()> {
         Box::pin(App::install_snapshot(self, snapshot))
+    }
+
+    fn key_source(&self) -> Option<KeySource> {
+        App::key_source(self)
     }
 }
 

@@ -54,6 +54,8 @@ pub(crate) struct Core {
     pub log: LogStore,
     pub applied: Arc<Applied>,
     pub snapshots: Snapshots,
+    /// Answers other members' requests for keys.
+    pub key_source: Option<crate::fetch::KeySource>,
     pub context: Arc<Context>,
     pub leadership: watch::Sender<Leadership>,
     pub shared: Arc<Mutex<SharedState>>,

@@ -155,6 +155,7 @@ mod connector;
 mod drive;
 mod error;
 mod failover;
+mod fetch;
 mod frames;
 mod greet;
 mod group;
@@ -187,6 +188,7 @@ pub mod watch;
 pub use app::{App, NoApp, SnapshotTask, SnapshotWriter, Written};
 pub use clock::{Clock, Moment};
 pub use error::{ChangeError, ProposeError, ReadError, StartError};
+pub use fetch::{Fetched, KeyRequest, KeySource};
 pub use group::Group;
 #[cfg(not(madsim))]
 pub use handshake::MAGIC;

@@ -55,6 +55,7 @@ pub const INJECTED: &[(&str, Subject)] = &[
     ("read_without_lease", Subject::Node),
     ("reply_before_commit", Subject::Node),
     ("deposed_keeps_memory", Subject::Node),
+    ("repair_keeps_stale_value", Subject::Node),
     ("target_adopts_too_early", Subject::Node),
     ("source_keeps_serving", Subject::Node),
     ("part_of_unit_applied", Subject::Node),

@@ -3,6 +3,7 @@
 //!
 //! The simulator runs this crate unchanged, so it gets its disk, files and clock as arguments.
 
+mod blocking;
 pub mod bus;
 pub mod clock;
 pub mod cluster;

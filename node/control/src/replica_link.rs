@@ -7,6 +7,7 @@
 mod dual_channel;
 mod logged;
 
+use crate::blocking::run_blocking;
 use crate::durable::app::drop_elsewhere;
 use crate::migration::peer::{CONNECT_LIMIT, connect};
 use crate::sync_files::{Kept, SyncFiles};
@@ -79,22 +80,6 @@ enum End {
 }
 
 type Step<T> = Result<T, End>;
-
-/// Runs blocking disk I/O on another thread, because this thread also serves the cluster bus and
-/// the log.
-#[cfg(not(madsim))]
-async fn beside<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|panic| Err(io::Error::other(panic)))
-}
-
-/// Runs `work` inline, since the simulated disk does not block.
-#[cfg(madsim)]
-async fn beside<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    work()
-}
 
 /// Logs `reason` and returns it as [`End::Broken`].
 fn broken(reason: impl std::fmt::Display) -> End {
@@ -481,7 +466,7 @@ impl Session {
         };
         if self.plan.load == LoadMode::FromDisk {
             let (files, names) = (self.files.clone(), self.plan.file.clone());
-            let kept = beside(move || files.keep(&names)).await;
+            let kept = run_blocking(move || files.keep(&names)).await;
             let Kept { to, whole } = kept.map_err(failed)?;
             self.forward_file(stream, length, &to, add).await?;
             let make_way = self.executor.run(MakeWayForSync(self.link));
@@ -506,14 +491,14 @@ impl Session {
                 ..self.plan.request.clone()
             };
             let files = self.files.clone();
-            let opened = beside(move || files.open(request)).await;
+            let opened = run_blocking(move || files.open(request)).await;
             let input = opened.map_err(failed)?;
             if self.plan.is_logged {
                 // In a durable shard, the data is copied from the open file into the Raft log.
                 // Unlink the file now, so that it is not left behind if another node becomes leader
                 // before the copy is complete.
                 let (files, path) = (self.files.clone(), self.plan.file[0].clone());
-                let unlinked = beside(move || files.unlink(&path)).await;
+                let unlinked = run_blocking(move || files.unlink(&path)).await;
                 unlinked.map_err(failed)?;
                 self.file_bytes = count.bytes();
             }
@@ -876,7 +861,7 @@ mod tests {
     #[tokio::test]
     async fn blocking_disk_io_does_not_stall_other_tasks() {
         let (answer, disk) = std::sync::mpsc::channel();
-        let asks = beside(move || disk.recv().map_err(io::Error::other));
+        let asks = run_blocking(move || disk.recv().map_err(io::Error::other));
         let goes_on = async { answer.send(7) };
         let (answered, sent) = tokio::join!(asks, goes_on);
         sent.expect("somebody waits");

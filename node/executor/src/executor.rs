@@ -45,6 +45,7 @@ pub use crate::upkeep::memory::MemoryUse;
 pub use crate::upkeep::shutdown::ShutdownOptions;
 
 use crate::core::Core;
+use crate::durable::repair::Repair;
 use crate::durable::snapshot::Snapshots;
 use crate::fanout::FanOuts;
 use crate::forwarding::links::Forwarding;
@@ -78,6 +79,8 @@ pub struct Executor {
     pub access: Access,
     /// The shard snapshot in progress, if any.
     pub(crate) snapshot: Snapshots,
+    /// The repair in progress, if this node was the primary and its last writes were not committed.
+    pub(crate) repair: Option<Box<Repair>>,
     /// Command forwarding between the nodes of a durable server.
     pub(crate) forwarding: Forwarding,
     /// RDB saving and loading.

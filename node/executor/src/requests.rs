@@ -9,6 +9,8 @@ use crate::core::files::{Loaded, RdbIn};
 use crate::durable::exec::AppliedBatch;
 use crate::durable::exec::Proposed;
 use crate::durable::journal::{GroupCell, QuorumJournal};
+use crate::durable::patch::Patch;
+use crate::durable::repair::RepairStep;
 use crate::durable::snapshot::SnapshotStep;
 use crate::executor::Executor;
 use crate::forwarding::ShardView;
@@ -28,6 +30,7 @@ use crate::upstream::{
     FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
 };
 use bytes::Bytes;
+use holdfast_engine::repair::KeyNames;
 use holdfast_engine::{Engine, SnapshotId};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log::{Committed, Leadership};
@@ -38,6 +41,7 @@ use holdfast_slot_migration::{ImportNotice, LinkMessage, SlotError, SlotRecord};
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Yields the committed entries of a shard's log when the executor is ready to apply them.
@@ -330,9 +334,21 @@ requests! { ex:
     }
     AbortShardSnapshot(group: GroupCell) -> Option<()> {
         let ex = ex.of_group(&group)?;
-ex.snapshot.abort_shard_snapshot(&mut ex.core);
+        ex.snapshot.abort_shard_snapshot(&mut ex.core);
         Some(())
     }
+    /// Returns the next step of a repair, and the estimated duration of a reload.
+    AdvanceRepair(group: GroupCell, patch: Option<Box<Patch>>) -> Option<(RepairStep, Duration)> {
+        let step = ex.of_group(&group)?.advance_repair(patch.map(|patch| *patch));
+        Some((step, ex.snapshot.reload_time(&ex.core)))
+    }
+    /// Captures keys for another member's repair.
+    BeginPatch(group: GroupCell, names: KeyNames, applied: u64) -> Option<Result<SnapshotId, &'static str>> {
+        ex.of_group(&group)?.flush_turn();
+        Some(ex.snapshot.patches.begin(&mut ex.core, names, applied))
+    }
+    StepPatch(id: SnapshotId) -> SnapshotStep { ex.snapshot.patches.step(&mut ex.core, id) }
+    EndPatch(id: SnapshotId) -> () { ex.snapshot.patches.end(&mut ex.core, id) }
 
     // Client forwarding and health reporting.
 

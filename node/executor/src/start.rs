@@ -54,6 +54,7 @@ impl Executor {
                 persist.configure(&core.config);
                 persist
             },
+            repair: None,
             snapshot: Default::default(),
             aof: AppendOnly::default(),
             followers,

@@ -18,6 +18,10 @@ pub const AUX_CONTAINS: &str = "holdfast-contains";
 /// keys are in the file and must be deleted after loading.
 pub const AUX_EMPTIED: &str = "holdfast-emptied-slots";
 
+/// The auxiliary field with the sender's total number of keys, in a file that holds only the keys
+/// that another member requested.
+pub const AUX_KEY_COUNT: &str = "holdfast-key-count";
+
 /// Formats slot ranges like `0-5 7-7`.
 pub fn ranges_to_text(slots: &SlotRanges) -> String {
     let ranges = slots.ranges().iter();

@@ -21,7 +21,7 @@
 //!    will never commit, because all entries of one leader precede those of a later one. (A term
 //!    can have several leaders, ordered by member id.) The same holds if this node starts a new
 //!    leadership while something is pending. Memory then contains writes that are in no history,
-//!    and must be discarded ([`Step::Rebuild`]).
+//!    and must be repaired or reloaded ([`Step::Rebuild`]).
 //!
 //! Slot records are not executed ahead of the log. They take effect when they are applied, even on
 //! the leader.
@@ -86,9 +86,9 @@ pub enum Step {
         /// The result, which is the same on every member. On error, nothing changed.
         outcome: Result<Applied, SlotError>,
     },
-    /// Memory holds writes that will never commit, and the entry was not consumed. Rebuild the
-    /// engine and the replica from the last snapshot and the committed log, then submit the entry
-    /// again.
+    /// Memory holds writes that will never commit, and the entry was not consumed. Either call
+    /// [`Replica::begin_repair`], or rebuild the engine and the replica from the last snapshot and
+    /// the committed log. Then submit the entry again.
     Rebuild,
 }
 
@@ -133,6 +133,8 @@ pub struct Replica {
     contains: Option<u64>,
     /// The indices of entries whose effects an operator has chosen to skip on this node.
     skipped: Arc<BTreeSet<u64>>,
+    /// Whether some keys still hold the results of proposals that were never committed.
+    is_repairing: bool,
 }
 
 /// An encoded entry, ready to be submitted to the Raft group.
@@ -245,6 +247,7 @@ impl Replica {
             pending_part_bytes: 0,
             contains: None,
             skipped: Arc::default(),
+            is_repairing: false,
         }
     }
 
@@ -407,7 +410,8 @@ impl Replica {
     pub fn serving(&self) -> Option<LeadershipId> {
         match self.leadership {
             Leadership::Leader(leadership)
-                if self.pending.iter().all(|p| p.leadership == leadership) =>
+                if !self.is_repairing
+                    && self.pending.iter().all(|p| p.leadership == leadership) =>
             {
                 Some(leadership)
             }
@@ -455,22 +459,36 @@ impl Replica {
         };
         let all = self.pending.iter().all(harmless);
         if all {
-            self.settled += self.pending.len() as u64;
-            self.pending.clear();
-            self.pending_bytes = 0;
-            self.pending_part_bytes = 0;
+            self.drop_pending();
         }
         all
+    }
+
+    fn drop_pending(&mut self) {
+        self.settled += self.pending.len() as u64;
+        self.pending.clear();
+        self.pending_bytes = 0;
+        self.pending_part_bytes = 0;
+        self.position = self.committed;
+    }
+
+    /// Discards the pending proposals, which will never commit, so that later entries can be
+    /// applied. The node does not serve until [`Replica::end_repair`].
+    pub fn begin_repair(&mut self) {
+        self.drop_pending();
+        self.is_repairing = true;
+    }
+
+    /// Records that memory matches the applied entries again.
+    pub fn end_repair(&mut self) {
+        self.is_repairing = false;
     }
 
     /// An injected bug for the simulator: keeps writes in memory that will never commit.
     fn forgets_to_rebuild(&mut self) -> bool {
         let forgets = injected("deposed_keeps_memory");
         if forgets {
-            self.pending.clear();
-            self.pending_bytes = 0;
-            self.pending_part_bytes = 0;
-            self.position = self.committed;
+            self.drop_pending();
         }
         forgets
     }

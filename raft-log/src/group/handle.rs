@@ -15,6 +15,7 @@ use crate::app::{App, DynApp};
 use crate::clock::{Clock, Moment};
 use crate::disk::Disk;
 use crate::error::{ChangeError, ProposeError, ReadError, StartError};
+use crate::fetch::{Fetched, KeyRequest};
 use crate::health::Condition;
 use crate::links::{Carried, ConnectionKind};
 use crate::net::{Callee, MESSAGE_MAX};
@@ -555,6 +556,21 @@ impl Group {
             payload: entry.data().cloned(),
         };
         Ok(read?.into_iter().map(committed).collect())
+    }
+
+    /// Requests the committed values of some keys from `member`, which runs on node `name`. The
+    /// caller must limit how long it waits.
+    ///
+    /// # Errors
+    /// Fails if the member is unreachable. The kind is [`std::io::ErrorKind::Unsupported`] if it
+    /// runs a version without this request.
+    pub async fn fetch_keys(
+        &self,
+        member: MemberId,
+        name: NodeId,
+        request: KeyRequest,
+    ) -> std::io::Result<Fetched> {
+        self.core.fetch_keys(member, name, request).await
     }
 
     /// Schedules a snapshot, followed by log compaction.

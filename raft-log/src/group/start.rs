@@ -246,6 +246,7 @@ impl Group {
         });
         let shared: Arc<Mutex<SharedState>> = Arc::default();
         let on_applied = Box::new(backlog_counter(shared.clone()));
+        let key_source = app.key_source();
         let machine = StateMachine::new(
             app,
             config.me,
@@ -276,6 +277,7 @@ impl Group {
             log,
             applied,
             snapshots,
+            key_source,
             context,
             leadership,
             shared,

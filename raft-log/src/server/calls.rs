@@ -205,6 +205,19 @@ impl RaftService for Service {
         }))
     }
 
+    type FetchKeysStream = crate::fetch::ChunkStream;
+
+    async fn fetch_keys(
+        &self,
+        request: Request<wire::FetchRequest>,
+    ) -> Result<Response<Self::FetchKeysStream>, Status> {
+        let proven = shard_of(&request);
+        let request = request.into_inner();
+        let (core, _) = self.member(proven, request.route.as_ref()).await?;
+        let chunks = core.serve_keys(request).map(Response::new);
+        chunks.ok_or_else(|| Status::unimplemented("this member stores no keys"))
+    }
+
     async fn which_start(
         &self,
         request: Request<wire::Route>,

@@ -6,24 +6,20 @@ use super::exec::payload_bytes;
 use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
 use super::snapshot::SnapshotStep;
-use holdfast_engine::{ApplyState, Engine};
+use holdfast_engine::Engine;
 use holdfast_executor::executor::Executor;
 use holdfast_executor::mailbox::{ExecutorGone, ExecutorHandle};
 use holdfast_executor::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,
-    DropState, HashWith, InstallState, NewEngine, StepShardSnapshot,
+    HashWith, InstallState, NewEngine, StepShardSnapshot,
 };
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::{Disk, is_full};
 use holdfast_raft_log::{
-    App, Committed, EntryId, ReadError, SnapshotInfo, SnapshotTask, SnapshotWriter, StartError,
-    Written,
+    App, Committed, KeySource, SnapshotInfo, SnapshotTask, SnapshotWriter, StartError, Written,
 };
-use holdfast_shard::apply;
-use holdfast_shard::apply::Effect;
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
-use holdfast_slot_migration::ShardSlots;
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -35,9 +31,9 @@ use tracing::{error, info, warn};
 
 /// Approximate maximum size of a batch of entries. The executor does nothing else while it applies
 /// one.
-const APPLY_BYTES: usize = 256 * 1024;
+pub(super) const APPLY_BYTES: usize = 256 * 1024;
 /// Poll interval while a snapshot step cannot make progress.
-const SETTLE_POLL: Duration = Duration::from_millis(2);
+pub(super) const SETTLE_POLL: Duration = Duration::from_millis(2);
 
 /// The executor's result for a batch, or `None` if it has since moved to another shard.
 type Outcome = Option<Applying>;
@@ -133,7 +129,7 @@ fn elsewhere() -> io::Error {
     io::Error::other("this node has moved to another shard")
 }
 
-fn gone(_: ExecutorGone) -> io::Error {
+pub(super) fn gone(_: ExecutorGone) -> io::Error {
     io::Error::other("the executor has ended")
 }
 
@@ -269,8 +265,8 @@ impl Shard {
             .iter()
             .for_each(|record| self.news.record(record));
         let mut rest = done.rest;
-        if let Some(first) = rest.front() {
-            let next = self.rebuild_before(first.index).await?;
+        if done.has_diverged {
+            let next = self.roll_back().await?;
             rest.retain(|entry| entry.index >= next);
         }
         Ok(rest)
@@ -295,106 +291,28 @@ impl Shard {
         Ok(())
     }
 
-    /// Rebuilds the in-memory state by loading the latest snapshot and replaying the log entries
-    /// below index `end`. Raft must already have reported those entries as committed. The caller
-    /// must hold the `turn` lock.
-    ///
-    /// Returns the index of the next entry to apply. This is greater than `end` if the snapshot
-    /// covers later entries, which happens if the leader sent a new snapshot while the executor was
-    /// still applying a batch.
-    async fn rebuild_before(&self, end: u64) -> io::Result<u64> {
-        info!(
-            "rebuilding the keyspace: this node lost its leadership with writes that were never committed"
-        );
-        let group = self
-            .group
-            .get()
-            .cloned()
-            .ok_or_else(|| io::Error::other("no group"))?;
-        let empty = Box::new(self.empty_engine().await?);
-        let old = self.run(|group| DropState(group, empty)).await?;
-        drop_elsewhere(Some(old));
-        'snapshot: loop {
-            let snapshot = group.latest_snapshot();
-            let (mut engine, mut replica) = match &snapshot {
-                Some(info) => self.load(info).await?,
-                None => (
-                    self.empty_engine().await?,
-                    Replica::new(self.me, ShardSlots::new(self.shard)),
-                ),
-            };
-            replica = replica.skipping(self.skipped.clone()).knowing(self.knows);
-            let mut next = snapshot.map_or(0, |info| info.last.index + 1);
-            while next < end {
-                let entries = match group.read_committed(next, end, APPLY_BYTES as u64).await {
-                    Ok(entries) => entries,
-                    // A newer snapshot has compacted these entries in the meantime.
-                    Err(ReadError::Purged { .. }) => continue 'snapshot,
-                    Err(e) => return Err(io::Error::other(e.to_string())),
-                };
-                for entry in &entries {
-                    let mut state = ApplyState::default();
-                    let now_ms = (self.now_ms)();
-                    match apply::apply(&mut engine, &mut replica, entry, now_ms, &mut state) {
-                        // These effects need no action. Changes to slot ownership were already
-                        // reported to the control loop when the entries were first applied.
-                        Ok(Effect::Nothing | Effect::Record(_)) => {}
-                        Ok(effect) => {
-                            return Err(io::Error::other(format!("{effect:?} while rebuilding")));
-                        }
-                        Err(fault) => return Err(io::Error::other(fault.to_string())),
-                    }
-                    next = entry.index + 1;
-                }
-                if entries.is_empty() {
-                    return Err(io::Error::other(format!("log entry {next} is missing")));
-                }
-                tokio::task::yield_now().await;
-            }
-            self.install(engine, replica).await?;
-            info!(
-                "rebuilt the keyspace up to log entry {}",
-                next.saturating_sub(1)
-            );
-            return Ok(next);
-        }
-    }
-
-    /// Rebuilds the in-memory state from the snapshot and the log, up to the last applied entry.
-    /// Used when this node becomes leader while its memory may still contain uncommitted writes
-    /// from an earlier term.
+    /// Rolls back uncommitted writes, if memory still contains any. Used when this node becomes leader
+    /// again with writes left from an earlier leadership.
     ///
     /// # Errors
     /// Returns any disk or log error.
     pub async fn rebuild(&self) -> io::Result<()> {
         let _turn = self.take_turn().await?;
-        let look = |executor: &Executor| {
-            let last = executor.quorum().and_then(|j| j.replica().last_applied());
-            (executor.core.shard.journal.is_trusted(), last)
-        };
-        let (is_trusted, last) = self.read(look).await?;
-        if is_trusted {
-            // The state has been rebuilt in the meantime, while an entry from a later term was
-            // applied.
-            return Ok(());
-        }
-        self.rebuild_before(last.map_or(0, |last: EntryId| last.index + 1))
-            .await?;
-        Ok(())
+        self.roll_back().await.map(drop)
     }
 
     /// Creates an empty engine to load data into.
-    async fn empty_engine(&self) -> io::Result<Engine> {
+    pub(super) async fn empty_engine(&self) -> io::Result<Engine> {
         self.run_now(NewEngine).await
     }
 
-    async fn load(&self, info: &SnapshotInfo) -> io::Result<(Engine, Replica)> {
+    pub(super) async fn load(&self, info: &SnapshotInfo) -> io::Result<(Engine, Replica)> {
         let (engine, now_ms) = (self.empty_engine().await?, (self.now_ms)());
         let (disk, me, shard) = (&*self.disk, self.me, self.shard);
         load::load(disk, info, me, shard, self.knows, engine, now_ms).await
     }
 
-    async fn install(&self, engine: Engine, replica: Replica) -> io::Result<()> {
+    pub(super) async fn install(&self, engine: Engine, replica: Replica) -> io::Result<()> {
         let (engine, replica) = (Box::new(engine), Box::new(replica));
         let old = self
             .run(|group| InstallState(group, engine, replica))
@@ -521,6 +439,10 @@ impl App for ShardApp {
         );
         self.shard.install(engine, replica).await
     }
+
+    fn key_source(&self) -> Option<KeySource> {
+        Some(super::patches::source(&self.shard))
+    }
 }
 
 #[cfg(all(test, not(madsim)))]
@@ -530,6 +452,7 @@ mod tests {
     use bytes::Bytes;
     use holdfast_executor::mailbox::{ToExecutor, Wake, executor_queue};
     use holdfast_raft_log::disk::MemDisk;
+    use holdfast_shard::apply;
 
     const ME: MemberId = MemberId([1; 20]);
 

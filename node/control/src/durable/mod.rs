@@ -2,12 +2,16 @@
 //!
 //! - [`app`]: the interface through which the log accesses the executor and engine.
 //! - [`load`]: loads a snapshot file into a fresh engine.
+//! - `rollback`: removes uncommitted writes from a former primary's memory.
+//! - `patches`: transfers the keys for such a rollback between members.
 //! - [`changes`]: notifies the control loop of changes to the replicated state.
 //! - [`waiters`]: tracks tasks that wait for a slot record to be applied.
 
 pub mod app;
 pub mod changes;
 pub mod load;
+mod patches;
+mod rollback;
 pub mod waiters;
 
 pub use holdfast_executor::durable::{exec, journal, snapshot};

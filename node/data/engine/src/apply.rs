@@ -12,6 +12,7 @@ use crate::catalog::Kind;
 use crate::effects::Effects;
 use crate::engine::Engine;
 use crate::load::KEYS_EFFECT;
+use crate::repair::StaleKeys;
 use crate::rng::Rng;
 use crate::spec::Command;
 
@@ -22,6 +23,8 @@ pub struct ApplyState {
     pub db: u16,
     /// Collects touched and ready keys if the caller enables tracking. Never encodes effects.
     pub fx: Effects,
+    /// During a [repair](crate::repair), the keys whose effects [`Engine::apply`] skips.
+    pub stale: Option<StaleKeys>,
     rng: Rng,
     parser: RequestParser,
     reply: Vec<u8>,
@@ -32,6 +35,7 @@ impl Default for ApplyState {
         ApplyState {
             db: 0,
             fx: Effects::new(),
+            stale: None,
             // Effects are deterministic. If a command draws a random number anyway, the fixed seed
             // gives every node the same result.
             rng: Rng::new(0),
@@ -168,10 +172,12 @@ impl Engine {
         // Move the parser out so that the arguments can be borrowed while the rest of `state` is in
         // use.
         let mut parser = std::mem::take(&mut state.parser);
-        each_command(&mut parser, effects, |argv| {
-            self.apply_one(argv, state, now_ms)
+        let mut stale = state.stale.take();
+        each_command(&mut parser, effects, |argv| match &mut stale {
+            None => self.apply_one(argv, state, now_ms),
+            Some(stale) => self.apply_unless_stale(argv, stale, state, now_ms),
         })?;
-        state.parser = parser;
+        (state.parser, state.stale) = (parser, stale);
         Ok(())
     }
 
@@ -225,6 +231,7 @@ impl Engine {
             }
             let is = |word: &&str| name.eq_ignore_ascii_case(word.as_bytes());
             if IGNORED.iter().any(is) {
+                state.fx.logged_result = self.parse_logged_result(argv);
                 return Ok(());
             }
             if self.catalog.apply(argv).is_some() {

@@ -31,6 +31,9 @@ pub trait BoxedType: Content + Clone + Debug + Send + Sync + 'static {
     /// The version of the encoding that [`save`](Self::save) produces. Must be below 1024.
     const VERSION: u16;
 
+    /// Whether values refer to other keys by name, so that renaming one key can modify another.
+    const LINKS_KEYS: bool = false;
+
     /// Serializes one part of the value. `from` is 0 or the position returned by the previous call.
     /// Returns `None` after the last part.
     ///
@@ -139,6 +142,10 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         self.save(from, out)
+    }
+
+    fn links_keys(&self) -> bool {
+        T::LINKS_KEYS
     }
 
     fn each_term(&self, each: &mut dyn FnMut(&[u8])) {

@@ -19,6 +19,11 @@ pub trait BoxedValue: Content + Any + Debug + Send + Sync {
     /// See [`BoxedType::save`](crate::boxed::BoxedType::save).
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;
 
+    /// See [`BoxedType::LINKS_KEYS`](crate::boxed::BoxedType::LINKS_KEYS).
+    fn links_keys(&self) -> bool {
+        false
+    }
+
     /// See [`BoxedType::terms`](crate::boxed::BoxedType::terms).
     fn each_term(&self, _: &mut dyn FnMut(&[u8])) {}
 

@@ -184,6 +184,15 @@ impl Catalog {
         self.change(kind).clear();
     }
 
+    /// Replaces all definitions with those of `other`. Counts as a change only where they differ.
+    pub(crate) fn replace_with(&mut self, other: &Catalog) {
+        for kind in Kind::ALL {
+            if self.of(kind).texts != other.of(kind).texts {
+                self.change(kind).clone_from(&other.of(kind).texts);
+            }
+        }
+    }
+
     pub fn clear_all(&mut self) {
         Kind::ALL.into_iter().for_each(|kind| self.clear(kind));
     }

@@ -18,6 +18,9 @@ pub struct EngineConfig {
     pub hash_seed: [u64; 2],
     /// Whether `SCAN` cursors are also valid on other nodes with the same `hash_seed`.
     pub shares_cursors: bool,
+    /// Whether expensive commands add their results to their effects, which makes the effects
+    /// cheaper to apply.
+    pub logs_results: bool,
     /// Maximum string length in bytes (`proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
     /// Expired keys are propagated as `UNLINK` instead of `DEL` (`lazyfree-lazy-expire`).
@@ -135,6 +138,7 @@ impl Default for EngineConfig {
             databases: 16,
             hash_seed: [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344],
             shares_cursors: false,
+            logs_results: false,
             bulk_bytes_max: 512 * 1024 * 1024,
             lazyfree_lazy_expire: true,
             lazyfree_lazy_user_del: true,

@@ -12,6 +12,7 @@ use holdfast_resp::write;
 
 use crate::events::{EventClass, EventList};
 use crate::injected::injected;
+use crate::logged_result::LoggedResult;
 
 /// Maximum capacity of the effect buffer that is retained between turns.
 const KEEP_BYTES: usize = 1 << 20;
@@ -42,6 +43,8 @@ pub struct Effects {
     unit_db: Option<u16>,
     unit_ops: u32,
     pub(crate) explicit: bool,
+    /// While effects are applied: the result that the primary logged for the next command.
+    pub(crate) logged_result: Option<Box<LoggedResult>>,
     track_touched: bool,
     /// The value of `track_touched` before `begin_report` forced it on for the current command.
     is_touched_kept: bool,

@@ -21,6 +21,7 @@ use crate::keyspace::slabs::Slabs;
 use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::keyspace::{Db, Place, place};
 use crate::load::LoadBatch;
+use crate::repair::Uncommitted;
 use crate::snapshot::Snapshots;
 use crate::spec::{Command, Flags};
 use crate::types::{TypeLimits, ZsetValue};
@@ -108,6 +109,7 @@ pub struct Engine {
     pub(crate) hasher: KeyHasher,
     pub(crate) dbs: Vec<Db>,
     pub(crate) snapshots: Snapshots,
+    pub(crate) uncommitted: Uncommitted,
     /// The change feed; see [`crate::changes`].
     pub(crate) feed: Feed,
     pub(crate) garbage: crate::garbage::Garbage,
@@ -155,6 +157,7 @@ impl Engine {
                 .map(|_| Db::new(config.cluster, hasher))
                 .collect(),
             snapshots: Snapshots::default(),
+            uncommitted: Uncommitted::default(),
             feed: Feed::default(),
             garbage: Default::default(),
             hidden: None,
@@ -431,6 +434,7 @@ impl Engine {
         // `secure` does not use `self.dbs`, and the returned reference borrows all of `self`.
         let entry = unsafe { at.as_mut() };
         self.snapshots.secure(call.db, place.slot, entry);
+        self.uncommitted.note(key);
         if note {
             evict::accessed(&how, call, entry);
         }
@@ -491,6 +495,7 @@ impl Engine {
             return false;
         };
         self.snapshots.secure(db, place.slot, &mut entry);
+        self.uncommitted.note(key);
         self.feed.changed(db, key);
         self.garbage.values.extend(entry.take_if_large());
         entry.free(&mut self.slabs);
@@ -741,6 +746,7 @@ impl Engine {
     #[inline]
     pub(crate) fn add(&mut self, db: u16, place: Place, entry: Entry) -> &mut Entry {
         let at = usize::from(db).min(self.dbs.len() - 1);
+        self.uncommitted.note(entry.key());
         self.dbs[at].insert(place, entry, &mut self.slabs)
     }
 
@@ -752,6 +758,9 @@ impl Engine {
             call.fx.signal_ready(call.db, key);
         }
         let hasher = self.hasher;
+        if let Some(db) = self.dbs.get_mut(usize::from(call.db)) {
+            db.note_links(value.as_ref());
+        }
         let row = match &value {
             Value::Boxed(value) => boxed::types().find(|row| row.name == value.name()),
             _ => None,
@@ -870,6 +879,7 @@ impl Engine {
         let space = self.dbs.get_mut(usize::from(db))?;
         let mut entry = space.remove(place, key, &mut self.slabs)?;
         self.snapshots.secure(db, place.slot, &mut entry);
+        self.uncommitted.note(key);
         let ttl = entry.expiry().map_or(Ttl::Clear, Ttl::At);
         Some((entry.into_value(&mut self.slabs), ttl))
     }

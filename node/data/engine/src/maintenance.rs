@@ -11,6 +11,7 @@ use crate::keyspace::entry::{Entry, FREE_AT_ONCE};
 use crate::keyspace::field_index;
 use crate::keyspace::table::Table;
 use crate::keyspace::{Db, Place, place};
+use crate::repair::KeyNames;
 use crate::slots::{SlotFilter, key_slot};
 use crate::snapshot::{SnapshotId, SnapshotProgress, SnapshotSink};
 use crate::types::hash_value::ALL_FIELDS;
@@ -225,6 +226,7 @@ impl Engine {
             return 0;
         };
         self.snapshots.secure(db, place.slot, entry);
+        self.uncommitted.note(key);
         let ValueMut::Hash(hash) = entry.value_mut() else {
             return 0;
         };
@@ -336,6 +338,16 @@ impl Engine {
         self.snapshots.begin(slots, sink, &mut self.dbs)
     }
 
+    /// Starts a snapshot of only the keys in `names`. Its cost does not depend on the other keys.
+    pub fn snapshot_begin_keys(
+        &mut self,
+        names: KeyNames,
+        sink: Box<dyn SnapshotSink>,
+    ) -> SnapshotId {
+        self.snapshots
+            .begin_keys(names, self.config.cluster, sink, &mut self.dbs)
+    }
+
     /// Advances a snapshot by about `budget_keys` keys.
     pub fn snapshot_step(&mut self, id: SnapshotId, budget_keys: usize) -> SnapshotProgress {
         self.snapshots.step(id, budget_keys, &mut self.dbs)
@@ -427,6 +439,7 @@ impl Engine {
         for (number, space) in self.dbs.iter_mut().enumerate() {
             if db.is_none_or(|db| usize::from(db) == number) && space.len() > 0 {
                 gone += space.len();
+                self.uncommitted.note_bulk_change();
                 self.snapshots.take_flushed(number as u16, space.take_all());
                 self.garbage.fields.extend(space.take_fields(None));
             }
@@ -446,6 +459,7 @@ impl Engine {
         self.dbs.swap(a_at, b_at);
         self.expiry_resume.swap(a_at, b_at);
         self.snapshots.swap_databases(a, b);
+        self.uncommitted.note_bulk_change();
         if a != b {
             self.catalog.swap_databases(a, b);
             self.feed.database(Some(a));
@@ -479,6 +493,7 @@ impl Engine {
         }
         if gone > 0 {
             self.garbage.has_more = true;
+            self.uncommitted.note_bulk_change();
             self.feed.derived.on_database(None);
             self.feed.slots(slots);
         }

@@ -17,6 +17,7 @@
 //! freed once no snapshot needs them.
 
 mod large;
+mod named;
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -27,8 +28,10 @@ use crate::keyspace::entry::Entry;
 use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::slabs::Slabs;
 use crate::keyspace::table::Table;
+use crate::repair::KeyNames;
 use crate::slots::SlotFilter;
 use crate::value::{StrRef, Value, ValueRef};
+pub(crate) use large::is_large;
 use large::{Given, Large, Place};
 
 /// Receives the keys of a snapshot.
@@ -116,12 +119,15 @@ pub enum SnapshotProgress {
 enum Work {
     Live { db: u16, slot: usize, cursor: u64 },
     Flushed { id: u64, table: usize, cursor: u64 },
+    Named(named::Cursor),
 }
 
 struct Running {
     id: SnapshotId,
     number: u32,
     filter: SlotFilter,
+    /// If set, the snapshot includes only the keys with these names.
+    only: Option<KeyNames>,
     sink: Box<dyn SnapshotSink>,
     work: VecDeque<Work>,
     /// Maps each stable database number to the client-visible number at the snapshot's start.
@@ -263,7 +269,7 @@ impl Snapshots {
             return false;
         }
         let version = entry.version(self.epoch);
-        let lacks = |s: &Running| s.number > version && s.filter.contains(slot);
+        let lacks = |s: &Running| s.number > version && s.includes(slot, entry.key());
         if !self.running.iter().any(lacks) {
             return false;
         }
@@ -321,6 +327,7 @@ impl Snapshots {
             id,
             number: self.epoch,
             filter,
+            only: None,
             sink,
             work,
             names: self.databases.names(),
@@ -428,6 +435,7 @@ impl Snapshots {
                 return SnapshotProgress::Done;
             };
             match item {
+                Work::Named(_) => budget -= self.named_step(at, dbs),
                 Work::Live { db, slot, cursor } => {
                     let (db_number, slot_number) = (*db, *slot);
                     let Some(db) = dbs
@@ -615,6 +623,10 @@ impl Snapshots {
 }
 
 impl Running {
+    fn includes(&self, slot: u16, key: &[u8]) -> bool {
+        self.filter.contains(slot) && self.only.as_ref().is_none_or(|only| only.contains(key))
+    }
+
     /// Returns the client-visible number that the database with stable number `db` had at the
     /// snapshot's start.
     fn name(&self, db: u16) -> u16 {
@@ -653,7 +665,7 @@ fn give(running: &mut [Running], epoch: u32, latest: u32, db: u16, slot: u16, en
     let version = entry.version(epoch);
     for snapshot in running
         .iter_mut()
-        .filter(|s| s.number > version && s.number <= latest && s.filter.contains(slot))
+        .filter(|s| s.number > version && s.number <= latest && s.includes(slot, entry.key()))
     {
         let db = snapshot.name(db);
         snapshot.sink.accessed(entry.access());

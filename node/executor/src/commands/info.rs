@@ -624,6 +624,9 @@ fn durability(ex: &Executor, out: &mut String) {
         "durability_held_replies" = ex.core.held_replies(),
         "durability_failed_replies" = ex.core.failed_replies(),
         "durability_uncommitted_keys" = ex.core.shard.gate.len(),
+        "durability_keyspace_repairs" = ex.core.stats.keyspace_repairs,
+        "durability_keyspace_reloads" = ex.core.stats.keyspace_reloads,
+        "durability_log_replay_ms" = ex.snapshot.cost.replay().as_millis(),
         "durability_lease" = if !ex.core.shard.journal.gates_replies() {
             "none"
         } else if ex.core.shard.journal.lease_valid() && !is_provisional {

@@ -13,7 +13,9 @@ use std::collections::VecDeque;
 pub struct AppliedBatch {
     /// The entries of the batch that change slot ownership or migration state, in log order.
     pub records: Vec<AppliedRecord>,
-    /// Entries left unapplied because the in-memory state must be rebuilt first.
+    /// Whether memory must be repaired or reloaded before more entries are applied.
+    pub has_diverged: bool,
+    /// The entries left unapplied for that reason.
     pub rest: VecDeque<Committed>,
     /// Set if the log contradicts this node's data, in which case the node must stop.
     pub fault: Option<Fault>,
@@ -22,7 +24,7 @@ pub struct AppliedBatch {
 impl AppliedBatch {
     /// Returns whether the whole batch was applied and needs no follow-up.
     pub fn is_plain(&self) -> bool {
-        self.records.is_empty() && self.rest.is_empty() && self.fault.is_none()
+        self.records.is_empty() && !self.has_diverged && self.fault.is_none()
     }
 }
 

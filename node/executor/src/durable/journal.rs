@@ -157,6 +157,12 @@ impl QuorumJournal {
         self.distrusted = true;
     }
 
+    /// Marks the in-memory state as readable again after a repair.
+    pub fn end_repair(&mut self) {
+        self.replica.end_repair();
+        self.distrusted = false;
+    }
+
     /// Marks this node as removed from its shard, which disables all reads.
     pub fn banish(&mut self) {
         self.banished = true;

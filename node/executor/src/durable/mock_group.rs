@@ -107,6 +107,8 @@ impl Group {
         in_force.max(newest)
     }
 
+    pub fn request_snapshot(&self) {}
+
     pub fn set_read(&self, _: bool) {}
 
     pub fn report(&self, _: Condition) {}

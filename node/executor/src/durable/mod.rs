@@ -4,6 +4,9 @@
 //! - [`journal`]: the executor's journal under `durability quorum`.
 //! - [`exec`]: outcomes of applied entries and of proposals.
 //! - [`snapshot`]: incremental snapshots.
+//! - [`replay_cost`]: decides when the log has become too slow to replay.
+//! - [`repair`]: the progress of a former primary that replaces its uncommitted writes.
+//! - [`patch`]: the keys that one member sends to another for such a repair.
 //! - [`modules`]: values that members running an older version do not support.
 //! - [`status`]: member health, for `INFO`.
 //!
@@ -19,5 +22,8 @@ pub mod journal;
 #[cfg(test)]
 pub(crate) mod mock_group;
 pub mod modules;
+pub mod patch;
+pub mod repair;
+pub(crate) mod replay_cost;
 pub mod snapshot;
 pub(crate) mod status;

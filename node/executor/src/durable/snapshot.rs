@@ -1,11 +1,13 @@
 //! Incremental snapshots of a durable shard, paced by the disk that they are written to.
 
+use super::patch::PatchExports;
+use super::replay_cost::{ReplayCost, load_time};
 use crate::core::Core;
 use crate::journal::JournalPos;
 use crate::persist::pressure::Pressure;
 use crate::persist::save::{is_full, write_sizes};
 use crate::upstream::Following;
-use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
+use holdfast_engine::{Engine, Flags, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SlotSet;
 use holdfast_raft_log::EntryId;
 use holdfast_rdb::{RdbSink, RdbVersion, RdbWriter};
@@ -16,9 +18,10 @@ use holdfast_shard::fields::{
     AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_POSITION, AUX_SLOTS, ranges_to_text, to_hex,
 };
 use holdfast_shard::state::ShardState;
+use std::time::Duration;
 
 /// Maximum number of keys visited in one snapshot step.
-const SNAPSHOT_STEP_KEYS: usize = 256;
+pub(super) const SNAPSHOT_STEP_KEYS: usize = 256;
 
 /// A step visits no keys while more output than this is waiting to be written.
 const SNAPSHOT_STEP_BYTES: usize = 1 << 20;
@@ -104,16 +107,24 @@ pub enum SnapshotStep {
 }
 
 /// Returns the RDB writer of the shard snapshot.
-fn shard_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
+pub(super) fn shard_writer(engine: &mut Engine, id: SnapshotId) -> Option<&mut RdbWriter> {
     let sink = engine.snapshot_sink(id)?;
     let sink = sink.as_any_mut().downcast_mut::<RdbSink>();
     sink.map(|sink| &mut sink.writer)
 }
 
-/// Manages the snapshots of a durable shard. At most one runs at a time.
+fn estimated_load(core: &Core) -> Duration {
+    let cached = core.shard.journal.cached_bytes();
+    let data_bytes = core.host.used_memory().saturating_sub(cached);
+    load_time(core.engine.stored_len(), data_bytes)
+}
+
+/// Manages the snapshots of a durable shard. At most one full snapshot runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
     running: Option<ShardSnapshot>,
+    pub patches: PatchExports,
+    pub cost: ReplayCost,
 }
 
 impl Snapshots {
@@ -131,9 +142,31 @@ impl Snapshots {
         self.running.as_ref().map(|it| it.ready_bytes)
     }
 
-    /// Drops the running snapshot because the engine is about to be replaced.
-    pub(crate) fn forget(&mut self) {
-        self.running = None;
+    /// Aborts the snapshot and all patches, because the data is about to be replaced or repaired.
+    pub(crate) fn abort_all(&mut self, core: &mut Core) {
+        self.abort_shard_snapshot(core);
+        self.patches.abort_all(core);
+    }
+
+    /// Estimates the time to reload the data from the last snapshot and the log.
+    pub(crate) fn reload_time(&self, core: &Core) -> Duration {
+        estimated_load(core) + self.cost.replay()
+    }
+
+    /// Asks the log for a snapshot if its entries would take too long to replay. Called periodically.
+    pub(crate) fn request_if_replay_is_slow(&mut self, core: &Core) {
+        let commands = core.table.entries().iter();
+        let writes = commands.filter(|it| it.spec.flags.has(Flags::WRITE));
+        let stats = writes.filter_map(|it| core.stats.of(it.id));
+        self.cost.set_command_time(stats.map(|it| it.ns).sum());
+        let now = Duration::from_millis(core.now.mono_ms());
+        if self.running.is_none()
+            && core.shard.journal.is_whole()
+            && self.cost.poll_snapshot(now, estimated_load(core))
+            && let Some(group) = core.shard.journal.quorum().and_then(|it| it.group())
+        {
+            group.request_snapshot();
+        }
     }
 
     /// Called when a log entry that changes slot state is applied. If it deleted the keys of some
@@ -201,12 +234,14 @@ impl Snapshots {
             held_since_ms: None,
             ready_bytes: 0,
         });
+        self.cost.on_snapshot_begun();
         self.settle_snapshot(core);
         Some(())
     }
 
     /// Captures the log's state as soon as everything in the running snapshot is committed.
     pub(crate) fn settle_snapshot(&mut self, core: &Core) {
+        self.patches.settle(core);
         let Some(snapshot) = &mut self.running else {
             return;
         };
@@ -289,7 +324,11 @@ impl Snapshots {
         // their buffers are full.
         let steps = may_step && !snapshot.finished && !is_full(&core.engine);
         if steps {
-            match core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS) {
+            let began_ns = core.observer.now_ns();
+            let progress = core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS);
+            let took_ns = core.observer.now_ns().saturating_sub(began_ns);
+            self.cost.on_snapshot_step(took_ns);
+            match progress {
                 SnapshotProgress::More => {}
                 SnapshotProgress::Done => snapshot.finished = true,
                 SnapshotProgress::Unknown => return SnapshotStep::Aborted,
@@ -335,6 +374,8 @@ impl Snapshots {
             sink.writer.aux(AUX_CONTAINS, index.as_bytes());
         }
         sink.writer.finish();
+        self.cost
+            .on_snapshot_done(Duration::from_millis(core.now.mono_ms()));
         SnapshotStep::Done(sink.writer.take(), settled.covers)
     }
 

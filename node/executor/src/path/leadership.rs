@@ -31,10 +31,30 @@ impl Executor {
         self.core.shard.leadership.hear_quorum();
         let durable = self.core.shard.journal.durable();
         self.core.shard.gate.on_durable(durable);
+        self.track_uncommitted();
         self.each_sink(|sink, around| sink.on_durable(durable, around));
         self.core.note_commits(durable);
         self.note_progress();
         self.release_committed();
+    }
+
+    /// Updates the engine's list of keys with uncommitted writes, which this node needs to roll those
+    /// writes back if it loses the leadership.
+    pub(crate) fn track_uncommitted(&mut self) {
+        let core = &mut self.core;
+        let Some(replica) = core.shard.journal.quorum().map(|it| it.replica()) else {
+            return;
+        };
+        // The writes of an unfinished script or transaction have no journal position yet.
+        if self.scripts.is_paused() || core.fx.is_in_unit() {
+            return;
+        }
+        if replica.serving().is_none() && replica.pending_len() == 0 {
+            return core.engine.stop_tracking_uncommitted();
+        }
+        let executed = replica.position().0 + core.fx.len() as u64;
+        core.engine
+            .track_uncommitted(executed, replica.committed().0);
     }
 
     /// Called when the shard's Raft log has been loaded. Clients wait a limited time for a leader

@@ -9,6 +9,7 @@ mod imports;
 mod load;
 mod logged;
 mod primary;
+mod repair;
 mod script;
 mod shard;
 mod stream;

@@ -11,7 +11,7 @@ use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::ShardRole;
 use holdfast_raft_log::{Committed, Leadership};
 use holdfast_shard::apply;
-use holdfast_shard::apply::Effect;
+use holdfast_shard::apply::{Effect, Fault};
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::Applied;
 use std::collections::VecDeque;
@@ -110,19 +110,19 @@ impl Executor {
         let mut batch = AppliedBatch::default();
         let now_ms = self.core.now.unix_ms();
         let (mut durable, mut parts) = (None, Vec::new());
-        while let Some(entry) = entries.front() {
+        let began_ns = self.core.observer.now_ns();
+        while let Some(entry) = entries.front().filter(|_| !batch.has_diverged) {
             if self
                 .replica()
                 .is_some_and(|replica| replica.is_succeeded_by(entry))
             {
                 // This entry comes from a newer leader, so step down now instead of waiting for the
                 // notification. Otherwise a blocked client could pop an element that this entry
-                // adds. That write could never commit, and the whole in-memory state would have to
-                // be rebuilt.
+                // adds. That write could never commit, and would have to be rolled back.
                 let (leader, term) = (None, entry.term);
                 self.take_leadership(Leadership::Follower { leader, term });
             }
-            let waits = !self.listeners.waiting.is_empty();
+            let waits = !self.listeners.waiting.is_empty() && self.repair.is_none();
             let Some(journal) = self.core.shard.journal.quorum_mut() else {
                 break;
             };
@@ -130,7 +130,13 @@ impl Executor {
             state.fx.set_wanted_events(self.core.fx.wanted_events());
             state.fx.set_track_ready(waits);
             let replica = journal.replica_mut();
-            match apply::apply(&mut self.core.engine, replica, entry, now_ms, &mut state) {
+            state.stale = (self.repair.as_mut()).map(|it| std::mem::take(&mut it.stale));
+            let applied = apply::apply(&mut self.core.engine, replica, entry, now_ms, &mut state);
+            if let Some(repair) = &mut self.repair {
+                repair.on_applied(&applied, state.stale.take());
+                batch.has_diverged = !repair.awaits_entry_after(entry.index);
+            }
+            match applied {
                 Ok(Effect::Nothing) => {}
                 Ok(Effect::Mine(upto)) => durable = Some(upto),
                 Ok(Effect::MyPart(unit, len)) => parts.push((unit, len)),
@@ -140,9 +146,11 @@ impl Executor {
                 }
                 Ok(Effect::Rebuild) => {
                     journal.distrust();
-                    batch.rest = entries;
+                    batch.has_diverged = true;
                     break;
                 }
+                // The repair has failed. The reload applies this entry again.
+                Err(Fault::Effects { .. }) if self.repair.is_some() => {}
                 Err(fault) => {
                     // The entry counts as applied, but may be only partly in memory. The process is
                     // about to exit, and until then no snapshot may claim to include the entry.
@@ -163,6 +171,11 @@ impl Executor {
                 self.core.fx.signal_ready(db, key);
             }
         }
+        if batch.has_diverged {
+            batch.rest = entries;
+        }
+        let took_ns = self.core.observer.now_ns().saturating_sub(began_ns);
+        self.snapshot.cost.add_replay(took_ns);
         if batch.records.iter().any(|record| record.outcome.is_ok()) {
             own_slots(&mut self.core);
         }
@@ -183,7 +196,7 @@ impl Executor {
         if let Some(upto) = durable {
             self.on_durable(upto);
         }
-        if batch.rest.is_empty() && batch.fault.is_none() {
+        if !batch.has_diverged && batch.fault.is_none() {
             if !parts.is_empty() {
                 self.on_parts_logged(&parts);
             }
@@ -221,6 +234,7 @@ impl Executor {
 
     fn show_leadership(&mut self) {
         self.core.shard.journal.tend();
+        self.track_uncommitted();
         let Some(replica) = self.replica() else {
             return;
         };
@@ -261,7 +275,8 @@ impl Executor {
         self.core.restart_positions();
         self.core.shard.gate = Gate::default();
         self.give_up_snapshots();
-        self.snapshot.forget();
+        self.snapshot.abort_all(&mut self.core);
+        self.repair = None;
         self.replace_engine_as_configured(engine);
         self.set_journal(Box::new(journal));
         self.show_slots();
@@ -311,10 +326,12 @@ impl Executor {
             journal.distrust();
         }
         self.give_up_snapshots();
-        self.snapshot.forget();
+        self.snapshot.abort_all(&mut self.core);
+        self.repair = None;
         self.fail_held_writes();
         let old = self.replace_engine_as_configured(empty);
         self.core.engine.catalog = old.catalog.clone();
+        self.core.stats.keyspace_reloads += 1;
         old
     }
 
@@ -340,11 +357,18 @@ impl Executor {
         self.fail_held_writes();
         self.restart_large_writes();
         self.core.shard.gate.clear();
-        self.snapshot.forget();
+        self.snapshot.abort_all(&mut self.core);
+        self.repair = None;
         let rebuild = journal.on_leadership(leadership);
         debug_assert!(!rebuild, "a replica without proposals has nothing to lose");
         self.set_journal(Box::new(journal));
         let old = self.replace_engine_as_configured(engine);
+        self.resume_with_new_state();
+        Some(old)
+    }
+
+    /// Resumes service after the data has been replaced or repaired.
+    pub(super) fn resume_with_new_state(&mut self) {
         self.show_slots();
         self.show_leadership();
         // Blocked clients may find their keys in the new state.
@@ -352,7 +376,6 @@ impl Executor {
             .waiting
             .signal_exchanged(&mut self.core, &[None]);
         self.serve_ready();
-        Some(old)
     }
 
     /// Handles a new role or term reported by Raft.

@@ -288,6 +288,8 @@ impl Executor {
             self.followers.count_near_members(&self.core);
             self.redirect_displaced();
             self.core.shard.journal.tend();
+            self.track_uncommitted();
+            self.snapshot.request_if_replay_is_slow(&self.core);
             // Report again whether there are `READONLY` clients, because the journal may have been
             // replaced since the last report.
             self.core

@@ -20,6 +20,7 @@ const SAMPLE_BYTES: usize = 16;
 impl BoxedType for Series {
     const NAME: &'static str = "TSDB-TYPE";
     const VERSION: u16 = 8;
+    const LINKS_KEYS: bool = true;
 
     /// Part 0 holds the metadata, and each subsequent part holds one chunk.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {

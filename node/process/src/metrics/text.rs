@@ -24,6 +24,8 @@ const COUNTERS: &[&str] = &[
     "dump_payload_sanitizations",
     "durability_damaged_files",
     "durability_failed_replies",
+    "durability_keyspace_reloads",
+    "durability_keyspace_repairs",
     "durability_log_appended",
     "durability_log_applied",
     "durability_log_committed",

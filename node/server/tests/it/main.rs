@@ -49,6 +49,7 @@ mod released;
 mod replacement;
 mod replication;
 mod restore;
+mod rollback;
 mod scripts;
 mod search;
 mod search_applications;

@@ -12,6 +12,7 @@ pub(crate) mod terms;
 
 use crate::rng::Rng;
 use crate::slots::key_slot;
+use crate::value::ValueRef;
 use due::DueTree;
 use entry::{Entry, NEVER};
 use expiries::Expiries;
@@ -56,6 +57,8 @@ pub(crate) struct Db {
     fields: FieldIndex,
     /// Secondary index of keys by term.
     terms: TermIndex,
+    /// Whether this database has ever held a value that can link to other keys.
+    may_link_keys: bool,
 }
 
 impl Db {
@@ -70,6 +73,7 @@ impl Db {
             due: DueTree::default(),
             fields: FieldIndex::default(),
             terms: TermIndex::default(),
+            may_link_keys: false,
         }
     }
 
@@ -172,6 +176,15 @@ impl Db {
 
     pub fn terms(&self) -> &TermIndex {
         &self.terms
+    }
+
+    pub fn may_link_keys(&self) -> bool {
+        self.may_link_keys
+    }
+
+    /// Updates `may_link_keys` for a value that is being stored.
+    pub fn note_links(&mut self, value: ValueRef<'_>) {
+        self.may_link_keys |= matches!(value, ValueRef::Boxed(value) if value.links_keys());
     }
 
     pub fn terms_mut(&mut self) -> &mut TermIndex {
@@ -289,8 +302,10 @@ impl Db {
     /// Inserts an entry whose key must not exist yet.
     pub fn insert(&mut self, place: Place, mut entry: Entry, slabs: &mut Slabs) -> &mut Entry {
         self.fields.insert(field_index::note(&mut entry), place);
-        self.terms
-            .insert(&terms_of(self.hasher, entry.value()), place);
+        if let value @ ValueRef::Boxed(_) = entry.value() {
+            self.terms.insert(&terms_of(self.hasher, value), place);
+            self.note_links(value);
+        }
         let slot = usize::from(place.slot);
         self.make_tables(slot);
         self.keys += 1;

@@ -252,6 +252,7 @@ impl Engine {
             Content::Other(value) => Entry::new_until(slabs, key, value, epoch, until),
         };
         evict::noted(&self.config.eviction, item.access, how.now_ms, &mut entry);
+        self.uncommitted.note(key);
         self.dbs[usize::from(db)].insert(place, entry, &mut self.slabs);
         if !(injected("index_misses_slot") && self.is_hidden(place.slot)) {
             self.feed.loaded(db, key);

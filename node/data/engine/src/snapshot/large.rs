@@ -19,7 +19,7 @@ const HUGE_ELEMENTS: usize = 100_000;
 const HUGE_BYTES: usize = 16 << 20;
 
 /// Returns whether a value is captured in chunks.
-pub(super) fn is_large(value: ValueRef<'_>) -> bool {
+pub(crate) fn is_large(value: ValueRef<'_>) -> bool {
     exceeds(value, ELEMENTS_MAX, BYTES_MAX)
 }
 
@@ -94,9 +94,9 @@ impl Large {
         let (slot, latest) = (self.slot, self.latest.min(epoch));
         let begun = self.begun.get_or_insert_with(|| {
             let version = entry.version(epoch);
-            let lacking = running
-                .iter()
-                .filter(|s| s.number > version && s.number <= latest && s.filter.contains(slot));
+            let lacking = running.iter().filter(|s| {
+                s.number > version && s.number <= latest && s.includes(slot, entry.key())
+            });
             Begun {
                 upto: epoch,
                 left: lacking.map(|s| (s.number, 0)).collect(),

@@ -3,8 +3,9 @@
 use super::SetValue;
 use super::listpack::Elem;
 use crate::args::{self, ScanArgs};
+use crate::logged_result::Examines;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};
-use crate::value::DataType;
+use crate::value::{DataType, Value, ValueRef};
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Ttl};
 
 pub const COMMANDS: &[Command] = &[
@@ -593,7 +594,17 @@ fn answer(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> Cmd
 
 fn store(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> CmdResult {
     let (destination, keys) = (call.arg(1), &call.argv[2..]);
-    let result = combine(engine, call, keys, operation)?;
+    let result = match call.fx.logged_result.take().map(|logged| logged.0) {
+        Some(None) => SetValue::new(),
+        Some(Some(Value::Set(set))) => set,
+        _ => combine(engine, call, keys, operation)?,
+    };
+    let examines = match operation {
+        Operation::Inter => Examines::Smallest,
+        Operation::Union => Examines::All,
+        Operation::Diff => Examines::First,
+    };
+    engine.log_result(call, destination, (keys, examines), ValueRef::Set(&result));
     call.reply_len(result.len());
     if !result.is_empty() {
         engine.set_value(call, destination, result.into_value(), Ttl::Clear);

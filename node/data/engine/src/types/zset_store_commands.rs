@@ -4,8 +4,9 @@ use super::listpack::Elem;
 use super::zset_range_commands::store_result;
 use super::{SetValue, ZsetValue};
 use crate::args;
+use crate::logged_result::Examines;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};
-use crate::{Call, CmdError, CmdResult, DONE, Engine, ValueRef};
+use crate::{Call, CmdError, CmdResult, DONE, Engine, Value, ValueRef};
 use holdfast_resp::Proto;
 
 pub const COMMANDS: &[Command] = &[
@@ -437,13 +438,19 @@ fn answer(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> Cmd
 
 fn store(engine: &mut Engine, call: &mut Call<'_>, operation: Operation) -> CmdResult {
     let combine = Combine::parse(engine, call, 2, operation, true)?;
-    let mut result = combine.run(engine, call, operation)?;
-    result.fit(&engine.limits());
-    let event = match operation {
-        Operation::Union => "zunionstore",
-        Operation::Inter => "zinterstore",
-        Operation::Diff => "zdiffstore",
+    let mut result = match call.fx.logged_result.take().map(|logged| logged.0) {
+        Some(None) => ZsetValue::new(),
+        Some(Some(Value::Zset(zset))) => zset,
+        _ => combine.run(engine, call, operation)?,
     };
+    result.fit(&engine.limits());
+    let (event, examines) = match operation {
+        Operation::Union => ("zunionstore", Examines::All),
+        Operation::Inter => ("zinterstore", Examines::Smallest),
+        Operation::Diff => ("zdiffstore", Examines::First),
+    };
+    let (destination, inputs) = (call.arg(1), (combine.keys, examines));
+    engine.log_result(call, destination, inputs, ValueRef::Zset(&result));
     store_result(engine, call, result, event)
 }
 

@@ -45,6 +45,10 @@ pub struct DeniedStats {
 /// between them that smaller structs could protect.
 #[derive(Debug, Default)]
 pub struct Stats {
+    /// Times that this node rolled back uncommitted writes by fetching the affected keys.
+    pub keyspace_repairs: u64,
+    /// Times that it reloaded its snapshot and log instead.
+    pub keyspace_reloads: u64,
     pub commands: u64,
     /// Commands from the primary or a replica that failed on this node.
     pub unexpected_errors: u64,

@@ -1,0 +1,113 @@
+//! Removes writes that were never committed from a former primary's memory.
+//!
+//! The node first tries a [repair](holdfast_executor::durable::repair), whose cost depends only on
+//! the keys that those writes touched. If that fails, it reloads its snapshot and replays its log.
+
+use super::app::{APPLY_BYTES, Shard, drop_elsewhere};
+use super::patches;
+use crate::blocking::run_blocking;
+use holdfast_engine::{ApplyState, Engine};
+use holdfast_executor::durable::repair::RepairStep;
+use holdfast_executor::requests::{AdvanceRepair, DropState};
+use holdfast_raft_log::{Committed, Group, ReadError};
+use holdfast_shard::apply::{Effect, apply};
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::ShardSlots;
+use std::io;
+use tracing::{info, warn};
+
+const FREE_STEP_ENTRIES: usize = 1 << 16;
+
+impl Shard {
+    /// Works on the rollback until the executor can apply entries again. The caller must hold the
+    /// `turn` lock.
+    ///
+    /// Returns the index of the next entry to apply. A reload can advance it, because the leader may
+    /// have sent a newer snapshot in the meantime.
+    pub(super) async fn roll_back(&self) -> io::Result<u64> {
+        let group = self
+            .group
+            .get()
+            .ok_or_else(|| io::Error::other("no group"))?;
+        let last = self.read(|executor| executor.quorum()?.replica().last_applied());
+        let next = last.await?.map_or(0, |last| last.index + 1);
+        let mut patch = None;
+        let why = loop {
+            match self.run(|group| AdvanceRepair(group, patch)).await? {
+                (RepairStep::Apply, _) => {
+                    self.news.replaced();
+                    return Ok(next);
+                }
+                (RepairStep::Reload(why), _) => break why,
+                (RepairStep::Fetch(request), reload_time) => {
+                    match patches::fetch(self, group, &request, reload_time).await {
+                        Ok(fetched) => patch = Some(Box::new(fetched)),
+                        Err(why) => break why,
+                    }
+                }
+            }
+        };
+        warn!("Reloading the keyspace to roll back uncommitted writes: {why}");
+        self.reload(group, next).await
+    }
+
+    /// Loads the latest snapshot and replays the committed entries below index `end`. Returns the
+    /// index of the next entry to apply.
+    async fn reload(&self, group: &Group, end: u64) -> io::Result<u64> {
+        let empty = Box::new(self.empty_engine().await?);
+        drop_elsewhere(Some(self.run(|group| DropState(group, empty)).await?));
+        'snapshot: loop {
+            let snapshot = group.latest_snapshot();
+            let (mut engine, mut replica) = match &snapshot {
+                Some(info) => self.load(info).await?,
+                None => (
+                    self.empty_engine().await?,
+                    Replica::new(self.me, ShardSlots::new(self.shard)),
+                ),
+            };
+            replica = replica.skipping(self.skipped.clone()).knowing(self.knows);
+            let mut next = snapshot.map_or(0, |info| info.last.index + 1);
+            while next < end {
+                let entries = match group.read_committed(next, end, APPLY_BYTES as u64).await {
+                    Ok(entries) => entries,
+                    // A newer snapshot has compacted these entries in the meantime.
+                    Err(ReadError::Purged { .. }) => {
+                        drop_elsewhere(Some(engine));
+                        continue 'snapshot;
+                    }
+                    Err(e) => return Err(io::Error::other(e.to_string())),
+                };
+                let missing = || io::Error::other(format!("log entry {next} is missing"));
+                next = entries.last().ok_or_else(missing)?.index + 1;
+                let now_ms = (self.now_ms)();
+                // A few entries can take seconds, and this thread must keep voting.
+                (engine, replica) =
+                    run_blocking(move || replay(engine, replica, &entries, now_ms)).await?;
+            }
+            self.install(engine, replica).await?;
+            let last = next.saturating_sub(1);
+            info!("Reloaded the keyspace up to log entry {last}");
+            return Ok(next);
+        }
+    }
+}
+
+fn replay(
+    mut engine: Engine,
+    mut replica: Replica,
+    entries: &[Committed],
+    now_ms: u64,
+) -> io::Result<(Engine, Replica)> {
+    for entry in entries {
+        let mut state = ApplyState::default();
+        match apply(&mut engine, &mut replica, entry, now_ms, &mut state) {
+            // Slot records were reported to the control loop when they were first applied.
+            Ok(Effect::Nothing | Effect::Record(_)) => {}
+            Ok(effect) => return Err(io::Error::other(format!("{effect:?} while reloading"))),
+            Err(fault) => return Err(io::Error::other(fault.to_string())),
+        }
+        // No executor frees this engine's overwritten values yet.
+        while engine.free_step(FREE_STEP_ENTRIES) {}
+    }
+    Ok((engine, replica))
+}

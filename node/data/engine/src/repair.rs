@@ -1,0 +1,183 @@
+//! Replaces individual keys whose values are wrong, instead of reloading the whole keyspace.
+//!
+//! A primary executes writes before they commit. If they never do, the keys that they modified are
+//! *stale*. The node fetches those keys from another member, which has usually applied more of the
+//! log, so the node must first apply the effects in between:
+//!
+//! - An effect that names no stale key is applied as usual.
+//! - An effect that names a stale key is skipped, because it could fail or copy a wrong value. All
+//!   its other keys become stale too.
+//!
+//! Every key that is not stale therefore has the correct value after each effect. Keys are tracked
+//! by name in all databases at once, so `MOVE` and `SWAPDB` need no special handling.
+
+mod uncommitted;
+
+use std::collections::BTreeSet;
+
+use crate::apply::{ApplyError, ApplyState};
+use crate::catalog::Kind;
+use crate::engine::{Engine, Ttl};
+use crate::injected::injected;
+use crate::keyspace::{Db, place};
+use crate::spec::Flags;
+pub(crate) use uncommitted::Uncommitted;
+
+/// A set of key names. Each name stands for the keys with that name in all databases.
+pub type KeyNames = BTreeSet<Box<[u8]>>;
+
+/// Limits on the stale keys of one repair. They bound the size of the request to the other member,
+/// and the time that the executor needs to replace the keys.
+const KEYS_MAX: usize = 1 << 18;
+const KEY_BYTES_MAX: usize = 16 << 20;
+
+/// Commands whose result for each key does not depend on any stored value. They are applied even if
+/// they name a stale key, so that they do not make their other keys stale.
+const BLIND_WRITES: [&str; 6] = ["del", "unlink", "mset", "flushdb", "flushall", "swapdb"];
+
+/// Commands that also access the keys to which a value links; see
+/// [`BoxedType::LINKS_KEYS`](crate::boxed::BoxedType::LINKS_KEYS).
+const FOLLOW_LINKS: [&str; 8] = [
+    "copy",
+    "move",
+    "rename",
+    "renamenx",
+    "restore",
+    "restore-asking",
+    "ts.createrule",
+    "ts.deleterule",
+];
+
+/// The keys whose values may be wrong.
+#[derive(Debug, Default)]
+pub struct StaleKeys {
+    names: KeyNames,
+    /// The number and total size of all names ever added, including those replaced since.
+    added: usize,
+    added_bytes: usize,
+}
+
+impl StaleKeys {
+    pub fn names(&self) -> &KeyNames {
+        &self.names
+    }
+
+    fn insert(&mut self, key: &[u8]) {
+        if !self.names.contains(key) {
+            self.names.insert(key.into());
+            self.added += 1;
+            self.added_bytes += key.len();
+        }
+    }
+
+    fn exceeds_limits(&self) -> bool {
+        self.added > KEYS_MAX || self.added_bytes > KEY_BYTES_MAX
+    }
+}
+
+impl Engine {
+    /// Applies one effect unless it depends on a stale key; see the module documentation.
+    pub(crate) fn apply_unless_stale(
+        &mut self,
+        argv: &[&[u8]],
+        stale: &mut StaleKeys,
+        state: &mut ApplyState,
+        now_ms: u64,
+    ) -> Result<(), ApplyError> {
+        let name = argv.first().copied().unwrap_or_default();
+        let command = Engine::command(name).filter(|_| Kind::of_command(name).is_none());
+        let spec = command.map(|command| &command.resolve(argv).spec);
+        let Some(spec) = spec.filter(|spec| !BLIND_WRITES.contains(&spec.name)) else {
+            return self.apply_one(argv, state, now_ms);
+        };
+        let refused = |why: &str| ApplyError::Refused {
+            command: spec.name.into(),
+            error: why.into(),
+        };
+        let mut keys = Vec::new();
+        let found = spec.each_key(argv, &mut |at, _| keys.extend(argv.get(at).copied()));
+        let is_keyless_write = keys.is_empty() && spec.flags.has(Flags::WRITE);
+        if found.is_err() || spec.has_unknown_keys() || is_keyless_write {
+            return Err(refused("it does not name all of its keys"));
+        }
+        if keys.iter().any(|key| stale.names.contains(*key)) {
+            keys.iter().for_each(|key| stale.insert(key));
+            state.fx.logged_result = None;
+        } else {
+            self.apply_one(argv, state, now_ms)?;
+        }
+        if FOLLOW_LINKS.contains(&spec.name) && self.dbs.iter().any(Db::may_link_keys) {
+            return Err(refused("it may access linked time series"));
+        }
+        match stale.exceeds_limits() {
+            true => Err(refused("too many keys depend on uncommitted writes")),
+            false => Ok(()),
+        }
+    }
+
+    /// Deletes the stale keys that have large values, so that memory never holds both a large value
+    /// and its replacement. Small values stay, because search indexes then only have to process the
+    /// fields that differ.
+    pub fn drop_large_stale(&mut self, stale: &StaleKeys) {
+        for db in self.used_databases() {
+            for key in &stale.names {
+                let stored = self.stored(db, key);
+                if stored.is_some_and(|(value, _)| crate::snapshot::is_large(value)) {
+                    self.remove(db, place(self.hasher, self.config.cluster, None, key), key);
+                }
+            }
+        }
+    }
+
+    /// Replaces the keys in `names`, and all definitions, with those of `source`. Keys that `source`
+    /// lacks are deleted. The replaced keys are no longer stale.
+    ///
+    /// `source` must hold the state at the position that this engine has applied.
+    pub fn replace_stale(
+        &mut self,
+        stale: &mut StaleKeys,
+        names: &KeyNames,
+        source: &mut Engine,
+        now_ms: u64,
+    ) {
+        let (own_dbs, source_dbs) = (self.used_databases(), source.used_databases());
+        for key in names {
+            stale.names.remove(key);
+            let own_place = place(self.hasher, self.config.cluster, None, key);
+            let source_place = place(source.hasher, source.config.cluster, None, key);
+            let is_in_both = || self.stored(0, key).is_some() && source.stored(0, key).is_some();
+            if injected("repair_keeps_stale_value") && is_in_both() {
+                continue;
+            }
+            for &db in &own_dbs {
+                self.remove(db, own_place, key);
+            }
+            for &db in &source_dbs {
+                let access = source.access_note(db, key, now_ms);
+                let Some((value, ttl)) = source.take(db, source_place, key) else {
+                    continue;
+                };
+                let expiry = match ttl {
+                    Ttl::At(at_ms) => Some(at_ms),
+                    Ttl::Clear | Ttl::Keep => None,
+                };
+                self.make_database(db);
+                self.load_key(db, key, expiry, value);
+                if let Some(access) = access {
+                    self.set_access(db, key, access, now_ms);
+                }
+            }
+        }
+        self.catalog.replace_with(&source.catalog);
+    }
+
+    /// Returns the number of keys in all databases, including expired and hidden ones.
+    pub fn stored_len(&self) -> usize {
+        self.dbs.iter().map(Db::len).sum()
+    }
+
+    fn used_databases(&self) -> Vec<u16> {
+        let used = (0..=u16::MAX).zip(&self.dbs).filter(|(_, db)| db.len() > 0);
+        used.map(|(number, _)| number).collect()
+    }
+}
