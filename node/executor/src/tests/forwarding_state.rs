@@ -148,6 +148,16 @@ fn a_clients_own_write_invalidates_its_cache_with_the_reply() {
 }
 
 #[test]
+fn a_read_only_script_does_not_invalidate_its_keys() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "HELLO 3\nCLIENT TRACKING ON\n");
+    server.ask(a, "GET k\n");
+    let script = "EVAL \"#!lua flags=no-writes\\nreturn 1\" 1 k\n";
+    assert_eq!(server.ask(a, script), ":1\n");
+}
+
+#[test]
 fn unsubscribe_is_not_delayed_past_a_forwarded_publish() {
     let mut server = Server::new();
     let a = server.connect(1);
